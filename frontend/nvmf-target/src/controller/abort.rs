@@ -5,7 +5,7 @@ use std::cell::Cell;
 use ashlar_nvme::admin::AbortCommand;
 use ashlar_nvme::{Sqe, Status};
 
-use super::execute::CommandOutput;
+use super::reply::CommandOutput;
 use super::{Aborted, Controller};
 
 /// Maximum concurrent Abort commands (ACL + 1).
@@ -15,7 +15,7 @@ impl Controller {
     pub(super) async fn abort(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let target = AbortCommand::from_sqe(sqe);
         if target.sqid.is_admin() {
-            if self.events.abort(target.cid).is_some() {
+            if self.events.abort(target.cid) {
                 return Ok(CommandOutput::dw0(AbortCommand::DW0_ABORTED));
             }
         } else if !self.io_queues.borrow().contains(&target.sqid) {

@@ -62,27 +62,22 @@ pub struct AdminAdmission {
     /// Discovery or I/O controller.
     pub kind: ControllerKind,
     pub host_nqn: Nqn,
-    /// Host identifier.
     pub host_id: HostId,
-    /// The host's permission.
     pub permission: Permission,
     pub subsystem: Nqn,
     /// Requested KATO in milliseconds; 0 disables keep-alive.
     pub kato_ms: u32,
     /// Entries of the queue.
     pub entries: u16,
-    /// Flow control of the queue.
     pub flow_control: FlowControl,
 }
 
 /// Parameters of an admitted I/O queue. The queue ID stays in use until it is released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IoQueueAdmission {
-    /// Queue ID.
     pub qid: Qid,
     /// Number of queue entries.
     pub entries: u16,
-    /// Flow control mode.
     pub flow_control: FlowControl,
 }
 
@@ -136,15 +131,13 @@ pub fn check_admin(
         // Any host may use discovery; the log lists only subsystems that it can access.
         (ControllerKind::Discovery, Permission::ReadOnly)
     } else {
-        let unknown = match inventory.is_incomplete && !portal.discovery_only {
-            true => ConnectRejection::BUSY,
-            false => ConnectRejection::invalid(InvalidParameter::SUBNQN),
+        let unknown = ConnectRejection::invalid(InvalidParameter::SUBNQN);
+        if portal.discovery_only {
+            return Err(unknown);
+        }
+        let Some(subsystem) = inventory.subsystems.get(&identity.subsystem) else {
+            return Err(if inventory.is_incomplete { ConnectRejection::BUSY } else { unknown });
         };
-        let subsystem = inventory
-            .subsystems
-            .get(&identity.subsystem)
-            .filter(|_| !portal.discovery_only)
-            .ok_or(unknown)?;
         let permission = subsystem.hosts.permission(&identity.host);
         (ControllerKind::Io, permission.ok_or(ConnectRejection::status(Status::CONNECT_INVALID_HOST))?)
     };

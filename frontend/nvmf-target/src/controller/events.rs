@@ -15,7 +15,7 @@ use ashlar_nvme::ids::CommandId;
 use ashlar_nvme::log::LogId;
 use ashlar_reactor::Notify;
 
-use super::execute::CommandOutput;
+use super::reply::CommandOutput;
 use crate::limits;
 
 /// Reporting state of an event.
@@ -104,14 +104,14 @@ impl Events {
         }
     }
 
-    /// Aborts a waiting request; `None` if there is none with this identifier.
-    pub(super) fn abort(&self, command: CommandId) -> Option<()> {
+    /// Aborts a waiting request. Returns false if there is none with this identifier.
+    pub(super) fn abort(&self, command: CommandId) -> bool {
         let requests = self.requests.borrow();
-        let (_, state) = requests.iter().find(|(id, _)| *id == command)?;
+        let Some((_, state)) = requests.iter().find(|(id, _)| *id == command) else { return false };
         state.set(RequestState::Aborted);
         drop(requests);
         self.wake.notify_all();
-        Some(())
+        true
     }
 
     /// Aborts all outstanding requests.

@@ -1,7 +1,5 @@
 //! Get and Set Features, by FID (NVMe Base 2.0 §5.15, §5.27). No feature is saveable.
 
-use std::collections::BTreeMap;
-
 use ashlar_nvme::admin::{GetFeaturesCommand, SetFeaturesCommand};
 use ashlar_nvme::event::AsyncEvent;
 use ashlar_nvme::feature::{
@@ -12,14 +10,14 @@ use ashlar_nvme::feature::{
 use ashlar_nvme::ids::Nsid;
 use ashlar_nvme::log::FeatureEffectsLog;
 use ashlar_nvme::log::effects::FeatureEffects;
-use ashlar_nvme::reservation::NotificationMask;
 use ashlar_nvme::{HostId, Sqe, Status, Wire};
 
-use super::execute::{CommandOutput, expect_length};
+use super::feature_values::Features;
 use super::keep_alive::granted_ms;
+use super::reply::{CommandOutput, expect_length};
 use super::{Controller, ControllerKind, ReportedCache};
-use crate::WriteCache;
-use crate::limits;
+use crate::inventory::Namespace;
+use crate::{WriteCache, limits};
 
 /// Scope of a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,55 +76,6 @@ const TMPSEL_ALL: u8 = 0xF;
 
 /// Reserved queue count; requesting it is an error.
 const QUEUES_RESERVED: u16 = 0xFFFF;
-
-/// Host-changeable feature values. A reset restores the defaults.
-#[derive(Debug, Clone)]
-pub(super) struct Features {
-    arbitration: Arbitration,
-    power: PowerManagement,
-    over_temperature: u16,
-    under_temperature: u16,
-    error_recovery: BTreeMap<Nsid, u16>,
-    queues: NumberOfQueues,
-    write_atomicity: WriteAtomicity,
-    async_events: AsyncEventConfig,
-    host_behavior: HostBehaviorSupport,
-    pub(super) notification_masks: BTreeMap<Nsid, NotificationMask>,
-}
-
-impl Default for Features {
-    fn default() -> Self {
-        let queues = limits::IO_QUEUES_MAX - 1;
-        Self {
-            // No burst limit, because queues are served round-robin anyway.
-            arbitration: Arbitration(0).with_ab(7),
-            power: PowerManagement(0),
-            over_temperature: 0xFFFF,
-            under_temperature: 0,
-            error_recovery: BTreeMap::new(),
-            queues: NumberOfQueues(0).with_nsq(queues).with_ncq(queues),
-            write_atomicity: WriteAtomicity(0),
-            async_events: AsyncEventConfig(0),
-            host_behavior: HostBehaviorSupport::zeroed(),
-            notification_masks: BTreeMap::new(),
-        }
-    }
-}
-
-impl Features {
-    pub(super) fn async_events(&self) -> AsyncEventConfig {
-        self.async_events
-    }
-
-    pub(super) fn notification_mask(&self, nsid: Nsid) -> NotificationMask {
-        self.notification_masks.get(&nsid).copied().unwrap_or_default()
-    }
-
-    /// Returns the largest QID that may connect.
-    pub(super) fn io_queues_granted(&self) -> u16 {
-        self.queues.nsq().min(self.queues.ncq()) + 1
-    }
-}
 
 /// Returns the optional asynchronous events that a controller supports (OAES, NVME N2).
 pub(super) fn optional_events(kind: ControllerKind) -> AsyncEventConfig {
@@ -332,9 +281,11 @@ impl Controller {
             return Err(Status::INVALID_FIELD);
         }
         if nsid == Nsid::BROADCAST {
-            let all =
-                self.subsystem().into_iter().flat_map(|s| s.namespaces.keys().copied().collect::<Vec<_>>());
-            features.error_recovery.extend(all.map(|nsid| (nsid, requested.tler())));
+            if let Some(subsystem) = self.subsystem() {
+                features
+                    .error_recovery
+                    .extend(subsystem.namespaces.keys().map(|nsid| (*nsid, requested.tler())));
+            }
             return Ok(());
         }
         self.active_namespace(nsid)?;

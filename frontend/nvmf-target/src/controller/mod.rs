@@ -27,33 +27,38 @@
 //! |---|---|
 //! | [`connect`] | Connect validation |
 //! | `binding` | what the controller knows about its transport |
-//! | `property` | CAP, VS, CC, CSTS, CRTO |
-//! | `execute` | dispatch by opcode |
+//! | `property`, `registers` | CAP, VS, CC, CSTS, CRTO |
+//! | `execute`, `reply` | dispatch by opcode; the result of a command |
 //! | `identify` | Identify, by CNS |
 //! | `logs` | Get Log Page, by LID |
 //! | [`discovery`] | discovery log entries |
-//! | `features` | Get and Set Features, by FID |
+//! | `features`, `feature_values` | Get and Set Features, by FID |
 //! | `events` | Asynchronous Event Requests and event masking |
-//! | `reservations` | reservation notifications and features |
+//! | `reservations`, `persistence` | reservation notifications and features |
 //! | `abort` | Abort |
-//! | `changes` | change notifications for inventory updates |
+//! | `changes`, `change_logs` | change notifications for inventory updates |
 //! | `keep_alive` | association timeouts |
 
 mod abort;
 mod binding;
+mod change_logs;
 mod changes;
 pub mod connect;
 pub mod discovery;
 mod events;
 mod execute;
+mod feature_values;
 mod features;
 mod health;
 mod identify;
 mod keep_alive;
 mod logs;
 mod paths;
+mod persistence;
 mod property;
 mod queues;
+mod registers;
+mod reply;
 mod reservations;
 mod shared;
 #[cfg(test)]
@@ -69,31 +74,29 @@ use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nsid, Qid};
 use ashlar_reactor::Instant;
 
-use crate::WriteCache;
 use crate::inventory::{Inventory, Namespace, Subsystem};
-use changes::{AnaCounts, ChangedNamespaces};
+use crate::{WriteCache, limits};
+use change_logs::{AnaCounts, ChangedNamespaces};
 use discovery::DiscoveryView;
 use events::Events;
-use features::Features;
+use feature_values::Features;
 use logs::errors::ErrorLog;
-use property::Registers;
-use reservations::Notifications;
+use logs::notifications::Notifications;
+use registers::Registers;
 
 pub(crate) use binding::AdminConnection;
 pub use binding::Binding;
-pub use changes::Access;
-pub use execute::AdminReply;
 pub use health::{HealthCounters, HealthSource};
 pub use logs::errors::CommandError;
+pub use persistence::PersistenceFeature;
 pub use property::PropertyEffect;
 pub use queues::{AbortFuture, Aborted, Queues};
-pub use reservations::PersistenceFeature;
+pub use reply::AdminReply;
 pub(crate) use shared::ControllerKey;
 pub use shared::{ControllerKind, ControllerShared, ControllerState, Traffic};
 
 /// Parameters for creating a controller.
 pub struct ControllerSettings {
-    /// The current inventory.
     pub inventory: Arc<Inventory>,
     /// KATO requested at Connect, in milliseconds ([`connect::AdminAdmission::kato_ms`]).
     pub kato_ms: u32,
@@ -109,6 +112,16 @@ pub struct ControllerSettings {
     pub persistence: Rc<dyn PersistenceFeature>,
     /// The clock: [`ashlar_reactor::now`].
     pub now: fn() -> Instant,
+}
+
+/// Whether a connected host still has access to its subsystem.
+#[must_use = "a controller whose host lost access has to be ended"]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// The host has access.
+    Granted,
+    /// The subsystem was removed or the host is no longer allowed. The association must be ended.
+    Revoked,
 }
 
 /// Whether Identify Controller reports a volatile write cache (VWC). Fixed for the controller's lifetime, because hosts
@@ -201,6 +214,26 @@ impl Controller {
     pub fn end(&self) {
         self.shared.set_state(ControllerState::Ended);
         self.events.abort_requests();
+    }
+
+    /// Returns when the association expires unless the host sends more traffic, or `None` if it never does. Call it
+    /// again at that time and after every Property Set and Set Features, because the deadline may have moved. A stalled
+    /// core must process pending input first (NVME N7).
+    pub fn expires_at(&self) -> Option<Instant> {
+        if self.shared.state() == ControllerState::Ended {
+            return None;
+        }
+        let last_activity = self.shared.last_activity().max(self.created);
+        let idle_timeout = keep_alive::idle_timeout(self.kato_ms.get(), self.shared.kind);
+        let idle_deadline = idle_timeout.map(|timeout| last_activity + timeout);
+        let disabled_deadline =
+            self.registers.get().disabled_since().map(|since| since + limits::DISABLED_ASSOCIATION_TIMEOUT);
+        idle_deadline.into_iter().chain(disabled_deadline).min()
+    }
+
+    /// Returns the granted KATO in milliseconds; 0 means disabled.
+    pub fn kato_ms(&self) -> u32 {
+        self.kato_ms.get()
     }
 
     /// Records a failed command from any queue in the error log.

@@ -5,17 +5,13 @@ use ashlar_nvme::fabrics::PropertySize;
 use ashlar_nvme::registers::{CSS_NVM, Cap, Cc, Crto, Csts, Property, Shn, Shst, Vs};
 use ashlar_reactor::Instant;
 
+use super::registers::{Registers, Shutdown};
 use super::{Access, Controller, ControllerState};
 use crate::limits;
 
 /// Worst-case time until CSTS.RDY follows CC.EN, in units of 500 ms; covers closing the I/O queues. Reported in both
 /// CAP.TO and CRTO.CRWMT (NVME N3).
 const READY_TIMEOUT_HALF_SECONDS: u8 = 20;
-
-/// IOSQES for 64-byte entries.
-const SUBMISSION_ENTRY_SHIFT: u8 = 6;
-/// IOCQES for 16-byte entries.
-const COMPLETION_ENTRY_SHIFT: u8 = 4;
 
 /// Side effect of a Property Set that the transport must act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,43 +26,6 @@ pub enum PropertyEffect {
     /// CC.SHN: as [`PropertyEffect::Disabled`], and CSTS.SHST becomes 10b when the last I/O queue has been
     /// released.
     ShutDown,
-}
-
-/// Whether the host has requested shutdown since the last reset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shutdown {
-    NotRequested,
-    Requested,
-}
-
-/// Mutable property state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Registers {
-    cc: Cc,
-    shutdown: Shutdown,
-    /// When the controller was last disabled or shut down.
-    disabled_since: Instant,
-}
-
-impl Registers {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { cc: Cc(0), shutdown: Shutdown::NotRequested, disabled_since: now }
-    }
-
-    /// Returns when the controller stopped accepting commands, or `None` if it is running.
-    pub(super) fn disabled_since(&self) -> Option<Instant> {
-        (!self.is_running()).then_some(self.disabled_since)
-    }
-
-    /// Returns whether the controller is enabled and not shut down.
-    pub(super) fn is_running(&self) -> bool {
-        self.cc.en() && self.shutdown == Shutdown::NotRequested
-    }
-
-    /// Returns whether CC.IOSQES and CC.IOCQES match the supported entry sizes (NVME N6).
-    pub(super) fn has_valid_entry_sizes(&self) -> bool {
-        self.cc.iosqes() == SUBMISSION_ENTRY_SHIFT && self.cc.iocqes() == COMPLETION_ENTRY_SHIFT
-    }
 }
 
 /// Returns CAP, which is the same for all controllers. Only the NVM command set is offered, so hosts need not select

@@ -10,7 +10,7 @@ use ashlar_nvme::opcode::Csi;
 use ashlar_nvme::{Sqe, Status, Wire};
 
 use super::Controller;
-use super::execute::{CommandOutput, expect_length};
+use super::reply::{CommandOutput, expect_length};
 use crate::limits;
 
 pub(super) use controller::firmware_revision;

@@ -17,32 +17,29 @@ const NO_LOCATION: u16 = 0xFFFF;
 /// A command that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommandError {
-    /// Queue ID.
     pub qid: Qid,
     pub command: CommandId,
-    /// Completion status.
     pub status: Status,
     /// First affected LBA, if applicable.
     pub lba: Lba,
-    /// Namespace ID.
     pub nsid: Nsid,
 }
 
 impl CommandError {
-    pub(in super::super) fn from_admin_command(sqe: &Sqe, status: Status) -> Self {
+    pub(crate) fn from_admin_command(sqe: &Sqe, status: Status) -> Self {
         Self { qid: Qid::ADMIN, command: sqe.command_id(), status, lba: Lba(0), nsid: sqe.namespace() }
     }
 }
 
 /// Recent errors and the total error count.
 #[derive(Debug, Default)]
-pub(in super::super) struct ErrorLog {
+pub(crate) struct ErrorLog {
     newest: VecDeque<ErrorEntry>,
     count: u64,
 }
 
 impl ErrorLog {
-    pub(in super::super) fn record(&mut self, error: CommandError, trtype: TransportType) {
+    pub(crate) fn record(&mut self, error: CommandError, trtype: TransportType) {
         self.count += 1;
         let mut entry = ErrorEntry::zeroed();
         entry.error_count = U64::new(self.count);

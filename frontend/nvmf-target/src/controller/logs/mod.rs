@@ -3,6 +3,7 @@
 mod ana;
 mod effects;
 pub(super) mod errors;
+pub(super) mod notifications;
 
 use ashlar_nvme::admin::{GetLogPageCommand, OffsetType, RetainEvent};
 use ashlar_nvme::ids::Nsid;
@@ -11,7 +12,7 @@ use ashlar_nvme::log::{FirmwareSlotLog, LogId, SupportedLogPages};
 use ashlar_nvme::wire::U128;
 use ashlar_nvme::{Sqe, Status, Wire};
 
-use super::execute::{CommandOutput, expect_length};
+use super::reply::{CommandOutput, expect_length};
 use super::{Controller, ControllerKind, identify};
 use crate::limits;
 
