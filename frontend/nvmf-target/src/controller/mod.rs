@@ -93,7 +93,7 @@ pub use property::PropertyEffect;
 pub use queues::{AbortFuture, Aborted, Queues};
 pub use reply::AdminReply;
 pub(crate) use shared::ControllerKey;
-pub use shared::{ControllerKind, ControllerShared, ControllerState, Traffic};
+pub use shared::{ControllerKind, ControllerShared, ControllerState, Host, Traffic};
 
 /// Parameters for creating a controller.
 pub struct ControllerSettings {

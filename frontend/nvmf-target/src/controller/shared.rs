@@ -53,6 +53,14 @@ impl Traffic {
 /// Subsystem NQN and controller ID. Each subsystem has its own ID space.
 pub(crate) type ControllerKey = (Nqn, Cntlid);
 
+/// The host of a controller, as of its Connect command.
+#[derive(Debug, Clone)]
+pub struct Host {
+    pub nqn: Nqn,
+    pub id: HostId,
+    pub permission: Permission,
+}
+
 /// The part of a controller that all cores can read. All other state stays on the owner core.
 #[derive(Debug)]
 pub struct ControllerShared {
@@ -85,31 +93,26 @@ impl ControllerShared {
     pub fn new(
         cntlid: Cntlid,
         kind: ControllerKind,
-        host: (Nqn, HostId, Permission),
+        host: Host,
         subsystem: Nqn,
         owner: CoreId,
         cores: usize,
     ) -> Self {
-        let traffic = (0..cores).map(|_| Traffic::default()).collect();
-        let (host_nqn, host_id, permission) = host;
-        let state = AtomicU8::new(ControllerState::Disabled as u8);
-        let write_cache = AtomicBool::new(true);
-        let cancel = CancelToken::default();
         Self {
             cntlid,
             kind,
-            issuer: Issuer::new(host_id, &host_nqn),
-            host_nqn,
-            host_id,
-            permission,
+            issuer: Issuer::new(host.id, &host.nqn),
+            host_nqn: host.nqn,
+            host_id: host.id,
+            permission: host.permission,
             subsystem,
             owner,
             path: HostPath::default(),
             is_abandoned: AtomicBool::new(false),
-            state,
-            cancel,
-            write_cache,
-            traffic,
+            state: AtomicU8::new(ControllerState::Disabled as u8),
+            cancel: CancelToken::default(),
+            write_cache: AtomicBool::new(true),
+            traffic: (0..cores).map(|_| Traffic::default()).collect(),
         }
     }
 

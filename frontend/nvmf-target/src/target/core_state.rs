@@ -1,31 +1,29 @@
-//! Per-core target state: namespaces, queues and the controllers that the core owns.
+//! Per-core target state: namespaces, queues and the controllers that the core owns, and calls to other cores' state.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use ashlar_backend::{Backend, BackendError};
-use ashlar_nvme::Status;
-use ashlar_nvme::ids::{Cntlid, Nqn, Nsid};
-use ashlar_reactor::{BufferCounts, CoreId, Instant, Notify};
+use ashlar_backend::BackendError;
+use ashlar_nvme::{Cntlid, Nqn, Nsid, Qid};
+use ashlar_reactor::{CoreId, Instant, Notify, Reply};
 
 use crate::backend::OpenBackend;
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
 use crate::inventory::{Inventory, Namespace};
-use crate::io::{NamespaceCore, SharedNamespace};
-use crate::target::association::{Association, HostSlot};
-use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
+use crate::io::SharedNamespace;
+use crate::target::association::{Association, Connection};
+use crate::target::core_context::CoreContext;
+use crate::target::hosts::HostTable;
+use crate::target::metrics::NamespaceCounts;
+use crate::target::namespaces::{ServedNamespace, SubsystemCore};
 use crate::target::shared::TargetShared;
-use crate::transport::accept::Acceptors;
-use crate::transport::batch_limit::BatchLimit;
-use crate::transport::budget::CoreAccount;
-use crate::transport::gather_pool::GatherPool;
+use crate::transport::acceptors::Acceptors;
 use crate::transport::queue::{CloseReason, Queue};
-use crate::transport::round_limit::RoundLimit;
 
 thread_local! {
     /// This core's state for each target in the process.
@@ -33,141 +31,46 @@ thread_local! {
 }
 
 /// Returns the current core's state for target `id`.
-pub(crate) fn current<F: OpenBackend>(id: u64) -> Option<Rc<CoreState<F>>> {
+fn current<F: OpenBackend>(id: u64) -> Option<Rc<CoreState<F>>> {
     let state = STATES.with_borrow(|states| {
         states.iter().find(|(existing, _)| *existing == id).map(|(_, state)| Rc::clone(state))
     })?;
     state.downcast().ok()
 }
 
-/// A namespace served by this core, with its counters.
-pub(crate) struct ServedNamespace<B: Backend> {
-    pub(crate) core: NamespaceCore<B>,
-    core_id: CoreId,
-    counts: Arc<NamespaceCounts>,
-    running: Cell<u32>,
-    idle: Notify,
-}
-
-impl<B: Backend> ServedNamespace<B> {
-    /// Waits until no command is running on this namespace on this core.
-    pub(crate) async fn idle(&self) {
-        while self.running.get() > 0 {
-            self.idle.notified().await;
-        }
-    }
-
-    fn with_counts(&self, record: impl FnOnce(&CoreCounts)) {
-        if let Some(counts) = self.counts.core(self.core_id) {
-            record(counts);
-        }
-    }
-
-    /// Counts a command that was rejected before execution.
-    pub(crate) fn record_rejection(&self, status: Status) {
-        self.with_counts(|counts| counts.record_error(status));
-    }
-
-    pub(crate) fn counts(&self) -> &Arc<NamespaceCounts> {
-        &self.counts
-    }
-}
-
-/// Marks a command as running on a namespace. Namespace removal waits until all guards are dropped.
-pub(crate) struct NamespaceGuard<B: Backend>(Rc<ServedNamespace<B>>);
-
-impl<B: Backend> NamespaceGuard<B> {
-    pub(crate) fn begin(served: Rc<ServedNamespace<B>>) -> Self {
-        served.running.set(served.running.get() + 1);
-        served.with_counts(CoreCounts::command_started);
-        Self(served)
-    }
-
-    pub(crate) fn core(&self) -> &NamespaceCore<B> {
-        &self.0.core
-    }
-
-    /// Records a completed operation in the metrics.
-    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
-        let latency = ashlar_reactor::now().since(arrived);
-        self.0.with_counts(|counts| counts.record(operation, bytes, status, latency));
-    }
-
-    /// Records the time that the command waited for a rate limit.
-    pub(crate) fn record_throttled(&self, time: Duration) {
-        self.0.with_counts(|counts| counts.record_throttled(time));
-    }
-
-    /// Records the completed operation and releases the namespace.
-    pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
-        self.record(operation, bytes, status, arrived);
-    }
-}
-
-impl<B: Backend> Drop for NamespaceGuard<B> {
-    fn drop(&mut self) {
-        let served = &self.0;
-        served.running.set(served.running.get() - 1);
-        served.with_counts(CoreCounts::command_finished);
-        if served.running.get() == 0 {
-            served.idle.notify_all();
-        }
-    }
-}
-
-/// A subsystem's namespaces on this core, by id.
-pub(crate) struct SubsystemCore<B: Backend> {
-    namespaces: RefCell<Vec<Option<Rc<ServedNamespace<B>>>>>,
-    /// The controller ID that this core allocated last.
-    last_cntlid: Cell<u16>,
-}
-
-impl<B: Backend> SubsystemCore<B> {
-    pub(crate) fn empty() -> Rc<Self> {
-        Rc::new(Self { namespaces: RefCell::default(), last_cntlid: Cell::new(0) })
-    }
-
-    /// Looks up a namespace by ID.
-    pub(crate) fn namespace(&self, nsid: Nsid) -> Option<Rc<ServedNamespace<B>>> {
-        self.namespaces.borrow().get(nsid.0 as usize)?.clone()
-    }
-
-    /// Returns all namespaces in ascending ID order.
-    pub(crate) fn all(&self) -> Vec<Rc<ServedNamespace<B>>> {
-        self.namespaces.borrow().iter().flatten().cloned().collect()
-    }
-
-    fn set(&self, nsid: Nsid, served: Option<Rc<ServedNamespace<B>>>) -> Option<Rc<ServedNamespace<B>>> {
-        let mut namespaces = self.namespaces.borrow_mut();
-        let index = nsid.0 as usize;
-        if namespaces.len() <= index {
-            namespaces.resize_with(index + 1, || None);
-        }
-        namespaces.get_mut(index).and_then(|slot| std::mem::replace(slot, served))
+impl TargetShared {
+    /// Runs `function` on a core with that core's state. Yields `None` if the target has stopped there.
+    pub(crate) fn run_on<F, T, Fut>(
+        &self,
+        core: CoreId,
+        function: impl FnOnce(Rc<CoreState<F>>) -> Fut + Send + 'static,
+    ) -> Reply<Option<T>>
+    where
+        F: OpenBackend,
+        T: Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let id = self.context.id;
+        self.cores.run_on(core, move || async move {
+            match current::<F>(id) {
+                Some(state) => Some(function(state).await),
+                None => None,
+            }
+        })
     }
 }
 
 /// Namespaces that have been opened but are not in the inventory yet.
 type OpenedNamespaces<B> = BTreeMap<(Nqn, Nsid), Rc<ServedNamespace<B>>>;
 
-/// The controllers that have had I/O queues, by host and subsystem.
-type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
-
 /// The state of one target on one data core.
 pub(crate) struct CoreState<F: OpenBackend> {
-    pub(crate) id: CoreId,
+    pub(crate) context: Rc<CoreContext>,
     pub(crate) shared: Arc<TargetShared>,
-    pub(crate) gathers: GatherPool,
-    pub(crate) batch_limit: Rc<BatchLimit>,
-    pub(crate) round_limit: RoundLimit,
-    pub(crate) buffers: Rc<CoreAccount>,
-    pub(crate) inventory: RefCell<Arc<Inventory>>,
     pub(crate) queues: RefCell<Vec<Rc<Queue<F>>>>,
     pub(crate) associations: RefCell<BTreeMap<ControllerKey, Rc<Association<F>>>>,
-    /// Controllers per host; kept on the accepting core.
-    pub(crate) hosts: RefCell<HashMap<HostSlot, usize>>,
-    /// Kept on the accepting core.
-    pub(crate) host_paths: RefCell<HostPaths>,
+    /// Empty except on the accepting core.
+    pub(crate) hosts: HostTable,
     /// When the last stall was handled.
     pub(crate) stall_handled: Cell<Instant>,
     pub(crate) acceptors: Acceptors,
@@ -190,16 +93,10 @@ impl<F: OpenBackend> CoreState<F> {
     /// Creates the current core's state and registers it for [`current`].
     pub(crate) fn install(id: CoreId, shared: Arc<TargetShared>) -> Rc<Self> {
         let state = Rc::new(Self {
-            id,
-            gathers: GatherPool::default(),
-            batch_limit: Rc::default(),
-            round_limit: RoundLimit::default(),
-            buffers: CoreAccount::new(BufferCounts::current().bytes()),
-            inventory: RefCell::default(),
+            context: Rc::new(CoreContext::new(id, Arc::clone(&shared))),
             queues: RefCell::default(),
             associations: RefCell::default(),
-            hosts: RefCell::default(),
-            host_paths: RefCell::default(),
+            hosts: HostTable::default(),
             stall_handled: Cell::default(),
             acceptors: Acceptors::default(),
             discovery: SubsystemCore::empty(),
@@ -233,10 +130,8 @@ impl<F: OpenBackend> CoreState<F> {
         counts: Arc<NamespaceCounts>,
     ) -> Result<(), BackendError> {
         let nsid = namespace.nsid;
-        let core = storage.open(self.id, namespace).await?;
-        let running = Cell::new(0);
-        let idle = Notify::new();
-        let served = Rc::new(ServedNamespace { core, core_id: self.id, counts, running, idle });
+        let core = storage.open(self.context.id, namespace).await?;
+        let served = ServedNamespace::new(core, self.context.id, counts);
         self.opened.borrow_mut().insert((subsystem, nsid), served);
         Ok(())
     }
@@ -279,13 +174,13 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     fn replace_inventory(&self, inventory: &Arc<Inventory>) -> Vec<Rc<ServedNamespace<F::Backend>>> {
-        let old = self.inventory.replace(Arc::clone(inventory));
+        let old = self.context.replace_inventory(Arc::clone(inventory));
         let mut removed = Vec::new();
         let mut subsystems = self.subsystems.borrow_mut();
         for (nqn, subsystem) in old.changed(inventory) {
             let Some(subsystem) = subsystem else {
                 let core = subsystems.remove(nqn);
-                removed.extend(core.into_iter().flat_map(|core| core.namespaces.take()).flatten());
+                removed.extend(core.into_iter().flat_map(|core| core.remove_all()));
                 continue;
             };
             let core = subsystems.entry(nqn.clone()).or_insert_with(SubsystemCore::empty);
@@ -315,7 +210,7 @@ impl<F: OpenBackend> CoreState<F> {
         let ids =
             if nqn.is_discovery() { 0..u32::from(Cntlid::RESERVED_FROM) } else { self.shared.cntlids() };
         // Find the lowest ID that maps to this core. ID 0 is never used.
-        let core_index = u32::from(self.id.0);
+        let core_index = u32::from(self.context.id.0);
         let first = ids.start.max(1);
         let first = first + (core_index + cores - first % cores) % cores;
         let associations = self.associations.borrow();
@@ -341,7 +236,8 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn remove_queue(&self, queue: &Rc<Queue<F>>) {
         self.queues.borrow_mut().retain(|existing| !Rc::ptr_eq(existing, queue));
         let counts = &self.shared.connection_counts;
-        let count = if queue.qid.is_admin() { counts.admin(self.id) } else { counts.io(self.id) };
+        let count =
+            if queue.qid.is_admin() { counts.admin(self.context.id) } else { counts.io(self.context.id) };
         if let Some(count) = count {
             count.fetch_sub(1, Ordering::AcqRel);
         }
@@ -369,6 +265,11 @@ impl<F: OpenBackend> CoreState<F> {
         Arc::ptr_eq(association.controller.shared(), controller).then_some(association)
     }
 
+    /// Lists this core's controllers that have not ended.
+    pub(crate) fn connections(&self) -> Vec<Connection> {
+        self.associations.borrow().values().filter_map(|association| association.connection()).collect()
+    }
+
     /// Returns the (subsystem, host) pairs of this core's controllers that have I/O queues.
     pub(crate) fn connected(&self) -> BTreeSet<(Nqn, Nqn)> {
         let associations = self.associations.borrow();
@@ -382,7 +283,7 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn has_host(&self, subsystem: &Nqn, host: &Nqn) -> bool {
         let associations = self.associations.borrow();
         let mut controllers = associations.values().map(|association| association.controller.shared());
-        controllers.any(|shared| (&shared.subsystem, &shared.host_nqn) == (subsystem, host))
+        controllers.any(|shared| shared.subsystem == *subsystem && shared.host_nqn == *host)
     }
 
     /// Closes a controller's I/O queues on this core and waits for their commands to finish.
@@ -398,20 +299,8 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     /// Looks up an I/O queue of a controller on this core.
-    pub(crate) fn io_queue(
-        &self,
-        controller: &ControllerShared,
-        qid: ashlar_nvme::Qid,
-    ) -> Option<Rc<Queue<F>>> {
+    pub(crate) fn io_queue(&self, controller: &ControllerShared, qid: Qid) -> Option<Rc<Queue<F>>> {
         self.queues_of(controller).into_iter().find(|queue| queue.qid == qid)
-    }
-
-    /// Closes a disabled controller's I/O queues on all cores, in the background.
-    pub(crate) fn close_io_queues(self: &Rc<Self>, controller: &Arc<ControllerShared>) {
-        if let Some(association) = self.association_of(controller) {
-            let state = Rc::clone(self);
-            ashlar_reactor::spawn(async move { association.reset(&state).await });
-        }
     }
 
     /// Returns whether the target has finished stopping on this core.

@@ -9,17 +9,18 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use ashlar_auth::dhchap::Algorithms;
 use ashlar_auth::{SecurityPolicy, WorkerPool};
-use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
+use ashlar_nvme::{Nqn, Nsid};
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::{CoresHandle, Reply};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::backend::OpenBackend;
-use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem};
+use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem, Subsystem};
 use crate::io::SharedNamespace;
 use crate::limits::Limits;
 use crate::target::association::Connection;
@@ -194,9 +195,10 @@ impl<F: OpenBackend> Target<F> {
         security: impl Into<Arc<SecurityPolicy>>,
     ) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, _| {
-            match nqn.is_discovery() {
-                true => inventory.discovery_security = security.into(),
-                false => subsystem_mut(inventory, nqn)?.security = security.into(),
+            if nqn.is_discovery() {
+                inventory.discovery_security = security.into();
+            } else {
+                subsystem_mut(inventory, nqn)?.security = security.into();
             }
             Ok(())
         })?;
@@ -392,7 +394,7 @@ impl<F: OpenBackend> Target<F> {
         reservations: &Arc<Reservations>,
         effects: &Effects,
     ) -> Result<(), ChangeError> {
-        super::reservations::enforce::<F>(&self.shared, (nqn, nsid), reservations, effects).await
+        super::reservations::enforce::<F>(&self.shared, nqn, nsid, reservations, effects).await
     }
 
     /// Sets whether more subsystems are still being loaded. If so, a Connect to an unknown subsystem is retryable;
@@ -526,8 +528,8 @@ impl<F: OpenBackend> Target<F> {
         Metrics {
             namespaces,
             cores: cores.map(|(queues, counts)| CoreMetrics { queues, counts }).collect(),
-            connections: connection_counts.connections.load(std::sync::atomic::Ordering::Acquire),
-            refused: connection_counts.refused.load(std::sync::atomic::Ordering::Relaxed),
+            connections: connection_counts.connections.load(Ordering::Acquire),
+            refused: connection_counts.refused.load(Ordering::Relaxed),
             authentication: self.shared.authentication.snapshot(),
         }
     }
@@ -547,10 +549,7 @@ impl<F: OpenBackend> Target<F> {
     }
 }
 
-fn subsystem_mut<'a>(
-    inventory: &'a mut Inventory,
-    nqn: &Nqn,
-) -> Result<&'a mut crate::inventory::Subsystem, ChangeError> {
+fn subsystem_mut<'a>(inventory: &'a mut Inventory, nqn: &Nqn) -> Result<&'a mut Subsystem, ChangeError> {
     let subsystem = inventory.subsystems.get_mut(nqn);
     subsystem.map(Arc::make_mut).ok_or_else(|| ChangeError::NoSubsystem(nqn.clone()))
 }

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use ashlar_nvme::Status;
-use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::opcode::NvmOpcode;
+use ashlar_nvme::{Nqn, Nsid, Status};
 use ashlar_reactor::CoreId;
 use ashlar_reactor::latency::{Histogram, Latencies};
 use uuid::Uuid;
 
-use crate::target::AuthenticationMetrics;
+use crate::target::authentication::AuthenticationMetrics;
 
 /// Operation types distinguished in metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -222,7 +221,6 @@ impl AddAssign<&Counts> for Counts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamespaceMetrics {
     pub subsystem: Nqn,
-    /// Namespace ID.
     pub nsid: Nsid,
     pub uuid: Uuid,
     /// Size in bytes.

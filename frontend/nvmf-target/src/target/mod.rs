@@ -4,10 +4,15 @@
 //! |---|---|---|
 //! | `handle` | the public [`Target`] API | control threads |
 //! | `change` | validation of configuration changes | control threads |
-//! | `shared` | cross-core calls and connection counts | any thread |
-//! | `core_state` | namespaces, queues and controllers of one core | data core |
+//! | `shared` | limits, controller IDs and connection counts | any thread |
+//! | `core_state` | queues and controllers of one core; calls to other cores | data core |
+//! | `core_context` | what the queues of one core share | data core |
+//! | `namespaces` | the namespaces that one core serves | data core |
+//! | `hosts` | the controllers of each host | accepting core |
 //! | `association` | a controller and its queues, from Connect to teardown | owner core |
-//! | `authentication` | authentication metrics and policy enforcement | data core |
+//! | `remote_queues`, `health` | a controller's access to its queues and to counters | owner core |
+//! | `teardown` | closing a controller's queues on all cores | owner core |
+//! | `authentication` | authentication metrics | any thread |
 //! | `reservations` | enforcement of reservations on all cores | control threads, data core |
 //! | `watchdog` | stall detection, keep-alive and progress timeouts | data core |
 //! | `black_hole` | detection of paths that drop large packets | data core |
@@ -17,11 +22,17 @@ pub(crate) mod association;
 mod authentication;
 pub(crate) mod black_hole;
 mod change;
+pub(crate) mod core_context;
 pub(crate) mod core_state;
 mod handle;
+pub(crate) mod health;
+pub(crate) mod hosts;
 pub(crate) mod metrics;
+pub(crate) mod namespaces;
+pub(crate) mod remote_queues;
 pub(crate) mod reservations;
 pub(crate) mod shared;
+pub(crate) mod teardown;
 mod watchdog;
 
 pub use association::Connection;

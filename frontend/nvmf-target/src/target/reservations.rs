@@ -3,7 +3,6 @@
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use ashlar_backend::Backend;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
 use ashlar_nvme::{HostId, Nqn, Nsid, Status};
 use futures_util::future::LocalBoxFuture;
@@ -11,13 +10,15 @@ use futures_util::future::LocalBoxFuture;
 use crate::backend::{OpenBackend, ReservationStore};
 use crate::controller::PersistenceFeature;
 use crate::target::ChangeError;
-use crate::target::core_state::{CoreState, NamespaceGuard, ServedNamespace};
+use crate::target::core_state::CoreState;
+use crate::target::namespaces::{NamespaceGuard, ServedNamespace};
 use crate::target::shared::{ACCEPT_CORE, TargetShared};
 
 /// See [`crate::Target::enforce_reservations`].
 pub(super) async fn enforce<F: OpenBackend>(
     shared: &TargetShared,
-    (nqn, nsid): (&Nqn, Nsid),
+    nqn: &Nqn,
+    nsid: Nsid,
     reservations: &Arc<Reservations>,
     effects: &Effects,
 ) -> Result<(), ChangeError> {
@@ -27,7 +28,7 @@ pub(super) async fn enforce<F: OpenBackend>(
         let reservations = Arc::clone(reservations);
         let effects = effects.clone();
         shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
-            state.update_reservations((&nqn, nsid), reservations, &effects)
+            state.update_reservations(&nqn, nsid, reservations, &effects)
         })
     };
     for reply in shared.cores.ids().map(update).collect::<Vec<_>>() {
@@ -47,7 +48,8 @@ impl<F: OpenBackend> CoreState<F> {
     /// Updates this core's fence and notifies its controllers. Returns `None` if the namespace does not exist.
     fn update_reservations(
         &self,
-        (nqn, nsid): (&Nqn, Nsid),
+        nqn: &Nqn,
+        nsid: Nsid,
         reservations: Arc<Reservations>,
         effects: &Effects,
     ) -> Option<()> {

@@ -1,24 +1,21 @@
-//! Target state shared by all cores: cross-core calls, limits and connection counts.
+//! Target state shared by all cores: limits, controller IDs and connection counts.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 
 use ashlar_auth::WorkerPool;
-use ashlar_nvme::ids::Cntlid;
+use ashlar_nvme::Cntlid;
 use ashlar_reactor::numa::NumaNode;
-use ashlar_reactor::{CoreId, CoresHandle, Instant, Reply};
+use ashlar_reactor::{CoreId, CoresHandle, Instant};
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::backend::OpenBackend;
 use crate::limits::Limits;
 use crate::target::authentication::AuthenticationCounts;
 use crate::target::black_hole::BlackHoles;
-use crate::target::core_state::{self, CoreState};
 use crate::target::metrics::CoreQueues;
 
 /// The core that accepts connections.
@@ -102,26 +99,6 @@ impl TargetShared {
     pub(crate) fn assign_core(&self, kind: QueueKind, nic: Option<NumaNode>) -> CoreId {
         let cost = |core| PlacementCost::new(self.cores.lane_count(core), self.cores.numa_node(core), nic);
         self.connection_counts.assign_core(kind, cost)
-    }
-
-    /// Runs `function` on a core with that core's state. Yields `None` if the target has stopped there.
-    pub(crate) fn run_on<F, T, Fut>(
-        &self,
-        core: CoreId,
-        function: impl FnOnce(Rc<CoreState<F>>) -> Fut + Send + 'static,
-    ) -> Reply<Option<T>>
-    where
-        F: OpenBackend,
-        T: Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        let id = self.id;
-        self.cores.run_on(core, move || async move {
-            match core_state::current::<F>(id) {
-                Some(state) => Some(function(state).await),
-                None => None,
-            }
-        })
     }
 }
 

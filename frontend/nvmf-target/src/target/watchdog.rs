@@ -9,7 +9,6 @@ use ashlar_reactor::{Instant, first, sleep_until};
 use crate::backend::OpenBackend;
 use crate::inventory::AnaState;
 use crate::limits::{Limits, OVERDRAFT_PROGRESS};
-use crate::target::association::Association;
 use crate::target::black_hole::Sample;
 use crate::target::core_state::CoreState;
 use crate::transport::queue::{CloseReason, Queue};
@@ -84,7 +83,7 @@ impl<F: OpenBackend> CoreState<F> {
         if closed_queues > 0 {
             let late_ms = now.since(due).as_millis();
             tracing::warn!(
-                core = %self.id, late_ms, closed_queues,
+                core = %self.context.id, late_ms, closed_queues,
                 "core stalled; closed connections that may be abandoned"
             );
         }
@@ -92,7 +91,7 @@ impl<F: OpenBackend> CoreState<F> {
 
     fn check_queue_timeouts(&self, now: Instant) {
         let Limits { receive_progress, send_progress, .. } = self.shared.limits;
-        let limit_max = if self.buffers.is_overdrawn() { OVERDRAFT_PROGRESS } else { Duration::MAX };
+        let limit_max = if self.context.buffers.is_overdrawn() { OVERDRAFT_PROGRESS } else { Duration::MAX };
         let receive_progress = receive_progress.min(limit_max);
         let send_progress = send_progress.min(limit_max);
         // Closing a queue only wakes its tasks, which remove it later.
@@ -119,7 +118,7 @@ impl<F: OpenBackend> CoreState<F> {
         let Ok(tcp) = queue.stream.tcp_status() else { return };
         detector.update(Sample { at: now, tcp, awaits_data, host_activity: controller.last_activity() });
         let is_serving =
-            self.inventory.borrow().subsystems.get(&controller.subsystem).is_some_and(|subsystem| {
+            self.context.inventory().subsystems.get(&controller.subsystem).is_some_and(|subsystem| {
                 subsystem.namespaces.values().any(|namespace| namespace.ana_state != AnaState::Inaccessible)
             });
         if let Some(mut black_holes) = self.shared.black_holes.try_lock() {
@@ -133,20 +132,13 @@ impl<F: OpenBackend> CoreState<F> {
     }
 
     fn check_keep_alive(&self, now: Instant) {
-        let due = |association: &Rc<Association<F>>| {
-            let reason = match association.controller.shared().is_abandoned() {
-                true => CloseReason::CoreStalled,
-                false => association
-                    .controller
-                    .expires_at()
-                    .filter(|expiry| *expiry <= now)
-                    .map(|_| CloseReason::KeepAlive)?,
-            };
-            Some((Rc::clone(association), reason))
-        };
-        let ending: Vec<_> = self.associations.borrow().values().filter_map(due).collect();
-        for (association, reason) in ending {
-            association.end(reason);
+        // Ending an association only wakes its tasks, which remove it later.
+        for association in self.associations.borrow().values() {
+            if association.controller.shared().is_abandoned() {
+                association.end(CloseReason::CoreStalled);
+            } else if association.controller.expires_at().is_some_and(|expiry| expiry <= now) {
+                association.end(CloseReason::KeepAlive);
+            }
         }
     }
 }

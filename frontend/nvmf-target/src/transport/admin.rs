@@ -6,26 +6,39 @@ use ashlar_backend::ReadData;
 use ashlar_nvme::fabrics::{self, PropertyCommand, PropertySize};
 use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS, FabricsType};
 use ashlar_nvme::sgl::DataPointer;
-use ashlar_nvme::{Cqe, Sqe, Status};
+use ashlar_nvme::{CommandId, Cqe, Sqe, Status};
 use ashlar_reactor::{IoBuf, first};
 
 use crate::backend::OpenBackend;
 use crate::controller::{AdminReply, Controller, PropertyEffect};
 use crate::io::DataPort;
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, SLICE_BYTES};
-use crate::transport::host_data::{CapsuleBytes, Completion, HostData, data_pointer};
+use crate::target::core_state::CoreState;
+use crate::target::teardown;
+use crate::transport::capsule::{CapsuleBytes, data_pointer};
+use crate::transport::host_data::{Completion, HostData};
 use crate::transport::queue::{CloseReason, IncomingCommand, Queue};
 use crate::transport::transfers::DigestCheck;
 
 impl<F: OpenBackend> Queue<F> {
-    pub(super) fn start_admin(self: &Rc<Self>, controller: Rc<Controller>, incoming: IncomingCommand<F>) {
+    pub(super) fn start_admin(
+        self: &Rc<Self>,
+        state: &Rc<CoreState<F>>,
+        controller: Rc<Controller>,
+        incoming: IncomingCommand<F>,
+    ) {
         if incoming.sqe.opcode == FABRICS {
-            return self.start_fabrics_admin(&controller, incoming);
+            return self.start_fabrics_admin(state, &controller, incoming);
         }
         ashlar_reactor::spawn_now(execute(controller, incoming));
     }
 
-    fn start_fabrics_admin(self: &Rc<Self>, controller: &Rc<Controller>, incoming: IncomingCommand<F>) {
+    fn start_fabrics_admin(
+        self: &Rc<Self>,
+        state: &Rc<CoreState<F>>,
+        controller: &Rc<Controller>,
+        incoming: IncomingCommand<F>,
+    ) {
         if is_authentication(&incoming.sqe) {
             return self.start_authentication(incoming);
         }
@@ -49,7 +62,7 @@ impl<F: OpenBackend> Queue<F> {
                     controller.property_set(command.ofst.get(), size, value)
                 });
                 if let Ok(PropertyEffect::Disabled | PropertyEffect::ShutDown) = effect {
-                    self.core.close_io_queues(&self.controller);
+                    teardown::start_reset(state, &self.controller);
                 }
                 running.complete(effect.err().unwrap_or(Status::SUCCESS));
             }
@@ -101,9 +114,10 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingC
     // Response data stays in memory until the host reads it, so limit how much any peer can request at once.
     let returns_data =
         DataDirection::of(sqe.opcode) == DataDirection::ControllerToHost && !pointer.is_empty();
-    let _permit = match returns_data {
-        true => Some(queue.admission.large.acquire(pointer.len().min(SLICE_BYTES) as usize).await),
-        false => None,
+    let _permit = if returns_data {
+        Some(queue.budgets.large.acquire(pointer.len().min(SLICE_BYTES) as usize).await)
+    } else {
+        None
     };
     let mut reply = match fetch_all(&sqe, pointer, &port).await {
         // An Abort may wait for a command on an I/O queue, and those close only after the admin queue. Cancel it on
@@ -147,7 +161,7 @@ async fn fetch_all<F: OpenBackend>(
 
 pub(super) async fn deliver_all<F: OpenBackend>(
     queue: &Queue<F>,
-    cid: ashlar_nvme::CommandId,
+    cid: CommandId,
     pointer: DataPointer,
     mut data: Vec<u8>,
     dw0: u32,
@@ -168,7 +182,7 @@ pub(super) async fn deliver_all<F: OpenBackend>(
     let used = data.chunks(slice_bytes).rposition(|slice| !is_zero(slice)).map_or(0, |last| last + 1);
     data.truncate(used * slice_bytes);
     data.shrink_to_fit();
-    let _held = queue.admission.large.charge(data.len().saturating_sub(slice_bytes));
+    let _held = queue.budgets.large.charge(data.len().saturating_sub(slice_bytes));
     for offset in (0..len).step_by(slice_bytes) {
         let bytes = slice_bytes.min(len - offset);
         let slice = data.get(offset..offset + bytes).map_or(ReadData::Zeroes, |slice| {

@@ -1,45 +1,18 @@
 //! Decides when an I/O command may start: once the backend's rate limits allow it (PROTOCOL Q2), and then once its
 //! queue may hold another buffer (NVME N14). A waiting command holds nothing that other queues need.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backend::Backend;
 use ashlar_nvme::Status;
-use ashlar_reactor::{FifoMutex, Notify, first};
+use ashlar_reactor::first;
 
 use crate::backend::OpenBackend;
 use crate::io::{DataPort, Request};
-use crate::target::core_state::NamespaceGuard;
-use crate::transport::budget::{Budget, BudgetPermit, HostAccount, buffer_bytes};
+use crate::target::namespaces::NamespaceGuard;
+use crate::transport::budget::{BudgetPermit, buffer_bytes};
 use crate::transport::host_data::HostData;
-use crate::transport::outbox::SMALL_BYTES;
 use crate::transport::queue::Queue;
-
-/// The admission state of one queue.
-pub(crate) struct Admission {
-    /// Separate budgets, so that small commands do not wait for large ones.
-    small: Budget,
-    pub(super) large: Budget,
-    /// In-capsule data of waiting commands.
-    backlog: Budget,
-    /// Held while waiting for a rate limit. Queues thus take turns, whatever their depth.
-    throttled: FifoMutex,
-    /// Notified when [`Queue::is_backlogged`] may have become false.
-    pub(super) backlog_changed: Notify,
-}
-
-impl Admission {
-    pub(super) fn new(host: &Rc<HostAccount>) -> Self {
-        let [small, large, backlog] = [host; 3].map(Budget::new);
-        Self { small, large, backlog, throttled: FifoMutex::new(), backlog_changed: Notify::new() }
-    }
-
-    #[inline]
-    fn budget(&self, bytes: usize) -> &Budget {
-        if bytes <= SMALL_BYTES { &self.small } else { &self.large }
-    }
-}
 
 /// What a command has to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,12 +30,12 @@ impl<F: OpenBackend> Queue<F> {
         request: &Request,
     ) -> Result<BudgetPermit<'_>, Blocked> {
         // Flushes and reservation commands need no buffer from the pool, and are not limited.
-        let Some(bytes) = request.data_bytes() else { return Ok(self.admission.small.charge(0)) };
-        if self.admission.throttled.is_locked() || !namespace.core().backend().try_admit(bytes) {
+        let Some(bytes) = request.data_bytes() else { return Ok(self.budgets.small.charge(0)) };
+        if self.budgets.throttled.is_locked() || !namespace.core().backend().try_admit(bytes) {
             return Err(Blocked::RateLimit);
         }
         let bytes = buffer_bytes(bytes as usize);
-        self.admission.budget(bytes).try_acquire(bytes).ok_or(Blocked::Budget)
+        self.budgets.for_size(bytes).try_acquire(bytes).ok_or(Blocked::Budget)
     }
 
     /// Continues after [`Self::try_admit`], and also returns the time spent waiting for rate limits.
@@ -74,14 +47,14 @@ impl<F: OpenBackend> Queue<F> {
         port: &HostData<'_, F>,
         blocked: Blocked,
     ) -> Result<(BudgetPermit<'_>, Duration), Status> {
-        let admission = &self.admission;
+        let budgets = &self.budgets;
         let bytes = request.data_bytes().unwrap_or(0);
-        let _capsule = admission.backlog.charge(port.copy_capsule());
+        let _capsule = budgets.backlog.charge(port.copy_capsule());
         let acquire = async {
             let mut throttled = Duration::ZERO;
             if blocked == Blocked::RateLimit {
                 let started = ashlar_reactor::now();
-                let _turn = admission.throttled.lock().await;
+                let _turn = budgets.throttled.lock().await;
                 // The commands of a closed queue must not use up the limit.
                 self.check_active()?;
                 let admitted = first(namespace.core().backend().admit(bytes), self.wait_closed()).await;
@@ -90,16 +63,16 @@ impl<F: OpenBackend> Queue<F> {
                 namespace.record_throttled(throttled);
             }
             let bytes = buffer_bytes(bytes as usize);
-            Ok((admission.budget(bytes).acquire(bytes).await, throttled))
+            Ok((budgets.for_size(bytes).acquire(bytes).await, throttled))
         };
         let permit = port.wait(acquire).await;
-        admission.backlog_changed.notify_all();
+        budgets.backlog_changed.notify_all();
         permit?
     }
 
     /// Returns whether the queue must stop receiving, because its waiting commands hold too much data. It continues
     /// while R2T data is outstanding, since they may be waiting for that command.
     pub(super) fn is_backlogged(&self) -> bool {
-        !self.admission.backlog.has_capacity(0) && !self.transfers.is_in_use() && !self.is_closed()
+        !self.budgets.backlog.has_capacity(0) && !self.transfers.is_in_use() && !self.is_closed()
     }
 }

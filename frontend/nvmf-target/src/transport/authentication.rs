@@ -10,14 +10,14 @@ use ashlar_auth::dhchap::{Authenticated, Authenticator, Event, Failure, Parties}
 use ashlar_nvme::fabrics::{self, AuthenticationCommand, ConnectResponse};
 use ashlar_nvme::opcode::{FABRICS, FabricsType};
 use ashlar_nvme::{Cntlid, Cqe, Status};
-use ashlar_reactor::{first, timeout};
+use ashlar_reactor::{Elapsed, first, timeout};
 
 use crate::backend::OpenBackend;
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, UNAUTHENTICATED_COMMANDS_MAX};
+use crate::target::core_context::CoreContext;
 use crate::target::core_state::CoreState;
-use crate::transport::handshake::{self, Capsule, Connect, HandshakeError, Input};
-use crate::transport::placement::PendingConnection;
-use crate::transport::queue::ConnectionParams;
+use crate::transport::handshake::{self, Capsule, Connect, ConnectionParams, HandshakeError, Input};
+use crate::transport::pending_connection::PendingConnection;
 
 /// What the response to Connect demands of the host (AUTHREQ).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,19 +28,31 @@ pub(crate) enum AuthenticationRequest {
     Concatenation,
 }
 
-/// Answers Connect with `cntlid` and a request to authenticate, and runs the transaction. Returns its result and the
-/// number of commands completed, including Connect. On failure, records the reason and closes the connection.
-/// Also returns `None` if the connection has served its purpose by generating a PSK.
-pub(crate) async fn authenticate<F: OpenBackend>(
+/// The response to the Connect of a host that must authenticate.
+pub(super) struct Challenge {
+    pub(super) parties: Parties,
+    pub(super) cntlid: Cntlid,
+    pub(super) request: AuthenticationRequest,
+}
+
+/// A transaction after which the connection may become a queue.
+pub(super) struct Success {
+    pub(super) authenticated: Authenticated,
+    /// Commands completed, including Connect.
+    pub(super) commands: u16,
+}
+
+/// Answers Connect with `challenge` and runs the transaction. Returns `None` if it has closed the connection: after a
+/// failure, which it records, or because the connection has served its purpose by generating a PSK.
+pub(super) async fn authenticate<F: OpenBackend>(
     state: &CoreState<F>,
     pending: &mut PendingConnection<F>,
-    parties: Parties,
-    cntlid: Cntlid,
-    request: AuthenticationRequest,
-) -> Option<(Authenticated, u16)> {
+    challenge: Challenge,
+) -> Option<Success> {
+    let Challenge { parties, cntlid, request } = challenge;
     let PendingConnection { stream, params, connect, surplus, peer, .. } = pending;
     let mut exchange = Exchange {
-        state,
+        core: &state.context,
         input: Input { stream, bytes: std::mem::take(surplus) },
         params: *params,
         connect,
@@ -51,8 +63,12 @@ pub(crate) async fn authenticate<F: OpenBackend>(
     let transaction =
         timeout(state.shared.limits.authentication_timeout, exchange.run(parties.clone(), cntlid, request));
     // An idle peer must not prevent the core from stopping.
-    let (failure, error) = match first(transaction, ashlar_reactor::stop_requested()).await {
-        Ok(Ok(Ok(authenticated))) => {
+    let Ok(result) = first(transaction, ashlar_reactor::stop_requested()).await else {
+        stream.shut_down();
+        return None;
+    };
+    let (failure, error) = match result {
+        Ok(Ok(authenticated)) => {
             state.shared.authentication.record_success();
             if let Some(key) = authenticated.generated.clone() {
                 state.acceptors.generated_keys.borrow_mut().insert(parties, key, ashlar_reactor::now());
@@ -64,26 +80,20 @@ pub(crate) async fn authenticate<F: OpenBackend>(
                 }
             }
             *surplus = exchange.input.bytes;
-            return Some((authenticated, exchange.commands));
+            return Some(Success { authenticated, commands: exchange.commands });
         }
-        Ok(Ok(Err(error @ HandshakeError::Violation(..)))) => (Failure::InvalidMessage, error),
-        Ok(Ok(Err(error))) if request == AuthenticationRequest::Concatenation => {
-            (Failure::TlsRequired, error)
-        }
-        Ok(Ok(Err(error))) => (Failure::Abandoned, error),
-        Ok(Err(_)) => (Failure::Timeout, HandshakeError::Disconnected),
-        Err(()) => {
-            stream.shut_down();
-            return None;
-        }
+        Ok(Err(error @ HandshakeError::Violation(..))) => (Failure::InvalidMessage, error),
+        Ok(Err(error)) if request == AuthenticationRequest::Concatenation => (Failure::TlsRequired, error),
+        Ok(Err(error)) => (Failure::Abandoned, error),
+        Err(Elapsed) => (Failure::Timeout, HandshakeError::Disconnected),
     };
-    state.record_authentication_failure(&parties, *peer, exchange.failure.unwrap_or(failure));
+    state.context.record_authentication_failure(&parties, *peer, exchange.failure.unwrap_or(failure));
     handshake::reject(stream, error).await;
     None
 }
 
-struct Exchange<'a, F: OpenBackend> {
-    state: &'a CoreState<F>,
+struct Exchange<'a> {
+    core: &'a CoreContext,
     input: Input<'a>,
     params: ConnectionParams,
     connect: &'a Connect,
@@ -93,7 +103,7 @@ struct Exchange<'a, F: OpenBackend> {
     failure: Option<Failure>,
 }
 
-impl<F: OpenBackend> Exchange<'_, F> {
+impl Exchange<'_> {
     async fn run(
         &mut self,
         parties: Parties,
@@ -118,7 +128,7 @@ impl<F: OpenBackend> Exchange<'_, F> {
             let mut event = None;
             match Request::parse(&capsule) {
                 Ok(Request::Send(message)) => {
-                    let sent = self.state.process_message(self.peer, authenticator, message.to_vec()).await;
+                    let sent = self.core.process_message(self.peer, authenticator, message.to_vec()).await;
                     (authenticator, event) = sent.map_err(|failure| {
                         self.failure = Some(failure);
                         HandshakeError::Disconnected
@@ -156,9 +166,10 @@ impl<F: OpenBackend> Exchange<'_, F> {
     fn advance_sqhd(&mut self) -> u16 {
         self.commands += 1;
         let command = &self.connect.command;
-        match command.attributes().disable_flow_control() {
-            true => Cqe::SQHD_DISABLED,
-            false => self.commands % command.sqsize.get().saturating_add(1),
+        if command.attributes().disable_flow_control() {
+            Cqe::SQHD_DISABLED
+        } else {
+            self.commands % command.sqsize.get().saturating_add(1)
         }
     }
 }
@@ -191,7 +202,7 @@ pub(super) fn next_message(authenticator: &mut Authenticator, length: u32) -> (V
     (message, event)
 }
 
-impl<F: OpenBackend> CoreState<F> {
+impl CoreContext {
     /// Processes the data of an Authentication Send on a worker thread, with the keys that are valid now.
     pub(super) async fn process_message(
         &self,
@@ -200,7 +211,7 @@ impl<F: OpenBackend> CoreState<F> {
         message: Vec<u8>,
     ) -> Result<(Authenticator, Option<Event>), Failure> {
         let (policy, algorithms) = {
-            let inventory = self.inventory.borrow();
+            let inventory = self.inventory();
             let policy = inventory.security(&authenticator.parties().subsystem).cloned().unwrap_or_default();
             (policy, Arc::clone(&inventory.dhchap_algorithms))
         };

@@ -11,11 +11,12 @@ use ashlar_reactor::stages::{self, Direction, Stage};
 
 use crate::backend::OpenBackend;
 use crate::io::{self, Arrival, Fence, FusedRequest, NamespaceScope, Pairing, Request, Ticket, Transfer};
-use crate::target::core_state::{NamespaceGuard, ServedNamespace};
 use crate::target::metrics::Operation;
+use crate::target::namespaces::{NamespaceGuard, ServedNamespace};
 use crate::transport::admission::Blocked;
+use crate::transport::capsule::{CapsuleBytes, CapsuleData, data_pointer};
 use crate::transport::error_reports::CommandLocation;
-use crate::transport::host_data::{CapsuleBytes, CapsuleData, Completion, HostData, data_pointer};
+use crate::transport::host_data::{Completion, HostData};
 use crate::transport::queue::{FirstHalf, IncomingCommand, Queue, RunningCommand};
 use crate::transport::transfers::DigestCheck;
 
@@ -230,8 +231,8 @@ async fn execute_pair<F: OpenBackend>(
     let second = (second.running, second.capsule.bytes);
     let statuses = match checked {
         Err(statuses) => {
-            queue.count_rejection(locations.0, statuses.0);
-            queue.count_rejection(locations.1, statuses.1);
+            queue.count_rejection(locations.0.nsid, statuses.0);
+            queue.count_rejection(locations.1.nsid, statuses.1);
             statuses
         }
         Ok(PreparedPair { namespace, request, ticket, pointers }) => {

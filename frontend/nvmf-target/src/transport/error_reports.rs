@@ -17,7 +17,7 @@ const REPORTS_MAX: u32 = 16;
 /// The namespace and starting LBA of a command.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommandLocation {
-    nsid: Nsid,
+    pub(super) nsid: Nsid,
     lba: Lba,
 }
 
@@ -27,19 +27,10 @@ impl CommandLocation {
     }
 }
 
-impl<F: OpenBackend> Queue<F> {
-    /// Counts a command that was rejected before execution.
-    pub(super) fn count_rejection(&self, location: CommandLocation, status: Status) {
-        if let Some(served) = self.subsystem.namespace(location.nsid) {
-            served.record_rejection(status);
-        }
-    }
-}
-
 impl<F: OpenBackend> RunningCommand<F> {
     /// Fails a command without executing it.
     pub(super) fn reject(self, location: CommandLocation, status: Status) {
-        self.queue.count_rejection(location, status);
+        self.queue.count_rejection(location.nsid, status);
         self.report(location, status);
         self.complete(status);
     }

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use ashlar_auth::Violation;
+use ashlar_auth::dhchap::Parties;
 use ashlar_nvme::digest::{crc32c, matches};
 use ashlar_nvme::fabrics::{self, ConnectCommand, ConnectData};
 use ashlar_nvme::opcode::{FABRICS, FabricsType};
@@ -13,12 +15,11 @@ use ashlar_nvme::pdu::{
     IcResp, Pda, PduKind, PduLayout, Phase, TermReq,
 };
 use ashlar_nvme::sgl::DataPointer;
-use ashlar_nvme::{CommandId, Cqe, Sqe, Status, Wire};
+use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status, Wire};
 use ashlar_reactor::net::{Gather, MaybeTlsStream};
 use ashlar_reactor::timeout;
 
 use crate::limits::{ADMIN_IN_CAPSULE_BYTES, IN_CAPSULE_BYTES, R2TS_PER_COMMAND, SLICE_BYTES};
-use crate::transport::queue::ConnectionParams;
 use crate::transport::transfers::DigestCheck;
 
 /// Time allowed for the peer to read the final PDU before the connection is closed.
@@ -30,6 +31,28 @@ pub(crate) struct Connect {
     pub(crate) cid: CommandId,
     pub(crate) command: ConnectCommand,
     pub(crate) data: Box<ConnectData>,
+}
+
+impl Connect {
+    pub(crate) fn qid(&self) -> Qid {
+        Qid(self.command.qid.get())
+    }
+
+    /// Returns `None` if either NQN is invalid.
+    pub(crate) fn parties(&self) -> Option<Parties> {
+        Some(Parties { host: self.data.host().ok()?, subsystem: self.data.subsystem().ok()? })
+    }
+}
+
+/// Connection parameters negotiated by ICReq, ICResp and Connect.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ConnectionParams {
+    /// Validation rules for incoming PDUs.
+    pub(crate) rules: HeaderRules,
+    /// Framing of outgoing PDUs.
+    pub(crate) framing: Framing,
+    /// R2Ts that a command may have outstanding.
+    pub(crate) r2ts_max: usize,
 }
 
 /// Result of a successful handshake.
@@ -174,10 +197,7 @@ pub(crate) async fn negotiate(
     let capsule = input.capsule(&rules).await?;
     let connect = connect(&capsule)
         .map_err(|status| HandshakeError::Rejected(framing, Cqe::new(capsule.sqe.command_id(), 0, status)))?;
-    let in_capsule_max = match connect.command.qid.get() {
-        0 => ADMIN_IN_CAPSULE_BYTES,
-        _ => IN_CAPSULE_BYTES,
-    };
+    let in_capsule_max = if connect.qid().is_admin() { ADMIN_IN_CAPSULE_BYTES } else { IN_CAPSULE_BYTES };
     let r2ts_max = usize::try_from(requested.r2t_max).unwrap_or(usize::MAX).min(R2TS_PER_COMMAND);
     let params = ConnectionParams { rules: HeaderRules { in_capsule_max, ..rules }, framing, r2ts_max };
     Ok(Handshake { params, connect, surplus: input.bytes })
@@ -226,7 +246,9 @@ pub(super) async fn respond(
     let mut pdus = Vec::new();
     let mut append = |bytes: &[u8], digest: DigestUse, padding: u8| {
         pdus.extend_from_slice(bytes);
-        pdus.extend(digest.is_on().then(|| crc32c(bytes).to_le_bytes()).into_iter().flatten());
+        if digest.is_on() {
+            pdus.extend(crc32c(bytes).to_le_bytes());
+        }
         pdus.resize(pdus.len() + usize::from(padding), 0);
     };
     if !data.is_empty() {

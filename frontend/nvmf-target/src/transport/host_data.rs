@@ -1,15 +1,14 @@
 //! Data transfer for one command: in-capsule data or R2T from the host, C2HData to the host (NVME N1, N5, N14).
 
 use std::cell::Cell;
+use std::future::Future;
 use std::time::Duration;
 
 use ashlar_backend::{CancelToken, ReadData, WriteData};
-use ashlar_nvme::command::Psdt;
-use ashlar_nvme::opcode::DataDirection;
 use ashlar_nvme::pdu::data::Last;
 use ashlar_nvme::reservation::Issuer;
 use ashlar_nvme::sgl::DataPointer;
-use ashlar_nvme::{CommandId, Sqe, Status};
+use ashlar_nvme::{CommandId, Status};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
 
@@ -18,74 +17,9 @@ use crate::controller::connect::FlowControl;
 use crate::io::{DataPort, Ticket};
 use crate::limits::{R2TS_PER_COMMAND, SLICE_BYTES};
 use crate::transport::budget::{BudgetPermit, buffer_bytes};
+use crate::transport::capsule::CapsuleBytes;
 use crate::transport::queue::Queue;
-use crate::transport::transfers::{DigestCheck, TransferStatus, Ttag};
-
-/// In-capsule data of a command.
-#[derive(Debug)]
-pub(crate) enum CapsuleBytes {
-    /// No data.
-    None,
-    /// Contiguous data, still in the receive buffer.
-    Received(ReceivedBuf),
-    /// Data copied or reassembled into a separate buffer.
-    Buffer(IoBuf),
-}
-
-impl CapsuleBytes {
-    pub(crate) fn len(&self) -> u32 {
-        match self {
-            CapsuleBytes::None => 0,
-            CapsuleBytes::Received(received) => received.len() as u32,
-            CapsuleBytes::Buffer(buffer) => buffer.len() as u32,
-        }
-    }
-
-    /// Keeps only the data that `pointer` refers to, so that long-running commands do not pin scarce receive buffers.
-    #[inline]
-    fn trim_to(self, pointer: DataPointer) -> CapsuleBytes {
-        match (pointer, self) {
-            (DataPointer::InCapsule { offset, len }, CapsuleBytes::Received(received)) => {
-                CapsuleBytes::Received(received.slice(0..(offset + len) as usize).unwrap_or(received))
-            }
-            (DataPointer::InCapsule { .. }, owned) => owned,
-            _ => CapsuleBytes::None,
-        }
-    }
-
-    /// Copies the data out of the receive buffer, if it is still there.
-    pub(crate) fn into_owned(self) -> CapsuleBytes {
-        match self {
-            CapsuleBytes::Received(received) => {
-                let mut buffer = IoBuf::heap(received.len());
-                buffer.copy_from_slice(&received);
-                CapsuleBytes::Buffer(buffer)
-            }
-            owned => owned,
-        }
-    }
-}
-
-/// In-capsule data with the outcome of its digest.
-#[derive(Debug)]
-pub(crate) struct CapsuleData {
-    pub(crate) bytes: CapsuleBytes,
-    pub(crate) digest: DigestCheck,
-}
-
-impl CapsuleData {
-    pub(crate) const NONE: CapsuleData =
-        CapsuleData { bytes: CapsuleBytes::None, digest: DigestCheck::Passed };
-}
-
-/// Parses a command's data pointer. A command without data may leave its descriptor empty.
-pub(crate) fn data_pointer(sqe: &Sqe, capsule_bytes: u32) -> Result<DataPointer, Status> {
-    let without_data = DataDirection::of(sqe.opcode) == DataDirection::None;
-    if without_data && sqe.dptr.length.get() == 0 && sqe.psdt()? != Psdt::Prp {
-        return Ok(DataPointer::None);
-    }
-    DataPointer::parse(sqe, capsule_bytes)
-}
+use crate::transport::transfers::{TransferStatus, Ttag};
 
 /// Whether the data PDUs have already completed the command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -166,21 +100,16 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         capsule: CapsuleBytes,
         to_host: u32,
     ) -> Self {
-        let completion = Cell::new(Completion::NeedsResponse);
-        let success = Cell::new(queue.flow_control);
-        let window = Cell::new(R2tWindow::EMPTY);
-        let capsule = Cell::new(capsule.trim_to(pointer));
-        let backend_ns = Cell::new(0);
         Self {
             queue,
             cid,
             pointer,
-            capsule,
+            capsule: Cell::new(capsule.trim_to(pointer)),
             to_host,
-            completion,
-            success,
-            window,
-            backend_ns,
+            completion: Cell::new(Completion::NeedsResponse),
+            success: Cell::new(queue.flow_control),
+            window: Cell::new(R2tWindow::EMPTY),
+            backend_ns: Cell::new(0),
             ticket: Ticket::default(),
         }
     }
@@ -301,7 +230,7 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         let offset = window.next;
         let opened = queue.transfers.open(self.cid, offset, buffer, permit);
         let ttag = opened.ok_or(Status::INTERNAL_ERROR)?;
-        queue.admission.backlog_changed.notify_all();
+        queue.budgets.backlog_changed.notify_all();
         window.push(ttag, len);
         self.window.set(window);
         queue.outbox.r2t(self.cid, ttag.0, offset, len).map_err(|_| Status::ABORTED_SQ_DELETION)
@@ -341,7 +270,7 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
     }
 
     fn try_reserve_slice(&self) -> Option<impl Sized> {
-        self.queue.admission.large.try_acquire(SLICE_BYTES as usize)
+        self.queue.budgets.large.try_acquire(SLICE_BYTES as usize)
     }
 
     fn backend_started(&self) {

@@ -1,50 +1,35 @@
-//! Queue placement: validates a Connect, authenticates the host, and moves the connection, with any bytes already
-//! received, to the core with the fewest queues (NVME N6, N14, N20).
+//! Queue placement: has a Connect screened and its host authenticated, and moves the connection, with any bytes
+//! already received, to the core with the fewest queues (NVME N6, N14, N20).
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_auth::dhchap::{Failure, Parties};
-use ashlar_auth::{Credentials, Requirement, Violation};
+use ashlar_auth::Credentials;
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
-use ashlar_nvme::{Cntlid, Cqe, Nqn, Qid, Status, redact_host_nqn};
-use ashlar_reactor::net::{DetachedStream, MaybeTlsStream};
+use ashlar_nvme::{Cntlid, Cqe, Qid, Status, redact_host_nqn};
+use ashlar_reactor::net::DetachedStream;
 
 use crate::backend::OpenBackend;
-use crate::controller::connect::{self, AdminAdmission, ConnectRejection, IoQueueAdmission};
+use crate::controller::connect::{AdminAdmission, ConnectRejection, IoQueueAdmission};
 use crate::controller::{
-    Access, Controller, ControllerKind, ControllerSettings, ControllerShared, ControllerState,
+    Access, Controller, ControllerKind, ControllerSettings, ControllerShared, ControllerState, Host,
 };
-use crate::inventory::Portal;
-use crate::limits::CONNECT_GRACE_PERIOD;
-use crate::target::association::{Association, HostSlot, IoQueueCores, RemoteQueues, SubsystemHealth};
+use crate::target::association::{Association, IoQueueCores};
 use crate::target::core_state::{CoreState, Lifecycle};
+use crate::target::health::SubsystemHealth;
+use crate::target::hosts::HostSlot;
+use crate::target::remote_queues::RemoteQueues;
 use crate::target::reservations::BackendPersistence;
 use crate::target::shared::QueueKind;
-use crate::transport::accept::ConnectionSlot;
-use crate::transport::authentication::{self, AuthenticationRequest};
 use crate::transport::binding::TCP_BINDING;
-use crate::transport::handshake::{self, Connect, HandshakeError};
-use crate::transport::queue::{ConnectionParams, Queue, QueueParts, QueueRole};
-use crate::transport::tasks;
-
-/// A connection that has sent Connect and awaits placement.
-pub(crate) struct PendingConnection<F: OpenBackend> {
-    pub(crate) stream: MaybeTlsStream,
-    /// The names in the PSK identity, if the connection uses TLS.
-    pub(crate) identity: Option<Parties>,
-    pub(crate) credentials: Credentials,
-    pub(crate) params: ConnectionParams,
-    pub(crate) connect: Connect,
-    pub(crate) surplus: Vec<u8>,
-    pub(crate) portal: Portal,
-    pub(crate) local: SocketAddr,
-    pub(crate) peer: SocketAddr,
-    pub(crate) slot: ConnectionSlot<F>,
-}
+use crate::transport::handshake::{self, Connect, ConnectionParams, HandshakeError};
+use crate::transport::pending_connection::PendingConnection;
+use crate::transport::queue::{Queue, QueueParts, QueueRole};
+use crate::transport::screening::{self, Screened};
+use crate::transport::{authentication, tasks};
 
 /// The connection state sent to the destination core.
 struct Handoff {
@@ -66,18 +51,19 @@ struct Answered {
     commands: u16,
 }
 
-/// A Connect that passed the checks that need no controller.
-struct Screened {
-    /// `None` for an I/O queue.
-    admin: Option<AdminAdmission>,
-    /// If the host must authenticate: its names, and the controller ID and request with which to answer.
-    challenge: Option<(Parties, Cntlid, AuthenticationRequest)>,
+/// Why a connection did not become a queue.
+struct PlacementError {
+    /// `None` if the connection was lost on the way to another core.
+    socket: Option<DetachedStream>,
+    rejection: ConnectRejection,
 }
 
-/// A connection that the destination core rejected and handed back.
-struct RejectedConnection {
-    socket: DetachedStream,
-    rejection: ConnectRejection,
+impl PlacementError {
+    const LOST: Self = Self { socket: None, rejection: ConnectRejection::BUSY };
+
+    fn new(socket: DetachedStream, rejection: ConnectRejection) -> Self {
+        Self { socket: Some(socket), rejection }
+    }
 }
 
 /// Turns the connection into a queue, or rejects it.
@@ -96,31 +82,33 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
         let field = StatusField::new(rejection.status, rejection.retry());
         HandshakeError::Rejected(framing, Cqe::with_field(connect.cid, 0, field).with_dw0(rejection.dw0))
     };
-    let Screened { admin, challenge } = match screen(state, &pending).await {
+    let Screened { admin, challenge } = match screening::screen(state, &pending).await {
         Ok(screened) => screened,
         Err(rejection) => return handshake::reject(&pending.stream, rejected(rejection)).await,
     };
     let mut answered = None;
-    if let Some((parties, cntlid, request)) = challenge {
-        let authenticated = authentication::authenticate(state, &mut pending, parties, cntlid, request).await;
-        let Some((authenticated, commands)) = authenticated else { return };
-        pending.credentials.dhchap = Some(authenticated.key);
-        answered = Some(Answered { cntlid, commands });
+    if let Some(challenge) = challenge {
+        let cntlid = challenge.cntlid;
+        let Some(success) = authentication::authenticate(state, &mut pending, challenge).await else {
+            return;
+        };
+        pending.credentials.dhchap = Some(success.authenticated.key);
+        answered = Some(Answered { cntlid, commands: success.commands });
     }
     let PendingConnection { stream, credentials, params, connect, surplus, local, peer, slot, .. } = pending;
-    let outcome = match stream.detach() {
+    let (stream, rejection) = match stream.detach() {
         Ok(socket) => {
             let handoff = Handoff { socket, params, connect, surplus, local, peer, credentials, answered };
             let placed = match admin {
                 Some(admission) => place_admin(state, handoff, admission).await,
                 None => place_io(state, handoff).await,
             };
-            placed.map_err(|(socket, rejection)| (socket.map(DetachedStream::attach), rejection))
+            let Err(error) = placed else { return slot.keep() };
+            (error.socket.map(DetachedStream::attach), error.rejection)
         }
         // Not expected: this fails only if the stream has I/O in flight.
-        Err(stream) => Err((Some(stream), ConnectRejection::BUSY)),
+        Err(stream) => (Some(stream), ConnectRejection::BUSY),
     };
-    let Err((stream, rejection)) = outcome else { return slot.keep() };
     let error = rejected(rejection);
     if let Some(stream) = stream {
         // Once Connect has been answered, only closing the connection can make the host retry.
@@ -129,103 +117,14 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
     }
 }
 
-/// Validates a Connect against the inventory and the security policy. Takes no controller ID and no queue ID.
-async fn screen<F: OpenBackend>(
-    state: &Rc<CoreState<F>>,
-    pending: &PendingConnection<F>,
-) -> Result<Screened, ConnectRejection> {
-    let PendingConnection { connect: Connect { command, data, .. }, portal, credentials, .. } = pending;
-    let is_admin = Qid(command.qid.get()).is_admin();
-    if !is_admin && portal.discovery_only {
-        return Err(ConnectRejection::UNKNOWN_CONTROLLER);
-    }
-    let named =
-        data.host().ok().zip(data.subsystem().ok()).map(|(host, subsystem)| Parties { host, subsystem });
-    if let Some(identity) = pending.identity.as_ref().filter(|&identity| Some(identity) != named.as_ref()) {
-        state.record_authentication_failure(identity, pending.peer, Failure::TlsIdentity);
-        return Err(ConnectRejection::status(Status::CONNECT_INVALID_HOST));
-    }
-    let check = || {
-        let inventory = Arc::clone(&state.inventory.borrow());
-        let admin = is_admin.then(|| connect::check_admin(command, data, &inventory, portal)).transpose()?;
-        // Placement rejects an I/O Connect with invalid or unknown names.
-        let violation = named.clone().and_then(|parties| {
-            let policy = inventory.security(&parties.subsystem).cloned().unwrap_or_default();
-            let violation = match portal.tls {
-                Requirement::Required if credentials.tls.is_none() => Violation::TlsRequired,
-                _ => policy.check(&parties.host, credentials).err()?,
-            };
-            let request = match violation {
-                Violation::NotAuthenticated => Ok(AuthenticationRequest::Transaction),
-                Violation::TlsRequired if is_admin && policy.allows_concatenation(&parties.host) => {
-                    Ok(AuthenticationRequest::Concatenation)
-                }
-                _ => Err(violation),
-            };
-            Some((parties, request))
-        });
-        Ok::<_, ConnectRejection>((admin, violation))
-    };
-    let mut checked = check();
-    let unknown = [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS];
-    if matches!(&checked, Err(rejection) if unknown.contains(&rejection.status))
-        || matches!(checked, Ok((_, Some((_, Err(Violation::NoKey))))))
-    {
-        ashlar_reactor::sleep(CONNECT_GRACE_PERIOD).await;
-        checked = check();
-    }
-    match checked? {
-        (admin, None) => Ok(Screened { admin, challenge: None }),
-        (admin, Some((parties, Ok(request)))) => {
-            let cntlid = propose_cntlid(state, pending, parties.subsystem.clone()).await?;
-            Ok(Screened { admin, challenge: Some((parties, cntlid, request)) })
-        }
-        (_, Some((parties, Err(violation)))) => {
-            state.record_authentication_failure(&parties, pending.peer, violation.into());
-            // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
-            let invalid_host = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
-            Err(if is_admin { invalid_host } else { ConnectRejection::UNKNOWN_CONTROLLER })
-        }
-    }
-}
-
-/// Returns the controller ID for a host that has yet to authenticate: that of the existing controller for an I/O
-/// queue, or one that is unused now. It is not reserved, so that unauthenticated hosts cannot exhaust the IDs.
-async fn propose_cntlid<F: OpenBackend>(
-    state: &Rc<CoreState<F>>,
-    pending: &PendingConnection<F>,
-    subsystem: Nqn,
-) -> Result<Cntlid, ConnectRejection> {
-    let Connect { command, data, .. } = pending.connect.clone();
-    let proposed = if Qid(command.qid.get()).is_admin() {
-        let core = state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(pending.local));
-        state.shared.connection_counts.unassign(QueueKind::Admin, core);
-        state.shared.run_on(core, move |remote_state: Rc<CoreState<F>>| async move {
-            remote_state.next_cntlid(&subsystem).ok_or(ConnectRejection::BUSY)
-        })
-    } else {
-        let cntlid = data.controller();
-        let credentials = pending.credentials.clone();
-        state.shared.run_on(state.shared.owner_of(cntlid), move |remote_state: Rc<CoreState<F>>| async move {
-            let association = remote_state.association(&(subsystem, cntlid));
-            let association = association.ok_or(ConnectRejection::UNKNOWN_CONTROLLER)?;
-            association.check(&command, &data, &credentials).map(|()| cntlid)
-        })
-    };
-    proposed.await.ok().flatten().unwrap_or(Err(ConnectRejection::BUSY))
-}
-
-/// Result of placement. The error has no socket if the connection was lost on the way to another core.
-type PlacementResult = Result<(), (Option<DetachedStream>, ConnectRejection)>;
-
 async fn place_admin<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     handoff: Handoff,
     admission: AdminAdmission,
-) -> PlacementResult {
-    let host = HostSlot::new(admission.kind, (&admission.host_nqn, handoff.peer), &handoff.credentials);
-    if !state.acquire_host_slot(&host) {
-        return Err((Some(handoff.socket), ConnectRejection::BUSY));
+) -> Result<(), PlacementError> {
+    let host = HostSlot::new(admission.kind, &admission.host_nqn, handoff.peer, &handoff.credentials);
+    if !state.hosts.acquire_slot(&host, &state.shared.limits) {
+        return Err(PlacementError::new(handoff.socket, ConnectRejection::BUSY));
     }
     let counts = &state.shared.connection_counts;
     let core = match handoff.answered {
@@ -240,34 +139,29 @@ async fn place_admin<F: OpenBackend>(
         move |remote_state: Rc<CoreState<F>>| async move { open_admin(&remote_state, handoff, admission) };
     let outcome = match state.shared.run_on(core, open).await {
         Ok(Some(outcome)) => outcome,
-        Ok(None) | Err(_) => Err(None),
+        Ok(None) | Err(_) => Err(PlacementError::LOST),
     };
-    match outcome {
-        Ok(()) => Ok(()),
-        Err(returned) => {
-            counts.unassign(QueueKind::Admin, core);
-            state.release_host_slot(&host);
-            Err(returned.map_or((None, ConnectRejection::BUSY), |returned| {
-                (Some(returned.socket), returned.rejection)
-            }))
-        }
+    if outcome.is_err() {
+        counts.unassign(QueueKind::Admin, core);
+        state.hosts.release_slot(&host);
     }
+    outcome
 }
 
 fn open_admin<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     handoff: Handoff,
     admission: AdminAdmission,
-) -> Result<(), Option<RejectedConnection>> {
+) -> Result<(), PlacementError> {
     let Handoff { socket, params, connect, surplus, local, peer, credentials, answered } = handoff;
-    let busy = |socket| Err(Some(RejectedConnection { socket, rejection: ConnectRejection::BUSY }));
+    let busy = |socket| Err(PlacementError::new(socket, ConnectRejection::BUSY));
     let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
         admission;
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(socket);
     }
     // The policy may have changed since the accepting core checked it. The host's next attempt meets the new one.
-    if !state.inventory.borrow().accepts(&subsystem, &host_nqn, &credentials) {
+    if !state.context.inventory().accepts(&subsystem, &host_nqn, &credentials) {
         return busy(socket);
     }
     let cntlid = answered.map(|answered| answered.cntlid).or_else(|| state.next_cntlid(&subsystem));
@@ -277,8 +171,8 @@ fn open_admin<F: OpenBackend>(
     let Some(namespaces) = state.subsystem(&subsystem) else { return busy(socket) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
-    let host = (host_nqn, host_id, permission);
-    let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.id, cores));
+    let host = Host { nqn: host_nqn, id: host_id, permission };
+    let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.context.id, cores));
     let persistence = BackendPersistence {
         state: Rc::downgrade(state),
         subsystem: shared.subsystem.clone(),
@@ -294,7 +188,7 @@ fn open_admin<F: OpenBackend>(
     let controller = Controller::new(
         Arc::clone(&shared),
         ControllerSettings {
-            inventory: Arc::clone(&state.inventory.borrow()),
+            inventory: Arc::clone(&state.context.inventory()),
             kato_ms,
             binding: TCP_BINDING,
             local_address: local,
@@ -307,10 +201,10 @@ fn open_admin<F: OpenBackend>(
     // The accepting core may have validated the Connect before the host's access was revoked.
     if controller.access() == Access::Revoked {
         let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
-        return Err(Some(RejectedConnection { socket, rejection }));
+        return Err(PlacementError::new(socket, rejection));
     }
     let queue = Queue::new(QueueParts {
-        core: Rc::clone(state),
+        core: Rc::clone(&state.context),
         controller: Arc::clone(&shared),
         subsystem: namespaces,
         role: QueueRole::Admin(Rc::clone(&controller)),
@@ -337,13 +231,13 @@ fn open_admin<F: OpenBackend>(
     Ok(())
 }
 
-async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> PlacementResult {
+async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> Result<(), PlacementError> {
     let command = handoff.connect.command;
     let data = handoff.connect.data.clone();
     let cntlid = data.controller();
-    let qid = Qid(command.qid.get());
+    let qid = handoff.connect.qid();
     let Ok(subsystem) = data.subsystem() else {
-        return Err((Some(handoff.socket), ConnectRejection::invalid(InvalidParameter::SUBNQN)));
+        return Err(PlacementError::new(handoff.socket, ConnectRejection::invalid(InvalidParameter::SUBNQN)));
     };
     let owner = state.shared.owner_of(cntlid);
     let admit = move |remote_state: Rc<CoreState<F>>| async move {
@@ -358,9 +252,9 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     let (controller, admission) = match admitted {
         Ok(admitted) => admitted,
-        Err(rejection) => return Err((Some(handoff.socket), rejection)),
+        Err(rejection) => return Err(PlacementError::new(handoff.socket, rejection)),
     };
-    state.add_host_path(&controller);
+    state.hosts.add_path(&controller);
     let counts = &state.shared.connection_counts;
     let core = state.shared.assign_core(QueueKind::Io, state.acceptors.nic_node(handoff.local));
     let key = controller.key();
@@ -369,7 +263,7 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     let outcome = match state.shared.run_on(core, open).await {
         Ok(Some(outcome)) => outcome,
-        Ok(None) | Err(_) => Err(None),
+        Ok(None) | Err(_) => Err(PlacementError::LOST),
     };
     let placed_on = outcome.is_ok().then_some(core);
     let finish = move |remote_state: Rc<CoreState<F>>| async move {
@@ -379,15 +273,10 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
         }
     };
     let _stopped = state.shared.run_on(owner, finish).await;
-    match outcome {
-        Ok(()) => Ok(()),
-        Err(returned) => {
-            counts.unassign(QueueKind::Io, core);
-            Err(returned.map_or((None, ConnectRejection::BUSY), |returned| {
-                (Some(returned.socket), returned.rejection)
-            }))
-        }
+    if outcome.is_err() {
+        counts.unassign(QueueKind::Io, core);
     }
+    outcome
 }
 
 fn open_io<F: OpenBackend>(
@@ -395,22 +284,21 @@ fn open_io<F: OpenBackend>(
     handoff: Handoff,
     controller: Arc<ControllerShared>,
     admission: IoQueueAdmission,
-) -> Result<(), Option<RejectedConnection>> {
+) -> Result<(), PlacementError> {
     let Handoff { socket, params, connect, surplus, peer, credentials, answered, .. } = handoff;
-    let namespaces = state.subsystem(&controller.subsystem);
+    let unknown = |socket| Err(PlacementError::new(socket, ConnectRejection::UNKNOWN_CONTROLLER));
     // The association may have ended while the connection was being moved.
-    let Some(namespaces) = namespaces.filter(|_| {
-        state.lifecycle.get() == Lifecycle::Running && controller.state() == ControllerState::Ready
-    }) else {
-        return Err(Some(RejectedConnection { socket, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
-    };
-    if !state.inventory.borrow().accepts(&controller.subsystem, &controller.host_nqn, &credentials) {
+    if state.lifecycle.get() != Lifecycle::Running || controller.state() != ControllerState::Ready {
+        return unknown(socket);
+    }
+    let Some(namespaces) = state.subsystem(&controller.subsystem) else { return unknown(socket) };
+    if !state.context.inventory().accepts(&controller.subsystem, &controller.host_nqn, &credentials) {
         // The controller is about to end for the same reason. The host may retry with a new one.
-        return Err(Some(RejectedConnection { socket, rejection: ConnectRejection::UNKNOWN_CONTROLLER }));
+        return unknown(socket);
     }
     let IoQueueAdmission { qid, entries, flow_control } = admission;
     let queue = Queue::new(QueueParts {
-        core: Rc::clone(state),
+        core: Rc::clone(&state.context),
         controller,
         subsystem: namespaces,
         role: QueueRole::Io,
@@ -445,5 +333,5 @@ fn start<F: OpenBackend>(
         // Cannot fail: the outbox is new and empty.
         let _ = queue.outbox.response(Cqe::new(connect.cid, sqhd, Status::SUCCESS).with_dw0(granted.0));
     }
-    tasks::start(queue, surplus);
+    tasks::start(state, queue, surplus);
 }

@@ -11,41 +11,29 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_auth::Credentials;
+use ashlar_auth::dhchap::{Authenticator, Failure, Parties};
+use ashlar_auth::{Credentials, Violation};
 use ashlar_backend::CancelToken;
-use ashlar_nvme::command::FusedOperation;
-use ashlar_nvme::opcode::{AdminOpcode, DataDirection, FABRICS};
-use ashlar_nvme::pdu::header::Framing;
-use ashlar_nvme::pdu::{HeaderError, HeaderRules};
-use ashlar_nvme::{CommandId, Cqe, Qid, Sqe, Status};
+use ashlar_nvme::opcode::AdminOpcode;
+use ashlar_nvme::pdu::HeaderError;
+use ashlar_nvme::{CommandId, Cqe, Nsid, Qid, Sqe, Status};
 use ashlar_reactor::net::{MaybeTlsStream, TcpStatus};
 use ashlar_reactor::{Instant, Notify};
 
 use crate::backend::OpenBackend;
 use crate::controller::connect::FlowControl;
-use crate::controller::{Aborted, Controller, ControllerShared, ControllerState};
+use crate::controller::{Aborted, Controller, ControllerShared};
 use crate::io::Pairing;
 use crate::target::black_hole::Detector;
-use crate::target::core_state::{CoreState, SubsystemCore};
+use crate::target::core_context::CoreContext;
+use crate::target::namespaces::SubsystemCore;
 use crate::transport::aborts::Aborts;
-use crate::transport::admission::Admission;
+use crate::transport::capsule::CapsuleData;
 use crate::transport::cids::LiveCids;
-use crate::transport::error_reports::CommandLocation;
-use crate::transport::host_data::CapsuleData;
+use crate::transport::handshake::ConnectionParams;
 use crate::transport::outbox::Outbox;
-use crate::transport::reauthentication::Reauthentication;
+use crate::transport::queue_budgets::QueueBudgets;
 use crate::transport::transfers::Transfers;
-
-/// Connection parameters negotiated by ICReq, ICResp and Connect.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ConnectionParams {
-    /// Validation rules for incoming PDUs.
-    pub(crate) rules: HeaderRules,
-    /// Framing of outgoing PDUs.
-    pub(crate) framing: Framing,
-    /// R2Ts that a command may have outstanding.
-    pub(crate) r2ts_max: usize,
-}
 
 /// The reason for closing a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +79,7 @@ pub(crate) struct IncomingCommand<F: OpenBackend> {
 
 /// An admin or I/O queue and its TCP connection.
 pub(crate) struct Queue<F: OpenBackend> {
-    pub(crate) core: Rc<CoreState<F>>,
+    pub(crate) core: Rc<CoreContext>,
     pub(crate) controller: Arc<ControllerShared>,
     pub(crate) subsystem: Rc<SubsystemCore<F::Backend>>,
     pub(crate) role: QueueRole,
@@ -109,7 +97,7 @@ pub(crate) struct Queue<F: OpenBackend> {
     pub(crate) aborts: Aborts,
     /// Canceled when the queue closes or its controller ends.
     pub(crate) cancel: CancelToken,
-    pub(crate) admission: Admission,
+    pub(crate) budgets: QueueBudgets,
     /// Number of error reports in transit to the controller.
     pub(crate) pending_reports: Cell<u32>,
     pub(crate) pairing: RefCell<Pairing<IncomingCommand<F>>>,
@@ -126,6 +114,16 @@ pub(crate) struct Queue<F: OpenBackend> {
     sender: Cell<SenderState>,
     presence: Cell<Presence>,
     changed: Notify,
+}
+
+/// A queue's part in re-authentication. Only one authentication command runs at a time.
+#[derive(Default)]
+pub(crate) enum Reauthentication {
+    #[default]
+    NotStarted,
+    Waiting(Box<Authenticator>),
+    /// A command has taken the state machine, or it has been discarded because the queue is closing.
+    Busy,
 }
 
 /// Whether the first half of a fused pair waits for its second.
@@ -149,7 +147,7 @@ enum Presence {
 
 /// Parameters for creating a queue.
 pub(crate) struct QueueParts<F: OpenBackend> {
-    pub(crate) core: Rc<CoreState<F>>,
+    pub(crate) core: Rc<CoreContext>,
     pub(crate) controller: Arc<ControllerShared>,
     pub(crate) subsystem: Rc<SubsystemCore<F::Backend>>,
     pub(crate) role: QueueRole,
@@ -184,7 +182,7 @@ impl<F: OpenBackend> Queue<F> {
             outbox,
             transfers: Transfers::new(&host),
             aborts: Aborts::default(),
-            admission: Admission::new(&host),
+            budgets: QueueBudgets::new(&host),
             pending_reports: Cell::new(0),
             pairing: RefCell::default(),
             first_half: Cell::new(FirstHalf::None),
@@ -232,12 +230,34 @@ impl<F: OpenBackend> Queue<F> {
         self.running.get() == 0 && self.awaits_pdu.get() && self.stream.tcp_status().is_ok_and(is_silent)
     }
 
-    /// Starts a received command. An error is fatal to the connection.
-    pub(crate) fn handle_command(
+    pub(crate) fn parties(&self) -> Parties {
+        Parties { host: self.controller.host_nqn.clone(), subsystem: self.controller.subsystem.clone() }
+    }
+
+    /// Closes the queue if it does not satisfy the security policy of its subsystem.
+    pub(crate) fn enforce_policy(&self) {
+        let host = &self.controller.host_nqn;
+        let subsystem = &self.controller.subsystem;
+        let inventory = self.core.inventory();
+        let check =
+            inventory.security(subsystem).map(|policy| policy.check(host, &self.credentials.borrow()));
+        if !matches!(check, Some(Err(_))) || self.is_closed() {
+            return;
+        }
+        // Count controllers, not queues.
+        if self.qid.is_admin() {
+            self.core.record_authentication_failure(&self.parties(), self.peer, Failure::Revoked);
+        }
+        self.close(CloseReason::Withdrawn);
+    }
+
+    /// Counts a received command as running. Returns `None` if it has been rejected instead. An error is fatal to the
+    /// connection.
+    #[inline]
+    pub(super) fn begin_command(
         self: &Rc<Self>,
-        sqe: Sqe,
-        mut capsule: CapsuleData,
-    ) -> Result<(), HeaderError> {
+        sqe: &Sqe,
+    ) -> Result<Option<RunningCommand<F>>, HeaderError> {
         // The host exceeded the queue size that it requested at Connect.
         if self.running.get() >= u32::from(self.entries) {
             return Err(HeaderError::sequence());
@@ -245,10 +265,10 @@ impl<F: OpenBackend> Queue<F> {
         let cid = sqe.command_id();
         if self.cids.begin(cid).is_err() {
             if let QueueRole::Io = self.role {
-                self.count_rejection(CommandLocation::from_sqe(&sqe), Status::COMMAND_ID_CONFLICT);
+                self.count_rejection(sqe.namespace(), Status::COMMAND_ID_CONFLICT);
             }
             self.reject_cid_conflict(cid);
-            return Ok(());
+            return Ok(None);
         }
         self.running.set(self.running.get() + 1);
         // SPDK abandons its event requests before shutdown without aborting them, and reuses their IDs (NVME N11).
@@ -256,21 +276,14 @@ impl<F: OpenBackend> Queue<F> {
         if !reserves_cid {
             self.cids.end(cid);
         }
-        // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one.
-        // Any other command could pin it indefinitely: an event request, for example, may never complete.
-        if self.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
-            capsule.bytes = capsule.bytes.into_owned();
+        Ok(Some(RunningCommand { queue: Rc::clone(self), cid, reserves_cid }))
+    }
+
+    /// Counts a command that was rejected before execution.
+    pub(super) fn count_rejection(&self, nsid: Nsid, status: Status) {
+        if let Some(served) = self.subsystem.namespace(nsid) {
+            served.record_rejection(status);
         }
-        let incoming = IncomingCommand {
-            running: RunningCommand { queue: Rc::clone(self), cid, reserves_cid },
-            sqe,
-            capsule,
-        };
-        match &self.role {
-            QueueRole::Io => self.start_io(incoming),
-            QueueRole::Admin(controller) => self.start_admin(Rc::clone(controller), incoming),
-        }
-        Ok(())
     }
 
     /// Rejects a command whose identifier is in use, without affecting the original command (NVME N15). The duplicate
@@ -286,24 +299,6 @@ impl<F: OpenBackend> Queue<F> {
             }
             queue.decrement_running();
         });
-    }
-
-    fn start_io(self: &Rc<Self>, incoming: IncomingCommand<F>) {
-        // A command is bound to its controller and never starts after that has ended (PROTOCOL R9).
-        if self.controller.state() != ControllerState::Ready {
-            return self.close(CloseReason::ControllerEnded);
-        }
-        if incoming.sqe.opcode == FABRICS {
-            return self.start_fabrics_io(incoming);
-        }
-        let fused = match incoming.sqe.fused() {
-            Ok(FusedOperation::Normal) if self.first_half.get() == FirstHalf::None => {
-                return self.start_single(incoming);
-            }
-            Ok(fused) => fused,
-            Err(status) => return incoming.running.reject(CommandLocation::from_sqe(&incoming.sqe), status),
-        };
-        self.start_fused(fused, incoming);
     }
 
     /// Consumes a submission queue entry and returns the new SQHD (NVME N1).
@@ -364,7 +359,7 @@ impl<F: OpenBackend> Queue<F> {
     fn cancel_waiters(&self) {
         self.cancel.cancel();
         self.transfers.close();
-        self.admission.backlog_changed.notify_all();
+        self.budgets.backlog_changed.notify_all();
         // A pending first half of a fused pair has not started, so it can be dropped.
         let pending = self.pairing.borrow_mut().take_pending();
         drop(pending);
@@ -438,7 +433,7 @@ impl<F: OpenBackend> Queue<F> {
         drop(pairing);
         self.first_half.set(FirstHalf::None);
         if let Some(pending) = pending {
-            self.count_rejection(CommandLocation::from_sqe(&pending.sqe), Status::ABORT_REQUESTED);
+            self.count_rejection(pending.sqe.namespace(), Status::ABORT_REQUESTED);
             pending.running.complete(Status::ABORT_REQUESTED);
         }
         true

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_auth::dhchap::{Authenticator, Event, Parties};
+use ashlar_auth::dhchap::{Authenticator, Event};
 use ashlar_nvme::fabrics::{self, AuthenticationCommand};
 use ashlar_nvme::opcode::FabricsType;
 use ashlar_nvme::sgl::DataPointer;
@@ -16,19 +16,10 @@ use crate::target::core_state::CoreState;
 use crate::target::shared::ACCEPT_CORE;
 use crate::transport::admin::deliver_all;
 use crate::transport::authentication::next_message;
-use crate::transport::host_data::{CapsuleData, Completion, HostData};
-use crate::transport::queue::{CloseReason, IncomingCommand, Queue};
+use crate::transport::capsule::CapsuleData;
+use crate::transport::host_data::{Completion, HostData};
+use crate::transport::queue::{CloseReason, IncomingCommand, Queue, Reauthentication};
 use crate::transport::transfers::DigestCheck;
-
-/// A queue's part in re-authentication. Only one authentication command runs at a time.
-#[derive(Default)]
-pub(crate) enum Reauthentication {
-    #[default]
-    NotStarted,
-    Waiting(Box<Authenticator>),
-    /// A command has taken the state machine, or it has been discarded because the queue is closing.
-    Busy,
-}
 
 impl<F: OpenBackend> Queue<F> {
     /// Starts an Authentication Send or Authentication Receive.
@@ -129,9 +120,5 @@ impl<F: OpenBackend> Queue<F> {
             }
             None => {}
         }
-    }
-
-    pub(crate) fn parties(&self) -> Parties {
-        Parties { host: self.controller.host_nqn.clone(), subsystem: self.controller.subsystem.clone() }
     }
 }

@@ -17,7 +17,10 @@ use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::ReceivedBuf;
 
 use crate::backend::OpenBackend;
-use crate::transport::host_data::{CapsuleBytes, CapsuleData};
+use crate::target::core_state::CoreState;
+use crate::transport::capsule::{CapsuleBytes, CapsuleData};
+use crate::transport::dispatch;
+use crate::transport::handshake::Capsule;
 use crate::transport::queue::{CloseReason, Queue};
 use crate::transport::transfers::{DataChunk, DigestCheck};
 
@@ -136,15 +139,19 @@ impl Source {
 }
 
 /// Runs the receive loop until the connection ends, and returns the reason.
-pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) -> ReceiveExit {
-    let mut parser = Parser { queue, state: ParseState::Header(HeaderBuf::EMPTY) };
+pub(crate) async fn run<F: OpenBackend>(
+    core: &Rc<CoreState<F>>,
+    queue: &Rc<Queue<F>>,
+    surplus: Vec<u8>,
+) -> ReceiveExit {
+    let mut parser = Parser { core, queue, state: ParseState::Header(HeaderBuf::EMPTY) };
     let mut source = Source::Owned(surplus);
     loop {
         if let Err(exit) = parser.process(source).await {
             return exit;
         }
         while queue.is_backlogged() {
-            queue.admission.backlog_changed.notified().await;
+            queue.budgets.backlog_changed.notified().await;
         }
         if let Err(exit) = parser.receive_directly().await {
             return exit;
@@ -178,6 +185,7 @@ pub(crate) async fn run<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) 
 }
 
 struct Parser<'a, F: OpenBackend> {
+    core: &'a Rc<CoreState<F>>,
     queue: &'a Rc<Queue<F>>,
     state: ParseState,
 }
@@ -214,7 +222,7 @@ impl<F: OpenBackend> Parser<'_, F> {
     /// stalled since this iteration began.
     fn close_reason(&self) -> Option<CloseReason> {
         if !self.queue.is_closed() {
-            self.queue.core.check_stall(ashlar_reactor::now());
+            self.core.check_stall(ashlar_reactor::now());
         }
         self.queue.reason()
     }
@@ -276,10 +284,8 @@ impl<F: OpenBackend> Parser<'_, F> {
         let from = layout.data_offset as usize;
         let len = layout.data_len as usize;
         let data = &pdu[from..from + len];
-        let digest = match layout.data_digest.is_on() {
-            true if !matches(data, array_at(pdu, from + len)) => DigestCheck::Failed,
-            _ => DigestCheck::Passed,
-        };
+        let is_intact = !layout.data_digest.is_on() || matches(data, array_at(pdu, from + len));
+        let digest = if is_intact { DigestCheck::Passed } else { DigestCheck::Failed };
         match layout.kind {
             PduKind::CapsuleCmd => {
                 let capsule = capsule(pdu).map_err(fatal)?;
@@ -295,7 +301,8 @@ impl<F: OpenBackend> Parser<'_, F> {
                         CapsuleBytes::Buffer(buffer)
                     }
                 };
-                self.queue.handle_command(capsule.sqe, CapsuleData { bytes, digest }).map_err(fatal)?;
+                dispatch::start_command(self.core, self.queue, capsule.sqe, CapsuleData { bytes, digest })
+                    .map_err(fatal)?;
             }
             PduKind::H2cData => {
                 let chunk = self.accept(pdu, &layout).map_err(fatal)?;
@@ -344,7 +351,8 @@ impl<F: OpenBackend> Parser<'_, F> {
                 let capsule = capsule(head.bytes()).map_err(|error| fatal(error, &head))?;
                 if len == 0 {
                     self.state = ParseState::Header(HeaderBuf::EMPTY);
-                    let result = self.queue.handle_command(capsule.sqe, CapsuleData::NONE);
+                    let result =
+                        dispatch::start_command(self.core, self.queue, capsule.sqe, CapsuleData::NONE);
                     return result.map_err(|error| fatal(error, &head));
                 }
                 Sink::Capsule(capsule, IoBuf::allocate(len))
@@ -406,7 +414,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                 let data = CapsuleData { bytes: CapsuleBytes::Buffer(buffer), digest };
                 let fatal =
                     |error| ReceiveExit::Terminate(error, Box::new(HeaderBuf::from_bytes(capsule.bytes())));
-                self.queue.handle_command(capsule.sqe, data).map_err(fatal)
+                dispatch::start_command(self.core, self.queue, capsule.sqe, data).map_err(fatal)
             }
             Sink::Transfer(chunk) => {
                 self.queue.transfers.finish(chunk, digest);

@@ -1,18 +1,21 @@
 //! The receive and send tasks of a queue, and cleanup after it closes.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use ashlar_reactor::{first, sleep, timeout};
 
 use crate::backend::OpenBackend;
+use crate::target::core_state::CoreState;
+use crate::target::teardown;
 use crate::transport::handshake::{LINGER, linger};
 use crate::transport::queue::{CloseReason, Queue};
 use crate::transport::receive::{self, ReceiveExit};
 
 /// Spawns the tasks for a queue that has been added to its core.
-pub(crate) fn start<F: OpenBackend>(queue: &Rc<Queue<F>>, surplus: Vec<u8>) {
+pub(crate) fn start<F: OpenBackend>(state: &Rc<CoreState<F>>, queue: &Rc<Queue<F>>, surplus: Vec<u8>) {
     ashlar_reactor::spawn(send(Rc::clone(queue)));
-    ashlar_reactor::spawn(serve(Rc::clone(queue), surplus));
+    ashlar_reactor::spawn(serve(Rc::clone(state), Rc::clone(queue), surplus));
 }
 
 async fn send<F: OpenBackend>(queue: Rc<Queue<F>>) {
@@ -29,55 +32,53 @@ async fn send<F: OpenBackend>(queue: Rc<Queue<F>>) {
     }
 }
 
-async fn serve<F: OpenBackend>(queue: Rc<Queue<F>>, surplus: Vec<u8>) {
-    match receive::run(&queue, surplus).await {
+async fn serve<F: OpenBackend>(state: Rc<CoreState<F>>, queue: Rc<Queue<F>>, surplus: Vec<u8>) {
+    match receive::run(&state, &queue, surplus).await {
         ReceiveExit::Close(reason @ CloseReason::Disconnected) => {
             // The response to Disconnect goes out first.
-            let _ = timeout(LINGER, async {
-                queue.wait_sent().await;
-                linger(&queue.stream).await;
-            })
-            .await;
+            send_and_linger(&queue).await;
             queue.close(reason);
         }
         ReceiveExit::Close(reason) => queue.close(reason),
         ReceiveExit::Terminate(error, head) => {
             queue.terminate(error, head.header());
-            let _ = timeout(LINGER, async {
-                queue.wait_sent().await;
-                linger(&queue.stream).await;
-            })
-            .await;
+            send_and_linger(&queue).await;
             queue.close(CloseReason::Violation(error));
         }
     }
     queue.wait_drained().await;
-    queue.core.remove_queue(&queue);
+    state.remove_queue(&queue);
     queue.set_removed();
-    release_queue(queue).await;
+    release_queue(&state, queue).await;
+}
+
+/// Gives the host up to [`LINGER`] to read the last PDUs and close the connection.
+async fn send_and_linger<F: OpenBackend>(queue: &Queue<F>) {
+    let _ = timeout(LINGER, async {
+        queue.wait_sent().await;
+        linger(&queue.stream).await;
+    })
+    .await;
 }
 
 /// Releases an I/O queue from its controller, or tears down the association if this was the admin queue.
-async fn release_queue<F: OpenBackend>(queue: Rc<Queue<F>>) {
-    let state = Rc::clone(&queue.core);
-    let controller = std::sync::Arc::clone(&queue.controller);
+async fn release_queue<F: OpenBackend>(state: &CoreState<F>, queue: Rc<Queue<F>>) {
+    let controller = Arc::clone(&queue.controller);
     let qid = queue.qid;
     drop(queue);
-    let cntlid = controller.cntlid;
+    let owner = controller.owner;
     if qid.is_admin() {
         if let Some(association) = state.association_of(&controller) {
-            association.tear_down(&state).await;
+            teardown::tear_down(state, &association).await;
             state.changed.notify_all();
         }
         return;
     }
-    let shared = std::sync::Arc::clone(&state.shared);
-    let release = move |remote_state: Rc<crate::target::core_state::CoreState<F>>| async move {
+    let release = move |remote_state: Rc<CoreState<F>>| async move {
         if let Some(association) = remote_state.association_of(&controller) {
             association.release(qid);
             remote_state.shared.record_connection_change();
         }
     };
-    let owner = shared.owner_of(cntlid);
-    let _stopped = shared.run_on(owner, release).await;
+    let _stopped = state.shared.run_on(owner, release).await;
 }

@@ -10,8 +10,9 @@ use ashlar_reactor::net::{MaybeTlsStream, Stream};
 use ashlar_reactor::{Instant, now, timeout};
 
 use crate::backend::OpenBackend;
-use crate::limits::{CONNECT_GRACE_PERIOD, GENERATED_KEY_LIFETIME, GENERATED_KEYS_MAX};
+use crate::limits::CONNECT_GRACE_PERIOD;
 use crate::target::core_state::CoreState;
+use crate::transport::handshake::Handshake;
 
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
@@ -23,31 +24,6 @@ enum AcceptError {
     Overloaded(#[from] Overloaded),
     #[error("the host did not finish the TLS handshake in time")]
     Timeout,
-}
-
-/// The PSKs from secure channel concatenation, oldest first, with their expiry times. Kept on the accepting core; a
-/// clone for a worker thread is cheap.
-#[derive(Clone, Default)]
-pub(crate) struct GeneratedKeys(imbl::Vector<(Parties, TlsCredential, Instant)>);
-
-impl GeneratedKeys {
-    pub(super) fn insert(&mut self, parties: Parties, key: TlsCredential, now: Instant) {
-        while self.0.len() >= GENERATED_KEYS_MAX
-            || self.0.front().is_some_and(|(_, _, expiry)| *expiry <= now)
-        {
-            self.0.pop_front();
-        }
-        self.0.push_back((parties, key, now + GENERATED_KEY_LIFETIME));
-    }
-
-    /// Returns the most recent keys for `identity`.
-    fn find(&self, identity: &Parties, now: Instant) -> impl Iterator<Item = TlsCredential> {
-        /// Enough for one controller per portal, and few enough to bound the work for a ClientHello.
-        const KEYS_MAX: usize = 64;
-        let valid =
-            self.0.iter().rev().filter(move |(parties, _, expiry)| parties == identity && now < *expiry);
-        valid.take(KEYS_MAX).map(|(_, key, _)| key.clone())
-    }
 }
 
 /// A connection that is ready for ICReq.
@@ -65,7 +41,11 @@ pub(super) async fn accept<F: OpenBackend>(
     peer: SocketAddr,
     deadline: Instant,
 ) -> Option<(AcceptedConnection, Vec<u8>)> {
-    let first = timeout(deadline.since(now()), stream.receive_at_most(1)).await.ok()?.ok()??.to_vec();
+    let Ok(Ok(Some(received))) = timeout(deadline.since(now()), stream.receive_at_most(1)).await else {
+        return None;
+    };
+    let first = received.to_vec();
+    drop(received);
     if first != [FIRST_BYTE] {
         let stream = MaybeTlsStream::plaintext(stream);
         let credentials = Credentials::default();
@@ -78,7 +58,7 @@ pub(super) async fn accept<F: OpenBackend>(
             AcceptError::Overloaded(_) => (None, Failure::Overloaded),
             AcceptError::Timeout => (None, Failure::Timeout),
         };
-        state.record_failure_with_cause(identity, peer, failure, &error);
+        state.context.record_failure_with_cause(identity, peer, failure, &error);
     };
     let result = timeout(deadline.since(now()), handshake(state, &stream, peer)).await;
     let Accepted { session, identity, key } =
@@ -98,7 +78,7 @@ async fn handshake<F: OpenBackend>(
     let mut has_waited = false;
     let mut record = stream.receive_tls_record(vec![FIRST_BYTE]).await?;
     loop {
-        let inventory = Arc::clone(&state.inventory.borrow());
+        let inventory = Arc::clone(&state.context.inventory());
         let generated = state.acceptors.generated_keys.borrow().clone();
         let now = now();
         let keys = move |identity: &Parties| match inventory.security(&identity.subsystem) {
@@ -126,29 +106,5 @@ async fn handshake<F: OpenBackend>(
         }
         sent?;
         record = stream.receive_tls_record(Vec::new()).await?;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use ashlar_auth::TlsKey;
-    use ashlar_nvme::Nqn;
-
-    use super::*;
-
-    #[test]
-    fn generated_keys_expire_and_are_bounded() {
-        let parties =
-            |host: &str| Parties { host: host.parse().expect("parse NQN"), subsystem: Nqn::discovery() };
-        let first = parties("nqn.2026-01.example:a");
-        let second = parties("nqn.2026-01.example:b");
-        let key = TlsCredential::Configured(TlsKey::generate().expect("generate key"));
-        let mut keys = GeneratedKeys::default();
-        let start = Instant::default();
-        keys.insert(first.clone(), key.clone(), start);
-        let counts = [(&first, start), (&second, start), (&first, start + GENERATED_KEY_LIFETIME)];
-        assert_eq!(counts.map(|(identity, now)| keys.find(identity, now).count()), [1, 0, 0]);
-        (0..GENERATED_KEYS_MAX).for_each(|_| keys.insert(second.clone(), key.clone(), start));
-        assert_eq!(keys.find(&first, start).count(), 0);
     }
 }

@@ -178,7 +178,7 @@ impl Fixture {
         let shared = ControllerShared::new(
             CNTLID,
             kind,
-            (nqn(HOST), HOST_ID, Permission::ReadWrite),
+            Host { nqn: nqn(HOST), id: HOST_ID, permission: Permission::ReadWrite },
             subsystem,
             CoreId(0),
             2,

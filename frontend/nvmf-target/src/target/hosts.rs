@@ -1,0 +1,105 @@
+//! The controllers of each host, counted and grouped on the accepting core.
+
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ashlar_auth::Credentials;
+use ashlar_nvme::Nqn;
+
+use crate::controller::{ControllerKind, ControllerShared};
+use crate::limits::{DISCOVERY_CONTROLLERS_PER_PEER, Limits};
+
+/// The account against which a controller is counted. Anyone can claim a host's NQN for discovery, which must not use
+/// up the controllers of the real host (NVME N20).
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum HostSlot {
+    Host {
+        nqn: Nqn,
+        is_anonymous: bool,
+    },
+    /// Discovery without credentials, from this address.
+    Discovery(IpAddr),
+}
+
+impl HostSlot {
+    /// The result is constant for a queue, because an anonymous queue cannot authenticate later.
+    pub(crate) fn new(kind: ControllerKind, host: &Nqn, peer: SocketAddr, credentials: &Credentials) -> Self {
+        match (kind, credentials.is_anonymous()) {
+            (ControllerKind::Discovery, true) => Self::Discovery(peer.ip()),
+            (_, is_anonymous) => Self::Host { nqn: host.clone(), is_anonymous },
+        }
+    }
+}
+
+/// The controllers that have had I/O queues, by host and subsystem.
+type HostPaths = HashMap<(Nqn, Nqn), Vec<Arc<ControllerShared>>>;
+
+#[derive(Default)]
+pub(crate) struct HostTable {
+    controllers: RefCell<HashMap<HostSlot, usize>>,
+    /// Number of anonymous discovery controllers from all addresses.
+    discovery_total: Cell<usize>,
+    paths: RefCell<HostPaths>,
+}
+
+impl HostTable {
+    /// Counts a new controller, or returns false if that would exceed a limit.
+    pub(crate) fn acquire_slot(&self, slot: &HostSlot, limits: &Limits) -> bool {
+        let mut controllers = self.controllers.borrow_mut();
+        let count = controllers.get(slot).copied().unwrap_or(0);
+        match slot {
+            HostSlot::Host { .. } => {
+                if count >= limits.controllers_per_host {
+                    return false;
+                }
+            }
+            HostSlot::Discovery(_) => {
+                if count >= DISCOVERY_CONTROLLERS_PER_PEER
+                    || self.discovery_total.get() >= limits.anonymous_connections()
+                {
+                    return false;
+                }
+                self.discovery_total.update(|total| total + 1);
+            }
+        }
+        controllers.insert(slot.clone(), count + 1);
+        true
+    }
+
+    pub(crate) fn release_slot(&self, slot: &HostSlot) {
+        let mut controllers = self.controllers.borrow_mut();
+        let Some(count) = controllers.get_mut(slot) else { return };
+        *count -= 1;
+        if *count == 0 {
+            controllers.remove(slot);
+        }
+        if let HostSlot::Discovery(_) = slot {
+            self.discovery_total.update(|total| total - 1);
+        }
+    }
+
+    /// Ends the controllers whose writes a new one may be about to retry (PROTOCOL R9).
+    pub(crate) fn add_path(&self, controller: &Arc<ControllerShared>) {
+        let mut paths = self.paths.borrow_mut();
+        let siblings = paths.entry((controller.host_nqn.clone(), controller.subsystem.clone())).or_default();
+        if controller.path.join(siblings.first().map(|sibling| &sibling.path)) {
+            for sibling in siblings.iter().filter(|sibling| sibling.path.must_yield()) {
+                sibling.abandon();
+            }
+            siblings.push(Arc::clone(controller));
+        }
+    }
+
+    pub(super) fn remove_path(&self, controller: &Arc<ControllerShared>) {
+        let key = (controller.host_nqn.clone(), controller.subsystem.clone());
+        if let Entry::Occupied(mut siblings) = self.paths.borrow_mut().entry(key) {
+            siblings.get_mut().retain(|sibling| !Arc::ptr_eq(sibling, controller));
+            if siblings.get().is_empty() {
+                siblings.remove();
+            }
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! Passes each received command to the code for its kind: I/O, fused, admin or Fabrics.
+
+use std::rc::Rc;
+
+use ashlar_nvme::Sqe;
+use ashlar_nvme::command::FusedOperation;
+use ashlar_nvme::opcode::{DataDirection, FABRICS};
+use ashlar_nvme::pdu::HeaderError;
+
+use crate::backend::OpenBackend;
+use crate::controller::ControllerState;
+use crate::target::core_state::CoreState;
+use crate::transport::capsule::CapsuleData;
+use crate::transport::error_reports::CommandLocation;
+use crate::transport::queue::{CloseReason, FirstHalf, IncomingCommand, Queue, QueueRole};
+
+/// Starts a received command. An error is fatal to the connection.
+pub(super) fn start_command<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    queue: &Rc<Queue<F>>,
+    sqe: Sqe,
+    mut capsule: CapsuleData,
+) -> Result<(), HeaderError> {
+    let Some(running) = queue.begin_command(&sqe)? else { return Ok(()) };
+    // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one. Any
+    // other command could pin it indefinitely: an event request, for example, may never complete.
+    if queue.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
+        capsule.bytes = capsule.bytes.into_owned();
+    }
+    let incoming = IncomingCommand { running, sqe, capsule };
+    match &queue.role {
+        QueueRole::Io => start_io(queue, incoming),
+        QueueRole::Admin(controller) => queue.start_admin(state, Rc::clone(controller), incoming),
+    }
+    Ok(())
+}
+
+fn start_io<F: OpenBackend>(queue: &Rc<Queue<F>>, incoming: IncomingCommand<F>) {
+    // A command is bound to its controller and never starts after that has ended (PROTOCOL R9).
+    if queue.controller.state() != ControllerState::Ready {
+        return queue.close(CloseReason::ControllerEnded);
+    }
+    if incoming.sqe.opcode == FABRICS {
+        return queue.start_fabrics_io(incoming);
+    }
+    match incoming.sqe.fused() {
+        Ok(FusedOperation::Normal) if queue.first_half.get() == FirstHalf::None => {
+            queue.start_single(incoming)
+        }
+        Ok(fused) => queue.start_fused(fused, incoming),
+        Err(status) => incoming.running.reject(CommandLocation::from_sqe(&incoming.sqe), status),
+    }
+}
