@@ -13,30 +13,32 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Waker;
+use std::task::{RawWaker, RawWakerVTable, Waker};
 use std::time::Duration;
 
+use ashlar_io::sync::Notify;
 use io_uring::{IoUring, opcode, squeue, types};
 
 use crate::allocation_cache::AllocationCache;
-use crate::buffer::{Arena, Pool};
+use crate::arena::{Arena, Pool};
 use crate::call::Calls;
 use crate::clock::Instant;
+use crate::core_id::CoreId;
+use crate::error::Error;
 use crate::limits::{
     COMPLETION_ENTRIES, FIXED_FILES, IDLE_SENDER_ITERATIONS, LOCK_ATTEMPTS, LOCK_BACKOFF, SUBMISSION_ENTRIES,
     TASKS_PER_ITERATION,
 };
 use crate::net::provided::ProvidedBuffers;
-use crate::ops::{self, Completion, OpTable};
+use crate::op_table::{Completion, Key, OpTable};
 use crate::remote::Remote;
 use crate::spin::Spin;
-use crate::sync::Notify;
 use crate::task::{QueueEnd, TaskFuture, TaskId, Tasks};
-use crate::timer::Timers;
-use crate::{CoreId, Error};
+use crate::timer_heap::Timers;
 
 /// `user_data` of completions that are discarded.
 pub(crate) const IGNORED: u64 = 1 << 63;
@@ -104,6 +106,15 @@ pub(crate) struct Core {
     counts: LocalCounters,
 }
 
+/// The work that a core had not finished when it shut down.
+#[derive(Clone, Copy)]
+pub(crate) struct Leftovers {
+    /// Tasks that were dropped.
+    pub(crate) tasks: usize,
+    /// Operations that are still in flight.
+    pub(crate) operations: usize,
+}
+
 #[derive(Default)]
 struct LocalCounters {
     iterations: Cell<u64>,
@@ -165,7 +176,7 @@ impl Core {
             Ok(()) => (0..FIXED_FILES).rev().collect(),
             Err(_) => Vec::new(),
         };
-        remote.ring_fd.store(std::os::fd::AsRawFd::as_raw_fd(&ring), Ordering::Release);
+        remote.ring_fd.store(ring.as_raw_fd(), Ordering::Release);
         let receive_buffers = retry_on_enomem(|| ProvidedBuffers::register(&ring))
             .map_err(|source| Error::Start { core: id, operation: "register receive buffers", source })?;
         Ok(Self {
@@ -221,6 +232,16 @@ impl Core {
         }
     }
 
+    /// Wakes another core if it sleeps, with a message through this core's ring.
+    pub(crate) fn wake_peer(&self, peer: &Remote) {
+        peer.wake_through_ring(|fd| {
+            let entry = opcode::MsgRingData::new(types::Fd(fd), 0, PEER, None).build().user_data(IGNORED);
+            // SAFETY: the message references no memory. If the peer has stopped, the operation fails and the error is
+            // ignored.
+            unsafe { self.push(entry) };
+        });
+    }
+
     // ---- tasks ----
 
     #[inline(always)]
@@ -245,7 +266,9 @@ impl Core {
 
     fn poll_task(&self, id: TaskId, mut future: TaskFuture) {
         add(&self.counts.polls, 1);
-        if future.poll(id).is_pending() {
+        // SAFETY: the functions of `WAKER` are thread-safe and never dereference the data.
+        let waker = unsafe { Waker::new(id.to_waker_data(), &WAKER) };
+        if future.poll(&waker).is_pending() {
             return self.tasks.borrow_mut().suspend(id, future);
         }
         self.tasks.borrow_mut().remove(id);
@@ -326,11 +349,8 @@ impl Core {
                     break;
                 }
             }
-            self.enter(
-                self.is_idle(),
-                spin,
-                drain().filter(|_| self.remote.stopping.load(Ordering::Relaxed)),
-            );
+            let is_stopping = self.remote.stopping.load(Ordering::Relaxed);
+            self.enter(spin, if is_stopping { drain() } else { None });
             self.read_clock();
             self.fire_timers();
             self.reap();
@@ -339,9 +359,8 @@ impl Core {
         }
     }
 
-    /// Drops the remaining tasks and waits up to `wait` for in-flight operations. Returns the number of tasks dropped
-    /// and the number of operations still in flight.
-    pub(crate) fn shut_down(&self, wait: Duration) -> (usize, usize) {
+    /// Drops the remaining tasks and waits up to `wait` for in-flight operations.
+    pub(crate) fn shut_down(&self, wait: Duration) -> Leftovers {
         let dropped = self.tasks.borrow().len();
         self.remote.close_control_inbox();
         self.calls.close(self);
@@ -362,15 +381,16 @@ impl Core {
             self.calls.publish(self);
         }
         self.remote.ring_fd.store(-1, Ordering::Release);
-        (dropped, self.ops.borrow().live())
+        Leftovers { tasks: dropped, operations: self.ops.borrow().live() }
     }
 
     pub(crate) fn clear_current(&self) {
         CURRENT.set(std::ptr::null());
     }
 
-    /// Submits queued entries and collects completions. Sleeps only if `idle` and busy-polling finds no work.
-    fn enter(&self, idle: bool, spin: &mut Spin, drain_deadline: Option<Instant>) {
+    /// Submits queued entries and collects completions. Sleeps only if the core is idle and busy-polling finds no work.
+    fn enter(&self, spin: &mut Spin, drain_deadline: Option<Instant>) {
+        let idle = self.is_idle();
         self.arm_event_fd();
         if self.needs_enter() {
             self.enter_kernel(0, None);
@@ -503,7 +523,8 @@ impl Core {
                 EVENT_FD => self.event_fd_armed.set(false),
                 operation => {
                     let completion = Completion { result: entry.result(), flags: entry.flags() };
-                    ops::deliver(self, operation, completion);
+                    let outcome = self.ops.borrow_mut().complete(Key::from_user_data(operation), completion);
+                    outcome.finish(completion);
                 }
             }
         }
@@ -545,13 +566,19 @@ fn is_transient(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ETIME))
 }
 
+static WAKER: RawWakerVTable = RawWakerVTable::new(|data| RawWaker::new(data, &WAKER), wake, wake, |_| {});
+
 /// Wakes a task from any thread.
-#[inline]
-pub(crate) fn wake(id: TaskId) {
-    let local = |core: &Core| {
-        (core.remote.key == id.core()).then(|| core.tasks.borrow_mut().wake(id, core.wake_to.get()))
+fn wake(data: *const ()) {
+    let id = TaskId::from_waker_data(data);
+    let wake_locally = |core: &Core| {
+        let is_local = core.remote.key == id.core();
+        if is_local {
+            core.tasks.borrow_mut().wake(id, core.wake_to.get());
+        }
+        is_local
     };
-    if try_with(local).flatten().is_none() {
+    if try_with(wake_locally) != Some(true) {
         wake_remotely(id);
     }
 }
@@ -559,16 +586,11 @@ pub(crate) fn wake(id: TaskId) {
 #[cold]
 fn wake_remotely(id: TaskId) {
     let peer = try_with(|core| core.peers.iter().find(|peer| peer.key == id.core()).cloned());
-    if let Some(remote) = peer.flatten().or_else(|| Remote::find(id.core())) {
-        remote.push_woken(id);
+    let Some(remote) = peer.flatten().or_else(|| Remote::find(id.core())) else { return };
+    remote.push_woken(id);
+    if try_with(|core| core.wake_peer(&remote)).is_none() {
+        remote.wake();
     }
-}
-
-/// Wakes another core through the current core's ring. Returns false outside a data core.
-pub(crate) fn wake_peer(fd: i32) -> bool {
-    let entry = opcode::MsgRingData::new(types::Fd(fd), 0, PEER, None).build().user_data(IGNORED);
-    // SAFETY: the message references no memory. If the peer has stopped, the operation fails and the error is ignored.
-    try_with(|core| unsafe { core.push(entry) }).is_some()
 }
 
 #[cfg(test)]

@@ -12,9 +12,9 @@ use std::time::Duration;
 use atomic_waker::AtomicWaker;
 use crossbeam_queue::ArrayQueue;
 
-use crate::buffer::{Arena, BufferCounts};
+use crate::arena::{Arena, BufferCounts};
 use crate::clock::Instant;
-use crate::core::Core;
+use crate::core::{Core, Leftovers};
 use crate::limits::{CANCEL_WAIT, CORE_NICE, SPIN_MAX};
 use crate::numa::{NumaNode, Topology};
 use crate::remote::Remote;
@@ -68,11 +68,9 @@ impl fmt::Debug for CoresHandle {
     }
 }
 
-/// A stopped core, with counts of the tasks it dropped and the operations still in flight.
 struct StoppedCore {
     core: Core,
-    tasks: usize,
-    operations: usize,
+    leftovers: Leftovers,
 }
 
 // SAFETY: the core is sent only after its loop has exited and its tasks are dropped, so it is never used by two
@@ -170,10 +168,8 @@ impl Cores {
             let numa_node = cpu.and_then(|cpu| topology.cpu_node(cpu));
             remotes.push(Remote::new(id, config.cpus.len(), numa_node, event_fd));
         }
-        let arena = Arena::new(config.buffers, remotes.len()).map_err(|source| Error::Arena {
-            bytes: remotes.len() * config.buffers.blocks as usize * 4096,
-            source,
-        })?;
+        let arena = Arena::new(config.buffers, remotes.len())
+            .map_err(|source| Error::Arena { bytes: remotes.len() * config.buffers.bytes(), source })?;
         // The first ring to register the arena faults in all of it, by default on the node of that ring's core.
         for (region, remote) in arena.regions().into_iter().zip(&remotes) {
             if let Some(node) = remote.numa_node
@@ -223,13 +219,11 @@ impl Cores {
         let mut result = Ok(());
         for stopped in stopped_cores {
             let buffers = stopped.core.pool.outstanding();
-            if stopped.tasks + stopped.operations + buffers > 0 {
-                let core = stopped.core.id;
-                let tasks = stopped.tasks;
-                let operations = stopped.operations;
-                result = Err(Error::Leaked { core, tasks, operations, buffers });
+            let Leftovers { tasks, operations } = stopped.leftovers;
+            if tasks + operations + buffers > 0 {
+                result = Err(Error::Leaked { core: stopped.core.id, tasks, operations, buffers });
             }
-            if stopped.operations + buffers > 0 {
+            if operations + buffers > 0 {
                 // The kernel or a buffer's owner may still write to the arena, so leak it instead of unmapping it.
                 std::mem::forget(stopped);
             }
@@ -288,10 +282,10 @@ impl CoreLauncher {
             (ns != u64::MAX).then(|| Instant::from_ns(ns))
         };
         core.run(&mut Spin::new(self.spin), until);
-        let (tasks, operations) = core.shut_down(CANCEL_WAIT);
+        let leftovers = core.shut_down(CANCEL_WAIT);
         core.clear_current();
         std::mem::forget(guard);
-        Some(StoppedCore { core, tasks, operations })
+        Some(StoppedCore { core, leftovers })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::CoreId;
+use crate::core_id::CoreId;
 
 /// Returns the suggested fix for a failed io_uring setup.
 fn remedy(error: &io::Error) -> &'static str {

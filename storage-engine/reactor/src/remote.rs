@@ -5,37 +5,23 @@
 //! or the producer sees that it must wake the core.
 
 use std::collections::BTreeMap;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Weak};
 
 use crossbeam_queue::SegQueue;
 use crossbeam_utils::CachePadded;
 use parking_lot::RwLock;
 
-use crate::CoreId;
 use crate::call::Inbox;
+use crate::core_id::{CoreId, CoreKey};
 use crate::numa::NumaNode;
 use crate::stages::StageLatencies;
+use crate::sys;
 use crate::task::TaskId;
 
 /// A function to run on a core. It may spawn tasks there.
 pub(crate) type Closure = Box<dyn FnOnce() + Send>;
-
-/// Identifies a core within the process, which may run several sets of cores.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct CoreKey(pub(crate) u32);
-
-impl CoreKey {
-    pub(crate) const BITS: u32 = 24;
-
-    fn unique() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let key = NEXT.fetch_add(1, Ordering::Relaxed);
-        assert!(key < 1 << Self::BITS, "the process has started too many data cores");
-        Self(key)
-    }
-}
 
 /// All cores of the process, for wakers that are used on other threads. Data cores find their peers without it.
 static REGISTRY: RwLock<BTreeMap<CoreKey, Weak<Remote>>> = RwLock::new(BTreeMap::new());
@@ -114,13 +100,13 @@ impl Remote {
         REGISTRY.read().get(&key)?.upgrade()
     }
 
-    pub(crate) fn raw_event_fd(&self) -> i32 {
+    pub(crate) fn raw_event_fd(&self) -> RawFd {
         self.event_fd.as_raw_fd()
     }
 
+    /// The caller must then wake the core.
     pub(crate) fn push_woken(&self, task: TaskId) {
         self.woken.push(task);
-        self.wake();
     }
 
     pub(crate) fn pop_woken(&self) -> Option<TaskId> {
@@ -187,15 +173,29 @@ impl Remote {
         self.sleeping.store(false, Ordering::SeqCst);
     }
 
-    /// Wakes the core if it sleeps: through the ring when the caller is a core, else through an eventfd.
-    pub(crate) fn wake(&self) {
+    /// Returns whether the core sleeps and the caller is the one that must wake it.
+    fn claim_wakeup(&self) -> bool {
         fence(Ordering::SeqCst);
-        if !self.sleeping.load(Ordering::Relaxed) || !self.sleeping.swap(false, Ordering::AcqRel) {
+        self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel)
+    }
+
+    /// Wakes the core if it sleeps, through its eventfd.
+    pub(crate) fn wake(&self) {
+        if self.claim_wakeup() {
+            sys::signal_event_fd(&self.event_fd);
+        }
+    }
+
+    /// Like [`Self::wake`], but saves the system call: `send` queues a message to the ring with the given descriptor.
+    pub(crate) fn wake_through_ring(&self, send: impl FnOnce(RawFd)) {
+        if !self.claim_wakeup() {
             return;
         }
         let fd = self.ring_fd.load(Ordering::Acquire);
-        if fd < 0 || !crate::core::wake_peer(fd) {
-            crate::sys::signal_event_fd(&self.event_fd);
+        if fd < 0 {
+            sys::signal_event_fd(&self.event_fd);
+        } else {
+            send(fd);
         }
     }
 }

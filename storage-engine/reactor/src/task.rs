@@ -1,6 +1,6 @@
-//! The task table and run queue of a core, and the wakers of its tasks.
+//! The task table and run queue of a core.
 //!
-//! A waker is a plain number: the key of a core, a slot in its task table, and the slot's generation. It owns nothing,
+//! A waker is just a [`TaskId`]: the key of a core, a slot in its task table, and the generation. It owns nothing,
 //! so cloning and dropping it are free, and waking it on its own core needs no atomic operation. Any other thread sends
 //! the number to that core. A waker that outlives its task has an old generation and is ignored; if the generation has
 //! wrapped around, the result is a spurious poll, which every future must tolerate.
@@ -9,11 +9,10 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::ptr::{self, NonNull};
-use std::task::{Context, Poll, RawWaker, RawWakerVTable, Waker};
+use std::task::{Context, Poll, Waker};
 
 use crate::allocation_cache::{Allocation, AllocationCache};
-use crate::core;
-use crate::remote::CoreKey;
+use crate::core_id::CoreKey;
 
 const GENERATION_BITS: u32 = u16::BITS;
 const SLOT_BITS: u32 = 24;
@@ -27,6 +26,17 @@ impl TaskId {
     #[inline]
     fn new(core: CoreKey, slot: usize, generation: u16) -> Self {
         Self(((core.0 as usize) << SLOT_BITS | slot) << GENERATION_BITS | usize::from(generation))
+    }
+
+    /// Returns the data of the task's waker, which is not a valid pointer.
+    #[inline]
+    pub(crate) fn to_waker_data(self) -> *const () {
+        ptr::without_provenance(self.0)
+    }
+
+    #[inline]
+    pub(crate) fn from_waker_data(data: *const ()) -> Self {
+        Self(data.addr())
     }
 
     #[inline]
@@ -43,12 +53,6 @@ impl TaskId {
     fn generation(self) -> u16 {
         self.0 as u16
     }
-}
-
-static WAKER: RawWakerVTable = RawWakerVTable::new(|data| RawWaker::new(data, &WAKER), wake, wake, |_| {});
-
-fn wake(data: *const ()) {
-    core::wake(TaskId(data.addr()));
 }
 
 /// A pinned future in memory from the [`AllocationCache`]. It is leaked unless [`TaskFuture::release`] is called.
@@ -73,11 +77,9 @@ impl TaskFuture {
     }
 
     #[inline]
-    pub(crate) fn poll(&mut self, id: TaskId) -> Poll<()> {
-        // SAFETY: the functions of `WAKER` are thread-safe and never dereference the data.
-        let waker = unsafe { Waker::new(ptr::without_provenance(id.0), &WAKER) };
+    pub(crate) fn poll(&mut self, waker: &Waker) -> Poll<()> {
         // SAFETY: we own the future, which stays at its address until `release` drops it.
-        unsafe { Pin::new_unchecked(self.future.as_mut()) }.poll(&mut Context::from_waker(&waker))
+        unsafe { Pin::new_unchecked(self.future.as_mut()) }.poll(&mut Context::from_waker(waker))
     }
 
     /// Drops the future and recycles its memory.

@@ -14,13 +14,18 @@ use std::sync::atomic::{AtomicPtr, AtomicU64};
 
 use crossbeam_utils::CachePadded;
 
-use super::slot::{Header, Message};
-use crate::CoreId;
+use super::message::{Header, Message};
+use crate::core_id::CoreId;
 
 /// Head of a queue whose receiver has stopped.
 const CLOSED: *mut Header = ptr::dangling_mut();
 
 const WORD_BITS: usize = u64::BITS as usize;
+
+/// Returns the message at the head of a queue, or `None` if the queue is empty or closed.
+fn newest_message(head: *mut Header) -> Option<NonNull<Header>> {
+    if head == CLOSED { None } else { NonNull::new(head) }
+}
 
 /// An owned list of messages. Iteration yields the newest first.
 #[derive(Default)]
@@ -67,7 +72,10 @@ pub(crate) struct Inbox {
 /// Returns the senders whose bits are set in word number `word` of the bitmap.
 fn senders(word: usize, mut bits: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
-        let bit = (bits != 0).then(|| bits.trailing_zeros())?;
+        if bits == 0 {
+            return None;
+        }
+        let bit = bits.trailing_zeros();
         bits &= bits - 1;
         Some(word * WORD_BITS + bit as usize)
     })
@@ -85,10 +93,9 @@ impl Inbox {
     pub(super) fn publish(&self, sender: CoreId, batch: Batch) -> Result<(), MessageList> {
         let (Some(newest), Some(oldest)) = (batch.messages.0, batch.oldest) else { return Ok(()) };
         let prepend = |head| {
-            let open = head != CLOSED;
             // SAFETY: the batch owns its messages until the exchange succeeds.
-            unsafe { oldest.as_ref() }.next.set(NonNull::new(head).filter(|_| open));
-            open.then_some(newest.as_ptr())
+            unsafe { oldest.as_ref() }.next.set(newest_message(head));
+            (head != CLOSED).then_some(newest.as_ptr())
         };
         self.queues[sender.index()].fetch_update(SeqCst, SeqCst, prepend).map_err(|_| batch.messages)?;
         self.activate(sender.index());
@@ -136,8 +143,7 @@ impl Inbox {
     }
 
     fn replace(&self, sender: usize, head: *mut Header) -> MessageList {
-        let taken = self.queues[sender].swap(head, SeqCst);
-        MessageList(NonNull::new(taken).filter(|_| taken != CLOSED))
+        MessageList(newest_message(self.queues[sender].swap(head, SeqCst)))
     }
 }
 
@@ -145,6 +151,7 @@ impl Inbox {
 mod tests {
     use super::*;
     use crate::allocation_cache::AllocationCache;
+    use crate::call::slot::new_post;
 
     #[test]
     fn only_senders_with_messages_stay_active() {
@@ -152,7 +159,7 @@ mod tests {
         let cache = AllocationCache::default();
         let send = |sender| {
             let mut batch = Batch::default();
-            batch.push(Message::post(&cache, CoreId(sender), CoreId(0), || {}));
+            batch.push(new_post(&cache, CoreId(sender), CoreId(0), || {}));
             inbox.publish(CoreId(sender), batch).map_err(Iterator::count)
         };
         assert_eq!([3, 64, 3].map(send), [Ok(()); 3]);

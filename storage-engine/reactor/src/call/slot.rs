@@ -4,42 +4,19 @@
 //! the caller's state. The [`Call`] stays on the source core and accesses only that state until the message has
 //! returned. Whichever of the two is consumed last frees the slot, always on the source core.
 
-use std::cell::Cell;
 use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::ptr::NonNull;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
-use super::Wakeup;
-use crate::allocation_cache::{Allocation, AllocationCache};
+use super::message::{Caller, Header, Message, Start};
+use super::queues::Wakeup;
+use crate::allocation_cache::AllocationCache;
 use crate::core::{self, Core};
-use crate::{CoreId, Error};
-
-/// The part of a slot that does not depend on the types of the function and the result.
-pub(super) struct Header {
-    pub(super) next: Cell<Option<NonNull<Header>>>,
-    /// Runs the function. `None` once the message is a reply.
-    start: Cell<Option<Start>>,
-    /// Drops the function and the result, if they are present.
-    clear: unsafe fn(NonNull<Header>),
-    source: CoreId,
-    destination: CoreId,
-    /// Accessed only on the source core.
-    caller: Cell<Caller>,
-    allocation: Cell<Option<Allocation>>,
-}
-
-type Start = unsafe fn(Message, &Core);
-
-enum Caller {
-    Waiting(Option<Waker>),
-    /// The message has returned, so the [`Call`] owns the slot.
-    Replied,
-    /// There is no [`Call`], so the message owns the slot.
-    Detached,
-}
+use crate::core_id::CoreId;
+use crate::error::Error;
 
 /// `repr(C)` makes `Header` and `Slot<T, ()>` prefixes of every `Slot<T, F>`.
 #[repr(C)]
@@ -71,143 +48,76 @@ unsafe fn clear<T, F>(slot: NonNull<Header>) {
 }
 
 /// # Safety
-/// The caller must hold the only handle to the slot and must not use it again.
-unsafe fn free(slot: NonNull<Header>) {
-    // SAFETY: by contract.
-    if let Some(allocation) = unsafe { slot.as_ref() }.allocation.take() {
-        core::try_with(|core| core.allocations.recycle(allocation));
-    }
+/// `start` must be safe to call with the message of a `Slot<T, F>`.
+#[inline]
+unsafe fn new_message<T: Send, F: Send>(
+    cache: &AllocationCache,
+    source: CoreId,
+    destination: CoreId,
+    caller: Caller,
+    start: Start,
+    function: F,
+) -> Message {
+    let allocation = cache.take::<Slot<T, F>>();
+    let slot = allocation.address::<Slot<T, F>>();
+    let header = Header::new(source, destination, caller, start, clear::<T, F>, allocation);
+    // SAFETY: the allocation is unused and fits the slot.
+    unsafe { slot.write(Slot { header, result: None, function: Some(function) }) };
+    // SAFETY: the slot is initialized, starts with its header, and has no other message. The header's functions were
+    // instantiated for its types.
+    unsafe { Message::from_raw(slot.cast()) }
 }
 
-/// A request or a reply. Dropping it leaks the slot.
-pub(super) struct Message(NonNull<Header>);
+/// Creates a request without a result. `source` must be the current core.
+#[inline]
+pub(super) fn new_post<F>(
+    cache: &AllocationCache,
+    source: CoreId,
+    destination: CoreId,
+    function: F,
+) -> Message
+where
+    F: FnOnce() + Send + 'static,
+{
+    // SAFETY: `start_post::<F>` expects a `Slot<(), F>`.
+    unsafe { new_message::<(), F>(cache, source, destination, Caller::Detached, start_post::<F>, function) }
+}
 
-impl Message {
-    #[inline]
-    fn new<T: Send, F: Send>(
-        cache: &AllocationCache,
-        (source, destination): (CoreId, CoreId),
-        caller: Caller,
-        start: Start,
-        function: F,
-    ) -> Self {
-        let allocation = cache.take::<Slot<T, F>>();
-        let slot = allocation.address::<Slot<T, F>>();
-        let header = Header {
-            next: Cell::new(None),
-            start: Cell::new(Some(start)),
-            clear: clear::<T, F>,
-            source,
-            destination,
-            caller: Cell::new(caller),
-            allocation: Cell::new(Some(allocation)),
-        };
-        // SAFETY: the allocation is unused and fits the slot.
-        unsafe { slot.write(Slot { header, result: None, function: Some(function) }) };
-        Self(slot.cast())
-    }
-
-    /// Creates a request without a result. `source` must be the current core.
-    #[inline]
-    pub(super) fn post<F>(cache: &AllocationCache, source: CoreId, destination: CoreId, function: F) -> Self
-    where
-        F: FnOnce() + Send + 'static,
-    {
-        Self::new::<(), F>(cache, (source, destination), Caller::Detached, start_post::<F>, function)
-    }
-
-    /// Creates a request and the handle to its result.
-    #[inline]
-    pub(super) fn call<T, F, Fut>(core: &Core, destination: CoreId, function: F) -> (Self, Call<T>)
-    where
-        T: Send + 'static,
-        F: FnOnce() -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        let route = (core.id, destination);
-        let caller = Caller::Waiting(None);
-        let message = Self::new::<T, F>(&core.allocations, route, caller, start_call::<F, Fut>, function);
-        let call = Call { slot: Some(message.0), result: PhantomData };
-        (message, call)
-    }
-
-    pub(super) fn into_raw(self) -> NonNull<Header> {
-        self.0
-    }
-
-    /// # Safety
-    /// `raw` must come from [`Message::into_raw`] and be converted back only once.
-    pub(super) unsafe fn from_raw(raw: NonNull<Header>) -> Self {
-        Self(raw)
-    }
-
-    pub(super) fn header(&self) -> &Header {
-        // SAFETY: a slot is not freed while its message exists.
-        unsafe { self.0.as_ref() }
-    }
-
-    /// Returns the core to which the message must be delivered.
-    pub(super) fn receiver(&self) -> CoreId {
-        let header = self.header();
-        if header.start.get().is_some() { header.destination } else { header.source }
-    }
-
-    /// Starts a request or completes a reply. `core` must be the receiver.
-    pub(super) fn deliver(self, core: &Core) {
-        match self.header().start.take() {
-            // SAFETY: `start` was instantiated for the types of this slot.
-            Some(start) => unsafe { start(self, core) },
-            None => self.complete(),
-        }
-    }
-
-    /// Disposes of a message whose receiver has stopped or does not exist. The call fails.
-    pub(super) fn reject(self, core: &Core) {
-        self.clear();
-        let was_request = self.header().start.take().is_some();
-        if self.header().source == core.id {
-            self.complete();
-        } else if was_request {
-            core.calls.send(core, self, Wakeup::Required);
-        }
-        // Otherwise the source has stopped. Only it could tell whether the `Call` is gone, so the empty slot is leaked.
-    }
-
-    fn clear(&self) {
-        // SAFETY: `clear` was instantiated for the types of this slot, and we hold the message.
-        unsafe { (self.header().clear)(self.0) };
-    }
-
-    /// Passes the slot to the caller. Runs on the source core.
-    fn complete(self) {
-        if let Caller::Waiting(waker) = self.header().caller.replace(Caller::Replied) {
-            waker.into_iter().for_each(Waker::wake);
-        } else {
-            self.clear();
-            // SAFETY: the call is detached, and `self` is consumed.
-            unsafe { free(self.0) };
-        }
-    }
+/// Creates a request and the handle to its result.
+#[inline]
+pub(super) fn new_call<T, F, Fut>(core: &Core, destination: CoreId, function: F) -> (Message, Call<T>)
+where
+    T: Send + 'static,
+    F: FnOnce() -> Fut + Send + 'static,
+    Fut: Future<Output = T> + 'static,
+{
+    let caller = Caller::Waiting(None);
+    // SAFETY: `start_call::<F, Fut>` expects a `Slot<T, F>`.
+    let message = unsafe {
+        new_message::<T, F>(&core.allocations, core.id, destination, caller, start_call::<F, Fut>, function)
+    };
+    let call = Call { slot: Some(message.as_raw()), result: PhantomData };
+    (message, call)
 }
 
 /// # Safety
 /// The slot must be a `Slot<(), F>`.
-unsafe fn start_post<F: FnOnce()>(message: Message, core: &Core) {
+unsafe fn start_post<F: FnOnce()>(message: Message) {
     // SAFETY: by contract.
-    if let Some(function) = unsafe { take_function::<(), F>(message.0) } {
+    if let Some(function) = unsafe { take_function::<(), F>(message.as_raw()) } {
         function();
     }
-    core.calls.send(core, message, Wakeup::Unnecessary);
+    core::with(|core| core.calls.send(core, message, Wakeup::Unnecessary));
 }
 
 /// # Safety
 /// The slot must be a `Slot<Fut::Output, F>`.
-unsafe fn start_call<F, Fut>(message: Message, core: &Core)
+unsafe fn start_call<F, Fut>(message: Message)
 where
     F: FnOnce() -> Fut + 'static,
     Fut: Future + 'static,
 {
-    core.spawn_now(|| async move {
+    crate::spawn_now_with(|| async move {
         let reply = ReplyOnDrop(message.into_raw());
         // SAFETY: by contract, and `reply` holds the message.
         let Some(function) = (unsafe { take_function::<Fut::Output, F>(reply.0) }) else { return };
@@ -222,7 +132,9 @@ struct ReplyOnDrop(NonNull<Header>);
 
 impl Drop for ReplyOnDrop {
     fn drop(&mut self) {
-        core::with(|core| core.calls.send(core, Message(self.0), Wakeup::Required));
+        // SAFETY: the pointer came from `into_raw`, and this is its only conversion back.
+        let message = unsafe { Message::from_raw(self.0) };
+        core::with(|core| core.calls.send(core, message, Wakeup::Required));
     }
 }
 
@@ -245,15 +157,15 @@ impl<T> Call<T> {
             return Poll::Pending;
         }
         header.caller.set(Caller::Detached);
-        let core = header.destination;
+        let destination = header.destination;
         self.slot = None;
-        // SAFETY: the message has been consumed, so this was the only handle.
-        let value = unsafe {
-            let value = result::<T>(slot).take();
-            free(slot);
-            value
-        };
-        Poll::Ready(value.ok_or(Error::Stopped { core }))
+        let allocation = header.allocation.take();
+        // SAFETY: the message has been consumed, so this is the only handle. `allocation` keeps the slot alive.
+        let value = unsafe { result::<T>(slot) }.take();
+        if let Some(allocation) = allocation {
+            core::try_with(|core| core.allocations.recycle(allocation));
+        }
+        Poll::Ready(value.ok_or(Error::Stopped { core: destination }))
     }
 }
 

@@ -14,11 +14,11 @@ use std::rc::Rc;
 use std::slice;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use ashlar_io::sync::Notify;
 use io_uring::{IoUring, cqueue, types::BufRingEntry};
 
 use crate::limits::{PROVIDED_BUFFER_BYTES, PROVIDED_BUFFERS};
-use crate::ops::Completion;
-use crate::sync::Notify;
+use crate::op_table::Completion;
 use crate::sys;
 
 /// Initial number of buffers offered. A single busy connection then alternates between two.
@@ -69,7 +69,7 @@ impl ProvidedBuffers {
         let provided = ProvidedBuffers(Rc::new(shared));
         let address = entries.as_ptr() as u64;
         // SAFETY: the entries are page-aligned, zeroed, and stay mapped until after the ring is closed
-        // (`Core` drops its ring first, and a `Received` cannot outlive the core's tasks).
+        // (`Core` drops its ring first, and a `ReceivedBuf` cannot outlive the core's tasks).
         unsafe {
             ring.submitter().register_buf_ring_with_flags(address, PROVIDED_BUFFERS, BUFFER_GROUP, 0)?;
         }
@@ -82,6 +82,7 @@ impl ProvidedBuffers {
         let index = cqueue::buffer_select(completion.flags)?;
         self.0.offered.set(self.0.offered.get().saturating_sub(1));
         self.0.refill();
+        // A failed receive has no data.
         let len = usize::try_from(completion.result).unwrap_or(0).min(PROVIDED_BUFFER_BYTES);
         self.0.references.get(usize::from(index))?.set(1);
         Some(ReceivedBuf { shared: Rc::clone(&self.0), index, start: 0, len })
@@ -209,7 +210,7 @@ impl Deref for ReceivedBuf {
 
 impl fmt::Debug for ReceivedBuf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Received").field("len", &self.len).finish_non_exhaustive()
+        f.debug_struct("ReceivedBuf").field("len", &self.len).finish_non_exhaustive()
     }
 }
 

@@ -15,7 +15,8 @@ use crate::limits::PROVIDED_BUFFER_BYTES;
 use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
 use crate::net::tcp_status::TcpWatch;
 use crate::net::{Gather, TcpStatus};
-use crate::ops::{Cleanup, Op, no_cleanup};
+use crate::op_table::Cleanup;
+use crate::ops::{Op, no_cleanup};
 use crate::sys;
 
 /// Options of a connection.
@@ -138,7 +139,8 @@ impl Stream {
     pub async fn receive_at_most(&self, limit: usize) -> io::Result<Option<ReceivedBuf>> {
         let limit = limit.clamp(1, PROVIDED_BUFFER_BYTES) as u32;
         let provided = crate::core::with(|core| core.receive_buffers.clone());
-        let release: Cleanup = |core, completion| drop(core.receive_buffers.received(completion));
+        let release: Cleanup =
+            |completion| crate::core::with(|core| drop(core.receive_buffers.received(completion)));
         loop {
             let releases = provided.releases();
             // SAFETY: the kernel chooses a buffer of the group, which outlives the ring.
@@ -156,7 +158,9 @@ impl Stream {
                 continue;
             }
             let len = completion.value()?;
-            return Ok(provided.received(completion).filter(|_| len > 0));
+            // The kernel may have selected a buffer even at the end of the stream. Dropping it releases it.
+            let received = provided.received(completion);
+            return Ok(if len == 0 { None } else { received });
         }
     }
 

@@ -1,5 +1,4 @@
-//! Latency of host reads and writes by processing stage and I/O size. Each core records its own histograms; any thread
-//! can read them.
+//! Histograms by processing stage, direction and I/O size.
 
 use std::time::Duration;
 
@@ -72,19 +71,12 @@ pub(crate) struct StageLatencies(Table<Latencies>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stages(Table<Histogram>);
 
-/// Records a stage's latency on the current core.
-///
-/// # Panics
-/// If called outside a data core.
-#[inline]
-pub fn record(stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
-    crate::core::with(|core| {
-        core.remote.stages.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize]
-            .record(elapsed);
-    });
-}
-
 impl StageLatencies {
+    #[inline]
+    pub(super) fn record(&self, stage: Stage, direction: Direction, bytes: usize, elapsed: Duration) {
+        self.0[stage as usize][direction as usize][Size::from_bytes(bytes) as usize].record(elapsed);
+    }
+
     pub(crate) fn add_to(&self, sum: &mut Stages) {
         let sums = sum.0.as_flattened_mut().as_flattened_mut().iter_mut();
         sums.zip(self.0.as_flattened().as_flattened())
@@ -101,30 +93,5 @@ impl Stages {
     /// Mutable variant of [`Stages::get`].
     pub fn get_mut(&mut self, stage: Stage, direction: Direction, size: Size) -> &mut Histogram {
         &mut self.0[stage as usize][direction as usize][size as usize]
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Cores, CoresConfig};
-
-    #[test]
-    fn latencies_are_grouped_by_size_and_summed_over_cores() {
-        let cores = Cores::start(&CoresConfig::unpinned(2)).expect("start cores");
-        let handle = cores.handle();
-        for core in handle.ids() {
-            let reply = handle.run_on(core, || async {
-                for bytes in [512, 4096, 4097, 65_536, 65_537] {
-                    record(Stage::Device, Direction::Write, bytes, Duration::from_micros(1));
-                }
-            });
-            reply.wait().expect("run on core");
-        }
-        let stages = handle.stages();
-        let count = |size| stages.get(Stage::Device, Direction::Write, size).buckets.iter().sum::<u64>();
-        assert_eq!(Size::ALL.map(count), [4, 4, 2]);
-        assert_eq!(*stages.get(Stage::Device, Direction::Read, Size::Block), Histogram::default());
-        cores.stop(Duration::from_secs(1)).expect("stop cores without leaks");
     }
 }
