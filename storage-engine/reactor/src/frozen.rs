@@ -139,7 +139,7 @@ impl Deref for FrozenBuf {
     fn deref(&self) -> &[u8] {
         let range = self.start as usize..(self.start + self.len) as usize;
         // Always in bounds: slicing only shrinks the range.
-        self.buffer.get(range).unwrap_or_default()
+        &self.buffer[range]
     }
 }
 

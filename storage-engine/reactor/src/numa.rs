@@ -38,8 +38,7 @@ impl Topology {
             .find_map(|entry| name_after(&entry, "node")?.parse().ok().map(NumaNode))
     }
 
-    /// Returns the node of the block device with the given major and minor number.
-    pub fn block_device_node(&self, (major, minor): (u32, u32)) -> Option<NumaNode> {
+    pub fn block_device_node(&self, major: u32, minor: u32) -> Option<NumaNode> {
         device_node(&self.root.join(format!("dev/block/{major}:{minor}")), STACK_DEPTH_MAX)
     }
 
@@ -123,7 +122,7 @@ pub(crate) mod tests {
         let root = four_sockets();
         let topology = Topology::at(root.path());
         assert_eq!([topology.cpu_node(6), topology.cpu_node(8)], [Some(NumaNode(2)), None]);
-        assert_eq!(topology.block_device_node((259, 3)), Some(NumaNode(3)));
+        assert_eq!(topology.block_device_node(259, 3), Some(NumaNode(3)));
         assert_eq!(topology.interface_node("eth1"), Some(NumaNode(1)));
         fs::write(root.path().join("devices/pci1/numa_node"), "-1\n").expect("write");
         assert_eq!(topology.interface_node("eth1"), None);
@@ -135,7 +134,7 @@ pub(crate) mod tests {
         let topology = Topology::at(root.path());
         link(&root, "devices/virtual/nvme-subsys0/nvme2", "devices/pci2/nvme/nvme2");
         link(&root, "dev/block/253:0/slaves/nvme2n1", "devices/virtual/nvme-subsys0/nvme2n1");
-        assert_eq!(topology.block_device_node((253, 0)), Some(NumaNode(2)));
+        assert_eq!(topology.block_device_node(253, 0), Some(NumaNode(2)));
         link(&root, "class/net/lo/lower_eth3", "class/net/eth3");
         assert_eq!(topology.address_nodes().get(&IpAddr::from([127, 0, 0, 1])), Some(&NumaNode(3)));
         link(&root, "class/net/lo/lower_eth0", "class/net/eth0");

@@ -80,11 +80,12 @@ pub fn lock_code() -> io::Result<()> {
     for line in fs::read_to_string("/proc/self/maps")?.lines() {
         let fields = Vec::from_iter(line.split_ascii_whitespace());
         let [range, "r--p" | "r-xp", _, _, _, path, ..] = fields[..] else { continue };
-        let addresses = range.split_once('-').filter(|_| path.starts_with('/'));
-        let parse = |text| usize::from_str_radix(text, 16).ok();
-        let Some((start, end)) = addresses.and_then(|(start, end)| parse(start).zip(parse(end))) else {
+        if !path.starts_with('/') {
             continue;
-        };
+        }
+        let Some((start, end)) = range.split_once('-') else { continue };
+        let Ok(start) = usize::from_str_radix(start, 16) else { continue };
+        let Ok(end) = usize::from_str_radix(end, 16) else { continue };
         // SAFETY: locking does not access the memory or change its contents, and the kernel validates the range.
         if unsafe { libc::mlock(std::ptr::without_provenance(start), end - start) } != 0 {
             return Err(io::Error::last_os_error());

@@ -45,6 +45,7 @@ pub(super) fn detect(fd: BorrowedFd<'_>, geometry: Geometry) -> io::Result<Teari
         |text: Option<String>| text.and_then(|text| text.parse::<u64>().ok()).filter(|&value| value > 0);
     let queue_limit = |name| parse_nonzero(sys::queue_attribute(device, name));
     let min = queue_limit("atomic_write_unit_min_bytes");
+    // Only a partition has this attribute.
     let start = parse_nonzero(sys::device_attribute(device, "start")).unwrap_or(0);
     Ok(classify(DeviceProperties {
         sector_bytes: geometry.logical_block_bytes,
@@ -61,13 +62,14 @@ fn classify(properties: DeviceProperties) -> Tearing {
     let by_device = matches!(properties.nvme, nvme::AtomicityReport::Units(units) if is_atomic(units));
     // In an unaligned partition, every block straddles two physical blocks.
     let aligned = properties.start_bytes.is_multiple_of(BLOCK);
-    match () {
-        () if !aligned => Tearing::Torn,
-        () if by_sector || by_kernel || by_device => Tearing::Atomic,
-        () if properties.kernel.is_none() && properties.nvme == nvme::AtomicityReport::PermissionDenied => {
-            Tearing::Unknown
-        }
-        () => Tearing::Torn,
+    if !aligned {
+        Tearing::Torn
+    } else if by_sector || by_kernel || by_device {
+        Tearing::Atomic
+    } else if properties.kernel.is_none() && properties.nvme == nvme::AtomicityReport::PermissionDenied {
+        Tearing::Unknown
+    } else {
+        Tearing::Torn
     }
 }
 

@@ -70,7 +70,7 @@ pub struct FileDevice {
 #[derive(Debug)]
 pub(super) struct DeviceState {
     pub(super) path: PathBuf,
-    pub(super) file: fs::File,
+    pub(super) file: Arc<fs::File>,
     /// Set for a block device that supports discard.
     pub(super) discarder: Option<Discarder>,
     file_geometry: Geometry,
@@ -134,7 +134,7 @@ impl FileDevice {
         Ok(Self {
             state: Arc::new(DeviceState {
                 path: path.to_owned(),
-                file,
+                file: Arc::new(file),
                 discarder: discarder.transpose().map_err(system_error("start the discard thread for"))?,
                 file_geometry,
                 geometry,
@@ -168,7 +168,7 @@ impl FileDevice {
     pub fn numa_node(&self) -> Option<NumaNode> {
         let metadata = self.state.file.metadata().ok()?;
         let number = if self.kind() == FileKind::BlockDevice { metadata.rdev() } else { metadata.dev() };
-        Topology::system().block_device_node((libc::major(number), libc::minor(number)))
+        Topology::system().block_device_node(libc::major(number), libc::minor(number))
     }
 
     /// Queries the drive, which can block for a minute. Returns `None` for files and for devices without a model.

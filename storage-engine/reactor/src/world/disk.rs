@@ -88,18 +88,23 @@ impl FileDisk {
         };
         poll_fn(move |context| {
             writing
-                .poll((DiskOperation::Write, block, len, self.inner.device.kind()), context)
+                .poll(
+                    Request { operation: DiskOperation::Write, block, len, kind: self.inner.device.kind() },
+                    context,
+                )
                 .map(|(result, _)| result)
         })
     }
 
     fn check_no_failed_flush(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
-        match self.inner.device.state.flush_failed.load(Ordering::Relaxed) {
-            false => Ok(()),
-            true => {
-                Err(disk_error(operation, block, "an earlier flush failed, so earlier writes may be lost"))
-            }
+        if self.inner.device.state.flush_failed.load(Ordering::Relaxed) {
+            return Err(disk_error(
+                operation,
+                block,
+                "an earlier flush failed, so earlier writes may be lost",
+            ));
         }
+        Ok(())
     }
 }
 
@@ -128,14 +133,19 @@ pub(super) fn check_bounds(
     }
 }
 
-/// The operation, first block, length in bytes and target of a transfer.
-type Request = (DiskOperation, u64, usize, FileKind);
+/// Describes a transfer, for its error message.
+#[derive(Clone, Copy)]
+struct Request {
+    operation: DiskOperation,
+    block: u64,
+    /// In bytes.
+    len: usize,
+    kind: FileKind,
+}
 
 /// Converts an I/O result, treating a short transfer as an error.
-fn check_complete(
-    (operation, block, len, kind): Request,
-    result: io::Result<usize>,
-) -> Result<(), DiskError> {
+fn check_complete(request: Request, result: io::Result<usize>) -> Result<(), DiskError> {
+    let Request { operation, block, len, kind } = request;
     match result {
         Ok(done) if done == len => Ok(()),
         Ok(done) => {
@@ -183,7 +193,10 @@ impl Disk for FileDisk {
             Err(error) => TransferState::Rejected(Some((error, buffer))),
         };
         poll_fn(move |context| {
-            reading.poll((DiskOperation::Read, block, len, self.inner.device.kind()), context)
+            reading.poll(
+                Request { operation: DiskOperation::Read, block, len, kind: self.inner.device.kind() },
+                context,
+            )
         })
     }
 
@@ -250,7 +263,9 @@ impl Disk for FileDisk {
         }
         let FileDiskInner { file, device, .. } = &*self.inner;
         let result = match &device.state.discarder {
-            Some(discarder) => discarder.discard(device, blocks.start * BLOCK..blocks.end * BLOCK).await,
+            Some(discarder) => {
+                discarder.discard(&device.state.file, blocks.start * BLOCK..blocks.end * BLOCK).await
+            }
             None => file.clear(blocks.start * BLOCK, count * BLOCK, ClearMode::Deallocate).await,
         };
         match result {
