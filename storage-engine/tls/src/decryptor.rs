@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use ring::aead::Aad;
 
 use crate::error::{CLOSE_NOTIFY, USER_CANCELED};
+use crate::feedback::Feedback;
 use crate::key::TrafficKey;
-use crate::session::Feedback;
 use crate::{
     ALERT, APPLICATION_DATA, CONTENT_BYTES_MAX, HANDSHAKE, HEADER_BYTES, KEY_UPDATE, NEW_SESSION_TICKET,
     RECORD_BYTES_MAX, Role, TlsError,

@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use ring::aead::Aad;
 
 use crate::error::CLOSE_NOTIFY;
+use crate::feedback::Feedback;
 use crate::key::TrafficKey;
-use crate::session::Feedback;
 use crate::{
     ALERT, APPLICATION_DATA, CONTENT_BYTES_MAX, HANDSHAKE, HEADER_BYTES, KEY_UPDATE, KEY_UPDATE_BYTES,
     KeyLimit, TAG_BYTES, TRAILER_BYTES, TlsError,

@@ -6,21 +6,24 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `session` | the result of a handshake |
+//! | `session`, `parameters` | the result of a handshake |
 //! | `key` | traffic keys, nonces and key updates |
-//! | `encryptor`, `decryptor` | the two directions |
+//! | `encryptor`, `decryptor`, `feedback` | the two directions, and what they share |
 //! | `error` | failures and their alerts |
 
 mod decryptor;
 mod encryptor;
 mod error;
+mod feedback;
 mod key;
+mod parameters;
 mod session;
 
 pub use decryptor::{Decrypted, Decryptor, record_bytes};
 pub use encryptor::Encryptor;
 pub use error::TlsError;
-pub use session::{CipherSuite, KeyLimit, Role, Session, TrafficSecret};
+pub use parameters::{CipherSuite, KeyLimit, Role, TrafficSecret};
+pub use session::Session;
 
 /// Size of a record's header.
 pub const HEADER_BYTES: usize = 5;
