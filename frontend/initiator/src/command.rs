@@ -7,10 +7,9 @@ use std::task::{Context, Poll};
 
 use ashlar_nvme::CommandId;
 
+use crate::completion::{Completion, Outcome};
 use crate::connection::Connection;
 use crate::error::{CommandError, HostError};
-use crate::handler::Outcome;
-use crate::queue::Completion;
 
 /// A future for a submitted command. Dropping it discards the result but does not abort the command.
 #[derive(Debug)]
@@ -29,7 +28,7 @@ impl PendingCommand {
     /// Returns the command identifier, for use with Abort.
     #[must_use]
     pub fn command_id(&self) -> CommandId {
-        self.connection.with_queue_state(|engine| engine.command_id(self.index))
+        self.connection.with_queue_state(|queue_state| queue_state.command_id(self.index))
     }
 }
 
@@ -38,10 +37,10 @@ impl Future for PendingCommand {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let index = self.index;
-        let completed = self.connection.with_queue_state(|engine| {
-            let completed = engine.take_completed(index);
+        let completed = self.connection.with_queue_state(|queue_state| {
+            let completed = queue_state.take_completed(index);
             if completed.is_none() {
-                engine.set_waker(index, context.waker());
+                queue_state.set_waker(index, context.waker());
             }
             completed
         });
@@ -62,7 +61,7 @@ impl Future for PendingCommand {
 impl Drop for PendingCommand {
     fn drop(&mut self) {
         if !self.completed {
-            self.connection.with_queue_state(|engine| engine.detach(self.index));
+            self.connection.with_queue_state(|queue_state| queue_state.detach(self.index));
             self.connection.notify_slot_freed();
         }
     }

@@ -151,12 +151,10 @@ impl Connection {
     /// Waits until `entries` command slots are free.
     async fn wait_for_slots(&self, entries: usize) -> Result<(), HostError> {
         loop {
-            let (free_slots, disconnect_reason) = self
-                .with_queue_state(|queue_state| (queue_state.free_slots(), queue_state.disconnect_reason()));
-            if disconnect_reason.is_some() || self.closing.get() {
+            if self.disconnect_reason().is_some() || self.closing.get() {
                 return Err(self.lost_error());
             }
-            if free_slots >= entries {
+            if self.with_queue_state(|queue_state| queue_state.free_slots()) >= entries {
                 return Ok(());
             }
             let _waiter = WaiterGuard::new(&self.slot_waiters);
@@ -172,8 +170,10 @@ impl Connection {
     /// Submits two commands that are adjacent in the queue.
     pub(crate) async fn submit_pair(
         self: &Rc<Self>,
-        first: (Sqe, Data),
-        second: (Sqe, Data),
+        first: Sqe,
+        first_data: Data,
+        second: Sqe,
+        second_data: Data,
     ) -> Result<(PendingCommand, PendingCommand), HostError> {
         let depth = self.with_queue_state(|queue_state| queue_state.depth());
         if depth < 2 {
@@ -182,8 +182,8 @@ impl Connection {
             return Err(HostError::Limit { parameter: "queue depth for a fused operation", value, max });
         }
         self.wait_for_slots(2).await?;
-        let first = self.submit_now(first.0, first.1)?;
-        Ok((first, self.submit_now(second.0, second.1)?))
+        let first = self.submit_now(first, first_data)?;
+        Ok((first, self.submit_now(second, second_data)?))
     }
 
     fn submit_now(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<PendingCommand, HostError> {
@@ -427,7 +427,7 @@ impl Connection {
         // retries, so skip the termination request and reset instead.
         let has_writes =
             !self.qid.is_admin() && self.with_queue_state(|queue_state| queue_state.has_writes());
-        let term_request = term_request.filter(|_| !has_writes);
+        let term_request = if has_writes { None } else { term_request };
         {
             let handler = self.handler();
             self.with_queue_state(|queue_state| {

@@ -2,58 +2,14 @@
 //! no task, allocation or wakeup per command.
 
 use ashlar_nvme::opcode::NvmOpcode;
-use ashlar_nvme::status::StatusField;
 use ashlar_nvme::wire::U32;
-use ashlar_nvme::{CommandId, Lba, Nsid, Sqe, Status};
-use ashlar_reactor::IoBuf;
+use ashlar_nvme::{CommandId, Lba, Nsid, Sqe};
 
+use crate::completion::{CompletedCommand, Token};
 use crate::data::{Data, Payload, Sink};
 use crate::error::HostError;
 use crate::queue_state::QueueState;
 use crate::slot::Owner;
-
-/// A caller-chosen value that is returned with the completion.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Token(pub u64);
-
-#[derive(Debug)]
-pub struct CompletedCommand {
-    /// The token given at submission.
-    pub token: Token,
-    pub outcome: Outcome,
-    /// Dwords 0 and 1 of the completion.
-    pub result: u64,
-    /// The buffer of [`Sink::Into`].
-    pub buffer: Option<IoBuf>,
-}
-
-impl CompletedCommand {
-    /// Returns whether the command and its data transfer succeeded.
-    #[must_use]
-    pub fn is_success(&self) -> bool {
-        matches!(self.outcome, Outcome::Completed(field) if field.status().is_success())
-    }
-
-    /// Returns the controller's status, or `None` after a digest mismatch or a lost connection.
-    #[must_use]
-    pub fn status(&self) -> Option<Status> {
-        match self.outcome {
-            Outcome::Completed(field) => Some(field.status()),
-            Outcome::DataDigest | Outcome::Lost => None,
-        }
-    }
-}
-
-/// The outcome of a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// The controller completed it with this status.
-    Completed(StatusField),
-    /// The controller completed it with success, but the data does not match its digest.
-    DataDigest,
-    /// The connection was lost; whether it was executed is unknown.
-    Lost,
-}
 
 /// Callbacks for the completions of one queue; see [`crate::IoQueue::run`].
 pub trait Handler {

@@ -7,6 +7,8 @@
 //! |---|---|
 //! | [`config`] | host settings |
 //! | [`controller`] | controller initialization, shutdown and admin commands |
+//! | `connector` | connecting and authenticating a queue |
+//! | `completion` | the result of a command |
 //! | [`queue`] | async API for I/O queues |
 //! | [`handler`] | callback API for I/O queues, for load generators |
 //! | [`data`] | command data buffers |
@@ -19,8 +21,10 @@ mod admin;
 pub mod association;
 mod authentication;
 mod command;
+mod completion;
 pub mod config;
 mod connection;
+mod connector;
 pub mod controller;
 pub mod data;
 pub mod discovery;
@@ -38,11 +42,13 @@ mod tls;
 
 pub use association::Association;
 pub use command::PendingCommand;
+pub use completion::{CompletedCommand, Completion, Outcome, Token};
 pub use config::{FlowControl, HostConfig, MissingNamespace, ReconnectPolicy, TlsMode};
-pub use controller::{Aborted, Controller, ControllerInfo, Event, Namespace, QueueConnector};
+pub use connector::QueueConnector;
+pub use controller::{Aborted, Controller, ControllerInfo, Event, Namespace};
 pub use data::{Data, Payload, Sink};
 pub use discovery::{DiscoveryLog, discover};
 pub use error::{CommandError, DisconnectReason, HostError, ProtocolError};
-pub use handler::{CompletedCommand, Handler, Outcome, SubmitError, Submitter, Token};
-pub use queue::{Completion, Deac, Fua, IoQueue};
+pub use handler::{Handler, SubmitError, Submitter};
+pub use queue::{Deac, Fua, IoQueue};
 pub use session::Session;

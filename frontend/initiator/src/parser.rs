@@ -234,8 +234,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::completion::{CompletedCommand, Token};
     use crate::data::{Data, Payload, Sink};
-    use crate::handler::{CompletedCommand, Submitter, Token};
+    use crate::handler::Submitter;
     use crate::queue_state::{NegotiatedParams, SqhdMode};
     use crate::slot::Owner;
 
@@ -283,21 +284,32 @@ mod tests {
         (queue_state, cids)
     }
 
+    #[derive(Debug, Clone, Copy)]
+    struct Pdu {
+        kind: u8,
+        flags: u8,
+        /// Index of the command that it refers to.
+        command: u8,
+        offset: u32,
+        len: u32,
+        status: u16,
+    }
+
     /// Generates PDUs whose fields are usually, but not always, valid.
-    fn pdu() -> impl Strategy<Value = (u8, u8, u8, u32, u32, u16)> {
+    fn pdu() -> impl Strategy<Value = Pdu> {
         let kind = prop_oneof![8 => prop_oneof![Just(5_u8), Just(7), Just(9)], 1 => any::<u8>()];
         let flags = prop_oneof![4 => prop_oneof![Just(0_u8), Just(4), Just(12)], 1 => any::<u8>()];
         let command = 0..COMMANDS as u8 + 1;
         let offset = prop_oneof![4 => (0..17_u32).prop_map(|n| n * 4), 1 => any::<u32>()];
         let len = prop_oneof![4 => (0..17_u32).prop_map(|n| n * 4), 1 => any::<u32>()];
         let status = prop_oneof![2 => Just(0_u16), 1 => any::<u16>()];
-        (kind, flags, command, offset, len, status)
+        (kind, flags, command, offset, len, status).prop_map(|(kind, flags, command, offset, len, status)| {
+            Pdu { kind, flags, command, offset, len, status }
+        })
     }
 
-    fn bytes_of(
-        (kind, flags, command, offset, len, status): (u8, u8, u8, u32, u32, u16),
-        cids: &[u16],
-    ) -> Vec<u8> {
+    fn bytes_of(pdu: Pdu, cids: &[u16]) -> Vec<u8> {
+        let Pdu { kind, flags, command, offset, len, status } = pdu;
         let cid = cids.get(usize::from(command)).copied().unwrap_or(0xfff);
         let data = if kind == 7 { len.min(4096) } else { 0 };
         let mut bytes = vec![kind, flags, 24, if kind == 7 { 24 } else { 0 }];

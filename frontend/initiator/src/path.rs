@@ -107,7 +107,7 @@ impl Path {
     pub(crate) fn ana_state(&self) -> Option<AnaState> {
         let is_connected =
             self.association.borrow().as_ref().is_some_and(|association| !association.is_lost());
-        self.ana_state.get().filter(|_| is_connected)
+        if is_connected { self.ana_state.get() } else { None }
     }
 
     /// Returns the error that makes this path not worth waiting for, if any.

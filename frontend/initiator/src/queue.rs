@@ -11,11 +11,13 @@ use ashlar_nvme::{CommandId, Lba, Nsid, Qid, Sqe, Status};
 use ashlar_reactor::IoBuf;
 
 use crate::command::PendingCommand;
+use crate::completion::Completion;
 use crate::connection::{self, Connection, ConnectionGuard};
-use crate::controller::QueueConnector;
+use crate::connector::QueueConnector;
 use crate::data::{Data, Payload, Sink};
 use crate::error::{DisconnectReason, HostError};
 use crate::handler::{Handler, RunResult, Submitter, blocks_command};
+use crate::queue_state::SqhdMode;
 
 /// Whether a write must be on the medium when it completes (FUA).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -35,15 +37,6 @@ pub enum Deac {
     No,
     /// Request deallocation.
     Yes,
-}
-
-/// The result of a successful command.
-#[derive(Debug)]
-pub struct Completion {
-    /// Dwords 0 and 1 of the completion.
-    pub result: u64,
-    /// The buffer that data was read into, if any.
-    pub buffer: Option<IoBuf>,
 }
 
 /// An I/O queue, bound to the core that connected it. Clones share the queue, which closes when the last one is
@@ -84,8 +77,7 @@ impl IoQueue {
     /// Returns whether flow control is disabled, which lets reads complete without a response capsule (NVME N1).
     #[must_use]
     pub fn flow_control_is_disabled(&self) -> bool {
-        self.connection()
-            .with_queue_state(|queue_state| queue_state.sqhd_mode == crate::queue_state::SqhdMode::Disabled)
+        self.connection().with_queue_state(|queue_state| queue_state.sqhd_mode == SqhdMode::Disabled)
     }
 
     /// Reads `blocks` blocks into `buffer`, whose length must match exactly.
@@ -189,8 +181,8 @@ impl IoQueue {
         compare.set_fused(FusedOperation::First);
         let mut write = blocks_command(NvmOpcode::Write, nsid, slba, blocks);
         write.set_fused(FusedOperation::Second);
-        let pair = ((compare, Data::Out(expected)), (write, Data::Out(new)));
-        let (compare, write) = self.connection().submit_pair(pair.0, pair.1).await?;
+        let (compare, write) =
+            self.connection().submit_pair(compare, Data::Out(expected), write, Data::Out(new)).await?;
         match (compare.await, write.await) {
             (Err(error), Err(cause)) if error.status() == Some(Status::ABORTED_FAILED_FUSED) => Err(cause),
             (Err(error), _) | (Ok(_), Err(error)) => Err(error),

@@ -17,9 +17,10 @@ use ashlar_nvme::{CommandId, Sqe};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::Gather;
 
+use crate::completion::{CompletedCommand, Outcome};
 use crate::data::{Data, Payload, Sink};
 use crate::error::{DisconnectReason, ProtocolError};
-use crate::handler::{CompletedCommand, Handler, Outcome, SubmitError, Submitter};
+use crate::handler::{Handler, SubmitError, Submitter};
 use crate::pdu_header::{C2H_DATA, CAPSULE_RESP, DataFlags, R2T};
 use crate::slot::{DataPhase, Owner, Phase, Slot, index_of};
 

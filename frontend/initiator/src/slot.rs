@@ -5,8 +5,8 @@ use std::task::Waker;
 use ashlar_nvme::status::StatusField;
 use ashlar_reactor::IoBuf;
 
+use crate::completion::{Outcome, Token};
 use crate::data::{Payload, Sink};
-use crate::handler::{Outcome, Token};
 
 /// Bits of a command identifier that hold the slot index. The rest are a generation counter that detects stale
 /// responses. No slot has index FFFh, so the identifier is never FFFFh.
