@@ -321,7 +321,10 @@ fn thousand_failing_handshakes_do_not_disturb_an_established_host() {
             fixture.block_on(|target| async move { target.set_dhchap_algorithms(null).await.expect("set") });
             attack_in_parallel(HANDSHAKES - HANDSHAKES / 5);
         });
-        for byte in (0..=u8::MAX).cycle().take_while(|_| !attackers.is_finished()) {
+        for byte in (0..=u8::MAX).cycle() {
+            if attackers.is_finished() {
+                break;
+            }
             verify_io(&mut io, byte);
         }
     });

@@ -104,7 +104,7 @@ enum Order {
 }
 
 /// Sends a write's data in the given order and returns its status.
-fn feed(io: &mut Wire, cid: u16, payload: &[u8], (piece, order): (usize, Order), r2ts_max: usize) -> u16 {
+fn feed(io: &mut Wire, cid: u16, payload: &[u8], piece: usize, order: Order, r2ts_max: usize) -> u16 {
     let mut next = 0;
     let mut waiting: Vec<Vec<Vec<u8>>> = Vec::new();
     loop {
@@ -160,7 +160,7 @@ fn writes_succeed_for_any_length_and_data_order() {
                 let piece = if order == Order::Mixed { 50 * 1024 } else { SLICE };
                 let cid = io.cid();
                 begin(&mut io, 1, cid, payload.len());
-                assert_eq!(feed(&mut io, cid, &payload, (piece, order), r2ts_max), 0);
+                assert_eq!(feed(&mut io, cid, &payload, piece, order, r2ts_max), 0);
                 assert!(
                     fixture.disk.read(0, payload.len()) == payload,
                     "{blocks} blocks, {order:?}, MAXR2T {maxr2t}"
@@ -233,7 +233,7 @@ fn failed_write_completes_only_after_outstanding_data() {
         fixture.disk.fail_at(usize::MAX);
         // The queue is still usable.
         begin(&mut io, 1, cid, payload.len());
-        assert_eq!(feed(&mut io, cid, &payload, (SLICE, Order::OldestFirst), TARGET_R2TS_MAX), 0);
+        assert_eq!(feed(&mut io, cid, &payload, SLICE, Order::OldestFirst, TARGET_R2TS_MAX), 0);
         assert!(fixture.disk.read(0, payload.len()) == payload);
     }
     drop((io, host));

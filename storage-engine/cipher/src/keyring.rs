@@ -49,8 +49,10 @@ impl FromStr for KeyId {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let is_valid = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_valid);
-        id.map(Self).ok_or("a key ID has 16 hexadecimal digits")
+        match u64::from_str_radix(text, 16) {
+            Ok(id) if is_valid => Ok(Self(id)),
+            _ => Err("a key ID has 16 hexadecimal digits"),
+        }
     }
 }
 

@@ -220,8 +220,8 @@ impl Authenticator {
         if reply.response.len() != hash.length() || reply.challenge == Some(&challenge) {
             return Err(Explanation::IncorrectPayload.into());
         }
-        let challenges = (challenge, reply.challenge.map(<[u8]>::to_vec));
-        let session = Session::agree(hash, &pair, reply.public_value, challenges)?;
+        let c2 = reply.challenge.map(<[u8]>::to_vec);
+        let session = Session::agree(hash, &pair, reply.public_value, challenge, c2)?;
         let transcript =
             Transcript { parties: &self.parties, transaction: self.transaction, session: &session };
         let mut matching = None;

@@ -99,9 +99,12 @@ impl<'a> HostTransaction<'a> {
         let needs_c2 = is_bidirectional || self.transaction.secure_channel != 0;
         let (c2, sequence) = needs_c2.then(|| new_challenge(hash)).transpose()?.unzip();
         let pair = KeyPair::generate(group)?;
-        let sequence = sequence.filter(|_| is_bidirectional).unwrap_or(0);
-        let session =
-            Session::agree(hash, &pair, challenge.public_value, (challenge.challenge.to_vec(), c2))?;
+        // S2 is 0 unless the controller must authenticate itself.
+        let sequence = match sequence {
+            Some(sequence) if is_bidirectional => sequence,
+            _ => 0,
+        };
+        let session = Session::agree(hash, &pair, challenge.public_value, challenge.challenge.to_vec(), c2)?;
         let message = Message::Reply(Reply {
             response: &self.transcript(&session).response(
                 Prover::Host,

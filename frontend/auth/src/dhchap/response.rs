@@ -45,7 +45,8 @@ impl Session {
         hash: Hash,
         pair: &KeyPair,
         peer_value: &[u8],
-        (c1, c2): (Vec<u8>, Option<Vec<u8>>),
+        c1: Vec<u8>,
+        c2: Option<Vec<u8>>,
     ) -> Result<Self, ExchangeError> {
         let key = pair.agree(peer_value)?.map(|secret| openssl::hash::hash(digest(hash), &secret));
         Ok(Self { hash, key: key.transpose()?.map(|key| Zeroizing::new(key.to_vec())), c1, c2 })

@@ -107,7 +107,7 @@ impl Engine {
     fn session(&self) -> Result<Session, TlsHandshakeError> {
         let ssl = self.stream.ssl();
         // OpenSSL treats an external PSK as a resumed session.
-        let state = CallbackState::of(ssl).filter(|_| ssl.session_reused());
+        let state = if ssl.session_reused() { CallbackState::of(ssl) } else { None };
         let session = state.and_then(|state| {
             // No record has been protected with these secrets, because the server sends no tickets.
             let client = TrafficSecret::new(state.client_secret.get()?, 0);
