@@ -15,11 +15,8 @@ use zeroize::Zeroizing;
 /// A hash function. The discriminant is its identifier in keys and in DH-HMAC-CHAP messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hash {
-    /// SHA-256.
     Sha256 = 1,
-    /// SHA-384.
     Sha384 = 2,
-    /// SHA-512.
     Sha512 = 3,
 }
 
@@ -164,7 +161,6 @@ impl DhchapKey {
         self.0.hash
     }
 
-    /// Returns the secret.
     pub fn expose_bytes(&self) -> &[u8] {
         &self.0.bytes
     }
@@ -206,7 +202,6 @@ impl TlsKey {
         self.0.hash
     }
 
-    /// Returns the secret.
     pub fn expose_bytes(&self) -> &[u8] {
         &self.0.bytes
     }

@@ -36,7 +36,6 @@ impl CompletedCommand {
     }
 }
 
-/// The outcome of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The controller completed it with this status.

@@ -41,7 +41,6 @@ pub enum MissingNamespace {
 pub struct ReconnectPolicy {
     /// Initial backoff, doubled after each failed attempt.
     pub initial_backoff: Duration,
-    /// Maximum backoff.
     pub max_backoff: Duration,
     /// Time after a disconnect at which commands stop waiting for the path.
     pub give_up_after: Duration,

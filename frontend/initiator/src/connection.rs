@@ -251,7 +251,6 @@ impl Connection {
 
     // ---- sending ----
 
-    /// Wakes the send task.
     pub(crate) fn wake_sender(&self) {
         if let Some(waker) = self.sender.take() {
             waker.wake();

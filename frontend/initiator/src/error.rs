@@ -22,7 +22,6 @@ pub struct CommandError {
 }
 
 impl CommandError {
-    /// Returns the status code.
     #[must_use]
     pub const fn status(&self) -> Status {
         self.field.status()
@@ -79,7 +78,6 @@ pub enum ProtocolError {
         field: &'static str,
         /// The field's byte offset in the PDU.
         offset: u8,
-        /// The received value.
         value: u32,
     },
     /// The header does not match its digest.
@@ -89,7 +87,6 @@ pub enum ProtocolError {
     HeaderDigest {
         /// PDU-Type.
         kind: u8,
-        /// The received digest.
         received: u32,
         /// The digest computed from the header.
         computed: u32,
@@ -99,7 +96,6 @@ pub enum ProtocolError {
     UnknownCommand {
         /// PDU-Type.
         kind: u8,
-        /// The identifier.
         cid: u16,
     },
     /// Data for a command that reads none, or an R2T for one that has none to send.
@@ -107,7 +103,6 @@ pub enum ProtocolError {
     WrongDirection {
         /// PDU-Type.
         kind: u8,
-        /// The command.
         cid: u16,
     },
     /// A C2HData or R2T range that is not contiguous with the previous one or exceeds the transfer length.
@@ -118,23 +113,18 @@ pub enum ProtocolError {
     OutOfRange {
         /// PDU-Type.
         kind: u8,
-        /// The command.
         cid: u16,
         /// The offset in the PDU.
         offset: u32,
         /// The length in the PDU.
         len: u32,
-        /// Offset expected.
         expected: u32,
         /// The command's length.
         total: u32,
     },
     /// LAST_PDU is set too early or is missing from the final PDU.
     #[error("C2HData for command {cid:#06x}: LAST does not mark the end of its data")]
-    LastFlag {
-        /// The command.
-        cid: u16,
-    },
+    LastFlag { cid: u16 },
     /// The success flag although flow control is on (NVME N1).
     #[error("C2HData for command {cid:#06x} has the success flag, but flow control is enabled")]
     SuccessFlag {
@@ -144,7 +134,6 @@ pub enum ProtocolError {
     /// A successful completion before all data was transferred.
     #[error("command {cid:#06x} succeeded after transferring only {transferred} of {total} bytes")]
     ShortTransfer {
-        /// The command.
         cid: u16,
         /// Bytes received, or requested by R2T.
         transferred: u32,
@@ -154,7 +143,6 @@ pub enum ProtocolError {
     /// More R2Ts outstanding than granted.
     #[error("command {cid:#06x} has more than {max} R2Ts outstanding")]
     TooManyR2ts {
-        /// The command.
         cid: u16,
         /// MAXR2T + 1.
         max: u32,
@@ -163,19 +151,11 @@ pub enum ProtocolError {
     #[error(
         "completion of command {cid:#06x} has SQHD {sqhd}, out of range for a queue of {entries} entries"
     )]
-    Sqhd {
-        /// The command.
-        cid: u16,
-        /// The received SQHD.
-        sqhd: u16,
-        /// Entries of the queue.
-        entries: u16,
-    },
+    Sqhd { cid: u16, sqhd: u16, entries: u16 },
     /// An ICResp that is malformed or does not match the request.
     #[error("invalid ICResp: {field} is {value}, expected {expected}")]
     IcResp {
         field: &'static str,
-        /// The received value.
         value: u32,
         /// A description of the valid values.
         expected: &'static str,
@@ -185,7 +165,6 @@ pub enum ProtocolError {
     InvalidData {
         /// The structure and field.
         field: &'static str,
-        /// The received value.
         value: u64,
     },
 }
@@ -197,7 +176,6 @@ pub enum HostError {
     /// The TCP connection could not be made.
     #[error("failed to connect to {address}: {kind}")]
     Connect {
-        /// The target's address.
         address: SocketAddr,
         /// The kind of OS error.
         kind: io::ErrorKind,
@@ -205,27 +183,19 @@ pub enum HostError {
     /// The TLS handshake failed.
     #[error("TLS handshake with {address} failed: {cause}")]
     Tls {
-        /// The target's address.
         address: SocketAddr,
         /// What went wrong.
         cause: TlsHandshakeError,
     },
-    /// An operation timed out.
     #[error("{operation} timed out after {limit:?}")]
     TimedOut {
         /// The operation that timed out.
         operation: &'static str,
-        /// The timeout.
         limit: Duration,
     },
     /// The connection ended; whether the command was executed is unknown.
     #[error("connection lost on queue {qid}: {cause}")]
-    ConnectionLost {
-        /// The queue.
-        qid: Qid,
-        /// The reason for the disconnect.
-        cause: DisconnectReason,
-    },
+    ConnectionLost { qid: Qid, cause: DisconnectReason },
     /// The controller completed the command with an error.
     #[error(transparent)]
     Command(#[from] CommandError),
@@ -241,9 +211,7 @@ pub enum HostError {
     /// A parameter is outside the supported range.
     #[error("invalid {parameter}: {value} (maximum {max})")]
     Limit {
-        /// The parameter's name.
         parameter: &'static str,
-        /// The requested value.
         value: u64,
         /// The maximum value.
         max: u64,
@@ -269,7 +237,6 @@ pub enum HostError {
     /// A path leads to a different namespace than the session's other paths.
     #[error("namespace {nsid} at {address} does not match the namespace on the other paths")]
     NamespaceMismatch {
-        /// The path's address.
         address: SocketAddr,
         /// The namespace identifier.
         nsid: Nsid,
@@ -360,7 +327,6 @@ pub enum DisconnectReason {
     /// The kernel reported an error.
     #[error("{0}")]
     Io(io::ErrorKind),
-    /// A command timed out.
     #[error("command timed out after {0:?}")]
     CommandTimeout(Duration),
     /// Keep Alive timed out.

@@ -41,7 +41,6 @@ pub enum SubmitError {
     /// All command slots are in use. Contains the command's data.
     #[error("the queue is full")]
     Full(Data),
-    /// The connection is lost.
     #[error("the connection is lost")]
     Lost,
 }

@@ -115,7 +115,6 @@ impl Path {
         self.failure.borrow().clone()
     }
 
-    /// Returns the current association.
     pub(crate) fn association(&self) -> Option<Rc<Association>> {
         self.association.borrow().clone()
     }

@@ -62,7 +62,6 @@ impl IoQueue {
         &self.link.0
     }
 
-    /// Returns the queue ID.
     #[must_use]
     pub fn qid(&self) -> Qid {
         self.qid
@@ -255,7 +254,6 @@ impl IoQueue {
         self.connection().disconnect(DisconnectReason::Association, None);
     }
 
-    /// Returns whether the connection is lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.connection().disconnect_reason().is_some()

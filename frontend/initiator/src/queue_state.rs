@@ -73,7 +73,6 @@ pub(crate) struct QueueState {
     pub(crate) sqhd_mode: SqhdMode,
     /// Maximum in-capsule data, in bytes.
     pub(crate) in_capsule_max: u32,
-    /// SQHD of the last response.
     pub(crate) last_sqhd: u16,
     slots: Vec<Slot>,
     free: Vec<u16>,

@@ -3,7 +3,6 @@
 /// Size of a digest in bytes.
 pub const DIGEST_SIZE: usize = 4;
 
-/// CRC-32C of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)

@@ -124,12 +124,10 @@ impl ConnectData {
         HostId(self.hostid)
     }
 
-    /// Subsystem NQN.
     pub fn subsystem(&self) -> Result<Nqn, NqnError> {
         Nqn::from_field(&self.subnqn)
     }
 
-    /// Host NQN.
     pub fn host(&self) -> Result<Nqn, NqnError> {
         Nqn::from_field(&self.hostnqn)
     }

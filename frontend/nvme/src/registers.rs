@@ -89,9 +89,7 @@ bits! {
 }
 
 impl Vs {
-    /// 1.4.
     pub const V1_4: Vs = Vs(0x0001_0400);
-    /// 2.0.
     pub const V2_0: Vs = Vs(0x0002_0000);
 }
 

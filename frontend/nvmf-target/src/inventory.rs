@@ -75,7 +75,6 @@ pub struct Namespace {
     pub lba: LbaSize,
     /// Size in logical blocks.
     pub blocks: u64,
-    /// Properties of the backend.
     pub backend: BackendInfo,
     /// ANA group: one per namespace, from 1.
     pub ana_group: u32,
@@ -129,7 +128,6 @@ impl Default for HostAccess {
     }
 }
 
-/// An NVM subsystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subsystem {
     pub nqn: Nqn,
@@ -141,7 +139,6 @@ pub struct Subsystem {
     pub hosts: HostAccess,
     /// Keys, and the mechanisms that hosts must use.
     pub security: Arc<SecurityPolicy>,
-    /// Namespaces by ID.
     pub namespaces: BTreeMap<Nsid, Arc<Namespace>>,
 }
 

@@ -18,7 +18,6 @@ enum AbortResult {
     NotAborted,
 }
 
-/// Sends an Abort of a command.
 fn send_abort(host: &mut Host, qid: u8, cid: u16) {
     let mut sqe = [0; 64];
     sqe[0] = 8;

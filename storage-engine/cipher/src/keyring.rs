@@ -199,7 +199,6 @@ impl Keyring {
         if self.0.len() <= KEYS_MAX { Ok(self) } else { Err(KeyringError::TooManyKeys) }
     }
 
-    /// Iterates over the keys.
     pub fn keys(&self) -> impl Iterator<Item = MasterKey> {
         self.0.iter().cloned()
     }

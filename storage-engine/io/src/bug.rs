@@ -514,7 +514,6 @@ impl Bugs {
         self
     }
 
-    /// Returns whether `bug` is in the set.
     pub const fn contains(self, bug: Bug) -> bool {
         self.0[bug as usize / 64] >> (bug as usize % 64) & 1 == 1
     }

@@ -30,13 +30,11 @@ pub struct DiskGeometry {
     pub fua: bool,
     /// Power-fail atomicity of block writes.
     pub tearing: Tearing,
-    /// Whether the disk supports discard.
     pub discard: bool,
     /// Whether space is allocated on first write from shared backing storage; see [`Disk::reserve`].
     pub sparse: bool,
 }
 
-/// Type of a disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskOperation {
     Read,

@@ -3,7 +3,6 @@
 /// The identity and health of a drive.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DriveInfo {
-    /// Model number.
     pub model: String,
     /// Serial number, or empty if it is unknown.
     pub serial: String,

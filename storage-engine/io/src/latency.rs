@@ -49,7 +49,6 @@ impl Latencies {
         add(&self.sum_ns, latency.as_nanos() as u64);
     }
 
-    /// Returns the current counts.
     pub fn snapshot(&self) -> Histogram {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Histogram { buckets: self.buckets.each_ref().map(load), sum_ns: load(&self.sum_ns) }

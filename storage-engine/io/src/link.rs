@@ -54,7 +54,6 @@ pub trait Link: 'static {
 pub trait Dial: 'static {
     /// Buffer type for received payloads.
     type Buffer: Buffer;
-    /// Connection type.
     type Link: Link<Buffer = Self::Buffer>;
 
     /// Connects to the node. There is no timeout, so this may never complete if the peer is unreachable.

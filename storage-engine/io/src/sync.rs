@@ -254,7 +254,6 @@ impl FifoMutex {
         self.locked.get()
     }
 
-    /// Acquires the mutex.
     pub async fn lock(&self) -> FifoMutexGuard<'_> {
         if self.locked.replace(true) {
             // `locked` stays set during the transfer, so a new caller cannot jump the queue.

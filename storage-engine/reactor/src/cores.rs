@@ -22,7 +22,6 @@ use crate::spin::Spin;
 use crate::stages::Stages;
 use crate::{CoreId, Error, sys};
 
-/// Configuration of the data cores.
 #[derive(Debug, Clone)]
 pub struct CoresConfig {
     /// One entry per data core: the CPU to pin its thread to, or `None` to leave it unpinned.
@@ -84,11 +83,8 @@ pub struct CoreCounters {
     pub iterations: u64,
     /// `io_uring_enter` system calls.
     pub enters: u64,
-    /// Operations submitted.
     pub submissions: u64,
-    /// Completions processed.
     pub completions: u64,
-    /// Task polls.
     pub polls: u64,
     /// Nanoseconds spent busy-polling.
     pub spin_ns: u64,
@@ -314,7 +310,6 @@ impl CoresHandle {
         self.remotes.len()
     }
 
-    /// Returns the IDs of all cores.
     pub fn ids(&self) -> impl Iterator<Item = CoreId> + use<> {
         (0..self.remotes.len() as u16).map(CoreId)
     }

@@ -26,7 +26,6 @@ pub enum Error {
     Arena {
         /// Requested size in bytes, for all cores.
         bytes: usize,
-        /// The underlying OS error.
         source: io::Error,
     },
     /// The io_uring could not be created.
@@ -34,7 +33,6 @@ pub enum Error {
     Ring {
         /// The core that was starting.
         core: CoreId,
-        /// The underlying OS error.
         source: io::Error,
     },
     /// Another startup step failed.
@@ -44,7 +42,6 @@ pub enum Error {
         core: CoreId,
         /// The step that failed.
         operation: &'static str,
-        /// The underlying OS error.
         source: io::Error,
     },
     /// The core stopped before replying.

@@ -108,7 +108,6 @@ impl Drop for FileInner {
 }
 
 impl File {
-    /// Opens `path`.
     pub async fn open(path: &Path, options: OpenOptions) -> io::Result<File> {
         let path = CString::new(path.as_os_str().as_bytes())?;
         let mut flags = libc::O_CLOEXEC | if options.write { libc::O_RDWR } else { libc::O_RDONLY };

@@ -18,7 +18,6 @@ pub struct Sleep {
     armed: Option<TimerId>,
 }
 
-/// Waits until `deadline`.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, armed: None }
 }

@@ -125,7 +125,6 @@ async fn exercise(disk: AnyDisk) {
     assert_eq!(counted, expected);
 }
 
-/// Returns the bytes allocated to a file.
 fn allocated_bytes(path: &Path) -> u64 {
     fs::metadata(path).expect("stat file").blocks() * 512
 }

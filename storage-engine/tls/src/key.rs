@@ -66,7 +66,6 @@ impl TrafficKey {
         Ok(())
     }
 
-    /// Returns the nonce of the next record.
     #[inline]
     pub(crate) fn next_nonce(&mut self) -> Result<Nonce, TlsError> {
         let sequence = self.secret.sequence;

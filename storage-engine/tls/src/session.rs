@@ -11,7 +11,6 @@ use crate::{CipherSuite, Decryptor, Encryptor, KeyLimit, Role, TlsError, Traffic
 pub struct Session {
     /// The local side.
     pub role: Role,
-    /// The negotiated cipher suite.
     pub suite: CipherSuite,
     /// Protects what the client sends.
     pub client: TrafficSecret,

@@ -41,7 +41,6 @@ pub struct Authenticated {
 /// The end of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// The host is authenticated.
     Authenticated(Authenticated),
     /// The transaction failed. See [`Authenticator::is_closed`] for what follows.
     Failed(Failure),

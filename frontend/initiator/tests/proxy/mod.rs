@@ -56,7 +56,6 @@ impl Proxy {
 }
 
 impl FaultInjector {
-    /// Closes all current connections.
     pub(crate) fn disconnect_all(&self) {
         for stream in self.0.lock().drain(..) {
             // The connection may already be closed.

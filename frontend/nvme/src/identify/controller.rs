@@ -195,7 +195,6 @@ pub struct IdentifyController {
 }
 
 impl IdentifyController {
-    /// Returns the controller ID.
     #[must_use]
     pub fn controller(&self) -> Cntlid {
         Cntlid(self.cntlid.get())

@@ -79,9 +79,7 @@ coded! {
     /// SECTYPE of TCP, first byte of TSAS.
     TcpSecurity: u8, "SECTYPE" {
         None = 0,
-        /// TLS 1.2.
         Tls12 = 1,
-        /// TLS 1.3.
         Tls13 = 2,
     }
 }
@@ -119,7 +117,6 @@ pub struct DiscoveryEntry {
 }
 
 impl DiscoveryEntry {
-    /// Subsystem NQN.
     pub fn subsystem(&self) -> Result<Nqn, NqnError> {
         Nqn::from_field(&self.subnqn)
     }

@@ -67,7 +67,6 @@ pub struct AdminAdmission {
     pub subsystem: Nqn,
     /// Requested KATO in milliseconds; 0 disables keep-alive.
     pub kato_ms: u32,
-    /// Entries of the queue.
     pub entries: u16,
     pub flow_control: FlowControl,
 }

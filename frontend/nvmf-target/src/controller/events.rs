@@ -18,7 +18,6 @@ use ashlar_reactor::Notify;
 use super::reply::CommandOutput;
 use crate::limits;
 
-/// Reporting state of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EventState {
     /// To be reported.
@@ -114,7 +113,6 @@ impl Events {
         true
     }
 
-    /// Aborts all outstanding requests.
     pub(super) fn abort_requests(&self) {
         for (_, state) in self.requests.borrow().iter() {
             state.set(RequestState::Aborted);

@@ -16,10 +16,8 @@ use super::feature_values::Features;
 use super::keep_alive::granted_ms;
 use super::reply::{CommandOutput, expect_length};
 use super::{Controller, ControllerKind, ReportedCache};
-use crate::inventory::Namespace;
 use crate::{WriteCache, limits};
 
-/// Scope of a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Controller,
@@ -60,7 +58,6 @@ const IO_FEATURES: &[SupportedFeature] = &[
     feature(FeatureId::HostIdentifier, Scope::Controller, Changeability::Never),
 ];
 
-/// Features of discovery controllers.
 const DISCOVERY_FEATURES: &[SupportedFeature] = &[
     feature(FeatureId::AsyncEventConfiguration, Scope::Controller, Changeability::Allowed),
     feature(FeatureId::KeepAliveTimer, Scope::Controller, Changeability::Allowed),

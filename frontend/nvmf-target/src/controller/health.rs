@@ -22,7 +22,6 @@ pub struct HealthCounters {
 
 /// Provides the values when a host reads them.
 pub trait HealthSource {
-    /// Returns the current counter values.
     fn health(&self) -> HealthCounters;
 
     /// Returns the current allocation of a namespace.

@@ -17,7 +17,6 @@ pub enum Aborted {
 /// Future returned by [`Queues::abort`].
 pub type AbortFuture = Pin<Box<dyn Future<Output = Aborted>>>;
 
-/// The controller's queues.
 pub trait Queues {
     /// Aborts a command, or returns [`Aborted::No`] if the queue does not exist. The aborted command's completion is
     /// sent before the future resolves.

@@ -7,7 +7,6 @@ use ashlar_nvme::{Sqe, Status};
 pub struct AdminReply {
     /// Completion status, which also determines the DNR bit (NVME N12).
     pub status: Status,
-    /// DW0 of the completion.
     pub dw0: u32,
     /// Data for the host. Never empty, exactly the length in the command's data pointer, and at most
     /// [`crate::limits::MAX_TRANSFER_BYTES`].

@@ -47,7 +47,6 @@ pub fn absent_namespace(nsid: Nsid) -> Status {
 /// Size and direction of a command's data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transfer {
-    /// No data.
     None,
     /// This many bytes to the host.
     ToHost(u32),

@@ -93,7 +93,6 @@ impl<B> Drop for Inner<B> {
 }
 
 impl<B: Backend> NamespaceCore<B> {
-    /// Returns the current namespace description.
     pub fn namespace(&self) -> Arc<Namespace> {
         Arc::clone(&self.inner.namespace.borrow())
     }

@@ -73,18 +73,10 @@ pub enum ChangeError {
     },
     /// The namespace ID is in use.
     #[error("namespace {nsid} already exists in subsystem {subsystem}")]
-    NamespaceExists {
-        subsystem: Nqn,
-        /// The namespace ID.
-        nsid: Nsid,
-    },
+    NamespaceExists { subsystem: Nqn, nsid: Nsid },
     /// The namespace does not exist.
     #[error("namespace {nsid} not found in subsystem {subsystem}")]
-    NoNamespace {
-        subsystem: Nqn,
-        /// The namespace ID.
-        nsid: Nsid,
-    },
+    NoNamespace { subsystem: Nqn, nsid: Nsid },
     /// The namespace ID is out of range.
     #[error("namespace ID {0} must be between 1 and {NAMESPACES_MAX}")]
     BadNsid(Nsid),
@@ -93,7 +85,6 @@ pub enum ChangeError {
     IdentityTaken {
         /// UUID or NGUID.
         field: &'static str,
-        /// The duplicate value.
         value: Uuid,
         /// Subsystem of the existing namespace.
         subsystem: Nqn,
@@ -105,7 +96,6 @@ pub enum ChangeError {
     NoIdentity {
         /// UUID or NGUID.
         field: &'static str,
-        /// The namespace.
         nsid: Nsid,
     },
     /// The size is zero or exceeds the backend.
@@ -114,7 +104,6 @@ pub enum ChangeError {
          the {backend}-byte backend"
     )]
     BadSize {
-        /// The namespace.
         nsid: Nsid,
         /// Requested number of blocks.
         blocks: u64,
@@ -126,7 +115,6 @@ pub enum ChangeError {
     /// The block size is smaller than the backend's minimum I/O size.
     #[error("invalid block size {lba} for namespace {nsid}: the backend requires at least {access} bytes")]
     BadBlockSize {
-        /// The namespace.
         nsid: Nsid,
         /// Requested block size in bytes.
         lba: u32,
@@ -136,9 +124,7 @@ pub enum ChangeError {
     /// The backend could not be opened.
     #[error("failed to open the backend of namespace {nsid}: {source}")]
     Open {
-        /// The namespace.
         nsid: Nsid,
-        /// The underlying error.
         #[source]
         source: BackendError,
     },
@@ -146,7 +132,6 @@ pub enum ChangeError {
     #[error("failed to listen on {address}: {source}")]
     Listen {
         address: SocketAddr,
-        /// The underlying error.
         #[source]
         source: std::io::Error,
     },

@@ -152,7 +152,6 @@ impl<F: OpenBackend> Target<F> {
         self.shared.set_cntlids(ids);
     }
 
-    /// Returns the current inventory.
     pub fn inventory(&self) -> Arc<Inventory> {
         Arc::clone(&self.control().inventory)
     }

@@ -138,7 +138,6 @@ impl CoreCounts {
         add(count, 1);
     }
 
-    /// Returns the current counter values.
     pub(crate) fn snapshot(&self) -> Counts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let errors = self.errors.iter().filter(|(code, _)| code.load(Ordering::Relaxed) != 0);
@@ -170,7 +169,6 @@ impl NamespaceCounts {
         Arc::new(Self { cores: (0..cores).map(|_| CoreCounts::default()).collect() })
     }
 
-    /// Returns the counters of `core`.
     pub(crate) fn core(&self, core: CoreId) -> Option<&CoreCounts> {
         self.cores.get(core.index())
     }
@@ -188,9 +186,7 @@ pub struct Counts {
     pub operations: [u64; OPERATIONS],
     /// Bytes transferred by successful operations.
     pub bytes: [u64; OPERATIONS],
-    /// Latencies of reads.
     pub read_latency: Histogram,
-    /// Latencies of writes.
     pub write_latency: Histogram,
     /// Failures by status, including commands rejected before execution.
     pub errors: Vec<(Status, u64)>,
@@ -232,13 +228,11 @@ pub struct NamespaceMetrics {
 /// Connections of one core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CoreQueues {
-    /// I/O queues.
     pub io: usize,
     /// Admin queues, one per controller.
     pub admin: usize,
 }
 
-/// Metrics of one core.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CoreMetrics {
     /// Number of queues on the core.
@@ -250,9 +244,7 @@ pub struct CoreMetrics {
 /// A snapshot of all target metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Metrics {
-    /// Metrics per namespace.
     pub namespaces: Vec<NamespaceMetrics>,
-    /// Metrics per core.
     pub cores: Vec<CoreMetrics>,
     /// Open connections, including those that have not completed Connect.
     pub connections: usize,

@@ -12,7 +12,6 @@ use crate::transport::transfers::DigestCheck;
 /// In-capsule data of a command.
 #[derive(Debug)]
 pub(crate) enum CapsuleBytes {
-    /// No data.
     None,
     /// Contiguous data, still in the receive buffer.
     Received(ReceivedBuf),

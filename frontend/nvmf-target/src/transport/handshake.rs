@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use ashlar_auth::Violation;
 use ashlar_auth::dhchap::Parties;
 use ashlar_nvme::digest::{crc32c, matches};
 use ashlar_nvme::fabrics::{self, ConnectCommand, ConnectData};
@@ -65,7 +64,6 @@ pub(crate) struct Handshake {
 
 /// The reason why a connection did not become a queue.
 pub(crate) enum HandshakeError {
-    /// The host disconnected.
     Disconnected,
     /// A transport protocol violation, with the header of the offending PDU.
     Violation(HeaderError, Vec<u8>),

@@ -198,7 +198,6 @@ impl Outbox {
         Some(())
     }
 
-    /// Appends a response.
     pub(crate) fn response(&self, cqe: Cqe) -> Result<(), Closed> {
         if self.state.get() != OutboxState::Open {
             return Err(Closed);
@@ -207,7 +206,6 @@ impl Outbox {
         self.with_gather(|gather| self.put_header(gather, &response, 0)).ok_or(Closed)
     }
 
-    /// Appends an R2T.
     pub(crate) fn r2t(&self, cid: CommandId, ttag: u16, offset: u32, len: u32) -> Result<(), Closed> {
         if self.state.get() != OutboxState::Open {
             return Err(Closed);

@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_auth::Credentials;
 use ashlar_auth::dhchap::{Authenticator, Failure, Parties};
-use ashlar_auth::{Credentials, Violation};
 use ashlar_backend::CancelToken;
 use ashlar_nvme::opcode::AdminOpcode;
 use ashlar_nvme::pdu::HeaderError;
@@ -35,7 +35,6 @@ use crate::transport::outbox::Outbox;
 use crate::transport::queue_budgets::QueueBudgets;
 use crate::transport::transfers::Transfers;
 
-/// The reason for closing a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     /// The host closed the connection, or the connection failed.
@@ -66,7 +65,6 @@ pub(crate) enum CloseReason {
 pub(crate) enum QueueRole {
     /// Admin commands, with the controller that executes them.
     Admin(Rc<Controller>),
-    /// I/O commands.
     Io,
 }
 

@@ -40,7 +40,6 @@ const CH_BYTES: usize = CommonHeader::SIZE;
 /// The reason why the receive loop exited.
 #[derive(Debug)]
 pub(crate) enum ReceiveExit {
-    /// Close the connection.
     Close(CloseReason),
     /// Send a termination request that echoes the offending header.
     Terminate(HeaderError, Box<HeaderBuf>),

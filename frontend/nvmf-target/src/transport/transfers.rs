@@ -94,7 +94,6 @@ impl TransferSlot {
     }
 }
 
-/// Progress of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransferStatus {
     /// Data is still outstanding.
@@ -172,7 +171,6 @@ impl Transfers {
         Some(Ttag(tag))
     }
 
-    /// Returns the status of an open transfer.
     pub(crate) fn status(&self, ttag: Ttag) -> TransferStatus {
         match self.slots.borrow().get(usize::from(ttag.0)) {
             Some(slot) if matches!(slot.state, SlotState::Waiting(_)) => TransferStatus::Outstanding,

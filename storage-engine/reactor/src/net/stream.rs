@@ -19,7 +19,6 @@ use crate::op_table::Cleanup;
 use crate::ops::{Op, no_cleanup};
 use crate::sys;
 
-/// Options of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamOptions {
     /// Kernel buffer in each direction, in bytes. With the kernel's defaults deep write queues stall.
@@ -52,7 +51,6 @@ impl Stream {
         Rc::try_unwrap(self.fd).map_err(|fd| Stream { fd })
     }
 
-    /// Connects to `address`.
     pub async fn connect(address: &SocketAddr, options: StreamOptions) -> io::Result<Self> {
         let stream = Self::from_fd(sys::tcp_socket(address)?.into());
         // Buffer sizes must be set before the handshake to allow large windows.

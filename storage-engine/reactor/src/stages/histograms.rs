@@ -43,7 +43,6 @@ impl Stage {
 }
 
 impl Direction {
-    /// Both directions.
     pub const ALL: [Direction; 2] = [Direction::Read, Direction::Write];
 }
 

@@ -33,28 +33,19 @@ pub enum ClaimError {
     System {
         /// The operation that failed.
         operation: &'static str,
-        /// The device path.
         path: PathBuf,
-        /// The underlying OS error.
         source: io::Error,
     },
     /// The device is in use. This can be transient: an exited process keeps its claim until its in-flight I/O completes
     /// (PROTOCOL S18).
     #[error("{} is in use: it is mounted or held by another process", path.display())]
-    InUse {
-        /// The device path.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// Neither a regular file nor a block device.
     #[error("{} is neither a regular file nor a block device", path.display())]
-    UnsupportedFileType {
-        /// The device path.
-        path: PathBuf,
-    },
+    UnsupportedFileType { path: PathBuf },
     /// The sector size exceeds the block size.
     #[error("{} has {bytes}-byte sectors; the maximum supported size is {BLOCK_BYTES}", path.display())]
     UnsupportedSectorSize {
-        /// The device path.
         path: PathBuf,
         /// The sector size in bytes.
         bytes: u32,

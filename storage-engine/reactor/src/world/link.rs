@@ -126,7 +126,6 @@ impl Drop for TcpLink {
 pub struct TcpDialer {
     /// The peer's listen address.
     pub address: SocketAddr,
-    /// Options of the connections.
     pub options: StreamOptions,
 }
 

@@ -16,7 +16,6 @@ use super::memory_chunk::{CHUNK_BYTES, MemoryChunk};
 use crate::buffer::IoBuf;
 use crate::frozen::FrozenBuf;
 
-/// Blocks per chunk.
 const CHUNK_BLOCKS: u64 = (CHUNK_BYTES / BLOCK_BYTES) as u64;
 
 /// The contents of a chunk. An unallocated chunk reads as zeroes.

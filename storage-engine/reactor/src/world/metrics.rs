@@ -26,7 +26,6 @@ pub(super) struct Counters(Rc<[OperationCounters; OPERATIONS.len()]>);
 /// Metrics for one type of disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskCounts {
-    /// The operation type.
     pub operation: DiskOperation,
     /// Time from submission to completion, including failed operations.
     pub latency: Histogram,
