@@ -78,7 +78,9 @@ fn work(receiver: &Receiver<(IpAddr, Job)>) {
     let mut queue = FairQueue::default();
     let mut limit = CpuLimit { repaid_at: Instant::now() };
     loop {
-        receiver.try_iter().take(JOBS_MAX).for_each(|(peer, job)| queue.push(peer, job));
+        for (peer, job) in receiver.try_iter().take(JOBS_MAX) {
+            queue.push(peer, job);
+        }
         let Some(job) = queue.pop().or_else(|| receiver.recv().ok().map(|(_, job)| job)) else { return };
         let started = Instant::now();
         job();
@@ -153,9 +155,13 @@ mod tests {
         let flooder = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
         let mut queue = FairQueue::default();
-        (0..2 * JOBS_MAX).for_each(|_| queue.push(flooder, flooder));
+        for _ in 0..2 * JOBS_MAX {
+            queue.push(flooder, flooder);
+        }
         queue.push(other, other);
-        (0..JOBS_MAX).for_each(|_| queue.push(flooder, flooder));
+        for _ in 0..JOBS_MAX {
+            queue.push(flooder, flooder);
+        }
         let served: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(served.len(), JOBS_MAX);
         assert_eq!(served[..3], [flooder, other, flooder]);

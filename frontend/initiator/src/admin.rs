@@ -68,8 +68,11 @@ impl Controller {
         }
         let block_bytes = identify.block_size().and_then(|bytes| u32::try_from(bytes).ok());
         let Some(block_bytes) = block_bytes else {
-            let value = u64::from(identify.format().lbads());
-            return Err(ProtocolError::InvalidData { field: "LBADS of the format in use", value }.into());
+            return Err(ProtocolError::InvalidData {
+                field: "LBADS of the format in use",
+                value: u64::from(identify.format().lbads()),
+            }
+            .into());
         };
         Ok(Namespace { nsid, blocks, block_bytes, identify })
     }
@@ -86,10 +89,9 @@ impl Controller {
             let before = all.len();
             for nsid in list.iter() {
                 if nsid <= last {
-                    let value = u64::from(nsid.0);
                     return Err(ProtocolError::InvalidData {
                         field: "NSID order in the namespace list",
-                        value,
+                        value: u64::from(nsid.0),
                     }
                     .into());
                 }

@@ -44,14 +44,16 @@ impl Future for PendingCommand {
             }
             completed
         });
-        let Some((outcome, result, buffer)) = completed else { return Poll::Pending };
+        let Some((outcome, completion)) = completed else { return Poll::Pending };
         self.completed = true;
         self.connection.notify_slot_freed();
         Poll::Ready(match outcome {
-            Outcome::Completed(field) if field.status().is_success() => Ok(Completion { result, buffer }),
-            Outcome::Completed(field) => {
-                Err(HostError::Command(CommandError { field, result, opcode: self.opcode }))
-            }
+            Outcome::Completed(field) if field.status().is_success() => Ok(completion),
+            Outcome::Completed(field) => Err(HostError::Command(CommandError {
+                field,
+                result: completion.result,
+                opcode: self.opcode,
+            })),
             Outcome::DataDigest => Err(HostError::DataDigest),
             Outcome::Lost => Err(self.connection.lost_error()),
         })

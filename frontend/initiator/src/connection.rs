@@ -177,9 +177,11 @@ impl Connection {
     ) -> Result<(PendingCommand, PendingCommand), HostError> {
         let depth = self.with_queue_state(|queue_state| queue_state.depth());
         if depth < 2 {
-            let value = 2;
-            let max = depth as u64;
-            return Err(HostError::Limit { parameter: "queue depth for a fused operation", value, max });
+            return Err(HostError::Limit {
+                parameter: "queue depth for a fused operation",
+                value: 2,
+                max: depth as u64,
+            });
         }
         self.wait_for_slots(2).await?;
         let first = self.submit_now(first, first_data)?;

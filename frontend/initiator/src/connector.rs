@@ -118,9 +118,11 @@ impl QueueConnector {
 
     pub(crate) async fn connect_queue(&self, qid: Qid) -> Result<ConnectionGuard, HostError> {
         if qid.is_admin() || qid.0 > self.limits.count {
-            let value = u64::from(qid.0);
-            let max = u64::from(self.limits.count);
-            return Err(HostError::Limit { parameter: "I/O queue ID", value, max });
+            return Err(HostError::Limit {
+                parameter: "I/O queue ID",
+                value: u64::from(qid.0),
+                max: u64::from(self.limits.count),
+            });
         }
         let link = self.open(qid, self.limits.entries).await?;
         connect_command(&link.0, self, qid, self.limits.entries).await?;
@@ -150,8 +152,11 @@ async fn send_connect(
     let response = ConnectResponse(completion.result as u32);
     let cntlid = Cntlid(response.cntlid());
     if (!qid.is_admin() && cntlid != connector.cntlid) || cntlid.0 >= Cntlid::RESERVED_FROM {
-        let value = u64::from(cntlid.0);
-        return Err(ProtocolError::InvalidData { field: "CNTLID in the Connect response", value }.into());
+        return Err(ProtocolError::InvalidData {
+            field: "CNTLID in the Connect response",
+            value: u64::from(cntlid.0),
+        }
+        .into());
     }
     connection.with_queue_state(|queue_state| {
         // An SQHD of FFFFh in the response means that flow control is disabled (NVMe Base 2.0 §6.3).

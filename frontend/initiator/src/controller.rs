@@ -113,10 +113,11 @@ impl Controller {
         self.info.cap = cap;
         self.info.vs = Vs(self.property(Property::Vs).await? as u32);
         if cap.mpsmin() > 0 {
-            let value = u64::from(cap.mpsmin());
-            return Err(
-                ProtocolError::InvalidData { field: "CAP.MPSMIN (4 KiB pages are needed)", value }.into()
-            );
+            return Err(ProtocolError::InvalidData {
+                field: "CAP.MPSMIN (4 KiB pages are needed)",
+                value: u64::from(cap.mpsmin()),
+            }
+            .into());
         }
         let mut units = u32::from(cap.to());
         if cap.crwms() {
@@ -148,8 +149,11 @@ impl Controller {
     async fn configure(&mut self) -> Result<(), HostError> {
         let identify = self.identify_controller().await?;
         if identify.controller() != self.connector.cntlid {
-            let value = u64::from(identify.cntlid.get());
-            return Err(ProtocolError::InvalidData { field: "CNTLID in Identify Controller", value }.into());
+            return Err(ProtocolError::InvalidData {
+                field: "CNTLID in Identify Controller",
+                value: u64::from(identify.cntlid.get()),
+            }
+            .into());
         }
         let config = &self.connector.config;
         // MDTS is in units of the minimum page size, which `enable` verified to be 4 KiB.

@@ -126,15 +126,13 @@ impl Parser {
                 let index = queue_state
                     .on_data_header(cid, offset, len, data_flags)
                     .map_err(DisconnectReason::Protocol)?;
-                let crc = Crc32c::default();
-                let digest = [0; DIGEST_BYTES];
                 self.body = Some(DataPdu {
                     index,
                     padding,
                     offset,
                     remaining: len,
-                    crc,
-                    digest,
+                    crc: Crc32c::default(),
+                    digest: [0; DIGEST_BYTES],
                     digest_len: 0,
                     data_flags,
                 });

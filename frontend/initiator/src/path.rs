@@ -44,8 +44,11 @@ impl NamespaceInfo {
         let max = controller.info().transfer_max.min(TRANSFER_MAX);
         let transfer_max = max - max % namespace.block_bytes;
         if transfer_max == 0 || association.queues.is_empty() {
-            let value = u64::from(controller.info().transfer_max);
-            return Err(ProtocolError::InvalidData { field: "I/O queue count or MDTS", value }.into());
+            return Err(ProtocolError::InvalidData {
+                field: "I/O queue count or MDTS",
+                value: u64::from(controller.info().transfer_max),
+            }
+            .into());
         }
         let depth = association.queues.iter().map(crate::IoQueue::depth).sum();
         Ok(Self { namespace, ids, transfer_max, depth })
@@ -150,10 +153,11 @@ impl Path {
                     tracing::debug!(address = %self.address, %error, ?delay, "failed to connect path; retrying");
                     let is_opening = self.session.namespace_info.borrow().is_none();
                     let is_expired = now() + delay > lost_at + policy.give_up_after;
-                    let should_wait = match error.is_not_found() {
-                        true => !is_opening || policy.missing_namespace == MissingNamespace::Wait,
+                    let should_wait = if error.is_not_found() {
+                        !is_opening || policy.missing_namespace == MissingNamespace::Wait
+                    } else {
                         // While the session is being opened, wait for only one attempt per path.
-                        false => !is_opening && error.is_retryable(),
+                        !is_opening && error.is_retryable()
                     };
                     let failure = (is_expired || !should_wait).then_some(error);
                     self.failure.replace(failure);
@@ -192,12 +196,7 @@ impl Path {
         let controller = &association.controller;
         let mut has_events = true;
         loop {
-            let event = async {
-                match has_events {
-                    true => controller.next_event().await,
-                    false => pending().await,
-                }
-            };
+            let event = async { if has_events { controller.next_event().await } else { pending().await } };
             let result = match first(association.lost(), first(self.ana_invalidated.notified(), event)).await
             {
                 Ok(lost) => return lost,

@@ -99,10 +99,12 @@ pub(crate) fn decode(
     }
     if kind == CAPSULE_RESP {
         let result = u64::from(u32_at(header, 8)) | u64::from(u32_at(header, 12)) << 32;
-        let sqhd = u16_at(header, 16);
-        let cid = u16_at(header, 20);
-        let status = u16_at(header, 22);
-        return Ok(PduHeader::Response { cid, result, sqhd, status });
+        return Ok(PduHeader::Response {
+            cid: u16_at(header, 20),
+            result,
+            sqhd: u16_at(header, 16),
+            status: u16_at(header, 22),
+        });
     }
     let offset = u32_at(header, 12);
     let len = u32_at(header, 16);

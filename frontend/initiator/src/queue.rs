@@ -136,9 +136,11 @@ impl IoQueue {
     /// As for [`IoQueue::command`].
     pub async fn deallocate(&self, nsid: Nsid, ranges: &[DsmRange]) -> Result<(), HostError> {
         if ranges.is_empty() || ranges.len() > DSM_RANGES_MAX {
-            let value = ranges.len() as u64;
-            let max = DSM_RANGES_MAX as u64;
-            return Err(HostError::Limit { parameter: "number of ranges to deallocate", value, max });
+            return Err(HostError::Limit {
+                parameter: "number of ranges to deallocate",
+                value: ranges.len() as u64,
+                max: DSM_RANGES_MAX as u64,
+            });
         }
         let attributes = DsmAttributes(0).with_ad(true);
         let command = DsmCommand { nr: ranges.len() as u16, attributes };
@@ -216,18 +218,22 @@ impl IoQueue {
         if let Data::In { len, sink: Sink::Into(buffer) } = &data
             && buffer.len() < *len as usize
         {
-            let value = u64::from(*len);
-            let max = buffer.len() as u64;
-            return Err(HostError::Limit { parameter: "read length for this buffer", value, max });
+            return Err(HostError::Limit {
+                parameter: "read length for this buffer",
+                value: u64::from(*len),
+                max: buffer.len() as u64,
+            });
         }
         self.connection().submit(sqe, data).await
     }
 
     fn check_length(&self, len: u32) -> Result<(), HostError> {
         if len > self.transfer_max {
-            let value = u64::from(len);
-            let max = u64::from(self.transfer_max);
-            return Err(HostError::Limit { parameter: "transfer length", value, max });
+            return Err(HostError::Limit {
+                parameter: "transfer length",
+                value: u64::from(len),
+                max: u64::from(self.transfer_max),
+            });
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use ashlar_nvme::{CommandId, Sqe};
 use ashlar_reactor::IoBuf;
 use ashlar_reactor::net::Gather;
 
-use crate::completion::{CompletedCommand, Outcome};
+use crate::completion::{CompletedCommand, Completion, Outcome};
 use crate::data::{Data, Payload, Sink};
 use crate::error::{DisconnectReason, ProtocolError};
 use crate::handler::{Handler, SubmitError, Submitter};
@@ -65,6 +65,13 @@ struct PendingR2t {
     ttag: u16,
     offset: u32,
     remaining: u32,
+}
+
+/// The part of a payload that one PDU carries.
+struct PduData {
+    payload: Payload,
+    offset: u32,
+    len: u32,
 }
 
 #[derive(Debug)]
@@ -188,7 +195,8 @@ impl QueueState {
         };
         let len = payload.as_ref().map_or(0, |payload| payload.len() as u32);
         let capsule = CapsuleCmd::new(self.negotiated.framing, *sqe, len);
-        put_pdu(&mut self.filling, self.negotiated.framing, capsule.bytes(), payload.map(|p| (p, 0, len)))
+        let data = payload.map(|payload| PduData { payload, offset: 0, len });
+        put_pdu(&mut self.filling, self.negotiated.framing, capsule.bytes(), data)
     }
 
     /// Appends the next H2CData PDU. Returns false if none is pending or the gather list is full.
@@ -210,7 +218,7 @@ impl QueueState {
         let len = transfer.remaining.min(self.negotiated.data_max).min(slice);
         let last = if len == transfer.remaining { Last::Yes } else { Last::No };
         let header = H2cData::new(framing, cid, transfer.ttag, transfer.offset, len, last);
-        let data = Some((payload, transfer.offset, len));
+        let data = Some(PduData { payload, offset: transfer.offset, len });
         if !put_pdu(&mut self.filling, framing, header.bytes(), data) {
             return false;
         }
@@ -473,9 +481,9 @@ impl QueueState {
     }
 
     /// Takes the outcome and frees the slot, if the command has completed.
-    pub(crate) fn take_completed(&mut self, index: usize) -> Option<(Outcome, u64, Option<IoBuf>)> {
+    pub(crate) fn take_completed(&mut self, index: usize) -> Option<(Outcome, Completion)> {
         let Phase::Completed(outcome, result) = self.slots[index].phase else { return None };
-        Some((outcome, result, self.release(index)))
+        Some((outcome, Completion { result, buffer: self.release(index) }))
     }
 
     pub(crate) fn set_waker(&mut self, index: usize, waker: &std::task::Waker) {
@@ -514,9 +522,14 @@ impl QueueState {
 fn advance(kind: u8, slot: &mut Slot, offset: u32, len: u32) -> Result<(), ProtocolError> {
     let end = offset.checked_add(len).filter(|end| *end <= slot.len && offset == slot.transferred);
     let Some(end) = end else {
-        let expected = slot.transferred;
-        let total = slot.len;
-        return Err(ProtocolError::OutOfRange { kind, cid: slot.cid, offset, len, expected, total });
+        return Err(ProtocolError::OutOfRange {
+            kind,
+            cid: slot.cid,
+            offset,
+            len,
+            expected: slot.transferred,
+            total: slot.len,
+        });
     };
     slot.transferred = end;
     Ok(())
@@ -524,8 +537,8 @@ fn advance(kind: u8, slot: &mut Slot, offset: u32, len: u32) -> Result<(), Proto
 
 /// Appends a PDU: header, header digest, padding, data and data digest. Requires [`PDU_OVERHEAD_MAX`] bytes of header
 /// space.
-fn put_pdu(gather: &mut Gather, framing: Framing, header: &[u8], data: Option<(Payload, u32, u32)>) -> bool {
-    let data = data.filter(|(_, _, len)| *len > 0);
+fn put_pdu(gather: &mut Gather, framing: Framing, header: &[u8], data: Option<PduData>) -> bool {
+    let data = data.filter(|data| data.len > 0);
     let digest_end = header.len() + framing.header_digest.bytes() as usize;
     let head = if data.is_some() {
         let kind = if header.len() == CapsuleCmd::SIZE { PduKind::CapsuleCmd } else { PduKind::H2cData };
@@ -541,7 +554,7 @@ fn put_pdu(gather: &mut Gather, framing: Framing, header: &[u8], data: Option<(P
     }
     // Padding is sent as zeroes.
     space[digest_end..].fill(0);
-    let Some((payload, offset, len)) = data else { return true };
+    let Some(PduData { payload, offset, len }) = data else { return true };
     let range = offset as usize..offset as usize + len as usize;
     let crc =
         framing.data_digest.is_on().then(|| digest(payload.buffer.get(range.clone()).unwrap_or_default()));

@@ -190,13 +190,17 @@ impl Session {
         limit: Duration,
     ) -> Result<Self, HostError> {
         if addresses.is_empty() || addresses.len() > PATHS_MAX {
-            let value = addresses.len() as u64;
-            let max = PATHS_MAX as u64;
-            return Err(HostError::Limit { parameter: "number of paths", value, max });
+            return Err(HostError::Limit {
+                parameter: "number of paths",
+                value: addresses.len() as u64,
+                max: PATHS_MAX as u64,
+            });
         }
         let namespace_info = RefCell::default();
-        let changed = Notify::new();
-        let paths = Paths::new(addresses, SessionState { subsystem, nsid, config, namespace_info, changed });
+        let paths = Paths::new(
+            addresses,
+            SessionState { subsystem, nsid, config, namespace_info, changed: Notify::new() },
+        );
         loop {
             let namespace_info = paths.session.namespace_info.borrow().clone();
             if let Some(namespace_info) = namespace_info {
@@ -288,12 +292,10 @@ impl Session {
     fn blocks(&self, len: u32) -> Result<u32, HostError> {
         let block = self.namespace().block_bytes;
         if len == 0 || !len.is_multiple_of(block) || len > self.transfer_max() {
-            let value = u64::from(len);
-            let max = u64::from(self.transfer_max());
             return Err(HostError::Limit {
                 parameter: "transfer length (must be a nonzero multiple of the block size)",
-                value,
-                max,
+                value: u64::from(len),
+                max: u64::from(self.transfer_max()),
             });
         }
         Ok(len / block)
@@ -307,7 +309,7 @@ impl Session {
         let blocks = self.blocks(len)?;
         let nsid = self.namespace().nsid;
         self.retry(async |queue| {
-            let buffer = IoBuf::take(len as usize).unwrap_or_else(|| IoBuf::heap(len as usize));
+            let buffer = IoBuf::allocate(len as usize);
             queue.read(nsid, slba, blocks, buffer).await
         })
         .await

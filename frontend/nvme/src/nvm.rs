@@ -115,8 +115,7 @@ impl DsmCommand {
     /// Decodes the command from `sqe`.
     #[must_use]
     pub fn from_sqe(sqe: &Sqe) -> DsmCommand {
-        let nr = u16::from(sqe.cdw10.get() as u8) + 1;
-        DsmCommand { nr, attributes: DsmAttributes(sqe.cdw11.get()) }
+        DsmCommand { nr: u16::from(sqe.cdw10.get() as u8) + 1, attributes: DsmAttributes(sqe.cdw11.get()) }
     }
 
     /// Bytes of the range list.

@@ -335,7 +335,9 @@ fn preempt_waits_for_writes_in_the_backend_on_every_core() {
     let disk = &fixture.backend.disk;
     assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
     disk.hold(true);
-    victim.io.iter_mut().for_each(|io| send(io, &rw(WRITE, 9, 0, 1, Sgl::Capsule(512)), &[1; 512]));
+    for io in &mut victim.io {
+        send(io, &rw(WRITE, 9, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    }
     eventually("both writes are held", || disk.waiting() == 2);
     host.start_change(ACQUIRE, PREEMPT, [2, 1]);
     // Without the AD attribute, the command does not reach the backend.

@@ -54,9 +54,8 @@ fn each_subsystem_has_its_own_controller_ids() {
     let fixture = Fixture::start(1);
     fixture.target.set_controller_ids(&(1..2));
     fixture.block_on(|target| async move {
-        let nqn = OTHER.parse().expect("parse NQN");
         let new = NewSubsystem {
-            nqn,
+            nqn: OTHER.parse().expect("parse NQN"),
             serial: "2".into(),
             model: "Ashlar".into(),
             hosts: HostAccess::any_read_write(),

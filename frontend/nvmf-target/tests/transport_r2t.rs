@@ -186,7 +186,9 @@ fn fragmented_write_with_several_r2ts_succeeds() {
             r2ts.iter().flat_map(|r2t| h2c_pdus(&io, r2t, &payload, 60_000).concat()).collect();
         // Fragment the start of the stream, splitting headers, data and digests.
         let (head, tail) = bytes.split_at((cut * 300).min(bytes.len()));
-        head.chunks(cut).for_each(|piece| io.send(piece));
+        for piece in head.chunks(cut) {
+            io.send(piece);
+        }
         io.send(tail);
         assert_eq!(io.pdu().status(), 0);
         assert!(fixture.disk.read(0, payload.len()) == payload, "cut every {cut} bytes");

@@ -228,7 +228,8 @@ mod tests {
 
     #[test]
     fn keyring_keeps_the_order_and_ignores_comments_and_duplicates() {
-        let [first, second] = [generate(), generate()];
+        let first = generate();
+        let second = generate();
         let text = format!("# 2026\r\n {0}\n{1}{0}", *first.expose_line(), *second.expose_line());
         let keyring: Keyring = text.parse().expect("parse keyring");
         assert!(keyring.ids().eq([first.id(), second.id()]));

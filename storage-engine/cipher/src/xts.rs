@@ -149,7 +149,9 @@ mod tests {
             }
             assert!(copied == stored && stored[..size] != stored[size..][..size]);
             assert!(stored.chunks(16).all(|piece| piece != [7; 16] && piece != [0; 16]));
-            [&mut plain, &mut stored].into_iter().for_each(|data| data[size..][..size].fill(0));
+            for data in [&mut plain, &mut stored] {
+                data[size..][..size].fill(0);
+            }
             cipher.decrypt(offset, &mut stored).expect("decrypt");
             assert!(stored == plain);
         }

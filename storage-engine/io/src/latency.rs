@@ -74,7 +74,9 @@ impl Histogram {
 
 impl AddAssign for Histogram {
     fn add_assign(&mut self, other: Self) {
-        self.buckets.iter_mut().zip(other.buckets).for_each(|(sum, delta)| *sum = sum.wrapping_add(delta));
+        for (sum, delta) in self.buckets.iter_mut().zip(other.buckets) {
+            *sum = sum.wrapping_add(delta);
+        }
         self.sum_ns = self.sum_ns.wrapping_add(other.sum_ns);
     }
 }

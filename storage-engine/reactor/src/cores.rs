@@ -351,7 +351,9 @@ impl CoresHandle {
     /// Returns the per-stage latency of host commands, summed over all cores.
     pub fn stages(&self) -> Stages {
         let mut sum = Stages::default();
-        self.remotes.iter().for_each(|remote| remote.stages.add_to(&mut sum));
+        for remote in self.remotes.iter() {
+            remote.stages.add_to(&mut sum);
+        }
         sum
     }
 

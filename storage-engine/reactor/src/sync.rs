@@ -9,6 +9,8 @@ use std::task::{Context, Poll, Waker};
 
 pub use ashlar_io::sync::{FifoMutex, FifoMutexGuard, Notified, Notify};
 
+use crate::core::{self, Core};
+
 /// A handle for awaiting a task's result on the same core. Dropping it detaches the task.
 pub struct JoinHandle<T> {
     shared: Rc<JoinState<T>>,
@@ -87,7 +89,7 @@ pub async fn next_iteration() {
         if std::mem::replace(&mut waited, true) {
             return Poll::Ready(());
         }
-        crate::core::with(|core| core.on_next_iteration(context.waker().clone()));
+        core::with(|core| core.on_next_iteration(context.waker().clone()));
         Poll::Pending
     })
     .await;
@@ -96,9 +98,9 @@ pub async fn next_iteration() {
 /// Waits until the core has run its ready tasks and incoming calls, or as many as one loop iteration allows. Operations
 /// started afterwards are still submitted in the same iteration, so this forms batches without adding latency.
 pub async fn drained() {
-    let before = crate::core::with(crate::core::Core::drains);
+    let before = core::with(Core::drains);
     poll_fn(|context| {
-        crate::core::with(|core| {
+        core::with(|core| {
             if core.drains() != before {
                 return Poll::Ready(());
             }

@@ -200,16 +200,22 @@ pub(crate) fn discard(fd: BorrowedFd<'_>, bytes: std::ops::Range<u64>) -> io::Re
     }
 }
 
-/// Returns the major and minor device number if `fd` is a block device.
-pub(crate) fn block_device_number(fd: BorrowedFd<'_>) -> io::Result<Option<(u32, u32)>> {
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DeviceNumber {
+    major: u32,
+    minor: u32,
+}
+
+/// Returns `None` unless `fd` is a block device.
+pub(crate) fn block_device_number(fd: BorrowedFd<'_>) -> io::Result<Option<DeviceNumber>> {
     let stat = rustix::fs::fstat(fd)?;
     let is_block = stat.st_mode & libc::S_IFMT == libc::S_IFBLK;
-    Ok(is_block.then(|| (libc::major(stat.st_rdev), libc::minor(stat.st_rdev))))
+    Ok(is_block.then(|| DeviceNumber { major: libc::major(stat.st_rdev), minor: libc::minor(stat.st_rdev) }))
 }
 
 /// Reads a sysfs `queue` attribute of a block device, or of the parent disk for a partition.
-pub(crate) fn queue_attribute(device: (u32, u32), name: &str) -> Option<String> {
-    let base = format!("/sys/dev/block/{}:{}", device.0, device.1);
+pub(crate) fn queue_attribute(device: DeviceNumber, name: &str) -> Option<String> {
+    let base = format!("/sys/dev/block/{}:{}", device.major, device.minor);
     let read = |path: String| fs::read_to_string(path).ok();
     read(format!("{base}/queue/{name}"))
         .or_else(|| read(format!("{base}/../queue/{name}")))
@@ -217,8 +223,8 @@ pub(crate) fn queue_attribute(device: (u32, u32), name: &str) -> Option<String> 
 }
 
 /// Reads a sysfs attribute of a block device, such as a partition's `start`.
-pub(crate) fn device_attribute(device: (u32, u32), name: &str) -> Option<String> {
-    let path = format!("/sys/dev/block/{}:{}/{name}", device.0, device.1);
+pub(crate) fn device_attribute(device: DeviceNumber, name: &str) -> Option<String> {
+    let path = format!("/sys/dev/block/{}:{}/{name}", device.major, device.minor);
     fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 

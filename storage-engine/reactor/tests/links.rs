@@ -214,7 +214,9 @@ fn tls_stream_delivers_a_gather_list_whatever_the_size_of_the_receives() {
             let client = MaybeTlsStream::encrypted(client, session(Role::Client)).expect("derive keys");
             let server = MaybeTlsStream::encrypted(server, session(Role::Server)).expect("derive keys");
             let mut payload = IoBuf::heap(len);
-            payload.iter_mut().enumerate().for_each(|(index, byte)| *byte = (index % 251) as u8);
+            for (index, byte) in payload.iter_mut().enumerate() {
+                *byte = (index % 251) as u8;
+            }
             let expected = [b"head", &payload[..], &[0; 100]].concat();
             let mut gather = Box::<Gather>::default();
             gather.header(4).expect("append to gather").copy_from_slice(b"head");

@@ -80,9 +80,13 @@ impl Pair {
 
         let secret = |label| TrafficSecret::new(&secrets.0.lock().expect("lock secrets")[label], 0);
         let peer = if role == Role::Client { server } else { client };
-        let client = secret("CLIENT_TRAFFIC_SECRET_0");
-        let server = secret("SERVER_TRAFFIC_SECRET_0");
-        let session = Session { role, suite, client, server, key_limit };
+        let session = Session {
+            role,
+            suite,
+            client: secret("CLIENT_TRAFFIC_SECRET_0"),
+            server: secret("SERVER_TRAFFIC_SECRET_0"),
+            key_limit,
+        };
         let (encryptor, decryptor) = session.into_halves().expect("derive keys");
         Self { encryptor, decryptor, peer }
     }

@@ -97,13 +97,17 @@ impl<'a> HostTransaction<'a> {
         }
         let is_bidirectional = self.keys.controller.is_some();
         let needs_c2 = is_bidirectional || self.transaction.secure_channel != 0;
-        let (c2, sequence) = needs_c2.then(|| new_challenge(hash)).transpose()?.unzip();
-        let pair = KeyPair::generate(group)?;
+        let mut c2 = None;
         // S2 is 0 unless the controller must authenticate itself.
-        let sequence = match sequence {
-            Some(sequence) if is_bidirectional => sequence,
-            _ => 0,
-        };
+        let mut sequence = 0;
+        if needs_c2 {
+            let (challenge, s2) = new_challenge(hash)?;
+            c2 = Some(challenge);
+            if is_bidirectional {
+                sequence = s2;
+            }
+        }
+        let pair = KeyPair::generate(group)?;
         let session = Session::agree(hash, &pair, challenge.public_value, challenge.challenge.to_vec(), c2)?;
         let message = Message::Reply(Reply {
             response: &self.transcript(&session).response(

@@ -174,7 +174,7 @@ impl<'a> Message<'a> {
             }
             SUCCESS1 => {
                 let [has_response, ..] = reader.array::<8>()?;
-                let response = flag(has_response)?.then(|| reader.bytes(byte6)).transpose()?;
+                let response = if flag(has_response)? { Some(reader.bytes(byte6)?) } else { None };
                 Self::Success1 { length: byte6, response }
             }
             SUCCESS2 => Self::Success2,

@@ -186,10 +186,14 @@ impl Reservations {
             Some(after) => after != before,
             None => before.admits_registrants(),
         });
-        let notification = |host| match self.registrants.contains_key(host) {
-            true => is_released.then_some(NotificationType::ReservationReleased),
-            false if self.registrants.is_empty() => Some(NotificationType::ReservationPreempted),
-            false => Some(NotificationType::RegistrationPreempted),
+        let notification = |host| {
+            if self.registrants.contains_key(host) {
+                is_released.then_some(NotificationType::ReservationReleased)
+            } else if self.registrants.is_empty() {
+                Some(NotificationType::ReservationPreempted)
+            } else {
+                Some(NotificationType::RegistrationPreempted)
+            }
         };
         let notifications = earlier.registrants.keys().filter_map(|host| Some((*host, notification(host)?)));
         Effects { notifications: notifications.collect(), aborted: Vec::new() }
@@ -240,10 +244,10 @@ impl Reservations {
     fn acquire(&mut self, host: HostId, key: Key, rtype: ReservationType) -> Result<(), Status> {
         self.check_key(host, Some(key))?;
         let requested = Reservation::new(rtype, host);
-        match *self.reservation.get_or_insert(requested) == requested {
-            true => Ok(()),
-            false => Err(Status::RESERVATION_CONFLICT),
+        if *self.reservation.get_or_insert(requested) != requested {
+            return Err(Status::RESERVATION_CONFLICT);
         }
+        Ok(())
     }
 
     fn release(&mut self, host: HostId, key: Key, rtype: ReservationType) -> Result<(), Status> {

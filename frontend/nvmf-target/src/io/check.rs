@@ -137,10 +137,12 @@ pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Reques
         NvmOpcode::Write => check_ranged(sqe, namespace, data_bytes, Action::Write),
         NvmOpcode::Compare => check_ranged(sqe, namespace, data_bytes, Action::Compare),
         NvmOpcode::Verify => check_ranged(sqe, namespace, data_bytes, Action::Verify),
-        NvmOpcode::WriteZeroes => {
-            let deallocate = RwCommand::from_sqe(sqe).deac();
-            check_ranged(sqe, namespace, data_bytes, Action::WriteZeroes { deallocate })
-        }
+        NvmOpcode::WriteZeroes => check_ranged(
+            sqe,
+            namespace,
+            data_bytes,
+            Action::WriteZeroes { deallocate: RwCommand::from_sqe(sqe).deac() },
+        ),
         NvmOpcode::DatasetManagement => dataset_management(sqe, data_bytes),
         NvmOpcode::Flush if data_bytes == 0 => Ok(without_range(Action::Flush)),
         NvmOpcode::Flush => Err(Status::DATA_SGL_LENGTH_INVALID),
@@ -247,20 +249,16 @@ mod tests {
             volatile_cache: false,
             deallocated: Deallocated::Zeroes,
         };
-        let uuid = uuid::Uuid::from_u128(1);
-        let nguid = Nguid([1; 16]);
-        let nsid = Nsid(1);
-        let ana_state = AnaState::Optimized;
         Namespace {
-            nsid,
-            uuid,
-            nguid,
+            nsid: Nsid(1),
+            uuid: uuid::Uuid::from_u128(1),
+            nguid: Nguid([1; 16]),
             name: None,
             lba,
             blocks: BLOCKS,
             backend,
             ana_group: 1,
-            ana_state,
+            ana_state: AnaState::Optimized,
             supports_reservations: false,
         }
     }

@@ -227,20 +227,16 @@ mod tests {
             volatile_cache: false,
             deallocated: Deallocated::Zeroes,
         };
-        let uuid = uuid::Uuid::from_u128(1);
-        let nguid = Nguid([1; 16]);
-        let blocks = (1 << 20) >> lba.shift();
-        let ana_state = AnaState::Optimized;
         Namespace {
             nsid: Nsid(1),
-            uuid,
-            nguid,
+            uuid: uuid::Uuid::from_u128(1),
+            nguid: Nguid([1; 16]),
             name: None,
             lba,
-            blocks,
+            blocks: (1 << 20) >> lba.shift(),
             backend,
             ana_group: 1,
-            ana_state,
+            ana_state: AnaState::Optimized,
             supports_reservations: false,
         }
     }

@@ -219,15 +219,20 @@ impl NewNamespace {
                 None
             };
             if let Some((field, value)) = identity {
-                let subsystem = owner.clone();
-                let nsid = other.nsid;
-                return Err(ChangeError::IdentityTaken { field, value, subsystem, nsid });
+                return Err(ChangeError::IdentityTaken {
+                    field,
+                    value,
+                    subsystem: owner.clone(),
+                    nsid: other.nsid,
+                });
             }
         }
         if self.lba.bytes() < backend.access_bytes {
-            let lba = self.lba.bytes();
-            let access = backend.access_bytes;
-            return Err(ChangeError::BadBlockSize { nsid, lba, access });
+            return Err(ChangeError::BadBlockSize {
+                nsid,
+                lba: self.lba.bytes(),
+                access: backend.access_bytes,
+            });
         }
         let blocks = check_size(nsid, self.lba, self.blocks, &backend)?;
         Ok(Namespace {

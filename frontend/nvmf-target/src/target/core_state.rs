@@ -50,7 +50,7 @@ impl TargetShared {
         T: Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let id = self.context.id;
+        let id = self.id;
         self.cores.run_on(core, move || async move {
             match current::<F>(id) {
                 Some(state) => Some(function(state).await),
@@ -154,7 +154,9 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn end_associations(&self, subsystem: &Nqn) {
         let mut associations: Vec<_> = self.associations.borrow().values().cloned().collect();
         associations.retain(|association| association.controller.shared().subsystem == *subsystem);
-        associations.iter().for_each(|association| association.end(CloseReason::Withdrawn));
+        for association in associations {
+            association.end(CloseReason::Withdrawn);
+        }
     }
 
     /// Switches to `inventory`, then waits for running commands on removed namespaces to finish.
@@ -167,7 +169,9 @@ impl<F: OpenBackend> CoreState<F> {
             }
         }
         // Closing a queue only wakes its tasks, which remove it later.
-        self.queues.borrow().iter().for_each(|queue| queue.enforce_policy());
+        for queue in self.queues.borrow().iter() {
+            queue.enforce_policy();
+        }
         for served in removed {
             served.idle().await;
         }

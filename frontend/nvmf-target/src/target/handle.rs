@@ -74,7 +74,9 @@ impl<F: OpenBackend> ControlState<F> {
             if !keep {
                 let counted = storage.counts.snapshot().into_iter();
                 let ended = counted.map(|counts| Counts { in_flight: 0, ..counts });
-                removed.iter_mut().zip(ended).for_each(|(sum, counts)| *sum += &counts);
+                for (sum, counts) in removed.iter_mut().zip(ended) {
+                    *sum += &counts;
+                }
             }
             keep
         });

@@ -198,8 +198,12 @@ pub struct Counts {
 
 impl AddAssign<&Counts> for Counts {
     fn add_assign(&mut self, other: &Counts) {
-        self.operations.iter_mut().zip(other.operations).for_each(|(sum, delta)| *sum += delta);
-        self.bytes.iter_mut().zip(other.bytes).for_each(|(sum, delta)| *sum += delta);
+        for (sum, delta) in self.operations.iter_mut().zip(other.operations) {
+            *sum += delta;
+        }
+        for (sum, delta) in self.bytes.iter_mut().zip(other.bytes) {
+            *sum += delta;
+        }
         self.read_latency += other.read_latency;
         self.write_latency += other.write_latency;
         for (status, count) in &other.errors {

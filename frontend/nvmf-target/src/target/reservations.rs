@@ -22,7 +22,6 @@ pub(super) async fn enforce<F: OpenBackend>(
     reservations: &Arc<Reservations>,
     effects: &Effects,
 ) -> Result<(), ChangeError> {
-    let missing = || ChangeError::NoNamespace { subsystem: nqn.clone(), nsid };
     let update = |core| {
         let nqn = nqn.clone();
         let reservations = Arc::clone(reservations);
@@ -32,7 +31,7 @@ pub(super) async fn enforce<F: OpenBackend>(
         })
     };
     for reply in shared.cores.ids().map(update).collect::<Vec<_>>() {
-        reply.await?.ok_or(ChangeError::Stopped)?.ok_or_else(missing)?;
+        reply.await?.ok_or(ChangeError::Stopped)??;
     }
     let nqn = nqn.clone();
     let drain =
@@ -45,17 +44,19 @@ impl<F: OpenBackend> CoreState<F> {
         self.subsystem(nqn)?.namespace(nsid)
     }
 
-    /// Updates this core's fence and notifies its controllers. Returns `None` if the namespace does not exist.
+    /// Updates this core's fence and notifies its controllers. Fails if the namespace does not exist.
     fn update_reservations(
         &self,
         nqn: &Nqn,
         nsid: Nsid,
         reservations: Arc<Reservations>,
         effects: &Effects,
-    ) -> Option<()> {
+    ) -> Result<(), ChangeError> {
+        let missing = || ChangeError::NoNamespace { subsystem: nqn.clone(), nsid };
+        let served = self.served(nqn, nsid).ok_or_else(missing)?;
         let has_queue =
             |host: &HostId| self.queues.borrow().iter().any(|queue| queue.controller.host_id == *host);
-        self.served(nqn, nsid)?.core.fence().update(reservations, &effects.aborted, has_queue);
+        served.core.fence().update(reservations, &effects.aborted, has_queue);
         for association in self.associations.borrow().values() {
             let shared = association.controller.shared();
             if let Some(notification) = effects.notifications.get(&shared.host_id)
@@ -64,7 +65,7 @@ impl<F: OpenBackend> CoreState<F> {
                 association.controller.notify_reservation(nsid, *notification);
             }
         }
-        Some(())
+        Ok(())
     }
 }
 

@@ -70,6 +70,8 @@ impl Acceptors {
 
     /// Stops listening on all portals.
     pub(crate) fn remove_all(&self) {
-        self.portals.take().iter().for_each(|stop| stop.notify_one());
+        for stop in self.portals.take() {
+            stop.notify_one();
+        }
     }
 }

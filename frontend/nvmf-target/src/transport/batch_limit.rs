@@ -41,9 +41,13 @@ mod tests {
         let limit = BatchLimit::default();
         let slice = SLICE_BYTES as usize;
         for other in [0, SMALL_BYTES] {
-            (0..64).for_each(|_| limit.record_command(slice));
+            for _ in 0..64 {
+                limit.record_command(slice);
+            }
             assert_eq!(limit.bytes(), 2 * slice);
-            (0..1000).for_each(|_| limit.record_command(slice));
+            for _ in 0..1000 {
+                limit.record_command(slice);
+            }
             assert_eq!(limit.bytes(), UNSENT_BYTES_MAX);
             limit.record_command(other);
             assert_eq!(limit.bytes(), slice);

@@ -2,7 +2,6 @@
 
 use ashlar_auth::TlsCredential;
 use ashlar_auth::dhchap::Parties;
-use ashlar_nvme::Nqn;
 use ashlar_reactor::Instant;
 
 use crate::limits::{GENERATED_KEY_LIFETIME, GENERATED_KEYS_MAX};
@@ -57,7 +56,9 @@ mod tests {
         keys.insert(first.clone(), key.clone(), start);
         let counts = [(&first, start), (&second, start), (&first, start + GENERATED_KEY_LIFETIME)];
         assert_eq!(counts.map(|(identity, now)| keys.find(identity, now).count()), [1, 0, 0]);
-        (0..GENERATED_KEYS_MAX).for_each(|_| keys.insert(second.clone(), key.clone(), start));
+        for _ in 0..GENERATED_KEYS_MAX {
+            keys.insert(second.clone(), key.clone(), start);
+        }
         assert_eq!(keys.find(&first, start).count(), 0);
     }
 }

@@ -185,9 +185,9 @@ impl Outbox {
     }
 
     /// Writes a header with its digest.
-    fn put_header<H: Wire>(&self, gather: &mut Gather, header: &H, padding: usize) -> Option<()> {
+    fn put_header<H: Wire>(&self, gather: &mut Gather, header: &H, padding: usize) -> Result<(), Closed> {
         let digest = self.framing.header_digest.bytes() as usize;
-        let space = gather.header(H::SIZE + digest + padding)?;
+        let space = gather.header(H::SIZE + digest + padding).ok_or(Closed)?;
         let bytes = header.bytes();
         let (head, rest) = space.split_at_mut(H::SIZE);
         head.copy_from_slice(bytes);
@@ -195,7 +195,7 @@ impl Outbox {
             rest[..DIGEST_SIZE].copy_from_slice(&crc32c(bytes).to_le_bytes());
         }
         rest[digest..].fill(0);
-        Some(())
+        Ok(())
     }
 
     pub(crate) fn response(&self, cqe: Cqe) -> Result<(), Closed> {
@@ -203,7 +203,7 @@ impl Outbox {
             return Err(Closed);
         }
         let response = CapsuleResp::new(self.framing, cqe);
-        self.with_gather(|gather| self.put_header(gather, &response, 0)).ok_or(Closed)
+        self.with_gather(|gather| self.put_header(gather, &response, 0))
     }
 
     pub(crate) fn r2t(&self, cid: CommandId, ttag: u16, offset: u32, len: u32) -> Result<(), Closed> {
@@ -211,7 +211,7 @@ impl Outbox {
             return Err(Closed);
         }
         let r2t = R2t::new(self.framing, cid, ttag, offset, len);
-        self.with_gather(|gather| self.put_header(gather, &r2t, 0)).ok_or(Closed)
+        self.with_gather(|gather| self.put_header(gather, &r2t, 0))
     }
 
     /// Appends a C2HData PDU of at most one slice.
@@ -243,15 +243,18 @@ impl Outbox {
         self.with_gather(|gather| {
             self.put_header(gather, &header, padding)?;
             match data {
-                ReadData::Buffer(buffer) => gather.buffer(buffer, 0..bytes).ok()?,
-                ReadData::Zeroes => gather.zeroes(bytes).then_some(())?,
+                ReadData::Buffer(buffer) => gather.buffer(buffer, 0..bytes).map_err(|_| Closed)?,
+                ReadData::Zeroes => {
+                    if !gather.zeroes(bytes) {
+                        return Err(Closed);
+                    }
+                }
             }
             if let Some(digest) = digest {
-                gather.header(DIGEST_SIZE)?.copy_from_slice(&digest.to_le_bytes());
+                gather.header(DIGEST_SIZE).ok_or(Closed)?.copy_from_slice(&digest.to_le_bytes());
             }
-            Some(())
+            Ok(())
         })
-        .ok_or(Closed)
     }
 
     /// Returns the digest of `len` zero bytes. It is cached because consecutive reads usually have the same size.

@@ -21,8 +21,13 @@ pub(crate) struct QueueBudgets {
 
 impl QueueBudgets {
     pub(super) fn new(host: &Rc<HostAccount>) -> Self {
-        let [small, large, backlog] = [host; 3].map(Budget::new);
-        Self { small, large, backlog, throttled: FifoMutex::new(), backlog_changed: Notify::new() }
+        Self {
+            small: Budget::new(host),
+            large: Budget::new(host),
+            backlog: Budget::new(host),
+            throttled: FifoMutex::new(),
+            backlog_changed: Notify::new(),
+        }
     }
 
     #[inline]

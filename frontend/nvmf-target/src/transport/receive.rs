@@ -20,7 +20,6 @@ use crate::backend::OpenBackend;
 use crate::target::core_state::CoreState;
 use crate::transport::capsule::{CapsuleBytes, CapsuleData};
 use crate::transport::dispatch;
-use crate::transport::handshake::Capsule;
 use crate::transport::queue::{CloseReason, Queue};
 use crate::transport::transfers::{DataChunk, DigestCheck};
 
@@ -363,9 +362,14 @@ impl<F: OpenBackend> Parser<'_, F> {
             _ if len == 0 => return Err(ReceiveExit::Close(CloseReason::HostTerminated)),
             _ => Sink::Discard,
         };
-        let crc = Crc32c::default();
-        let digest = [0; DIGEST_SIZE];
-        self.state = ParseState::Body { layout, sink, filled: 0, crc, digest, digest_filled: 0 };
+        self.state = ParseState::Body {
+            layout,
+            sink,
+            filled: 0,
+            crc: Crc32c::default(),
+            digest: [0; DIGEST_SIZE],
+            digest_filled: 0,
+        };
         Ok(())
     }
 

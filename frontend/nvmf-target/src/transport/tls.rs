@@ -12,7 +12,6 @@ use ashlar_reactor::{Instant, now, timeout};
 use crate::backend::OpenBackend;
 use crate::limits::CONNECT_GRACE_PERIOD;
 use crate::target::core_state::CoreState;
-use crate::transport::handshake::Handshake;
 
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
@@ -48,8 +47,10 @@ pub(super) async fn accept<F: OpenBackend>(
     drop(received);
     if first != [FIRST_BYTE] {
         let stream = MaybeTlsStream::plaintext(stream);
-        let credentials = Credentials::default();
-        return Some((AcceptedConnection { stream, identity: None, credentials }, first));
+        return Some((
+            AcceptedConnection { stream, identity: None, credentials: Credentials::default() },
+            first,
+        ));
     }
     let record_failure = |error: AcceptError| {
         let (identity, failure) = match &error {
@@ -64,8 +65,10 @@ pub(super) async fn accept<F: OpenBackend>(
     let Accepted { session, identity, key } =
         result.unwrap_or(Err(AcceptError::Timeout)).map_err(record_failure).ok()?;
     let stream = MaybeTlsStream::encrypted(stream, session).ok()?;
-    let credentials = Credentials::from_tls(key);
-    Some((AcceptedConnection { stream, identity: Some(identity), credentials }, Vec::new()))
+    Some((
+        AcceptedConnection { stream, identity: Some(identity), credentials: Credentials::from_tls(key) },
+        Vec::new(),
+    ))
 }
 
 /// Continues after the first byte. Only the I/O runs on this core.

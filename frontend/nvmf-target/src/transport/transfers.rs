@@ -125,9 +125,12 @@ pub(crate) struct Transfers {
 
 impl Transfers {
     pub(crate) fn new(host: &Rc<HostAccount>) -> Self {
-        let slots = RefCell::default();
-        let free = RefCell::default();
-        Self { slots, free, closed: Cell::new(false), prefetch: Budget::new(host) }
+        Self {
+            slots: RefCell::default(),
+            free: RefCell::default(),
+            closed: Cell::new(false),
+            prefetch: Budget::new(host),
+        }
     }
 
     /// Returns whether any transfer is open.

@@ -128,7 +128,9 @@ impl Inbox {
     pub(crate) fn deactivate_idle_senders(&self) {
         for (word, bits) in self.active.iter().enumerate().filter(|(_, bits)| bits.load(SeqCst) != 0) {
             let busy = senders(word, bits.swap(0, SeqCst)).filter(|sender| self.has_messages_from(*sender));
-            busy.for_each(|sender| self.activate(sender));
+            for sender in busy {
+                self.activate(sender);
+            }
         }
     }
 

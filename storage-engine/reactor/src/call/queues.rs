@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::inbox::Batch;
 use super::message::Message;
-use crate::core::{self, Core};
+use crate::core::Core;
 use crate::core_id::CoreId;
 use crate::limits::{CALL_BATCH_MAX, MESSAGES_PER_ITERATION};
 
@@ -71,7 +71,9 @@ impl Calls {
     /// Publishes all batches, and fails the calls to stopped cores.
     pub(crate) fn publish(&self, core: &Core) {
         loop {
-            self.unpublished.borrow_mut().drain(..).for_each(|receiver| self.publish_to(core, receiver));
+            for receiver in self.unpublished.borrow_mut().drain(..) {
+                self.publish_to(core, receiver);
+            }
             // Rejecting a message drops its contents, which can send more.
             let Some(message) = self.undeliverable.borrow_mut().pop() else { return };
             self.reject(core, message);
@@ -94,7 +96,9 @@ impl Calls {
     pub(crate) fn receive(&self, core: &Core) {
         let mut received = self.received.borrow_mut();
         if received.is_empty() {
-            core.remote.inbox.take().for_each(|message| received.push_front(message));
+            for message in core.remote.inbox.take() {
+                received.push_front(message);
+            }
         }
     }
 

@@ -78,7 +78,8 @@ impl Stream {
         socket.set_send_buffer_size(bytes)?;
         socket.set_tcp_user_timeout(Some(timeout))?;
         // Send several probes per timeout so that one lost probe does not close the connection.
-        let [idle, interval] = [timeout / 2, timeout / 6].map(|time| time.max(Duration::from_secs(1)));
+        let idle = (timeout / 2).max(Duration::from_secs(1));
+        let interval = (timeout / 6).max(Duration::from_secs(1));
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
     }
 

@@ -78,8 +78,9 @@ impl StageLatencies {
 
     pub(crate) fn add_to(&self, sum: &mut Stages) {
         let sums = sum.0.as_flattened_mut().as_flattened_mut().iter_mut();
-        sums.zip(self.0.as_flattened().as_flattened())
-            .for_each(|(sum, latencies)| *sum += latencies.snapshot());
+        for (sum, latencies) in sums.zip(self.0.as_flattened().as_flattened()) {
+            *sum += latencies.snapshot();
+        }
     }
 }
 

@@ -136,9 +136,12 @@ mod tests {
             classify(DeviceProperties { start_bytes, kernel: Some((512, 4096)), ..SMALL_SECTORS }),
             Tearing::Torn
         );
-        let start_bytes = 2048 * SYSFS_SECTOR_BYTES;
         assert_eq!(
-            classify(DeviceProperties { start_bytes, kernel: Some((512, 4096)), ..SMALL_SECTORS }),
+            classify(DeviceProperties {
+                start_bytes: 2048 * SYSFS_SECTOR_BYTES,
+                kernel: Some((512, 4096)),
+                ..SMALL_SECTORS
+            }),
             Tearing::Atomic
         );
     }

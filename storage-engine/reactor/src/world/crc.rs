@@ -129,7 +129,9 @@ unsafe fn update<V: Copy>(
         };
         let (folded, streamed) = block.as_chunks::<STEP_BYTES>().0.split_at(ROUNDS * WIDTH);
         let mut first = folded[0];
-        first.iter_mut().zip(state.to_le_bytes()).for_each(|(byte, state)| *byte ^= state);
+        for (byte, state) in first.iter_mut().zip(state.to_le_bytes()) {
+            *byte ^= state;
+        }
         let mut vectors = [load(first), load(folded[1]), load(folded[2]), load(folded[3])];
         let mut streams = [0; WIDTH];
         for round in 0..ROUNDS {
@@ -171,7 +173,9 @@ mod tests {
         for len in [4, 8, 16, BLOCK_BYTES] {
             let bytes = &mut memory[1..=len];
             check(0, bytes);
-            (0..32).for_each(|bit| check(1 << bit, bytes));
+            for bit in 0..32 {
+                check(1 << bit, bytes);
+            }
             for bit in 0..len * 8 {
                 bytes[bit / 8] = 1 << (bit % 8);
                 check(0, bytes);

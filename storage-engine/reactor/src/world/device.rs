@@ -177,7 +177,7 @@ impl FileDevice {
             model: attribute("model")?,
             serial: attribute("serial").unwrap_or_default(),
             smart: nvme::query_smart(fd),
-            format_4k: has_small_sectors.then(|| nvme::query_format_4k(fd)).flatten(),
+            format_4k: if has_small_sectors { nvme::query_format_4k(fd) } else { None },
         })
     }
 

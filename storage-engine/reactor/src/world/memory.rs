@@ -87,13 +87,11 @@ impl Disk for MemoryDisk {
 
     fn geometry(&self) -> DiskGeometry {
         // Report no volatile cache: a flush could not make the data durable anyway.
-        let volatile_cache = false;
-        let tearing = Tearing::Atomic;
         DiskGeometry {
             blocks: self.shared.blocks,
-            volatile_cache,
+            volatile_cache: false,
             fua: false,
-            tearing,
+            tearing: Tearing::Atomic,
             discard: true,
             sparse: false,
         }

@@ -7,15 +7,15 @@ use ashlar_nvme::identify::controller::{
 use ashlar_nvme::identify::{IdentifyController, IdentifyNvmController, ascii_field};
 use ashlar_nvme::wire::{U16, U32};
 
-use super::super::abort::ABORTS_MAX;
-use super::super::features::optional_events;
-use super::super::keep_alive::granularity_ms;
-use super::super::property::VERSION;
-use super::super::{Controller, ControllerKind, ReportedCache};
+use crate::controller::abort::ABORTS_MAX;
+use crate::controller::features::optional_events;
+use crate::controller::keep_alive::granularity_ms;
+use crate::controller::property::VERSION;
+use crate::controller::{Controller, ControllerKind, ReportedCache};
 use crate::limits;
 
 /// Returns the firmware revision for the FR field and the firmware log.
-pub(in super::super) fn firmware_revision() -> [u8; 8] {
+pub(crate) fn firmware_revision() -> [u8; 8] {
     ascii_field(env!("CARGO_PKG_VERSION"))
 }
 

@@ -13,8 +13,8 @@ use ashlar_nvme::reservation::RESCAP_ALL;
 use ashlar_nvme::wire::{U16, U32, U64};
 use ashlar_nvme::{Status, Wire};
 
-use super::super::Controller;
 use super::is_within_nn;
+use crate::controller::Controller;
 use crate::inventory::{AnaState, LbaSize, Namespace, Permission};
 use crate::io::ATOMIC_BYTES;
 use crate::limits;
@@ -76,7 +76,9 @@ fn describe(namespace: &Namespace, provisioning: Provisioning) -> IdentifyNamesp
         *format = LbaFormat::new(lba.shift() as u8);
     }
     let name = namespace.name.as_deref().unwrap_or_default();
-    id.vs.iter_mut().zip(name.bytes()).for_each(|(field, byte)| *field = byte);
+    for (field, byte) in id.vs.iter_mut().zip(name.bytes()) {
+        *field = byte;
+    }
     id
 }
 

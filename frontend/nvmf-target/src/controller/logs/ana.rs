@@ -7,7 +7,7 @@ use ashlar_nvme::ids::Nsid;
 use ashlar_nvme::log::ana::{LSP_GROUPS_ONLY, ana_log_bytes};
 use ashlar_nvme::log::{AnaGroupDescriptor, AnaLogHeader, AnaState};
 
-use super::super::Controller;
+use crate::controller::Controller;
 use crate::{inventory, limits};
 
 /// Maximum log size. Hosts always read this much, with one command (Linux) or several (nvme-cli).

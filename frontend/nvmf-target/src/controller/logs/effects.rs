@@ -4,7 +4,7 @@ use ashlar_nvme::Wire;
 use ashlar_nvme::log::{CommandEffects, CommandsEffectsLog};
 use ashlar_nvme::opcode::{AdminOpcode, NvmOpcode};
 
-use super::super::{Controller, ControllerKind};
+use crate::controller::{Controller, ControllerKind};
 
 const ADMIN: &[AdminOpcode] = &[
     AdminOpcode::GetLogPage,

@@ -56,7 +56,9 @@ mod tests {
     fn lost_notifications_leave_a_gap_in_the_count() {
         let mut notifications = Notifications::default();
         let max = RESERVATION_NOTIFICATIONS_MAX as u64;
-        (0..max + 3).for_each(|_| notifications.push(Nsid(1), NotificationType::ReservationReleased));
+        for _ in 0..max + 3 {
+            notifications.push(Nsid(1), NotificationType::ReservationReleased);
+        }
         assert_eq!(u64::from(notifications.oldest().available), max - 1);
         assert!(notifications.pages.iter().map(|page| page.count.get()).eq((1..max).chain([max + 3])));
     }
