@@ -41,42 +41,67 @@ impl FusedRequest {
     }
 }
 
-/// Validates both commands of a pair, each given with its SGL length. On failure, returns the statuses of the first and
-/// the second command.
-pub fn check_fused(
-    first: (&Sqe, u32),
-    second: (&Sqe, u32),
-    namespace: &Namespace,
-) -> Result<FusedRequest, (Status, Status)> {
-    let halves = (NvmOpcode::try_from(first.0.opcode), NvmOpcode::try_from(second.0.opcode));
-    // FUSES announces Compare and Write only; the ranges must be the same (NVM Command Set 1.0 §2.1.1).
-    if !matches!(halves, (Ok(NvmOpcode::Compare), Ok(NvmOpcode::Write))) || first.0.nsid != second.0.nsid {
-        return Err((Status::INVALID_FIELD, Status::INVALID_FIELD));
+/// The statuses of the two commands of a fused pair, which must be completed in this order (NVME N11).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FusedStatus {
+    pub first: Status,
+    pub second: Status,
+}
+
+impl FusedStatus {
+    pub const SUCCESS: Self = Self::both(Status::SUCCESS);
+
+    pub const fn both(status: Status) -> Self {
+        Self { first: status, second: status }
     }
-    let compare =
-        check(first.0, namespace, first.1).map_err(|status| (status, Status::ABORTED_FAILED_FUSED))?;
-    let write =
-        check(second.0, namespace, second.1).map_err(|status| (Status::ABORTED_FAILED_FUSED, status))?;
+
+    /// The first command fails with `status`, which aborts the second.
+    pub const fn first_failed(status: Status) -> Self {
+        Self { first: status, second: Status::ABORTED_FAILED_FUSED }
+    }
+
+    /// The second command fails with `status`, which aborts the first.
+    pub const fn second_failed(status: Status) -> Self {
+        Self { first: Status::ABORTED_FAILED_FUSED, second: status }
+    }
+}
+
+/// Validates both commands of a pair, each given with the length of its SGL.
+pub fn check_fused(
+    first: &Sqe,
+    first_bytes: u32,
+    second: &Sqe,
+    second_bytes: u32,
+    namespace: &Namespace,
+) -> Result<FusedRequest, FusedStatus> {
+    // FUSES announces Compare and Write only; the ranges must be the same (NVM Command Set 1.0 §2.1.1).
+    if first.opcode != NvmOpcode::Compare.code()
+        || second.opcode != NvmOpcode::Write.code()
+        || first.nsid != second.nsid
+    {
+        return Err(FusedStatus::both(Status::INVALID_FIELD));
+    }
+    let compare = check(first, namespace, first_bytes).map_err(FusedStatus::first_failed)?;
+    let write = check(second, namespace, second_bytes).map_err(FusedStatus::second_failed)?;
     if compare.range != write.range {
-        return Err((Status::INVALID_FIELD, Status::INVALID_FIELD));
+        return Err(FusedStatus::both(Status::INVALID_FIELD));
     }
     let last = compare.range.end().saturating_sub(1);
     if compare.range.offset / ATOMIC_BYTES != last / ATOMIC_BYTES {
-        return Err((Status::ATOMIC_WRITE_UNIT_EXCEEDED, Status::ABORTED_FAILED_FUSED));
+        return Err(FusedStatus::first_failed(Status::ATOMIC_WRITE_UNIT_EXCEEDED));
     }
     Ok(FusedRequest { compare, write })
 }
 
 /// Executes a fused pair: fetches the data of both commands, then compares and writes while overlapping writes on all
-/// cores are excluded (`gate`). Returns the statuses of the first and the second command, which must be completed in
-/// that order (NVME N11). Once the data has arrived, the pair runs to completion even if the future is dropped.
+/// cores are excluded (`gate`). Once the data has arrived, the pair runs to completion even if the future is dropped.
 pub async fn execute_fused<B: Backend, P: DataPort>(
     namespace: &NamespaceCore<B>,
     request: &FusedRequest,
     compare_port: &P,
     write_port: &P,
     cache: WriteCache,
-) -> (Status, Status) {
+) -> FusedStatus {
     Box::pin(fetch_and_run(namespace, request, compare_port, write_port, cache)).await
 }
 
@@ -86,20 +111,20 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     compare_port: &P,
     write_port: &P,
     cache: WriteCache,
-) -> (Status, Status) {
+) -> FusedStatus {
     let range = request.write.range;
     if range.end() > namespace.bytes() {
-        return (Status::LBA_OUT_OF_RANGE, Status::ABORTED_FAILED_FUSED);
+        return FusedStatus::first_failed(Status::LBA_OUT_OF_RANGE);
     }
     let len = range.len as u32;
     let expected = match wait_unless_aborted(compare_port, write_port, compare_port.fetch(0, len)).await {
         Ok(Ok(data)) => data.into_buffer(),
-        Ok(Err(status)) => return (status, Status::ABORTED_FAILED_FUSED),
+        Ok(Err(status)) => return FusedStatus::first_failed(status),
         Err(statuses) => return statuses,
     };
     let new = match wait_unless_aborted(compare_port, write_port, write_port.fetch(0, len)).await {
         Ok(Ok(data)) => WriteData::<P::Lent>::Buffer(data.into_buffer()),
-        Ok(Err(status)) => return (Status::ABORTED_FAILED_FUSED, status),
+        Ok(Err(status)) => return FusedStatus::second_failed(status),
         Err(statuses) => return statuses,
     };
     let flush_first = request.compare.force_unit_access && namespace.volatile_cache();
@@ -112,25 +137,25 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
     let ticket = write_port.ticket();
     let pair = async move {
         if let Err(status) = owned_namespace.fence().check(&host, ticket, CommandGroup::Write) {
-            return (Status::ABORTED_FAILED_FUSED, status);
+            return FusedStatus::second_failed(status);
         }
         let backend = owned_namespace.backend();
         if flush_first && let Err(error) = backend.flush().await {
-            return (error_status(error), Status::ABORTED_FAILED_FUSED);
+            return FusedStatus::first_failed(error_status(error));
         }
         match backend.read(range, &cancel).await {
             Ok(stored) if equal(&stored, &expected) => {}
-            Ok(_) => return (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED),
-            Err(error) => return (error_status(error), Status::ABORTED_FAILED_FUSED),
+            Ok(_) => return FusedStatus::first_failed(Status::COMPARE_FAILURE),
+            Err(error) => return FusedStatus::first_failed(error_status(error)),
         }
         match backend.write(range, new, durability, &cancel).await {
-            Ok(()) => (Status::SUCCESS, Status::SUCCESS),
-            Err(error) => (Status::ABORTED_FAILED_FUSED, error_status(error)),
+            Ok(()) => FusedStatus::SUCCESS,
+            Err(error) => FusedStatus::second_failed(error_status(error)),
         }
     };
     let outcome = spawn_join(gate::run_exclusive(id, home, range, pair)).await;
     // There is no outcome if a core is stopping.
-    outcome.ok().flatten().unwrap_or((Status::COMMAND_INTERRUPTED, Status::ABORTED_FAILED_FUSED))
+    outcome.ok().flatten().unwrap_or(FusedStatus::first_failed(Status::COMMAND_INTERRUPTED))
 }
 
 /// Awaits `future` on behalf of both commands. Aborting either one fails both.
@@ -138,11 +163,11 @@ async fn wait_unless_aborted<P: DataPort, T>(
     compare: &P,
     write: &P,
     future: impl Future<Output = T>,
-) -> Result<T, (Status, Status)> {
+) -> Result<T, FusedStatus> {
     match compare.wait(write.wait(future)).await {
         Ok(Ok(output)) => Ok(output),
-        Ok(Err(status)) => Err((Status::ABORTED_FAILED_FUSED, status)),
-        Err(status) => Err((status, Status::ABORTED_FAILED_FUSED)),
+        Ok(Err(status)) => Err(FusedStatus::second_failed(status)),
+        Err(status) => Err(FusedStatus::first_failed(status)),
     }
 }
 
@@ -246,16 +271,16 @@ mod tests {
         command.to_sqe(opcode, CommandId(1), Nsid(1), DataPointer::None)
     }
 
-    fn pair_of(lba: LbaSize, slba: u64, nlb: u32) -> Result<FusedRequest, (Status, Status)> {
+    fn pair_of(lba: LbaSize, slba: u64, nlb: u32) -> Result<FusedRequest, FusedStatus> {
         let bytes = nlb << lba.shift();
         let compare = half(NvmOpcode::Compare, slba, nlb);
         let write = half(NvmOpcode::Write, slba, nlb);
-        check_fused((&compare, bytes), (&write, bytes), &namespace(lba))
+        check_fused(&compare, bytes, &write, bytes, &namespace(lba))
     }
 
     #[test]
     fn more_than_one_store_block_exceeds_the_atomic_unit() {
-        let exceeded = Err((Status::ATOMIC_WRITE_UNIT_EXCEEDED, Status::ABORTED_FAILED_FUSED));
+        let exceeded = Err(FusedStatus::first_failed(Status::ATOMIC_WRITE_UNIT_EXCEEDED));
         assert!(pair_of(LbaSize::B4096, 5, 1).is_ok());
         assert_eq!(pair_of(LbaSize::B4096, 5, 2), exceeded);
         assert!(pair_of(LbaSize::B512, 8, 8).is_ok());
@@ -270,12 +295,12 @@ mod tests {
         let compare = half(NvmOpcode::Compare, 1, 1);
         let mut other_namespace = half(NvmOpcode::Write, 1, 1);
         other_namespace.nsid = 2.into();
-        let invalid = Err((Status::INVALID_FIELD, Status::INVALID_FIELD));
+        let invalid = Err(FusedStatus::both(Status::INVALID_FIELD));
         for second in [half(NvmOpcode::Write, 2, 1), half(NvmOpcode::Read, 1, 1), other_namespace] {
-            assert_eq!(check_fused((&compare, BLOCK), (&second, BLOCK), &description), invalid);
+            assert_eq!(check_fused(&compare, BLOCK, &second, BLOCK, &description), invalid);
         }
         let write = half(NvmOpcode::Write, 1, 1);
-        assert_eq!(check_fused((&write, BLOCK), (&write, BLOCK), &description), invalid);
+        assert_eq!(check_fused(&write, BLOCK, &write, BLOCK, &description), invalid);
     }
 
     #[test]
@@ -285,12 +310,12 @@ mod tests {
         let write = half(NvmOpcode::Write, 1, 1);
         let beyond = half(NvmOpcode::Compare, 256, 1);
         assert_eq!(
-            check_fused((&beyond, BLOCK), (&write, BLOCK), &description),
-            Err((Status::LBA_OUT_OF_RANGE, Status::ABORTED_FAILED_FUSED))
+            check_fused(&beyond, BLOCK, &write, BLOCK, &description),
+            Err(FusedStatus::first_failed(Status::LBA_OUT_OF_RANGE))
         );
         assert_eq!(
-            check_fused((&compare, BLOCK), (&write, 512), &description),
-            Err((Status::ABORTED_FAILED_FUSED, Status::DATA_SGL_LENGTH_INVALID))
+            check_fused(&compare, BLOCK, &write, 512, &description),
+            Err(FusedStatus::second_failed(Status::DATA_SGL_LENGTH_INVALID))
         );
     }
 

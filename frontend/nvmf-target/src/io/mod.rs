@@ -38,6 +38,6 @@ pub use check::{NamespaceScope, Request, Transfer, absent_namespace, check, name
 pub use execute::execute;
 pub(crate) use fence::Fence;
 pub use fence::Ticket;
-pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, Pairing, check_fused, execute_fused};
+pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, FusedStatus, Pairing, check_fused, execute_fused};
 pub use namespace::{NamespaceCore, SharedNamespace};
 pub use port::DataPort;

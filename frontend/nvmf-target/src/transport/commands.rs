@@ -10,7 +10,9 @@ use ashlar_reactor::Instant;
 use ashlar_reactor::stages::{self, Direction, Stage};
 
 use crate::backend::OpenBackend;
-use crate::io::{self, Arrival, Fence, FusedRequest, NamespaceScope, Pairing, Request, Ticket, Transfer};
+use crate::io::{
+    self, Arrival, Fence, FusedRequest, FusedStatus, NamespaceScope, Pairing, Request, Ticket, Transfer,
+};
 use crate::target::metrics::Operation;
 use crate::target::namespaces::{NamespaceGuard, ServedNamespace};
 use crate::transport::admission::Blocked;
@@ -188,35 +190,42 @@ struct PreparedPair<F: OpenBackend> {
     namespace: NamespaceGuard<F::Backend>,
     request: FusedRequest,
     ticket: Ticket,
-    pointers: (DataPointer, DataPointer),
+    compare_pointer: DataPointer,
+    write_pointer: DataPointer,
 }
 
 fn check_pair<F: OpenBackend>(
     queue: &Queue<F>,
     first: &IncomingCommand<F>,
     second: &IncomingCommand<F>,
-) -> Result<PreparedPair<F>, (Status, Status)> {
-    let fail_first = |status| (status, Status::ABORTED_FAILED_FUSED);
-    let fail_second = |status| (Status::ABORTED_FAILED_FUSED, status);
-    for (half, is_first) in [(first, true), (second, false)] {
-        if half.capsule.digest == DigestCheck::Failed {
-            let status = Status::TRANSIENT_TRANSPORT_ERROR;
-            return Err(if is_first { fail_first(status) } else { fail_second(status) });
-        }
+) -> Result<PreparedPair<F>, FusedStatus> {
+    if first.capsule.digest == DigestCheck::Failed {
+        return Err(FusedStatus::first_failed(Status::TRANSIENT_TRANSPORT_ERROR));
     }
-    let pointers = (
-        data_pointer(&first.sqe, first.capsule.bytes.len()).map_err(fail_first)?,
-        data_pointer(&second.sqe, second.capsule.bytes.len()).map_err(fail_second)?,
-    );
-    let served = queue.find_namespace(first.sqe.namespace()).map_err(fail_first)?;
-    let halves = ((&first.sqe, pointers.0.len()), (&second.sqe, pointers.1.len()));
-    let request = served.core.with_namespace(|namespace| io::check_fused(halves.0, halves.1, namespace))?;
-    check_pointer(request.compare(), pointers.0).map_err(fail_first)?;
-    check_pointer(request.write(), pointers.1).map_err(fail_second)?;
-    request.write().check_permission(queue.controller.permission).map_err(fail_second)?;
-    queue.check_reservation(served.core.fence(), request.compare()).map_err(fail_first)?;
-    let ticket = queue.check_reservation(served.core.fence(), request.write()).map_err(fail_second)?;
-    Ok(PreparedPair { namespace: NamespaceGuard::begin(served), request, ticket, pointers })
+    if second.capsule.digest == DigestCheck::Failed {
+        return Err(FusedStatus::second_failed(Status::TRANSIENT_TRANSPORT_ERROR));
+    }
+    let compare_pointer =
+        data_pointer(&first.sqe, first.capsule.bytes.len()).map_err(FusedStatus::first_failed)?;
+    let write_pointer =
+        data_pointer(&second.sqe, second.capsule.bytes.len()).map_err(FusedStatus::second_failed)?;
+    let served = queue.find_namespace(first.sqe.namespace()).map_err(FusedStatus::first_failed)?;
+    let request = served.core.with_namespace(|namespace| {
+        io::check_fused(&first.sqe, compare_pointer.len(), &second.sqe, write_pointer.len(), namespace)
+    })?;
+    check_pointer(request.compare(), compare_pointer).map_err(FusedStatus::first_failed)?;
+    check_pointer(request.write(), write_pointer).map_err(FusedStatus::second_failed)?;
+    request.write().check_permission(queue.controller.permission).map_err(FusedStatus::second_failed)?;
+    let fence = served.core.fence();
+    queue.check_reservation(fence, request.compare()).map_err(FusedStatus::first_failed)?;
+    let ticket = queue.check_reservation(fence, request.write()).map_err(FusedStatus::second_failed)?;
+    Ok(PreparedPair {
+        namespace: NamespaceGuard::begin(served),
+        request,
+        ticket,
+        compare_pointer,
+        write_pointer,
+    })
 }
 
 async fn execute_pair<F: OpenBackend>(
@@ -225,40 +234,36 @@ async fn execute_pair<F: OpenBackend>(
     second: IncomingCommand<F>,
 ) {
     let arrived_at = ashlar_reactor::now();
-    let checked = check_pair(&queue, &first, &second);
-    let locations = (CommandLocation::from_sqe(&first.sqe), CommandLocation::from_sqe(&second.sqe));
-    let first = (first.running, first.capsule.bytes);
-    let second = (second.running, second.capsule.bytes);
-    let statuses = match checked {
-        Err(statuses) => {
-            queue.count_rejection(locations.0.nsid, statuses.0);
-            queue.count_rejection(locations.1.nsid, statuses.1);
-            statuses
+    let status = match check_pair(&queue, &first, &second) {
+        Err(status) => {
+            queue.count_rejection(first.sqe.namespace(), status.first);
+            queue.count_rejection(second.sqe.namespace(), status.second);
+            status
         }
-        Ok(PreparedPair { namespace, request, ticket, pointers }) => {
-            let compare = HostData::new(&queue, first.0.cid, pointers.0, first.1, 0);
-            let mut write = HostData::new(&queue, second.0.cid, pointers.1, second.1, 0);
+        Ok(PreparedPair { namespace, request, ticket, compare_pointer, write_pointer }) => {
+            let compare = HostData::new(&queue, first.running.cid, compare_pointer, first.capsule.bytes, 0);
+            let mut write = HostData::new(&queue, second.running.cid, write_pointer, second.capsule.bytes, 0);
             write.ticket = ticket;
             // The pair is admitted as one write.
-            let statuses = match queue.admit(&namespace, request.write(), &write, Blocked::RateLimit).await {
+            let status = match queue.admit(&namespace, request.write(), &write, Blocked::RateLimit).await {
                 Ok(_permit) => {
                     let cache = queue.controller.write_cache();
                     io::execute_fused(namespace.core(), &request, &compare, &write, cache).await
                 }
-                Err(status) => (Status::ABORTED_FAILED_FUSED, status),
+                Err(status) => FusedStatus::second_failed(status),
             };
             compare.drain_transfers().await;
             write.drain_transfers().await;
-            namespace.record(Operation::Compare, pointers.0.len(), statuses.0, arrived_at);
-            namespace.end(Operation::Write, pointers.1.len(), statuses.1, arrived_at);
-            statuses
+            namespace.record(Operation::Compare, compare_pointer.len(), status.first, arrived_at);
+            namespace.end(Operation::Write, write_pointer.len(), status.second, arrived_at);
+            status
         }
     };
-    first.0.report(locations.0, statuses.0);
-    second.0.report(locations.1, statuses.1);
+    first.running.report(CommandLocation::from_sqe(&first.sqe), status.first);
+    second.running.report(CommandLocation::from_sqe(&second.sqe), status.second);
     // The two commands must complete in order (NVME N11).
-    first.0.respond(move |cid, sqhd| Cqe::new(cid, sqhd, statuses.0)).await;
-    second.0.respond(move |cid, sqhd| Cqe::new(cid, sqhd, statuses.1)).await;
+    first.running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status.first)).await;
+    second.running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status.second)).await;
 }
 
 /// Executes Flush with NSID FFFFFFFFh on all namespaces of the subsystem, stopping at the first failure (NVME N2).

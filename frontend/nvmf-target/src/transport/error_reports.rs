@@ -17,7 +17,7 @@ const REPORTS_MAX: u32 = 16;
 /// The namespace and starting LBA of a command.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommandLocation {
-    pub(super) nsid: Nsid,
+    nsid: Nsid,
     lba: Lba,
 }
 

@@ -17,8 +17,8 @@ use ashlar_target::WriteCache;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::{AnaState, LbaSize, Namespace};
 use ashlar_target::io::{
-    DataPort, FusedRequest, NamespaceCore, SharedNamespace, Ticket, Transfer, check, check_fused, execute,
-    execute_fused,
+    DataPort, FusedRequest, FusedStatus, NamespaceCore, SharedNamespace, Ticket, Transfer, check,
+    check_fused, execute, execute_fused,
 };
 use ashlar_test_backends::Memory;
 
@@ -153,7 +153,7 @@ pub(crate) async fn perform_fused<B: Backend>(
     request: &FusedRequest,
     expected: Vec<u8>,
     new: Vec<u8>,
-) -> (Status, Status) {
+) -> FusedStatus {
     let compare = FakePort::new(expected);
     let write = FakePort::new(new);
     execute_fused(namespace, request, &compare, &write, WriteCache::Enabled).await
@@ -164,12 +164,12 @@ pub(crate) fn pair<B: Backend>(
     namespace: &NamespaceCore<B>,
     slba: u64,
     nlb: u32,
-) -> Result<FusedRequest, (Status, Status)> {
+) -> Result<FusedRequest, FusedStatus> {
     namespace.with_namespace(|description| {
         let bytes = nlb << description.lba.shift();
         let compare = ranged(NvmOpcode::Compare, slba, nlb, bytes);
         let write = ranged(NvmOpcode::Write, slba, nlb, bytes);
-        check_fused((&compare, bytes), (&write, bytes), description)
+        check_fused(&compare, bytes, &write, bytes, description)
     })
 }
 

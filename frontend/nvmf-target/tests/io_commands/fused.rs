@@ -13,7 +13,7 @@ use ashlar_reactor::{CoreId, spawn_join, yield_now};
 use ashlar_target::WriteCache;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
 use ashlar_target::inventory::LbaSize;
-use ashlar_target::io::{NamespaceCore, SharedNamespace};
+use ashlar_target::io::{FusedStatus, NamespaceCore, SharedNamespace};
 use ashlar_test_backends::Memory;
 
 use crate::io_commands::fixture::{Fixture, pair, perform, perform_fused, ranged};
@@ -31,7 +31,7 @@ fn number(bytes: &[u8], index: usize) -> u64 {
     u64::from_le_bytes(bytes[index * 8..][..8].try_into().expect("eight bytes"))
 }
 
-async fn read<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) -> Vec<u8> {
+async fn read<B: Backend + ReservationStore>(namespace: &NamespaceCore<B>, slba: u64) -> Vec<u8> {
     let (status, bytes) =
         perform(namespace, &ranged(NvmOpcode::Read, slba, 1, BLOCK), Vec::new(), WriteCache::Enabled).await;
     assert_eq!(status, Status::SUCCESS);
@@ -39,15 +39,14 @@ async fn read<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) -> Vec<u8> {
 }
 
 /// Increments the second counter in a block with Compare-and-Write, retrying on miscompare.
-async fn increment<B: Backend>(namespace: &NamespaceCore<B>, slba: u64) {
+async fn increment<B: Backend + ReservationStore>(namespace: &NamespaceCore<B>, slba: u64) {
     loop {
         let current = read(namespace, slba).await;
         let new = block(number(&current, 0), number(&current, 1) + 1);
         let request = pair(namespace, slba, 1).expect("validate fused pair");
         match perform_fused(namespace, &request, current, new).await {
-            (Status::SUCCESS, Status::SUCCESS) => return,
-            (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED) => {}
-            other => panic!("{other:?}"),
+            FusedStatus::SUCCESS => return,
+            status => assert_eq!(status, FusedStatus::first_failed(Status::COMPARE_FAILURE)),
         }
     }
 }
@@ -192,7 +191,7 @@ fn assert_stamps_are_monotonic(cores: u16, writer_core: u16, fused_core: u16) {
             let old = block(found, 0);
             let new = block(found, 0);
             let statuses = perform_fused(&namespace, &request, old, new).await;
-            match statuses.0 {
+            match statuses.first {
                 Status::SUCCESS => succeeded += 1,
                 failure => assert_eq!(failure, Status::COMPARE_FAILURE),
             }

@@ -4,6 +4,7 @@ use ashlar_nvme::Status;
 use ashlar_nvme::nvm::RwControl;
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_target::inventory::LbaSize;
+use ashlar_target::io::FusedStatus;
 use ashlar_test_backends::Memory;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -147,11 +148,8 @@ impl ModelRun {
             let request = pair(&namespace, slba, 1).expect("validate fused pair");
             perform_fused(&namespace, &request, expected, new).await
         });
-        let expected_statuses = if mismatch {
-            (Status::COMPARE_FAILURE, Status::ABORTED_FAILED_FUSED)
-        } else {
-            (Status::SUCCESS, Status::SUCCESS)
-        };
+        let expected_statuses =
+            if mismatch { FusedStatus::first_failed(Status::COMPARE_FAILURE) } else { FusedStatus::SUCCESS };
         prop_assert_eq!(statuses, expected_statuses);
         Ok(())
     }

@@ -11,7 +11,7 @@ use ashlar_nvme::sgl::DataPointer;
 use ashlar_reactor::{spawn_join, yield_now};
 use ashlar_target::WriteCache;
 use ashlar_target::inventory::LbaSize;
-use ashlar_target::io::{check, execute, execute_fused};
+use ashlar_target::io::{FusedStatus, check, execute, execute_fused};
 use ashlar_test_backends::Memory;
 
 use crate::io_commands::fixture::{
@@ -99,7 +99,7 @@ fn a_command_that_was_checked_before_its_namespace_shrank_is_out_of_range() {
         )
     });
     assert_eq!(single, Status::LBA_OUT_OF_RANGE);
-    assert_eq!(fused, (Status::LBA_OUT_OF_RANGE, Status::ABORTED_FAILED_FUSED));
+    assert_eq!(fused, FusedStatus::first_failed(Status::LBA_OUT_OF_RANGE));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn data_is_not_written_after_transport_error() {
         (write, execute_fused(&namespace, &fused_request, &compare, &new, WriteCache::Enabled).await)
     });
     assert_eq!(write, Status::TRANSIENT_TRANSPORT_ERROR);
-    assert_eq!(fused, (Status::ABORTED_FAILED_FUSED, Status::TRANSIENT_TRANSPORT_ERROR));
+    assert_eq!(fused, FusedStatus::second_failed(Status::TRANSIENT_TRANSPORT_ERROR));
     let (_, data) = fixture.command(0, ranged(NvmOpcode::Read, 32, 32, 32 * BLOCK), Vec::new());
     assert_eq!(data, filled(0, 32));
     let (_, data) = fixture.command(0, ranged(NvmOpcode::Read, 100, 1, BLOCK), Vec::new());
@@ -218,7 +218,7 @@ fn canceled_commands_change_nothing_on_any_core() {
             let compare = canceled(filled(9, 1));
             let write = canceled(filled(1, 1));
             let mut statuses =
-                vec![execute_fused(&namespace, &fused, &compare, &write, WriteCache::Enabled).await.1];
+                vec![execute_fused(&namespace, &fused, &compare, &write, WriteCache::Enabled).await.second];
             for (sqe, data) in [(ranged(NvmOpcode::WriteZeroes, 0, 1, 0), Vec::new()), discard(&[(0, 1)])] {
                 let request =
                     check(&sqe, &namespace.namespace(), data.len() as u32).expect("validate command");
