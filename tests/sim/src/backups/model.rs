@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
-use ashlar_backup::{BackupError, BackupName, MERGE_BYTES, Repository, SeriesName};
+use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repository, SeriesName};
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
 use ashlar_io::BLOCK_BYTES;
@@ -163,10 +163,11 @@ impl Cluster {
         let manifest = {
             let mut restore = pin!(async {
                 let manifest = repository.manifest(name).await?;
-                for pass in repository.passes_after(&name.series, (None, &manifest.head), MERGE_BYTES).await?
-                {
-                    for step in
-                        repository.replay(&name.series, &pass, (0, false)).try_collect::<Vec<_>>().await?
+                for pass in repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await? {
+                    for step in repository
+                        .replay(&name.series, &pass, 0, Destination::Written)
+                        .try_collect::<Vec<_>>()
+                        .await?
                     {
                         step.chunk.into_ranges().for_each(|(range, data)| image.apply(range, &data));
                     }
