@@ -5,7 +5,7 @@
 //! held up by earlier calls that are blocked, and a reply never waits. The callers' own limits (queue depths, buffers)
 //! bound the number of slots.
 //!
-//! Requests and replies collect in one batch per receiver. A batch is published when it reaches [`CALL_BATCH_MAX`]
+//! Requests and replies collect in one batch per receiver. A batch is published when it reaches `CALL_BATCH_MAX`
 //! messages or the loop iteration ends, with one atomic operation and at most one wakeup.
 
 mod inbox;
