@@ -237,9 +237,8 @@ impl<F: OpenBackend> Queue<F> {
         let host = &self.controller.host_nqn;
         let subsystem = &self.controller.subsystem;
         let inventory = self.core.inventory();
-        let check =
-            inventory.security(subsystem).map(|policy| policy.check(host, &self.credentials.borrow()));
-        if !matches!(check, Some(Err(_))) || self.is_closed() {
+        let Some(policy) = inventory.security(subsystem) else { return };
+        if self.is_closed() || policy.check(host, &self.credentials.borrow()).is_ok() {
             return;
         }
         // Count controllers, not queues.
