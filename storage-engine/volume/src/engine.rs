@@ -1,174 +1,178 @@
-//! The storage engine's state on the control thread, and its access to the data cores.
+//! Creates the parts of the storage engine, connects them and starts their background tasks.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::rc::{Rc, Weak};
+use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::sync::Notify;
-use ashlar_io::{DriveInfo, Instant};
-use ashlar_store::format::Superblock;
-use ashlar_store::lane::SpaceLimit;
-use ashlar_store::qos::Contention;
-use futures_util::future::join_all;
-use tokio::sync::Mutex;
-use uuid::Uuid;
-
-use crate::backup_progress::BackupProgress;
+use crate::admin::{DeviceAdmin, PoolImports, Rebuilds};
+use crate::backup::{Backups, load_state};
 use crate::data_core::DataCore;
-use crate::journal_positions::JournalPositions;
-use crate::mover::Mover;
-use crate::placement::PlacementMap;
-use crate::platform::{CoreStopped, DeviceOf, Platform};
+use crate::devices::{Devices, Discovery, Pools, Prober};
+use crate::error::EngineError;
+use crate::exports::{Gates, Transfers};
+use crate::hotplug::{Attacher, DevicePoller, Recovery};
+use crate::ids::NodeId;
+use crate::lanes::{Lanes, PositionRecorder};
+use crate::layers::Layers;
+use crate::moves::{MoveTracker, Mover};
+use crate::placement::{Placement, SharedSpace};
+use crate::platform::{CoreStopped, Platform};
+use crate::replicas::Replicas;
 use crate::scrubber::Scrubber;
 use crate::settings::EngineSettings;
-use crate::shard_sizes::SizeCache;
-use crate::state::{MetadataStore, State, StateError};
+use crate::state::{KeyValueStore, MetadataStore, State, StateError};
+use crate::status::StatusReporter;
 use crate::task::CancelSignal;
 
-/// A locked device of this node.
-#[derive(Clone)]
-pub(crate) struct Device<P: Platform> {
-    pub(crate) superblock: Superblock,
-    pub(crate) path: PathBuf,
-    pub(crate) is_volatile: bool,
-    /// See [`Engine::cache_id`].
-    pub(crate) cache_id: Option<String>,
-    /// The latest report of the drive, if it gives any.
-    pub(crate) drive: Option<DriveInfo>,
-    pub(crate) handle: DeviceOf<P>,
-}
-
-impl<P: Platform> Device<P> {
-    pub(crate) fn id(&self) -> Uuid {
-        self.superblock.device.0
-    }
-
-    /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.
-    pub(crate) fn record_drive(&mut self, drive: DriveInfo) {
-        let warnings = |drive: &DriveInfo| drive.smart.map(|smart| smart.warnings()).unwrap_or_default();
-        let new = warnings(&drive);
-        if !new.is_empty() && self.drive.as_ref().is_none_or(|before| warnings(before) != new) {
-            tracing::warn!(
-                device = %self.id(), serial = drive.serial, warnings = new.join("; "),
-                "drive reports a problem"
-            );
-        }
-        if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
-            self.is_volatile = true;
-            self.cache_id = None;
-        }
-        self.drive = Some(drive);
-    }
-}
-
-/// A node's devices, shard placement and metadata.
+/// The parts of a node's storage engine. See the [crate documentation](crate) for what each one owns.
 pub struct Engine<P: Platform> {
-    pub(crate) platform: P,
-    pub(crate) settings: EngineSettings,
-    pub(crate) node: Uuid,
-    pub(crate) metadata: MetadataStore,
-    /// Attached devices by ID.
-    pub(crate) devices: RefCell<BTreeMap<Uuid, Device<P>>>,
-    /// Errors of devices that are present but failed to open.
-    pub(crate) faults: RefCell<BTreeMap<Uuid, String>>,
-    /// The path of the device that is being added, which hotplug would find locked.
-    pub(crate) adding: RefCell<Weak<PathBuf>>,
-    /// The lock also serializes opening and freeing replicas with attaching and detaching devices. It is never held
-    /// while waiting for the control plane.
-    pub(crate) placement: Mutex<PlacementMap>,
-    pub(crate) journal_positions: JournalPositions,
-    pub(crate) mover: Mover,
-    /// The limits that are in effect, by pool.
-    pub(crate) space_limits: RefCell<BTreeMap<Uuid, SpaceLimit>>,
-    /// Guarded by `placement`.
-    pub(crate) size_cache: RefCell<SizeCache>,
-    pub(crate) scrubber: Scrubber,
-    /// All working lanes allow layers (SNAPSHOTS F1).
-    pub(crate) has_layers: Cell<bool>,
-    pub(crate) devices_changed: Notify,
-    pub(crate) backups: BackupProgress,
-    /// Tracks whether several volumes are active on this primary.
-    pub(crate) contention: Arc<Contention>,
-    pub(crate) started: Instant,
-    pub(crate) stopped: CancelSignal,
+    platform: P,
+    node: NodeId,
+    metadata: MetadataStore,
+    replica_wait: Option<Duration>,
+    pools: Rc<Pools>,
+    devices: Rc<Devices<P>>,
+    prober: Prober<P>,
+    placement: Rc<Placement>,
+    shared_space: SharedSpace<P>,
+    lanes: Rc<Lanes<P>>,
+    layers: Rc<Layers<P>>,
+    backups: Rc<Backups<P>>,
+    replicas: Replicas<P>,
+    scrubber: Rc<Scrubber<P>>,
+    gates: Gates<P>,
+    transfers: Transfers<P>,
+    move_tracker: Rc<MoveTracker>,
+    mover: Rc<Mover<P>>,
+    reporter: Rc<StatusReporter<P>>,
+    device_admin: DeviceAdmin<P>,
+    rebuilds: Rebuilds<P>,
+    pool_imports: PoolImports<P>,
+    stopped: CancelSignal,
 }
 
 impl<P: Platform> Engine<P> {
-    pub fn platform(&self) -> &P {
-        &self.platform
-    }
-
-    /// Returns the node ID.
-    pub fn node(&self) -> Uuid {
-        self.node
-    }
-
-    /// Returns the metadata store.
-    pub fn metadata(&self) -> &MetadataStore {
-        &self.metadata
-    }
-
-    /// Returns the durable node state.
+    /// Loads the node state, attaches the devices and starts the background tasks. Unusable devices are logged and
+    /// skipped. `on_rollback` is called if `store` is older than its backup on the devices, before that is restored.
     ///
     /// # Errors
-    /// Fails if the node is shutting down.
-    pub fn state(&self) -> Result<Arc<State>, StateError> {
-        self.metadata.state()
-    }
+    /// Fails if the state cannot be loaded or restored.
+    pub async fn start(
+        platform: P,
+        store: impl KeyValueStore,
+        settings: EngineSettings,
+        on_rollback: impl FnOnce() -> io::Result<()>,
+    ) -> Result<Rc<Self>, EngineError> {
+        let initial = load_state(&platform, &store, &settings, on_rollback).await?;
+        let node = initial.node;
+        let (metadata, writer) = MetadataStore::new(store, initial);
+        platform.spawn(writer);
 
-    /// Returns the IDs of the pools that are configured or were created at runtime, by name.
-    ///
-    /// # Errors
-    /// Fails if the node is shutting down.
-    pub fn pools(&self) -> Result<BTreeMap<String, Uuid>, StateError> {
-        let state = self.state()?;
-        let mut pools = state.pools.clone();
-        pools
-            .retain(|name, _| self.settings.pools.contains_key(name) || state.added_pools.contains_key(name));
-        Ok(pools)
-    }
+        let pools = Rc::new(Pools::new(metadata.clone(), settings.pools.clone()));
+        let devices = Rc::new(Devices::new());
+        let discovery =
+            Rc::new(Discovery::new(platform.clone(), metadata.clone(), pools.clone(), devices.clone()));
+        let placement = Rc::new(Placement::default());
+        let positions = Rc::new(PositionRecorder::load(platform.clone(), metadata.clone()).await);
+        let lanes = Rc::new(Lanes::new(platform.clone(), positions.clone(), settings.index_bytes));
+        let layers = Rc::new(Layers::new(platform.clone(), devices.clone(), placement.clone()));
+        let backups = Rc::new(Backups::new(platform.clone(), metadata.clone(), devices.clone()));
+        let move_tracker = Rc::new(MoveTracker::default());
+        let mover = Rc::new(Mover::new(
+            platform.clone(),
+            metadata.clone(),
+            placement.clone(),
+            layers.clone(),
+            backups.clone(),
+            move_tracker.clone(),
+        ));
+        let reporter = Rc::new(StatusReporter::new(
+            platform.clone(),
+            metadata.clone(),
+            devices.clone(),
+            move_tracker.clone(),
+        ));
+        let recovery = Recovery::new(platform.clone(), metadata.clone(), layers.clone(), mover.clone());
+        let attacher = Rc::new(Attacher::new(
+            platform.clone(),
+            metadata.clone(),
+            pools.clone(),
+            devices.clone(),
+            placement.clone(),
+            lanes.clone(),
+            recovery,
+        ));
+        let poller = DevicePoller::new(
+            platform.clone(),
+            devices.clone(),
+            discovery.clone(),
+            placement.clone(),
+            lanes.clone(),
+            attacher.clone(),
+            reporter.clone(),
+        );
+        let engine = Rc::new(Self {
+            prober: Prober::new(platform.clone(), devices.clone()),
+            shared_space: SharedSpace::new(platform.clone(), placement.clone()),
+            replicas: Replicas::new(platform.clone(), metadata.clone(), placement.clone()),
+            scrubber: Rc::new(Scrubber::new(platform.clone(), metadata.clone(), settings.scrub.bytes_per_s)),
+            gates: Gates::new(platform.clone()),
+            transfers: Transfers::new(platform.clone()),
+            device_admin: DeviceAdmin::new(
+                platform.clone(),
+                metadata.clone(),
+                pools.clone(),
+                devices.clone(),
+                discovery.clone(),
+                placement.clone(),
+                attacher.clone(),
+            ),
+            rebuilds: Rebuilds::new(
+                platform.clone(),
+                metadata.clone(),
+                devices.clone(),
+                placement.clone(),
+                backups.clone(),
+                settings.rebuild_after,
+            ),
+            pool_imports: PoolImports::new(
+                node,
+                platform.clone(),
+                metadata.clone(),
+                pools.clone(),
+                devices.clone(),
+                placement.clone(),
+                attacher.clone(),
+            ),
+            replica_wait: settings.replica_wait,
+            stopped: CancelSignal::default(),
+            platform,
+            node,
+            metadata,
+            pools,
+            devices,
+            placement,
+            lanes,
+            layers,
+            backups,
+            move_tracker,
+            mover,
+            reporter,
+        });
 
-    /// Returns a pool's configured device class.
-    pub fn class(&self, pool: &str) -> Option<&str> {
-        self.settings.pools.get(pool)?.class.as_deref()
-    }
-
-    /// Returns whether a device is attached.
-    pub fn is_attached(&self, device: Uuid) -> bool {
-        self.devices.borrow().contains_key(&device)
-    }
-
-    /// Returns the [`Platform::cache_id`] that a device had when it was attached, or `None` if it is not attached. The
-    /// ID of a device without a volatile write cache never changes.
-    pub fn cache_id(&self, device: Uuid) -> Option<String> {
-        self.devices.borrow().get(&device)?.cache_id.clone()
-    }
-
-    /// Returns [`EngineSettings::replica_wait`].
-    pub fn replica_wait(&self) -> Option<Duration> {
-        self.settings.replica_wait
-    }
-
-    /// Waits until a device has been attached, detached or removed since the last call. Supports one waiter.
-    pub async fn devices_changed(&self) {
-        self.devices_changed.notified().await;
-    }
-
-    /// Runs a task on all data cores concurrently, and waits for all of them.
-    ///
-    /// # Errors
-    /// Fails if the node is shutting down.
-    pub async fn on_all_cores<T, F, Fut>(&self, task: F) -> Result<Vec<T>, CoreStopped>
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<P::Core>>) -> Fut + Clone + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        let tasks = (0..self.platform.core_count()).map(|core| self.platform.run_on(core, task.clone()));
-        join_all(tasks).await.into_iter().collect()
+        for name in settings.pools.keys() {
+            engine.pools.register(name, engine.platform.new_id()).await?;
+        }
+        attacher.attach_devices(discovery.discover().await?).await?;
+        if let Some(interval) = settings.scrub.interval {
+            engine.spawn(engine.scrubber.clone().run(interval));
+        }
+        engine.spawn(engine.backups.clone().run());
+        engine.spawn(positions.run());
+        engine.spawn(engine.mover.clone().run());
+        engine.spawn(poller.run());
+        Ok(engine)
     }
 
     /// Spawns a task on the control thread that runs until [`Engine::stop`].
@@ -183,5 +187,115 @@ impl<P: Platform> Engine<P> {
     /// Cancels all background tasks. The data cores are shut down separately.
     pub fn stop(&self) {
         self.stopped.cancel();
+    }
+
+    pub fn platform(&self) -> &P {
+        &self.platform
+    }
+
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub fn metadata(&self) -> &MetadataStore {
+        &self.metadata
+    }
+
+    /// Returns the durable node state.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn state(&self) -> Result<Arc<State>, StateError> {
+        self.metadata.state()
+    }
+
+    /// Returns [`EngineSettings::replica_wait`].
+    pub fn replica_wait(&self) -> Option<Duration> {
+        self.replica_wait
+    }
+
+    /// Shorthand for [`Platform::on_all_cores`].
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn on_all_cores<T, F, Fut>(&self, task: F) -> Result<Vec<T>, CoreStopped>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<P::Core>>) -> Fut + Clone + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        self.platform.on_all_cores(task).await
+    }
+
+    pub fn pools(&self) -> &Pools {
+        &self.pools
+    }
+
+    pub fn devices(&self) -> &Devices<P> {
+        &self.devices
+    }
+
+    pub fn prober(&self) -> &Prober<P> {
+        &self.prober
+    }
+
+    pub fn placement(&self) -> &Placement {
+        &self.placement
+    }
+
+    pub fn shared_space(&self) -> &SharedSpace<P> {
+        &self.shared_space
+    }
+
+    pub fn lanes(&self) -> &Lanes<P> {
+        &self.lanes
+    }
+
+    pub fn layers(&self) -> &Layers<P> {
+        &self.layers
+    }
+
+    pub fn backups(&self) -> &Backups<P> {
+        &self.backups
+    }
+
+    pub fn replicas(&self) -> &Replicas<P> {
+        &self.replicas
+    }
+
+    pub fn scrubber(&self) -> &Scrubber<P> {
+        &self.scrubber
+    }
+
+    pub fn gates(&self) -> &Gates<P> {
+        &self.gates
+    }
+
+    pub fn transfers(&self) -> &Transfers<P> {
+        &self.transfers
+    }
+
+    pub fn move_tracker(&self) -> &MoveTracker {
+        &self.move_tracker
+    }
+
+    pub fn mover(&self) -> &Mover<P> {
+        &self.mover
+    }
+
+    pub fn reporter(&self) -> &StatusReporter<P> {
+        &self.reporter
+    }
+
+    pub fn device_admin(&self) -> &DeviceAdmin<P> {
+        &self.device_admin
+    }
+
+    pub fn rebuilds(&self) -> &Rebuilds<P> {
+        &self.rebuilds
+    }
+
+    pub fn pool_imports(&self) -> &PoolImports<P> {
+        &self.pool_imports
     }
 }

@@ -3,25 +3,46 @@
 //! A shard can move to any device of its pool, so all devices of a node get the feature together. Their superblocks are
 //! the only record of it.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
 use ashlar_io::Bug;
 use ashlar_store::device::enable_layers;
 use ashlar_store::lane::{LaneError, TransferError};
 use futures_util::future::join_all;
-use uuid::Uuid;
 
-use crate::engine::Engine;
+use crate::devices::{Device, Devices};
 use crate::error::EngineError;
-use crate::placement::PlacementMap;
+use crate::ids::{DeviceId, LaneId};
+use crate::lanes::stop_lanes;
+use crate::placement::{Placement, PlacementMap};
 use crate::platform::{CoreStopped, Platform};
 
-impl<P: Platform> Engine<P> {
+/// Tracks and sets the feature on the devices of a node.
+pub struct Layers<P: Platform> {
+    platform: P,
+    devices: Rc<Devices<P>>,
+    placement: Rc<Placement>,
+    /// All working lanes allow layers (SNAPSHOTS F1).
+    is_enabled: Cell<bool>,
+}
+
+impl<P: Platform> Layers<P> {
+    pub(crate) fn new(platform: P, devices: Rc<Devices<P>>, placement: Rc<Placement>) -> Self {
+        Self { platform, devices, placement, is_enabled: Cell::new(false) }
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled.get()
+    }
+
     /// Allows layers on all attached devices, and on those that are attached later. Versions without snapshots reject
     /// these devices from then on. A device whose superblock cannot be written counts as failed. Idempotent.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn enable_layers(&self) -> Result<(), EngineError> {
-        if !self.has_layers.get() {
+        if !self.is_enabled() {
             self.enable_layers_locked(&*self.placement.lock().await).await?;
         }
         Ok(())
@@ -29,37 +50,39 @@ impl<P: Platform> Engine<P> {
 
     /// Allows layers in lanes that have just been opened, if the node or any of its devices has the feature.
     pub(crate) async fn propagate_layers(&self, map: &PlacementMap) -> Result<(), CoreStopped> {
-        if self.has_layers.get() && self.platform.bug(Bug::NewDeviceWithoutLayers) {
+        if self.is_enabled() && self.platform.bug(Bug::NewDeviceWithoutLayers) {
             return Ok(());
         }
-        if self.has_layers.get() || self.devices.borrow().values().any(|device| device.superblock.layers) {
+        if self.is_enabled() || self.devices.attached().values().any(|device| device.superblock.layers) {
             self.enable_layers_locked(map).await?;
         }
         Ok(())
     }
 
     async fn enable_layers_locked(&self, map: &PlacementMap) -> Result<(), CoreStopped> {
-        let devices = map.devices.keys().map(async |&id| match self.enable_layers_on(map, id).await? {
+        let devices = map.devices().keys().map(async |&id| match self.enable_layers_on(map, id).await? {
             Ok(()) => Ok(()),
             // Hotplug detaches the device, and tries again when it returns.
-            Err(error) => self.stop_lanes(id, format!("failed to enable snapshots: {error}")).await,
+            Err(error) => {
+                stop_lanes(&self.platform, id, format!("failed to enable snapshots: {error}")).await
+            }
         });
         join_all(devices).await.into_iter().collect::<Result<(), _>>()?;
-        self.has_layers.set(true);
+        self.is_enabled.set(true);
         Ok(())
     }
 
     async fn enable_layers_on(
         &self,
         map: &PlacementMap,
-        id: Uuid,
+        id: DeviceId,
     ) -> Result<Result<(), TransferError>, CoreStopped> {
-        let superblock = self.devices.borrow().get(&id).map(|device| device.superblock.clone());
-        let Some((mut superblock, first)) = superblock.zip(map.core_of((id, 0))) else { return Ok(Ok(())) };
+        let Some(Device { mut superblock, .. }) = self.devices.get(id) else { return Ok(Ok(())) };
+        let Some(first) = map.address_of(LaneId::new(id, 0)) else { return Ok(Ok(())) };
         if !superblock.layers {
             // Through a lane, so that the wait ends if the device hangs.
-            let write = self.platform.run_on(first, move |core| async move {
-                let write = core.on_lane((first, (id, 0)), move |core, lane| async move {
+            let write = self.platform.run_on(first.core, move |core| async move {
+                let write = core.on_lane(first, move |core, lane| async move {
                     Ok(enable_layers(core.world(), lane.disk(), &superblock)
                         .await
                         .map_err(LaneError::Disk)?)
@@ -70,13 +93,10 @@ impl<P: Platform> Engine<P> {
                 Ok(written) => written,
                 Err(error) => return Ok(Err(error)),
             };
-            self.devices
-                .borrow_mut()
-                .entry(id)
-                .and_modify(|device| device.superblock.clone_from(&superblock));
+            self.devices.update(id, |device| device.superblock.clone_from(&superblock));
             tracing::info!(device = %id, "enabled snapshots in the on-disk format");
         }
-        let allowed = self.on_all_cores(move |core| async move {
+        let allowed = self.platform.on_all_cores(move |core| async move {
             Ok(core.lanes_of(id).iter().try_for_each(|lane| lane.allow_layers(&superblock))?)
         });
         Ok(allowed.await?.into_iter().collect())

@@ -1,90 +1,78 @@
 //! The volume runtime of a node: devices, lanes, replicas and the host I/O path (design §5–§7).
 //!
-//! The [`Engine`] runs on the control thread and owns devices, shard placement and node metadata. Each data core has a
-//! [`data_core::DataCore`] with its lanes and open volumes. Neither knows the control plane: `ashlar-agent` decides
-//! what to open, resync and free. All I/O goes through [`Platform`], so the simulator runs this code unchanged.
+//! Each data core has a [`data_core::DataCore`] with its lanes and open volumes. The control thread has the parts
+//! below, which the [`Engine`] creates, connects and exposes. Neither side knows the control plane: `ashlar-agent`
+//! decides what to open, resync and free. All I/O goes through [`Platform`], so the simulator runs this code unchanged.
+//!
+//! A part keeps its state private, and holds the parts that it calls. Those are always further down in this table. Most
+//! parts also use the platform and the node state, which the last column omits.
+//!
+//! | module | parts | responsibility | uses |
+//! |---|---|---|---|
+//! | `admin` | [`DeviceAdmin`] | adding and retiring devices | `hotplug`, `placement`, `devices` |
+//! | | [`PoolImports`] | moving a pool between nodes | `hotplug`, `backup`, `placement`, `devices` |
+//! | | [`Rebuilds`] | giving up on missing devices | `backup`, `placement`, `devices` |
+//! | `hotplug` | `DevicePoller` | noticing failed and new devices | `Attacher`, `status`, and what these use |
+//! | | `Attacher`, `Recovery` | attaching and detaching | `moves`, `layers`, `lanes`, `placement`, `devices` |
+//! | [`status`] | [`status::StatusReporter`] | volume and device status | `moves`, `devices` |
+//! | `moves` | [`Mover`], [`MoveTracker`] | moving shards between lanes | `backup`, `layers`, `placement` |
+//! | `replicas` | [`Replicas`] | opening and freeing local replicas | `lanes`, `placement` |
+//! | `scrubber` | [`Scrubber`] | scheduling and resuming scrubs | |
+//! | `exports` | [`Gates`], [`Transfers`] | limits, keys and data of exported volumes | |
+//! | `backup` | [`Backups`] | backups of the node state on the devices | `devices` |
+//! | `layers` | [`Layers`] | enabling snapshots in the on-disk format | `lanes`, `placement`, `devices` |
+//! | `lanes` | [`Lanes`], `PositionRecorder` | running lanes on the data cores | `placement`, `devices` |
+//! | `placement` | [`SharedSpace`], [`Placement`] | the lane and the quota of each shard | |
+//! | `devices` | [`Prober`], `Discovery`, [`Devices`], [`Pools`] | finding and recording devices | |
+//! | [`state`] | [`state::MetadataStore`] | the persistent node state | |
+//!
+//! The other modules are shared by the parts and the data cores:
 //!
 //! | module | contents |
 //! |---|---|
-//! | `startup` | loading metadata, attaching devices, starting background tasks |
-//! | `engine` | the engine's state and access to the data cores |
-//! | `device_discovery` | finding, locking and claiming devices |
-//! | `hotplug` | device failure and return |
-//! | `journal_positions`, `position_recorder` | detection of devices that return with older contents |
-//! | `device_admin` | adding, retiring and replacing devices |
-//! | `pool_import` | taking over the pool of another node, and giving one up |
-//! | `layers` | enabling snapshots and clones in the on-disk format |
 //! | `core_allocator` | assigning lanes and connections to cores |
-//! | `budgets` | dividing cache memory among lanes |
-//! | `placement` | assigning shards to lanes |
 //! | `space` | quotas, and the capacity of devices and pools |
-//! | `shard_sizes` | the sizes of all shards, and whether they have changed |
-//! | `shared_space` | the limit on volumes with thin snapshots |
-//! | `moves`, `mover` | moving shards between lanes |
-//! | `replicas` | opening and freeing local replicas |
-//! | `transfers` | reading and writing volume data for imports, exports and backups |
-//! | `unlock` | giving the data cores the key of an encrypted volume |
-//! | `probes` | measuring devices and links |
-//! | `scrub_scheduler`, `scrubber` | scheduling and resuming scrubs |
-//! | [`state`] | persistent node metadata |
-//! | `state_backup`, `backup_progress` | backups of that metadata on the devices |
-//! | [`status`] | volume and device status |
-//! | [`data_core`] | lanes, takeover, leases, resync and host I/O on one core |
+//! | `rate_limiter` | the limits on the commands and bytes of a volume |
 //! | [`task`] | timeouts and cancellation for any executor |
 
-mod backup_progress;
-mod budgets;
+mod admin;
+mod backup;
 mod core_allocator;
-mod damage;
 pub mod data_core;
-mod device_admin;
-mod device_discovery;
+mod devices;
 mod engine;
 mod error;
+mod exports;
 mod hotplug;
 mod ids;
-mod journal_positions;
+mod lanes;
 mod layers;
-mod mover;
 mod moves;
 mod placement;
 mod platform;
-mod pool_import;
-mod position_recorder;
-mod probes;
-mod qos;
 mod rate_limiter;
 mod replicas;
-mod scrub_scheduler;
 mod scrubber;
 mod settings;
-mod shard_sizes;
-mod shared_space;
 mod space;
-mod startup;
 pub mod state;
-mod state_backup;
 pub mod status;
 pub mod task;
-mod transfers;
-mod unlock;
 
-pub use backup_progress::BackupCoverage;
+pub use admin::{DeviceAdmin, ImportedPool, OnOtherPool, PoolImports, Rebuilds};
+pub use backup::{BackupCoverage, Backups, DeviceBackup};
 pub use core_allocator::{ConnectionKey, CoreAllocator, NumaNode};
-pub use device_admin::OnOtherPool;
+pub use devices::{Devices, PROBE_OPERATION_TIMEOUT, Pools, ProbeResult, Prober};
 pub use engine::Engine;
 pub use error::{DeviceError, EngineError, MoveError, RecoverError};
-pub use journal_positions::JournalPositions;
-pub use mover::{MovePolicy, MoveProgress, MoveReason};
-pub use placement::Clones;
+pub use exports::{DataRange, Gates, Transfer, Transfers};
+pub use lanes::{JournalPositions, Lanes};
+pub use layers::Layers;
+pub use moves::{MovePolicy, MoveProgress, MoveReason, MoveTracker, Mover};
+pub use placement::{Clones, Placement, SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
 pub use platform::{CoreStopped, DeviceOf, Platform};
-pub use pool_import::ImportedPool;
-pub use probes::{PROBE_OPERATION_TIMEOUT, ProbeResult};
 pub use rate_limiter::RateLimit;
-pub use replicas::{Assignment, OpenedReplicas, ShardCores};
-pub use scrub_scheduler::{PassEnd, ScrubPermit};
+pub use replicas::{Assignment, OpenedReplicas, Replicas, ShardCores};
+pub use scrubber::{PassEnd, ScrubPermit, Scrubber};
 pub use settings::{EngineSettings, MissingDevices, PoolSettings, RestoreSettings, ScrubSettings};
-pub use shared_space::{SharedUsage, SharingPolicy, VolumeSet};
 pub use space::{HeadSpace, LayeredSpace};
-pub use state_backup::DeviceBackup;
-pub use transfers::{DataRange, Transfer};

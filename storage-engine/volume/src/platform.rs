@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, DriveInfo, Instant};
 use ashlar_store::format::Superblock;
+use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::core_allocator::{CoreAllocator, NumaNode};
@@ -48,6 +49,19 @@ pub trait Platform: Clone + 'static {
         T: Send + 'static,
         F: FnOnce(Rc<DataCore<Self::Core>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static;
+
+    /// Runs a task on all data cores concurrently, and waits for all of them. Returns the results in core order.
+    fn on_all_cores<T, F, Fut>(&self, task: F) -> impl Future<Output = Result<Vec<T>, CoreStopped>>
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self::Core>>) -> Fut + Clone + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        async move {
+            let tasks = (0..self.core_count()).map(|core| self.run_on(core, task.clone()));
+            join_all(tasks).await.into_iter().collect()
+        }
+    }
 
     /// Returns the time on the same monotonic clock that the data cores use.
     fn now(&self) -> Instant;

@@ -1,6 +1,7 @@
 //! Opens and frees this node's replicas. Space on missing devices is freed when they return (PROTOCOL R4, R10).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use ashlar_io::Bug;
 use ashlar_replication::{Layout, ReplicaId};
@@ -8,12 +9,13 @@ use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use crate::engine::Engine;
+use crate::data_core::Deletion;
 use crate::error::EngineError;
-use crate::ids::CoreId;
-use crate::placement::{Clones, LinkedReplica, PlacementMap};
+use crate::ids::{CoreId, DeviceId, LaneAddress, PoolId, VolumeId};
+use crate::lanes::free_on_device;
+use crate::placement::{Clones, LinkedReplica, Placement, PlacementMap};
 use crate::platform::Platform;
-use crate::state::ReplicaState;
+use crate::state::{MetadataStore, ReplicaState};
 
 /// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
 pub type ShardCores = BTreeMap<(u32, ReplicaId, u32), CoreId>;
@@ -30,19 +32,29 @@ pub struct OpenedReplicas {
 /// The replicas of a volume that are assigned to this node.
 #[derive(Debug, Clone)]
 pub struct Assignment {
-    /// The volume's geometry.
     pub layout: Layout,
     /// (replica ID, pool ID) of the local replicas of each segment.
     pub segments: Vec<Vec<(Uuid, Uuid)>>,
     /// The nearest ancestor of each segment that has any.
-    pub parents: BTreeMap<u32, Uuid>,
+    pub parents: BTreeMap<u32, VolumeId>,
     /// The clones of each local replica that has any, by replica ID.
     pub clones: BTreeMap<Uuid, Clones>,
     /// Devices that must not receive new replicas.
-    pub excluded_devices: BTreeSet<Uuid>,
+    pub excluded_devices: BTreeSet<DeviceId>,
 }
 
-impl<P: Platform> Engine<P> {
+/// Places, opens and frees the replicas that are stored on this node.
+pub struct Replicas<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    placement: Rc<Placement>,
+}
+
+impl<P: Platform> Replicas<P> {
+    pub(crate) fn new(platform: P, metadata: MetadataStore, placement: Rc<Placement>) -> Self {
+        Self { platform, metadata, placement }
+    }
+
     /// Records the local replicas of a volume, and opens those of segment 0 and of the segments that have shards on
     /// this node, ancestors or clones. Shards on missing devices, or without their ancestors, are omitted.
     ///
@@ -50,7 +62,7 @@ impl<P: Platform> Engine<P> {
     /// Fails if the node state cannot be written or a shard cannot be opened.
     pub async fn open_replicas(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
         let Assignment { layout, segments, mut parents, mut clones, excluded_devices } = assignment;
@@ -61,7 +73,7 @@ impl<P: Platform> Engine<P> {
             clones.values_mut().for_each(|clones| clones.in_sync = None);
         }
         let mut map = self.placement.lock().await;
-        map.excluded.clone_from(&excluded_devices);
+        map.set_excluded(excluded_devices.clone());
         let attached = map.usable_devices();
         let mut usable = attached.clone();
         usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
@@ -82,42 +94,44 @@ impl<P: Platform> Engine<P> {
         };
         let unwritten = empty.iter().flat_map(|(_, replicas)| replicas).filter(is_complete);
         let unwritten = unwritten.map(|replica| ReplicaId(replica.id)).collect();
-        let shards = self.open_shards(&mut map, (volume, layout), used, clones).await?;
+        let shards = self.open_shards(&mut map, volume, layout, used, clones).await?;
         Ok(OpenedReplicas { shards, unwritten })
     }
 
-    /// Opens replicas, given with their segment indices, that [`Engine::open_replicas`] has recorded, and creates their
+    /// Opens replicas, given with their segment indices, that [`Self::open_replicas`] has recorded, and creates their
     /// shards if they are unwritten. Does not write the node state.
     ///
     /// # Errors
     /// Fails if a shard cannot be opened.
     pub async fn create_shards(
         &self,
-        (volume, layout): (Uuid, Layout),
+        volume: VolumeId,
+        layout: Layout,
         replicas: &BTreeMap<ReplicaId, u32>,
     ) -> Result<ShardCores, EngineError> {
         let mut map = self.placement.lock().await;
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let segments = BTreeSet::from_iter(replicas.values()).into_iter().filter_map(|&index| {
             let mut stored = state.replicas.get(&volume)?.get(index as usize)?.clone();
             stored.retain(|replica| replicas.contains_key(&ReplicaId(replica.id)));
             Some((index, stored))
         });
-        self.open_shards(&mut map, (volume, layout), segments.collect(), BTreeMap::new()).await
+        self.open_shards(&mut map, volume, layout, segments.collect(), BTreeMap::new()).await
     }
 
     /// Places and opens all shards of the given replicas of each segment.
     async fn open_shards(
         &self,
         map: &mut PlacementMap,
-        (volume, layout): (Uuid, Layout),
+        volume: VolumeId,
+        layout: Layout,
         segments: Vec<(u32, Vec<ReplicaState>)>,
         mut clones: BTreeMap<Uuid, Clones>,
     ) -> Result<ShardCores, EngineError> {
         let mut cores = ShardCores::new();
         let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
         map.set_layout(volume, layout);
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let mut counts = map.volume_counts(volume);
         for (index, replicas) in segments {
             let segment = SegmentId { volume, index };
@@ -128,7 +142,7 @@ impl<P: Platform> Engine<P> {
             }));
             for shard in (0..layout.shards()).map(|index| ShardId { segment, index }) {
                 for (replica, lane) in map.place(shard, &replicas, &mut counts)? {
-                    let Some(core) = map.core_of(lane) else { continue };
+                    let Some(LaneAddress { core, .. }) = map.address_of(lane) else { continue };
                     cores.insert((index, replica, shard.index), core);
                     by_core.entry(core).or_default().push((replica, shard, lane));
                 }
@@ -144,9 +158,9 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Returns whether all `shards` shards of a segment's replica in `pool` are on usable devices, with ancestors.
-    pub async fn has_all_shards(&self, segment: SegmentId, pool: Uuid, shards: u32) -> bool {
+    pub async fn has_all_shards(&self, segment: SegmentId, pool: PoolId, shards: u32) -> bool {
         let map = self.placement.lock().await;
-        let Ok(state) = self.state() else { return false };
+        let Ok(state) = self.metadata.state() else { return false };
         let ancestors = Vec::from_iter(state.ancestors(segment, pool));
         (0..shards).map(|index| ShardId { segment, index }).all(|shard| {
             map.lane_in(shard, pool).is_some_and(|lane| map.has_ancestors(shard, &ancestors, lane))
@@ -199,17 +213,18 @@ impl<P: Platform> Engine<P> {
         // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
         let volume = segment.volume;
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let Some(replica) = state.segment_replicas(segment).iter().find(|replica| replica.id == id) else {
             return Ok(true);
         };
-        self.on_all_cores(move |core| async move { core.close_replicas(volume, Some(ReplicaId(id))) })
+        self.platform
+            .on_all_cores(move |core| async move { core.close_replica(volume, ReplicaId(id)) })
             .await?;
         if !replica.devices.iter().all(|device| map.is_usable(device)) {
             return Ok(false);
         }
         for device in &replica.devices {
-            self.free(*device, volume, Some(segment.index)).await?;
+            free_on_device(&self.platform, *device, Deletion::Segment(segment)).await?;
         }
         map.remove_replica(segment, replica.pool);
         self.metadata.update(move |state| state.remove_replicas(volume, &[id].into())).await?;
@@ -217,15 +232,16 @@ impl<P: Platform> Engine<P> {
         Ok(true)
     }
 
-    /// Closes the replicas of deleted volumes and replaces their metadata with tombstones for [`Engine::free_deleted`].
+    /// Closes the replicas of deleted volumes and replaces their metadata with tombstones for [`Self::free_deleted`].
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
+    pub async fn delete_volumes(&self, volumes: BTreeSet<VolumeId>) -> Result<(), EngineError> {
         // The lock keeps `create_shards` and shard moves from using a replica before its record is removed.
         let _map = self.placement.lock().await;
         let ids = volumes.clone();
-        self.on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id, None)) })
+        self.platform
+            .on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id)) })
             .await?;
         Ok(self.metadata.update(|state| volumes.into_iter().for_each(|id| state.delete_volume(id))).await?)
     }
@@ -236,13 +252,13 @@ impl<P: Platform> Engine<P> {
     /// Fails if a device fails or the node state cannot be written.
     pub async fn free_deleted(&self) -> Result<(), EngineError> {
         let is_usable = async |device| self.placement.lock().await.is_usable(&device);
-        for (volume, devices) in self.state()?.deleted.clone() {
+        for (volume, devices) in self.metadata.state()?.deleted.clone() {
             for device in devices {
                 if !is_usable(device).await {
                     continue;
                 }
                 // The volume gets no new placements until it is marked as freed, so the map need not stay locked.
-                self.free(device, volume, None).await?;
+                free_on_device(&self.platform, device, Deletion::Volume(volume)).await?;
                 let mut map = self.placement.lock().await;
                 if map.is_usable(&device) {
                     self.metadata.update(move |state| state.mark_freed(volume, device)).await?;
@@ -251,17 +267,5 @@ impl<P: Platform> Engine<P> {
             }
         }
         Ok(())
-    }
-
-    /// Deletes a volume's data from a device, or only one segment of it.
-    pub(crate) async fn free(
-        &self,
-        device: Uuid,
-        volume: Uuid,
-        segment: Option<u32>,
-    ) -> Result<(), EngineError> {
-        let results =
-            self.on_all_cores(move |core| async move { core.free(device, volume, segment).await }).await?;
-        results.into_iter().collect::<Result<(), _>>().map_err(|error| EngineError::Free(device, error))
     }
 }

@@ -1,29 +1,254 @@
-//! The limits that the scrubs of a node share.
+//! Schedules scrubs, which share one rate limit for the node.
+//!
+//! Periodic passes run one at a time, and an interrupted one resumes after a restart. Passes that an operator requests
+//! take precedence: the periodic pass stops at its next extent, and resumes when none of them is left (CONTROL C46).
 
+use std::pin::pin;
 use std::rc::Rc;
+use std::time::Duration;
 
+use ashlar_replication::scrub::{Position, ScrubOutcome};
 use ashlar_store::qos::TokenBucket;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::settings::ScrubSettings;
+use crate::error::EngineError;
+use crate::ids::VolumeId;
+use crate::platform::{CoreStopped, Platform};
+use crate::state::{MetadataStore, ScrubState, StateError};
+use crate::task::until;
+
+/// Interval for checking whether a pass is due, or must stop.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval for persisting the scrub position. Work since the last checkpoint is repeated after a restart.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of requested passes that run concurrently, so that a large volume does not hold up a small one. More
 /// would only slow each other down.
-pub(crate) const REQUESTED_PASSES_MAX: u32 = 4;
+const REQUESTED_PASSES_MAX: u32 = 4;
 
-/// The resources that a node's passes share.
+/// Start position of a pass.
+const START: Position = Position { segment: 0, extent: 0 };
+
+/// The right to run a pass. Its holder must not run two on the same volume at once.
 #[derive(Debug)]
-pub(crate) struct Scrubber {
-    pub(crate) limit: TokenBucket,
-    /// A requested pass takes one permit, and a periodic pass takes all.
-    pub(crate) permits: Semaphore,
-    /// Every requested pass holds a clone while it waits for its permit.
-    pub(crate) waiters: Rc<()>,
+pub struct ScrubPermit<'a> {
+    _permit: SemaphorePermit<'a>,
 }
 
-impl Scrubber {
-    pub(crate) fn new(settings: ScrubSettings) -> Self {
+/// How a pass ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PassEnd {
+    /// All cores have reached the end of the volume.
+    Completed,
+    /// The pass was told to stop, and can resume at this position.
+    Stopped(Position),
+    /// The volume was closed or has failed.
+    Interrupted,
+}
+
+/// Returns the state of a volume that is new on this node. It counts as just scrubbed.
+fn initial_state(now_s: u64) -> ScrubState {
+    ScrubState { started_s: Some(now_s), ended_s: None, position: None }
+}
+
+/// Returns the position to start or resume from, if a pass is due.
+fn due(scrub: &ScrubState, now_s: u64, interval: Duration) -> Option<Position> {
+    if let Some((segment, extent)) = scrub.position {
+        return Some(Position { segment, extent });
+    }
+    // If the clock went backward, the age is unknown, so scrub now.
+    let age_s = scrub.started_s.and_then(|started_s| now_s.checked_sub(started_s));
+    age_s.is_none_or(|age_s| age_s >= interval.as_secs()).then_some(START)
+}
+
+/// Runs the periodic and the requested passes of a node.
+pub struct Scrubber<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    limit: TokenBucket,
+    /// A requested pass takes one permit, and a periodic pass takes all.
+    permits: Semaphore,
+    /// Every requested pass holds a clone while it waits for its permit.
+    waiters: Rc<()>,
+}
+
+impl<P: Platform> Scrubber<P> {
+    pub(crate) fn new(platform: P, metadata: MetadataStore, bytes_per_s: u64) -> Self {
         let permits = Semaphore::new(REQUESTED_PASSES_MAX as usize);
-        Self { limit: settings.bytes_per_s.into(), permits, waiters: Rc::default() }
+        Self { platform, metadata, limit: bytes_per_s.into(), permits, waiters: Rc::default() }
+    }
+
+    /// Starts a pass over each open volume once per `interval`.
+    pub(crate) async fn run(self: Rc<Self>, interval: Duration) {
+        loop {
+            self.platform.tick(POLL_INTERVAL).await;
+            // Fails only at shutdown or if the metadata store cannot write, which it logs.
+            let _ = self.scrub_next(interval).await;
+        }
+    }
+
+    /// Scrubs the least recently scrubbed open volume, if a pass is due.
+    async fn scrub_next(&self, interval: Duration) -> Result<(), EngineError> {
+        let open = self.platform.run_on(0, |core| async move { core.map_volumes(|_| ()).await }).await?;
+        let state = self.metadata.state()?;
+        let now_s = self.platform.unix_time_s();
+        // Include volumes with another primary, so that a failover to this node does not restart the interval.
+        let new = open.keys().chain(state.volume_records.keys()).filter(|id| !state.scrubs.contains_key(*id));
+        let new: Vec<_> = new.map(|id| (*id, initial_state(now_s))).collect();
+        if !new.is_empty() {
+            self.metadata.update(|state| state.scrubs.extend(new)).await?;
+        }
+        let candidates = state.scrubs.iter().filter(|(id, _)| open.contains_key(id));
+        let passes =
+            candidates.filter_map(|(id, scrub)| Some((scrub.started_s, *id, due(scrub, now_s, interval)?)));
+        match (passes.min(), self.permits.try_acquire_many(REQUESTED_PASSES_MAX)) {
+            (Some((_, volume, from)), Ok(permit)) => {
+                self.scrub_periodically(&ScrubPermit { _permit: permit }, volume, from).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes a volume's next periodic pass due, if those are enabled.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written.
+    pub async fn request_scrub(&self, volume: VolumeId) -> Result<(), StateError> {
+        self.update_scrub(volume, |scrub| scrub.started_s = None).await
+    }
+
+    async fn update_scrub(
+        &self,
+        volume: VolumeId,
+        change: impl FnOnce(&mut ScrubState) + Send + 'static,
+    ) -> Result<(), StateError> {
+        self.metadata.update(move |state| state.scrubs.get_mut(&volume).map_or((), change)).await
+    }
+
+    async fn scrub_periodically(
+        &self,
+        permit: &ScrubPermit<'_>,
+        id: VolumeId,
+        from: Position,
+    ) -> Result<(), EngineError> {
+        if from == START {
+            let now_s = Some(self.platform.unix_time_s());
+            let start = move |scrub: &mut ScrubState| {
+                scrub.position = Some((START.segment, START.extent));
+                scrub.started_s = now_s;
+            };
+            self.update_scrub(id, start).await?;
+        }
+        let save = async |Position { segment, extent }| {
+            // The metadata store logs write errors, which only cause work to be repeated.
+            let _ = self.update_scrub(id, move |scrub| scrub.position = Some((segment, extent))).await;
+        };
+        let is_preempted = || Rc::strong_count(&self.waiters) > 1;
+        if let PassEnd::Stopped(position) = self.scrub(permit, id, from, is_preempted, &save).await? {
+            save(position).await;
+        }
+        Ok(())
+    }
+
+    /// Stops the periodic pass, and waits until a requested one may run.
+    pub async fn scrub_permit(&self) -> ScrubPermit<'_> {
+        let _waiter = Rc::clone(&self.waiters);
+        ScrubPermit { _permit: self.permits.acquire().await.expect("the semaphore is never closed") }
+    }
+
+    /// Runs a pass over an open volume until it ends or `must_stop` returns true, and periodically calls `checkpoint`
+    /// with the position at which it could resume. If the future is dropped, the pass runs until the volume closes.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn scrub(
+        &self,
+        _: &ScrubPermit<'_>,
+        id: VolumeId,
+        from: Position,
+        must_stop: impl Fn() -> bool,
+        checkpoint: impl AsyncFn(Position),
+    ) -> Result<PassEnd, CoreStopped> {
+        tracing::info!(volume = %id, segment = from.segment, extent = from.extent, "scrub started");
+        let limit = self.limit.clone();
+        let mut pass = pin!(self.platform.on_all_cores(move |core| async move {
+            let volume = core.volume(id)?;
+            let stopped_at = volume.closed.run(volume.shards.scrub(from, limit)).await;
+            // A pass skips over whatever a failed volume cannot read.
+            if volume.needs_takeover() { None } else { stopped_at }
+        }));
+        let mut saved_at = self.platform.now();
+        let cores = loop {
+            if let Some(cores) = until(self.platform.sleep(POLL_INTERVAL), &mut pass).await {
+                break cores?;
+            }
+            if must_stop() {
+                self.platform
+                    .on_all_cores(
+                        move |core| async move { core.volume(id).map(|open| open.shards.stop_scrub()) },
+                    )
+                    .await?;
+            } else if self.platform.now().since(saved_at) >= CHECKPOINT_INTERVAL {
+                if let Some(position) = self.scrub_position(id).await? {
+                    checkpoint(position).await;
+                }
+                saved_at = self.platform.now();
+            }
+        };
+        let Some(outcomes) = Option::<Vec<_>>::from_iter(cores) else {
+            tracing::info!(volume = %id, "scrub interrupted; it resumes when the volume is reopened");
+            return Ok(PassEnd::Interrupted);
+        };
+        let positions = outcomes.into_iter().filter_map(|outcome| match outcome {
+            ScrubOutcome::Finished => None,
+            ScrubOutcome::Stopped(position) => Some(position),
+        });
+        if let Some(position) = positions.min() {
+            tracing::info!(volume = %id, "scrub stopped");
+            return Ok(PassEnd::Stopped(position));
+        }
+        let now_s = Some(self.platform.unix_time_s());
+        let end = move |scrub: &mut ScrubState| {
+            scrub.position = None;
+            scrub.ended_s = now_s;
+        };
+        // The metadata store logs write errors, which only cause work to be repeated.
+        let _ = self.update_scrub(id, end).await;
+        tracing::info!(volume = %id, "scrub completed");
+        Ok(PassEnd::Completed)
+    }
+
+    /// Returns the position of the slowest core, or `None` unless the volume is working and a pass is running.
+    async fn scrub_position(&self, id: VolumeId) -> Result<Option<Position>, CoreStopped> {
+        let cores = self.platform.on_all_cores(move |core| async move {
+            core.volume(id)
+                .filter(|open| !open.needs_takeover())
+                .map(|open| open.shards.status().scrub.position)
+        });
+        Ok(Option::<Vec<_>>::from_iter(cores.await?).into_iter().flatten().flatten().min())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    #[test]
+    fn pass_is_due_one_interval_after_last_start() {
+        let scrub = |started_s| ScrubState { started_s, ended_s: None, position: None };
+        assert_eq!(due(&scrub(Some(1000)), 4599, HOUR), None);
+        assert_eq!(due(&scrub(Some(1000)), 4600, HOUR), Some(START));
+        assert_eq!(due(&scrub(None), 0, HOUR), Some(START), "never scrubbed");
+        assert_eq!(due(&scrub(Some(1000)), 999, HOUR), Some(START), "the clock was set back");
+        assert_eq!(due(&initial_state(1000), 1000, HOUR), None);
+    }
+
+    #[test]
+    fn interrupted_pass_resumes_immediately() {
+        let scrub = ScrubState { started_s: Some(1000), ended_s: Some(900), position: Some((2, 7)) };
+        assert_eq!(due(&scrub, 1001, HOUR), Some(Position { segment: 2, extent: 7 }));
     }
 }

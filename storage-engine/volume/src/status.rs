@@ -1,6 +1,7 @@
 //! Volume and device status, aggregated across cores for the API and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use ashlar_io::{DriveInfo, Instant, PrimaryEpoch};
 use ashlar_replication::scrub::{Position, ScrubStatus};
@@ -11,12 +12,13 @@ use ashlar_store::lane::IndexUsage;
 use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
-use crate::engine::Engine;
+use crate::devices::Devices;
 use crate::error::EngineError;
-use crate::mover::MoveProgress;
+use crate::ids::{DeviceId, PoolId, VolumeId};
+use crate::moves::{MoveProgress, MoveTracker};
 use crate::platform::Platform;
 use crate::space::EXTENT_BYTES;
-use crate::state::{Presence, ScrubState};
+use crate::state::{MetadataStore, Presence, ScrubState};
 
 /// Status of a volume's replicas in one pool, aggregated over all segments.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -115,7 +117,7 @@ pub struct DeviceStatus {
     pub path: String,
     /// Pool name.
     pub pool: String,
-    pub pool_id: Uuid,
+    pub pool_id: PoolId,
     /// Bytes of extents that hold data.
     pub used_bytes: u64,
     /// Bytes of extents that are free.
@@ -139,7 +141,7 @@ pub struct DeviceStatus {
     /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
     pub damaged_shards: u64,
     /// The volumes of these shards.
-    pub damaged_volumes: BTreeSet<Uuid>,
+    pub damaged_volumes: BTreeSet<VolumeId>,
     /// The latest report of the drive, if it is attached and gives any.
     pub drive: Option<DriveInfo>,
     /// Whether each block is written twice, because the device could tear it (PROTOCOL S9).
@@ -157,7 +159,7 @@ type CoreReport = (CoreStatus, BTreeMap<ReplicaId, u64>);
 /// The control plane's description of a volume.
 #[derive(Debug)]
 pub struct VolumeSpec {
-    pub id: Uuid,
+    pub id: VolumeId,
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -185,20 +187,37 @@ pub struct ReplicaSpec {
     pub in_sync: bool,
 }
 
-impl<P: Platform> Engine<P> {
+/// Collects the status of volumes and devices from the data cores and the node state.
+pub struct StatusReporter<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    devices: Rc<Devices<P>>,
+    tracker: Rc<MoveTracker>,
+}
+
+impl<P: Platform> StatusReporter<P> {
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        devices: Rc<Devices<P>>,
+        tracker: Rc<MoveTracker>,
+    ) -> Self {
+        Self { platform, metadata, devices, tracker }
+    }
+
     /// Combines `specs` with the live status from all cores.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn volume_statuses(&self, specs: &[VolumeSpec]) -> Result<Vec<VolumeStatus>, EngineError> {
-        let cores = self.on_all_cores(|core| async move {
+        let cores = self.platform.on_all_cores(|core| async move {
             let statuses = core.map_volumes(|volume| volume.shards.status()).await;
             BTreeMap::from_iter(
                 statuses.into_iter().map(|(id, status)| (id, (status, core.extent_counts(id)))),
             )
         });
         let cores = cores.await?;
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let status = |spec: &VolumeSpec| {
             let cores: Option<Vec<_>> = cores.iter().map(|volumes| volumes.get(&spec.id)).collect();
             let scrub = state.scrubs.get(&spec.id).copied().unwrap_or_default();
@@ -211,8 +230,8 @@ impl<P: Platform> Engine<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub async fn replica_usage(&self, volume: Uuid) -> Result<BTreeMap<Uuid, u64>, EngineError> {
-        let cores = self.on_all_cores(move |core| async move { core.extent_counts(volume) }).await?;
+    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<Uuid, u64>, EngineError> {
+        let cores = self.platform.on_all_cores(move |core| async move { core.extent_counts(volume) }).await?;
         let mut bytes = BTreeMap::new();
         for (replica, extents) in cores.into_iter().flatten() {
             *bytes.entry(replica.0).or_default() += extents * EXTENT_BYTES;
@@ -220,18 +239,12 @@ impl<P: Platform> Engine<P> {
         Ok(bytes)
     }
 
-    /// Returns the usable capacity of an attached device in bytes.
-    pub fn device_capacity(&self, device: Uuid) -> Option<u64> {
-        let layout = self.devices.borrow().get(&device)?.superblock.layout;
-        Some(u64::from(layout.slabs()) * u64::from(layout.extents_per_slab()) * EXTENT_BYTES)
-    }
-
     /// Returns the status of all attached and missing devices.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, EngineError> {
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let now_s = self.platform.unix_time_s();
         let mut statuses = Vec::new();
         for (&id, device) in state.devices.iter().filter(|(_, device)| !device.presence.is_removed()) {
@@ -240,16 +253,16 @@ impl<P: Platform> Engine<P> {
                 path: device.path.display().to_string(),
                 pool: state.pool_name(device.pool),
                 pool_id: device.pool,
-                moves: self.mover.progress.borrow().get(&id).or(self.mover.paused.borrow().get(&id)).cloned(),
-                moved_bytes: self.mover.copied_bytes.borrow().get(&id).copied().unwrap_or(0),
-                failure: self.faults.borrow().get(&id).cloned(),
+                moves: self.tracker.due_or_paused(id),
+                moved_bytes: self.tracker.copied_bytes(id),
+                failure: self.devices.fault(id),
                 ..DeviceStatus::default()
             };
-            if let Some(attached) = self.devices.borrow().get(&id) {
+            if let Some(attached) = self.devices.attached().get(&id) {
                 status.drive = attached.drive.clone();
                 status.non_atomic_writes = attached.superblock.non_atomic_writes;
             }
-            if let Some(capacity) = self.device_capacity(id) {
+            if let Some(capacity) = self.devices.device_capacity(id) {
                 self.add_lane_counters(id, &mut status).await?;
                 status.free_bytes = capacity.saturating_sub(status.used_bytes);
             } else {
@@ -270,8 +283,12 @@ impl<P: Platform> Engine<P> {
         Ok(statuses)
     }
 
-    async fn add_lane_counters(&self, device: Uuid, status: &mut DeviceStatus) -> Result<(), EngineError> {
-        let lanes = self.on_all_cores(move |core| async move {
+    async fn add_lane_counters(
+        &self,
+        device: DeviceId,
+        status: &mut DeviceStatus,
+    ) -> Result<(), EngineError> {
+        let lanes = self.platform.on_all_cores(move |core| async move {
             Vec::from_iter(core.lanes_of(device).iter().map(|lane| {
                 let failure = lane.stopped().map(|error| error.to_string());
                 (
@@ -284,7 +301,7 @@ impl<P: Platform> Engine<P> {
             }))
         });
         let lanes = lanes.await?;
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let pool = status.pool_id;
         // A device that returns with older contents also has shards that were freed since, which nothing reads.
         let is_in_use = |shard: &ShardId| {

@@ -60,7 +60,7 @@ impl Operator {
     /// Moves the pool of `drive`. Its machine restarts after `delay`, and gets a new drive after the import.
     pub(crate) async fn move_pool(&self, drive: &Drive, [from, to]: [&Rc<Machine>; 2], delay: Duration) {
         let is_backed_up = self.on_agent(from, async |agent| {
-            agent.engine().wait_for_backup().await;
+            agent.engine().backups().wait_for_backup().await;
             Ok::<_, AgentError>(())
         });
         // Another operation may be adding a drive to the pool.

@@ -26,7 +26,11 @@ pub(crate) struct FullPeriods {
 async fn set_policies(machine: &Machine, policies: BTreeMap<Uuid, SharingPolicy>) {
     let Some(process) = machine.process() else { return };
     let Some(agent) = process.agent.get().cloned() else { return };
-    run_in(&process.world, async move { _ = agent.engine().limit_shared_space(policies).await }).await;
+    run_in(
+        &process.world,
+        async move { _ = agent.engine().shared_space().limit_shared_space(policies).await },
+    )
+    .await;
 }
 
 /// Keeps the pools of `machines` full for `duration`.

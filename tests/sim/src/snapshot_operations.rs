@@ -198,7 +198,7 @@ impl Operator {
             self.cluster.world.sleep(SAVE_TIME).await;
             let processes = self.cluster.processes();
             let agents = processes.iter().filter_map(|process| process.agent.get());
-            join_all(agents.map(|agent| agent.engine().wait_for_backup())).await;
+            join_all(agents.map(|agent| agent.engine().backups().wait_for_backup())).await;
         };
         until(self.pause(), backed_up).await;
     }

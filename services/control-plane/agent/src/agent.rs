@@ -150,8 +150,10 @@ impl<E: Environment> Agent<E> {
             loop {
                 node.platform().tick(MAINTENANCE_INTERVAL).await;
                 save_revision(node).await;
-                failures
-                    .record(Task::StateBackup, node.engine().check_backup_size().map_err(AgentError::from));
+                failures.record(
+                    Task::StateBackup,
+                    node.engine().backups().check_backup_size().map_err(AgentError::from),
+                );
                 failures.record(Task::Keys, keys.reconcile().await);
                 failures.report(node).await;
             }

@@ -141,12 +141,12 @@ impl AgentHandle {
         self.call(Request::VolumeStatuses).await
     }
 
-    /// See [`ashlar_volume::Engine::replica_usage`].
+    /// See [`ashlar_volume::status::StatusReporter::replica_usage`].
     pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<Uuid, u64>, AgentError> {
         self.call(|reply| Request::ReplicaUsage(volume, reply)).await
     }
 
-    /// See [`ashlar_volume::Engine::device_statuses`].
+    /// See [`ashlar_volume::status::StatusReporter::device_statuses`].
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, AgentError> {
         self.call(Request::DeviceStatuses).await
     }
@@ -200,10 +200,10 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::ReportHostPaths(reply) => drop(reply.send(agent.report_host_paths().await)),
         Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
         Request::ReplicaUsage(volume, reply) => {
-            drop(reply.send(agent.engine().replica_usage(volume.0).await.map_err(Into::into)))
+            drop(reply.send(agent.engine().reporter().replica_usage(volume.0).await.map_err(Into::into)))
         }
         Request::DeviceStatuses(reply) => {
-            drop(reply.send(agent.engine().device_statuses().await.map_err(Into::into)))
+            drop(reply.send(agent.engine().reporter().device_statuses().await.map_err(Into::into)))
         }
         Request::AddDevice(path, pool, on_other_pool, reply) => {
             drop(reply.send(agent.add_device(&path, &pool, on_other_pool).await))

@@ -66,7 +66,7 @@ impl<E: Environment> Shutdown<E> {
             Some(Err(error)) => tracing::warn!(%error, "switchover failed; remaining volumes will fail over"),
             None => tracing::warn!("switchover timed out; remaining volumes will fail over"),
         }
-        self.node.timeout(FINAL_BACKUP_TIMEOUT, self.node.engine().wait_for_backup()).await;
+        self.node.timeout(FINAL_BACKUP_TIMEOUT, self.node.engine().backups().wait_for_backup()).await;
         self.node.engine().stop();
     }
 

@@ -48,5 +48,5 @@ pub(crate) async fn volume_statuses<E: Environment>(
         }
     };
     let local = state.volumes.iter().filter(|(_, volume)| volume.primary == Some(node.as_primary()));
-    Ok(node.engine().volume_statuses(&local.map(spec).collect::<Vec<_>>()).await?)
+    Ok(node.engine().reporter().volume_statuses(&local.map(spec).collect::<Vec<_>>()).await?)
 }

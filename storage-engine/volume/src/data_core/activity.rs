@@ -79,7 +79,7 @@ impl<C: CorePlatform> DataCore<C> {
         let lanes = after
             .lanes
             .iter()
-            .filter_map(|(id, counts)| Some((id.0, lane_activity(before.lanes.get(id)?, counts))));
+            .filter_map(|(id, counts)| Some((id.device, lane_activity(before.lanes.get(id)?, counts))));
         let sessions =
             sessions.values().filter_map(|session| Some((session.instance()?, session.take_activity())));
         CoreActivity {

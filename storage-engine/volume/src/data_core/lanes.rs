@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use ashlar_io::{DiskError, DiskOperation, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
-use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
     SpaceLimit,
@@ -16,13 +15,12 @@ use ashlar_store::lane::{
 use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
-use uuid::Uuid;
 
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
 use super::platform::CorePlatform;
 use super::state::{CoreError, DataCore};
-use crate::ids::LaneId;
+use crate::ids::{DeviceId, LaneId, VolumeId};
 use crate::task::until;
 
 /// Timeout of a device health probe.
@@ -31,6 +29,30 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The probe timeout is split into this many waits. A process stall or system suspend then uses up only one of them and
 /// does not fail a healthy device.
 const PROBE_STEPS: u32 = 4;
+
+/// One lane's copy of a shard.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ShardSize {
+    pub(crate) shard: ShardId,
+    pub(crate) lane: LaneId,
+    pub(crate) extents: u64,
+}
+
+/// The shards to delete from a device.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Deletion {
+    Volume(VolumeId),
+    Segment(SegmentId),
+}
+
+impl Deletion {
+    fn includes(self, segment: SegmentId) -> bool {
+        match self {
+            Self::Volume(volume) => segment.volume == volume,
+            Self::Segment(deleted) => segment == deleted,
+        }
+    }
+}
 
 impl<C: CorePlatform> DataCore<C> {
     /// Opens a lane and returns the shards that it holds.
@@ -50,7 +72,7 @@ impl<C: CorePlatform> DataCore<C> {
         let lane = Lane::open(self.world().clone(), disk, location, slabs, config).await?;
         let shards = lane.shards().into_values().filter_map(|id| Some((id, lane.stage(id)?))).collect();
         lane.set_expects_space(true);
-        self.lanes.borrow_mut().insert((location.device.0, location.lane), lane);
+        self.lanes.borrow_mut().insert(LaneId::new(location.device.0, location.lane), lane);
         if self.stopped.is_canceled() {
             self.close_lanes().await;
         }
@@ -59,16 +81,16 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Closes the lanes concurrently, because each waits for its next tick and for its device.
     pub(super) async fn close_lanes(&self) {
-        let closing = self.lanes.take().into_iter().map(async |((device, number), lane)| {
+        let closing = self.lanes.take().into_iter().map(async |(LaneId { device, index }, lane)| {
             if let Err(error) = lane.close().await {
-                tracing::warn!(%device, lane = number, %error, "failed to close lane cleanly");
+                tracing::warn!(%device, lane = index.0, %error, "failed to close lane cleanly");
             }
         });
         join_all(closing).await;
     }
 
-    pub(crate) fn lanes_of(&self, device: Uuid) -> Vec<Lane<C::World>> {
-        self.lanes.borrow().range((device, 0)..=(device, u32::MAX)).map(|(_, lane)| lane.clone()).collect()
+    pub(crate) fn lanes_of(&self, device: DeviceId) -> Vec<Lane<C::World>> {
+        self.lanes.borrow().range(LaneId::all_on(device)).map(|(_, lane)| lane.clone()).collect()
     }
 
     pub(crate) fn occupancy(&self) -> Vec<(LaneId, Occupancy)> {
@@ -80,9 +102,12 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Returns the damage of each lane. One that may have lost whole shards first gets the `segments` of its device.
-    pub(crate) fn damage(&self, segments: &BTreeMap<Uuid, Vec<SegmentId>>) -> Vec<(LaneId, DamageReport)> {
+    pub(crate) fn damage(
+        &self,
+        segments: &BTreeMap<DeviceId, Vec<SegmentId>>,
+    ) -> Vec<(LaneId, DamageReport)> {
         let report = |(id, lane): (&LaneId, &Lane<C::World>)| {
-            if let Some(segments) = segments.get(&id.0) {
+            if let Some(segments) = segments.get(&id.device) {
                 lane.set_incomplete_segments(segments.iter().copied());
             }
             (*id, lane.damage())
@@ -94,34 +119,39 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.size_changes())).collect()
     }
 
-    /// Returns the lane and the number of extents of each shard.
-    pub(crate) async fn shard_sizes(&self) -> Vec<(ShardId, LaneId, u64)> {
+    pub(crate) async fn shard_sizes(&self) -> Vec<ShardSize> {
         let lanes = self.lanes.borrow().clone();
         let mut sizes = Vec::new();
         for (id, lane) in lanes {
-            sizes.extend(lane.shards().into_iter().map(|(slot, shard)| (shard, id, lane.extent_count(slot))));
+            sizes.extend(lane.shards().into_iter().map(|(slot, shard)| ShardSize {
+                shard,
+                lane: id,
+                extents: lane.extent_count(slot),
+            }));
             self.world().yield_now().await;
         }
         sizes
     }
 
     /// Returns the device and the stage of each copy of a shard in this core's lanes.
-    pub fn shard_stages(&self, shard: ShardId) -> Vec<(Uuid, ShardStage)> {
-        self.lanes
-            .borrow()
-            .iter()
-            .filter_map(|((device, _), lane)| Some((*device, lane.stage(shard)?)))
-            .collect()
+    pub fn shard_stages(&self, shard: ShardId) -> Vec<(DeviceId, ShardStage)> {
+        self.lanes.borrow().iter().filter_map(|(id, lane)| Some((id.device, lane.stage(shard)?))).collect()
     }
 
     /// Sets the devices on which no move will free space (PROTOCOL V6).
-    pub(crate) fn set_exhausted(&self, devices: &BTreeSet<Uuid>) {
-        self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_expects_space(!devices.contains(id)));
+    pub(crate) fn set_exhausted(&self, devices: &BTreeSet<DeviceId>) {
+        self.lanes
+            .borrow()
+            .iter()
+            .for_each(|(id, lane)| lane.set_expects_space(!devices.contains(&id.device)));
     }
 
     /// Sets the limit of each device's pool (SNAPSHOTS F9).
-    pub(crate) fn set_space_limits(&self, limits: &BTreeMap<Uuid, SpaceLimit>) {
-        self.lanes.borrow().iter().for_each(|((id, _), lane)| lane.set_space_limit(limits.get(id).cloned()));
+    pub(crate) fn set_space_limits(&self, limits: &BTreeMap<DeviceId, SpaceLimit>) {
+        self.lanes
+            .borrow()
+            .iter()
+            .for_each(|(id, lane)| lane.set_space_limit(limits.get(&id.device).cloned()));
     }
 
     pub(crate) fn set_background_share(&self, share: BackgroundShare) {
@@ -133,15 +163,23 @@ impl<C: CorePlatform> DataCore<C> {
         self.lanes.borrow().iter().map(|(id, lane)| (*id, lane.index_usage().full_bytes)).collect()
     }
 
-    pub(crate) fn resize_caches(&self, [pages, index_bytes]: &[BTreeMap<LaneId, usize>; 2]) {
+    pub(crate) fn resize_caches(
+        &self,
+        pages: &BTreeMap<LaneId, usize>,
+        index_bytes: &BTreeMap<LaneId, usize>,
+    ) {
         for (id, lane) in self.lanes.borrow().iter() {
-            pages.get(id).inspect(|pages| lane.set_cache_pages(**pages));
-            index_bytes.get(id).inspect(|bytes| lane.set_index_bytes(**bytes));
+            if let Some(pages) = pages.get(id) {
+                lane.set_cache_pages(*pages);
+            }
+            if let Some(bytes) = index_bytes.get(id) {
+                lane.set_index_bytes(*bytes);
+            }
         }
     }
 
     /// Probes a device through this core's lanes. Returns the reason if it has failed.
-    pub(crate) async fn probe(&self, device: Uuid) -> Option<String> {
+    pub(crate) async fn probe(&self, device: DeviceId) -> Option<String> {
         let lanes = self.lanes_of(device);
         if let Some(stopped) = lanes.iter().find_map(Lane::stopped) {
             return Some(stopped.to_string());
@@ -156,16 +194,16 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Drops the stopped lanes of a device. Its replicas are evicted in the background, because that needs a quorum.
-    pub(crate) fn detach_device(&self, device: Uuid, reason: &str) {
-        self.lanes.borrow_mut().retain(|(lane_device, _), _| *lane_device != device);
+    pub(crate) fn detach_device(&self, device: DeviceId, reason: &str) {
+        self.lanes.borrow_mut().retain(|lane, _| lane.device != device);
         if let Ok((_, server)) = self.server() {
-            server.remove_device(DeviceId(device));
+            server.remove_device(ashlar_store::format::DeviceId(device));
         }
         for gate in self.gates.borrow().values() {
             let Some(volume) = gate.volume() else { continue };
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
-                if peer.device() == DeviceId(device) {
+                if peer.device().0 == device {
                     let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
                     evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
                 }
@@ -192,8 +230,10 @@ impl<C: CorePlatform> DataCore<C> {
     ) -> Result<(), CoreError> {
         let (_, server) = self.server()?;
         for (replica, shard, lane) in shards {
-            let lane = self.lanes.borrow().get(&lane).cloned();
-            let Some(lane) = lane.filter(|_| !server.contains(replica, shard)) else { continue };
+            let Some(lane) = self.lanes.borrow().get(&lane).cloned() else { continue };
+            if server.contains(replica, shard) {
+                continue;
+            }
             match LocalPeer::open(self.world().clone(), lane.clone(), shard).await {
                 Ok(peer) => {
                     lane.limit_damaged_extents(shard, layout.shard_extents(shard));
@@ -208,30 +248,29 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
-    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+    pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
         self.server().map(|(_, server)| server.extent_counts(volume)).unwrap_or_default()
     }
 
-    /// Stops serving one replica of a volume, or all of them if the volume was deleted.
-    pub(crate) fn close_replicas(&self, volume: Uuid, replica: Option<ReplicaId>) {
-        let Ok((_, server)) = self.server() else { return };
-        match replica {
-            Some(replica) => server.remove_replica(volume, replica),
-            None => server.remove_volume(volume),
+    /// Stops serving one replica of a volume.
+    pub(crate) fn close_replica(&self, volume: VolumeId, replica: ReplicaId) {
+        if let Ok((_, server)) = self.server() {
+            server.remove_replica(volume, replica);
         }
     }
 
-    /// Deletes a volume's shards, or those of one segment, from this core's lanes on a device.
-    pub(crate) async fn free(
-        &self,
-        device: Uuid,
-        volume: Uuid,
-        segment: Option<u32>,
-    ) -> Result<(), PeerError> {
-        let matches = |id: SegmentId| id.volume == volume && segment.is_none_or(|index| id.index == index);
+    /// Stops serving all replicas of a deleted volume.
+    pub(crate) fn close_replicas(&self, volume: VolumeId) {
+        if let Ok((_, server)) = self.server() {
+            server.remove_volume(volume);
+        }
+    }
+
+    /// Deletes shards from this core's lanes on a device.
+    pub(crate) async fn free(&self, device: DeviceId, deletion: Deletion) -> Result<(), PeerError> {
         for lane in self.lanes_of(device) {
-            lane.forget_incomplete_segments(matches);
-            for shard in lane.shards().into_values().filter(|shard| matches(shard.segment)) {
+            lane.forget_incomplete_segments(|segment| deletion.includes(segment));
+            for shard in lane.shards().into_values().filter(|shard| deletion.includes(shard.segment)) {
                 lane.delete_shard(shard)
                     .await
                     .map_err(|error| PeerError::Stopped { cause: error.to_string() })?;

@@ -41,6 +41,7 @@ pub use crate::ids::CoreId;
 pub use activity::{CoreActivity, LaneActivity};
 pub use encryption::Protection;
 pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
+pub(crate) use lanes::{Deletion, ShardSize};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
 pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestStage};

@@ -12,19 +12,15 @@ use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage, TransferError};
 use ashlar_store::qos::Urgency;
 use futures_util::future::{Either, join_all, select};
-use uuid::Uuid;
 
 use super::platform::CorePlatform;
 use super::state::DataCore;
-use crate::ids::{CoreId, LaneId};
+use crate::ids::{LaneAddress, LaneId};
 use crate::task::until;
 
 /// Seconds after which a lane that has not completed a step is stopped. They are slept one by one, so that a stall of
 /// the process counts only once.
 const STEP_TIMEOUT_S: u32 = 60;
-
-/// A lane and the core that runs it.
-pub(crate) type LaneAddress = (CoreId, LaneId);
 
 /// The move of one shard. The members of a family have the same lanes.
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +46,7 @@ pub(crate) enum Cutover {
     DestinationFailed,
 }
 
-fn detached((device, _): (Uuid, u32)) -> TransferError {
+fn detached(LaneId { device, .. }: LaneId) -> TransferError {
     LaneError::Stopped(format!("device {device} was detached")).into()
 }
 
@@ -58,7 +54,7 @@ impl<C: CorePlatform> DataCore<C> {
     /// Runs a step on a lane of any core. The step is canceled only if the lane stops.
     pub(crate) async fn on_lane<T, F, Fut>(
         &self,
-        (core, id): LaneAddress,
+        LaneAddress { core, lane: id }: LaneAddress,
         step: F,
     ) -> Result<T, TransferError>
     where
@@ -135,7 +131,7 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Charges a batch to the background throttles of both devices, and waits until they allow the next.
     pub(crate) async fn pace_move(&self, plan: ShardMove, bytes: u64) {
-        let pace = |(core, id): LaneAddress| {
+        let pace = |LaneAddress { core, lane: id }: LaneAddress| {
             self.call(core, move |core| async move {
                 let Some(lane) = core.lanes.borrow().get(&id).cloned() else { return };
                 lane.throttle().acquire(core.world(), bytes as u32, Urgency::Maintenance).await;
@@ -145,7 +141,7 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     fn source_lane(&self, plan: ShardMove) -> Result<Lane<C::World>, TransferError> {
-        self.lanes.borrow().get(&plan.from.1).cloned().ok_or_else(|| detached(plan.from.1))
+        self.lanes.borrow().get(&plan.from.lane).cloned().ok_or_else(|| detached(plan.from.lane))
     }
 
     /// Pauses a family, given ancestors first, completes the copies and commits the move. If the commit cannot start
@@ -208,7 +204,10 @@ impl<C: CorePlatform> DataCore<C> {
     /// After a failure, the routes lead to the lane that has stopped, so neither copy is served.
     async fn commit_move(&self, family: &[ShardMove]) -> Cutover {
         let levels = || family.chunk_by(|a, b| a.depth == b.depth);
-        for level in levels().filter(|_| !self.world().bug(Bug::MoveKeepsSourceLive)) {
+        for level in levels() {
+            if self.world().bug(Bug::MoveKeepsSourceLive) {
+                break;
+            }
             let retired = level.iter().map(|plan| self.set_stage(plan.from, plan.shard, ShardStage::Retired));
             if join_all(retired).await.iter().any(Result::is_err) {
                 return Cutover::SourceFailed;
@@ -228,8 +227,8 @@ impl<C: CorePlatform> DataCore<C> {
 
     async fn redirect(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) {
         if self.server().is_ok_and(|(_, server)| server.unregister(replica, shard)) {
-            let registered = self.call(to.0, move |core| async move {
-                let lane = core.lanes.borrow().get(&to.1).cloned()?;
+            let registered = self.call(to.core, move |core| async move {
+                let lane = core.lanes.borrow().get(&to.lane).cloned()?;
                 let (_, server) = core.server().ok()?;
                 server.register(
                     replica,
@@ -240,7 +239,9 @@ impl<C: CorePlatform> DataCore<C> {
             });
             if registered.await.flatten().is_none() {
                 // Only at shutdown. Some routes may still lead to the retired copy.
-                self.lanes_of(from.1.0).iter().for_each(|lane| lane.stop("a shard move was interrupted"));
+                self.lanes_of(from.lane.device)
+                    .iter()
+                    .for_each(|lane| lane.stop("a shard move was interrupted"));
             }
         }
     }

@@ -5,10 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use uuid::Uuid;
-
-use crate::ids::LaneId;
-use crate::mover::{Candidate, MoveReason, PlannedMove};
+use super::policy::{Candidate, MoveReason, PlannedMove};
+use crate::ids::{DeviceId, LaneId, LaneIndex};
 use crate::space::{DeviceSpace, pool_capacity};
 
 /// Maximum number of moves per plan, which bounds the planning time.
@@ -44,8 +42,8 @@ pub(super) enum Rebalancing {
 #[derive(Debug, Clone)]
 pub(super) struct Planner {
     /// The devices that stay in the pool.
-    devices: BTreeMap<Uuid, DeviceSpace>,
-    evacuating: BTreeSet<Uuid>,
+    devices: BTreeMap<DeviceId, DeviceSpace>,
+    evacuating: BTreeSet<DeviceId>,
     rebalancing: Rebalancing,
     is_overcommitted: bool,
 }
@@ -63,8 +61,8 @@ fn sample(mut shards: Vec<Candidate>) -> Vec<Candidate> {
 
 impl Planner {
     pub(super) fn new(
-        mut devices: BTreeMap<Uuid, DeviceSpace>,
-        evacuating: &BTreeSet<Uuid>,
+        mut devices: BTreeMap<DeviceId, DeviceSpace>,
+        evacuating: &BTreeSet<DeviceId>,
         rebalancing: Rebalancing,
     ) -> Self {
         let quota: u64 = devices.values().flat_map(|device| &device.lanes).map(|lane| lane.quota).sum();
@@ -88,7 +86,7 @@ impl Planner {
     }
 
     /// Returns the number of extents by which a device exceeds the mean utilization.
-    pub(super) fn excess(&self, device: Uuid) -> u64 {
+    pub(super) fn excess(&self, device: DeviceId) -> u64 {
         let excess = |device: &DeviceSpace| {
             device.used().saturating_sub((self.mean() * device.extents() as f64) as u64)
         };
@@ -96,14 +94,14 @@ impl Planner {
     }
 
     /// Returns the devices that cannot hold the quotas of their shards, although the pool can.
-    pub(super) fn oversubscribed(&self) -> impl Iterator<Item = Uuid> {
+    pub(super) fn oversubscribed(&self) -> impl Iterator<Item = DeviceId> {
         let devices =
             self.devices.iter().filter(|(_, device)| !self.is_overcommitted && device.is_oversubscribed());
         devices.map(|(id, _)| *id)
     }
 
     /// Returns the devices with their utilization, emptiest first.
-    fn by_utilization(&self) -> Vec<(Uuid, &DeviceSpace, f64)> {
+    fn by_utilization(&self) -> Vec<(DeviceId, &DeviceSpace, f64)> {
         let mut devices: Vec<_> = self
             .devices
             .iter()
@@ -156,15 +154,15 @@ impl Planner {
     }
 
     fn apply(&mut self, PlannedMove { shard, to, reason }: &PlannedMove) {
-        if let Some(device) = self.devices.get_mut(&shard.lane.0) {
-            let lane = &mut device.lanes[shard.lane.1 as usize];
+        if let Some(device) = self.devices.get_mut(&shard.lane.device) {
+            let lane = &mut device.lanes[shard.lane.index.as_usize()];
             lane.quota = lane.quota.saturating_sub(shard.quota);
             lane.used.extents = lane.used.extents.saturating_sub(shard.used);
             // Assume that the remaining extents are spread over as many slabs as possible.
             lane.used.slabs = lane.used.slabs.min(lane.used.extents);
         }
-        if let Some(device) = self.devices.get_mut(&to.0) {
-            let lane = &mut device.lanes[to.1 as usize];
+        if let Some(device) = self.devices.get_mut(&to.device) {
+            let lane = &mut device.lanes[to.index.as_usize()];
             lane.quota += shard.quota;
             lane.used.extents += shard.used;
             lane.used.slabs = lane.used.slabs.max(lane.used.extents.div_ceil(device.slab_extents));
@@ -179,20 +177,23 @@ impl Planner {
     }
 
     /// Returns the least loaded lane of a device that has room for `shard`.
-    fn lane_for(&self, id: Uuid, shard: &Candidate) -> Option<LaneId> {
+    fn lane_for(&self, id: DeviceId, shard: &Candidate) -> Option<LaneId> {
         let device = &self.devices[&id];
-        let lanes = (0..).zip(&device.lanes).zip(device.headroom()).filter(|(_, room)| *room >= shard.quota);
+        let lanes = LaneIndex::all()
+            .zip(&device.lanes)
+            .zip(device.headroom())
+            .filter(|(_, room)| *room >= shard.quota);
         // Shards without a quota may grow later, so they are spread by their index.
-        let rotation = |number: u32| (number + shard.id.index) % device.lanes.len() as u32;
-        let best = lanes.min_by_key(|((number, lane), _)| {
-            (if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) }, rotation(*number))
+        let rotation = |index: LaneIndex| (index.0 + shard.id.index) % device.lanes.len() as u32;
+        let best = lanes.min_by_key(|((index, lane), _)| {
+            (if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) }, rotation(*index))
         });
-        best.map(|((number, _), _)| (id, number))
+        best.map(|((index, _), _)| LaneId { device: id, index })
     }
 
     /// Moves a shard to the device that is least utilized afterwards or, if the shard is empty, least subscribed.
     fn move_anywhere(&self, shard: Candidate, reason: MoveReason) -> Option<PlannedMove> {
-        let load = |(id, _): &LaneId| match &self.devices[id] {
+        let load = |lane: &LaneId| match &self.devices[&lane.device] {
             device if shard.used > 0 => utilization(device, device.used() + shard.used),
             device => utilization(device, device.lanes.iter().map(|lane| lane.quota).sum()),
         };
@@ -206,11 +207,11 @@ impl Planner {
         self.oversubscribed().find_map(|id| {
             let device = &self.devices[&id];
             let shortfall = |shard: &Candidate| {
-                let lane = &device.lanes[shard.lane.1 as usize];
+                let lane = &device.lanes[shard.lane.index.as_usize()];
                 device.slabs_needed(lane) - lane.used.slabs
             };
             let movable = shards.iter().filter(|shard| {
-                shard.lane.0 == id && (1..=room).contains(&shard.quota) && shortfall(shard) > 0
+                shard.lane.device == id && (1..=room).contains(&shard.quota) && shortfall(shard) > 0
             });
             let shard = movable.max_by_key(|shard| (shard.quota - shard.used, shortfall(shard)))?;
             self.move_anywhere(*shard, MoveReason::Capacity)
@@ -220,7 +221,7 @@ impl Planner {
     fn evacuate(&self, shards: &[Candidate]) -> Option<PlannedMove> {
         let room = self.headroom()?;
         let movable =
-            shards.iter().filter(|shard| self.evacuating.contains(&shard.lane.0) && shard.quota <= room);
+            shards.iter().filter(|shard| self.evacuating.contains(&shard.lane.device) && shard.quota <= room);
         self.move_anywhere(*movable.max_by_key(|shard| (shard.quota, shard.used))?, MoveReason::Evacuation)
     }
 
@@ -237,20 +238,21 @@ impl Planner {
                 let destination_used = destination.used();
                 let filled = |shard: &Candidate| utilization(destination, destination_used + shard.used);
                 let helpful = shards.iter().filter(|shard| {
-                    shard.lane.0 == from
+                    shard.lane.device == from
                         && shard.used > 0
                         && shard.quota <= room
                         && filled(shard) < high
                         && utilization(source, source_used.saturating_sub(shard.used)) > low
                 });
                 let rank =
-                    |shard: &&Candidate| (shard.used, source.lanes[shard.lane.1 as usize].used.extents);
+                    |shard: &&Candidate| (shard.used, source.lanes[shard.lane.index.as_usize()].used.extents);
                 let may_overshoot =
                     reason == MoveReason::Capacity || (high - mean).max(mean - low) > DEVIATION_MAX;
-                let shard = helpful.clone().filter(|shard| filled(shard) <= mean).max_by_key(rank);
-                if let Some(&shard) =
-                    shard.or_else(|| helpful.filter(|_| may_overshoot).min_by_key(|shard| shard.used))
-                {
+                let mut shard = helpful.clone().filter(|shard| filled(shard) <= mean).max_by_key(rank);
+                if shard.is_none() && may_overshoot {
+                    shard = helpful.min_by_key(|shard| shard.used);
+                }
+                if let Some(&shard) = shard {
                     return Some(PlannedMove { shard, to: self.lane_for(to, &shard)?, reason });
                 }
             }
@@ -263,6 +265,8 @@ impl Planner {
 mod tests {
     use ashlar_store::SegmentId;
     use ashlar_store::ShardId;
+
+    use uuid::Uuid;
 
     use super::*;
     use crate::space::LaneSpace;
@@ -282,19 +286,20 @@ mod tests {
                     segment: SegmentId { volume: Uuid::nil(), index: 0 },
                     index: self.shards.len() as u32,
                 };
-                let lane = (Uuid::from_u64_pair(0, number % devices), (number / devices % 4) as u32);
+                let lane =
+                    LaneId::new(Uuid::from_u64_pair(0, number % devices), (number / devices % 4) as u32);
                 self.shards.push(Candidate { id, lane, used: written(quota), quota });
             }
         }
 
-        fn devices(&self) -> BTreeMap<Uuid, DeviceSpace> {
+        fn devices(&self) -> BTreeMap<DeviceId, DeviceSpace> {
             let device = |(number, gib): (u128, &u64)| {
                 let id = Uuid::from_u128(number);
                 let mut lanes = vec![LaneSpace::default(); 4];
-                for shard in self.shards.iter().filter(|shard| shard.lane.0 == id) {
-                    let lane = &mut lanes[shard.lane.1 as usize];
-                    lane.quota = lane.quota + shard.quota;
-                    lane.used.extents = lane.used.extents + shard.used;
+                for shard in self.shards.iter().filter(|shard| shard.lane.device == id) {
+                    let lane = &mut lanes[shard.lane.index.as_usize()];
+                    lane.quota += shard.quota;
+                    lane.used.extents += shard.used;
                     lane.used.slabs = lane.used.extents.div_ceil(*gib);
                 }
                 (id, DeviceSpace { slabs: 253, slab_extents: *gib, staging: 0, lanes })
@@ -336,7 +341,7 @@ mod tests {
             pool.settle(evacuating, Rebalancing::Paused);
             assert!(!pool.devices().values().any(DeviceSpace::is_oversubscribed), "{:?}", pool.devices());
             assert!(
-                pool.shards.iter().all(|shard| !evacuating.contains(&shard.lane.0)),
+                pool.shards.iter().all(|shard| !evacuating.contains(&shard.lane.device)),
                 "{:?}",
                 pool.sizes_gib
             );

@@ -35,7 +35,7 @@ async fn pad_state(h: &Harness, count: usize) -> Duration {
             agent.engine().metadata().update(|state| state.stale_segments.insert(Uuid::nil(), padding));
         update.await.expect("update node state");
         let start = world.now();
-        agent.engine().wait_for_backup().await;
+        agent.engine().backups().wait_for_backup().await;
         world.now().since(start)
     })
     .await

@@ -115,7 +115,7 @@ pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
     h.overwrite().await;
     // The first backup of the volume's record is asynchronous.
     for node in 0..3 {
-        on_agent(h, node, async |agent| agent.engine().wait_for_backup().await).await;
+        on_agent(h, node, async |agent| agent.engine().backups().wait_for_backup().await).await;
     }
     reinstall_and_recover(h, h.random().index(3)).await;
     h.settle().await;

@@ -262,8 +262,9 @@ pub(super) async fn rebalance_onto_new_drive(h: &Harness) {
     let [_, new] = add_drive(h, 0).await;
     for expected in [0, h.volume().bytes / 2] {
         h.sleep_ms(6_000).await;
-        let statuses =
-            on_agent(h, 0, async |agent| agent.engine().device_statuses().await).await.expect("get status");
+        let statuses = on_agent(h, 0, async |agent| agent.engine().reporter().device_statuses().await)
+            .await
+            .expect("get status");
         let status =
             statuses.iter().find(|status| status.id == new.id.to_string()).expect("the drive is listed");
         let message = format!("the new drive has {} bytes instead of {expected}", status.used_bytes);

@@ -39,7 +39,7 @@ impl<E: Environment> HistoryStore<E> {
     /// Aborts a pending snapshot if the backup does not fit (SNAPSHOTS F8).
     pub(super) async fn persist(&self, current: &VersionedState, id: VolumeId) -> Result<(), AgentError> {
         enter_cluster(&self.node, current.state.cluster).await?;
-        self.node.engine().enable_layers().await?;
+        self.node.engine().layers().enable_layers().await?;
         if self.node.bug(Bug::AgentSkipsHistoryRecord) {
             return Ok(());
         }
@@ -56,7 +56,7 @@ impl<E: Environment> HistoryStore<E> {
         if self.volumes.contains(id) {
             self.persisted.borrow_mut().insert(id, Persisted { history, revision });
         }
-        if self.node.engine().require_backup(revision).await? == BackupCoverage::MarkOnly
+        if self.node.engine().backups().require_backup(revision).await? == BackupCoverage::MarkOnly
             && let Some(cut) = &volume.history.cut
         {
             let change =

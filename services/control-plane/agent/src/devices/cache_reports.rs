@@ -59,9 +59,10 @@ impl<E: Environment> CacheReporter<E> {
         let devices = devices.map(|(id, _)| DeviceId(*id));
         let cache_id = |device: DeviceId| match self.node.bug(Bug::TrustLostCache) {
             true => Some(String::new()),
-            false => self.node.engine().cache_id(device.0),
+            false => self.node.engine().devices().cache_id(device.0),
         };
-        let attached = devices.clone().filter(|device| self.node.engine().is_attached(device.0)).collect();
+        let attached =
+            devices.clone().filter(|device| self.node.engine().devices().is_attached(device.0)).collect();
         let limit = if self.node.bug(Bug::SkipReplicaWait) {
             Some(Duration::ZERO)
         } else {

@@ -83,7 +83,7 @@ impl<E: Environment> DeviceAdmin<E> {
             Err(AgentError::Control(ControlError::NotInCluster)) => {}
             released => released?,
         }
-        let device = DeviceId(self.node.engine().add_device(path, pool, on_other_pool).await?);
+        let device = DeviceId(self.node.engine().device_admin().add_device(path, pool, on_other_pool).await?);
         let state = match self.node.env().read().await {
             Err(ControlError::NotInCluster) => return Ok(device.0),
             versioned => versioned?.state,
@@ -107,21 +107,21 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Removes a device without moving replicas to other pools.
     async fn remove_now(&self, device: Uuid) -> Result<(), AgentError> {
-        if !self.node.engine().is_attached(device) {
+        if !self.node.engine().devices().is_attached(device) {
             return self.rebuild_in_pool(device).await;
         }
         let _exclusive = self.registration.lock_devices().await;
         if self.is_capacity_needed(device).await? || !self.withdraw_capacity(device).await? {
             return Err(EngineError::DeviceInUse(device).into());
         }
-        self.node.engine().retire_device(device).await?;
+        self.node.engine().device_admin().retire_device(device).await?;
         self.registration.request_check();
         Ok(())
     }
 
     /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.
     async fn fits_without(&self, state: &State, device: Uuid) -> Result<Option<(PoolId, bool)>, AgentError> {
-        if !self.node.engine().is_attached(device) {
+        if !self.node.engine().devices().is_attached(device) {
             return Ok(None);
         }
         let known = state.devices.get(&DeviceId(device));
@@ -130,9 +130,12 @@ impl<E: Environment> DeviceAdmin<E> {
             return Ok(None);
         };
         let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
-        let capacity =
-            self.node.engine().pool_capacity(staying.map(|(id, _)| id.0).filter(|id| *id != device));
-        let statuses = self.node.engine().device_statuses().await?.into_iter();
+        let capacity = self
+            .node
+            .engine()
+            .devices()
+            .pool_capacity(staying.map(|(id, _)| id.0).filter(|id| *id != device));
+        let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
         let used_bytes: u64 =
             statuses.filter(|status| status.pool_id == id.0).map(|status| status.used_bytes).sum();
         // Replicas that are about to be freed need no room.
@@ -156,8 +159,9 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Returns a device's pool if that has no other attached device.
     fn dependent_pool(&self, device: Uuid) -> Result<Option<PoolId>, AgentError> {
         let devices = &self.node.engine().state()?.devices;
-        let others =
-            || devices.iter().filter(|(id, _)| **id != device && self.node.engine().is_attached(**id));
+        let others = || {
+            devices.iter().filter(|(id, _)| **id != device && self.node.engine().devices().is_attached(**id))
+        };
         let pool = devices.get(&device).map(|record| record.pool);
         Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)).map(PoolId))
     }
@@ -173,7 +177,7 @@ impl<E: Environment> DeviceAdmin<E> {
         let is_empty = |state: &State| replicas_in(state, pool).next().is_none();
         let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);
         if is_empty(&state) && has_capacity(&state) {
-            if self.node.engine().is_attached(device) {
+            if self.node.engine().devices().is_attached(device) {
                 self.node
                     .commit(Command::DrainDevice {
                         device: DeviceId(device),
@@ -254,7 +258,7 @@ impl<E: Environment> DeviceAdmin<E> {
                 continue;
             };
             // A replica is recorded on all devices of its pool, but may have no shard on this one.
-            if !self.node.engine().has_all_shards(stored(segment), pool.0, volume.shards).await {
+            if !self.node.engine().replicas().has_all_shards(stored(segment), pool.0, volume.shards).await {
                 kept.insert(root(segment), SegmentId { volume: user, ..segment });
             }
         }
@@ -284,7 +288,7 @@ impl<E: Environment> DeviceAdmin<E> {
             }
             let replica = |(segment, id): &SegmentReplica| state.replica(*segment, *id);
             let is_assigned = lost.iter().any(|stored| replica(stored).is_some());
-            if is_assigned && !self.node.engine().has_usable_device(record.pool).await {
+            if is_assigned && !self.node.engine().placement().has_usable_device(record.pool).await {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
             let (invalid, user) = self.select_rebuildable(&state, PoolId(record.pool), &mut lost).await?;
@@ -313,6 +317,7 @@ impl<E: Environment> DeviceAdmin<E> {
         let replicas = lost.into_iter().map(|(_, replica)| replica.0).collect();
         self.node
             .engine()
+            .rebuilds()
             .rebuild_device(device, LostReplicas { presence: record.presence, replicas })
             .await?;
         Ok(outcome?)
@@ -321,13 +326,13 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Rebuilds overdue missing devices and advances drains. One device's failure does not block the others.
     pub(crate) async fn reconcile(&self) -> Result<(), AgentError> {
         let mut outcome = Ok(());
-        for device in self.node.engine().overdue_devices()? {
+        for device in self.node.engine().rebuilds().overdue_devices()? {
             outcome = outcome.and(self.rebuild_missing(device).await);
         }
         let state = self.node.env().read_local().await?.state;
         let pools = self.node.pools()?;
         if state.feature_level >= FeatureLevel::HARDENING {
-            for device in self.node.engine().failing_devices() {
+            for device in self.node.engine().devices().failing_devices() {
                 outcome = outcome.and(self.evacuate_failing(device).await);
             }
         }
@@ -365,7 +370,9 @@ impl<E: Environment> DeviceAdmin<E> {
         let pool =
             self.node.engine().state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
         // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
-        if !self.stored_on(device)?.is_empty() && !self.node.engine().has_usable_device(pool).await {
+        if !self.stored_on(device)?.is_empty()
+            && !self.node.engine().placement().has_usable_device(pool).await
+        {
             return Ok(());
         }
         match self.rebuild_in_pool(device).await {
@@ -396,13 +403,13 @@ impl<E: Environment> DeviceAdmin<E> {
     ) -> Result<(), AgentError> {
         // An evacuation continues, or can still be canceled, if the device returns in time.
         if reported.is_empty()
-            && self.node.engine().is_awaited(device.0)?
+            && self.node.engine().rebuilds().is_awaited(device.0)?
             && !self.assigned_on(device.0).await?.1.is_empty()
         {
             return Ok(());
         }
         // Otherwise it is rebuilt in its pool, since no other may be able to take over.
-        if !self.node.engine().is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
+        if !self.node.engine().devices().is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
             let state = self.node.env().read().await?.state;
             if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
                 self.rebuild_missing(device.0).await?;

@@ -68,17 +68,18 @@ impl<E: Environment> PoolImporter<E> {
         let mut ids = Vec::new();
         let mut pools = BTreeMap::<_, Vec<_>>::new();
         for path in paths {
-            if let Some(id) = self.node.engine().device_at(path) {
+            if let Some(id) = self.node.engine().devices().device_at(path) {
                 ids.push(id);
                 continue;
             }
             let found = self
                 .node
                 .engine()
+                .pool_imports()
                 .read_backup(path)
                 .await
                 .ok_or_else(|| ImportError::Unreadable(path.clone()))?;
-            if ids.contains(&found.device) || self.node.engine().is_attached(found.device) {
+            if ids.contains(&found.device) || self.node.engine().devices().is_attached(found.device) {
                 return Err(ImportError::Stale(found.path).into());
             }
             ids.push(found.device);
@@ -98,15 +99,15 @@ impl<E: Environment> PoolImporter<E> {
         }
         for (found, plan) in pools.values().zip(plans) {
             for device in found {
-                self.node.engine().take_ownership(device).await.map_err(EngineError::from)?;
+                self.node.engine().pool_imports().take_ownership(device).await.map_err(EngineError::from)?;
             }
             if let Some(pool) = &plan {
                 self.commit_owner(state, pool).await?;
             }
-            self.node.engine().record_import(plan, found).await?;
+            self.node.engine().pool_imports().record_import(plan, found).await?;
         }
         self.wait_until_attached(&ids).await?;
-        self.node.engine().wait_for_backup().await;
+        self.node.engine().backups().wait_for_backup().await;
         self.registration.register().await.map(|()| ids)
     }
 
@@ -178,7 +179,7 @@ impl<E: Environment> PoolImporter<E> {
 
     async fn wait_until_attached(&self, devices: &[Uuid]) -> Result<(), EngineError> {
         let deadline = self.node.platform().now() + ATTACH_TIMEOUT;
-        while let Some(id) = devices.iter().find(|id| !self.node.engine().is_attached(**id)) {
+        while let Some(id) = devices.iter().find(|id| !self.node.engine().devices().is_attached(**id)) {
             if self.node.platform().now() >= deadline {
                 let reason = "it was imported but has not opened; see `ashlar device show`".to_owned();
                 return Err(DeviceError::Unusable(*id, reason).into());

@@ -65,7 +65,9 @@ impl<E: Environment> Registration<E> {
         debug_assert!(previous.is_none(), "the registration is started once");
         loop {
             let delay = failures.record(Task::Registration, self.register().await).unwrap_or(CHECK_INTERVAL);
-            self.node.timeout(delay, until(self.due.notified(), self.node.engine().devices_changed())).await;
+            self.node
+                .timeout(delay, until(self.due.notified(), self.node.engine().devices().devices_changed()))
+                .await;
         }
     }
 
@@ -107,12 +109,12 @@ impl<E: Environment> Registration<E> {
                     node = state.node_name(from),
                     "releasing pool imported by another node"
                 );
-                self.node.engine().release_pool(pool).await?;
+                self.node.engine().pool_imports().release_pool(pool).await?;
             } else if state.nodes.contains_key(&to)
                 && local
                     .devices
                     .iter()
-                    .any(|(id, device)| device.pool == pool && self.node.engine().is_attached(*id))
+                    .any(|(id, device)| device.pool == pool && self.node.engine().devices().is_attached(*id))
             {
                 self.node
                     .commit(Command::MovePool { pool: PoolId(pool), from, to, name: name.clone() })
@@ -185,15 +187,15 @@ impl<E: Environment> Registration<E> {
             .collect();
         let mut commands = Vec::new();
         for (name, id) in
-            self.node.engine().pools()?.into_iter().filter(|(_, id)| pools.contains(&PoolId(*id)))
+            self.node.engine().pools().ids()?.into_iter().filter(|(_, id)| pools.contains(&PoolId(*id)))
         {
             let in_pool = || devices.iter().filter(|(_, device)| device.pool == id);
             let staying = in_pool()
                 .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
-            let capacity_bytes = self.node.engine().pool_capacity(staying.map(|(id, _)| id.0));
+            let capacity_bytes = self.node.engine().devices().pool_capacity(staying.map(|(id, _)| id.0));
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
             let imported = if name == imported_name(id) { state.pools.get(&PoolId(id)) } else { None };
-            let class = self.node.engine().class(&name).or(imported.map(|pool| pool.class.as_str()));
+            let class = self.node.engine().pools().class(&name).or(imported.map(|pool| pool.class.as_str()));
             let pool = PoolId(id);
             let class = class.unwrap_or(DEFAULT_CLASS).to_owned();
             let known = state
@@ -207,12 +209,12 @@ impl<E: Environment> Registration<E> {
         for (&device, record) in &devices {
             let pool = PoolId(record.pool);
             let path = record.path.display().to_string();
-            let is_missing =
-                !self.node.engine().is_attached(device.0) && !self.node.bug(Bug::AgentHidesMissingDevice);
+            let is_missing = !self.node.engine().devices().is_attached(device.0)
+                && !self.node.bug(Bug::AgentHidesMissingDevice);
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
-            let capacity_bytes = match self.node.engine().is_attached(device.0) {
-                true => self.node.engine().pool_capacity([device.0].into_iter()),
+            let capacity_bytes = match self.node.engine().devices().is_attached(device.0) {
+                true => self.node.engine().devices().pool_capacity([device.0].into_iter()),
                 false => last_capacity,
             };
             let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));

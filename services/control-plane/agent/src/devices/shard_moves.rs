@@ -44,10 +44,10 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
         BackgroundPriority::Balanced => BackgroundShare::Balanced,
         BackgroundPriority::Recovery => BackgroundShare::High,
     };
-    node.engine().set_background_share(share).await?;
+    node.engine().lanes().set_background_share(share).await?;
     let mut policy = MovePolicy::default();
     let excluded = excluded_devices(node, &state)?;
-    for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().is_attached(id.0)) {
+    for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().devices().is_attached(id.0)) {
         match &device.draining {
             None if !excluded.contains(&id.0) => _ = policy.destinations.insert(id.0),
             Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(id.0),
@@ -66,18 +66,18 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
         }
     }
     policy.is_rebalance_paused = state.rebalance.is_paused;
-    let moves = node.engine().reconcile_moves(policy).await;
+    let moves = node.engine().mover().reconcile_moves(policy).await;
     start_due_scrubs(node, &state).await?;
     Ok(moves?)
 }
 
 /// Has the volumes scrubbed whose damage stops a move (PROTOCOL V1).
 async fn start_due_scrubs<E: Environment>(node: &LocalNode<E>, state: &State) -> Result<(), AgentError> {
-    for volume in node.engine().due_scrubs().into_iter().map(VolumeId) {
+    for volume in node.engine().move_tracker().due_scrubs().into_iter().map(VolumeId) {
         if state.feature_level >= FeatureLevel::INTEGRITY && state.volumes.contains_key(&volume) {
             node.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } }).await?;
         }
-        node.engine().forget_due_scrub(volume.0);
+        node.engine().move_tracker().forget_due_scrub(volume.0);
     }
     Ok(())
 }

@@ -24,8 +24,10 @@ fn limit_bytes<E: Environment>(
     let pool = state.pools.get(&id).filter(|pool| pool.overcommit_percent.is_none())?;
     let devices = || state.devices.iter().filter(|(_, device)| device.pool == id).map(|(id, _)| id.0);
     // Unlike the pool's capacity, this includes draining devices, which keep their data until it has moved.
-    let capacity_bytes = node.engine().pool_capacity(devices());
-    if pool.provisioned_bytes > capacity_bytes && !devices().all(|device| node.engine().is_attached(device)) {
+    let capacity_bytes = node.engine().devices().pool_capacity(devices());
+    if pool.provisioned_bytes > capacity_bytes
+        && !devices().all(|device| node.engine().devices().is_attached(device))
+    {
         return None;
     }
     let own_bytes = policy.thin.provisioned_bytes + policy.formerly_thin.provisioned_bytes;
@@ -66,7 +68,7 @@ pub(crate) async fn limit_shared_space<E: Environment>(
             SharingPolicy { limit_bytes: limit_bytes(node, &state, PoolId(pool), &policy)?, ..policy },
         ))
     });
-    let usages = node.engine().limit_shared_space(limited.collect()).await?.into_iter();
+    let usages = node.engine().shared_space().limit_shared_space(limited.collect()).await?.into_iter();
     let reported = usages.map(|(pool, SharedUsage { limit_bytes, used_bytes, provisioned_bytes })| {
         let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
         (PoolId(pool), SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes })

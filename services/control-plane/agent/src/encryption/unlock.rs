@@ -62,7 +62,7 @@ impl<E: Environment> Unlocker<E> {
             try_join_all(nodes.into_iter().map(|node| self.calls.call(&state, node, operation.clone())))
                 .await?;
         }
-        self.node.engine().unlock(id.0, &key).await??;
+        self.node.engine().gates().unlock(id.0, &key).await??;
         Ok(true)
     }
 }

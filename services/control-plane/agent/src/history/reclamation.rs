@@ -97,7 +97,7 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
         let corrupt_blocks = results.iter().map(|result| result.corrupt_blocks).fold(0, u64::saturating_add);
         // Blocks that no replica can repair must not cause a scrub after every run.
         if corrupt_blocks > self.last_run.borrow().as_ref().map_or(0, |last| last.corrupt_blocks) {
-            self.session.node().engine().request_scrub(self.session.id().0).await?;
+            self.session.node().engine().scrubber().request_scrub(self.session.id().0).await?;
         }
         self.report_usage(&volume).await?;
         let previous =

@@ -61,7 +61,6 @@ pub(crate) async fn transfer<E: Environment>(
     if let Some(cause) = reporter.lock_cause(volume) {
         return Err(AgentError::Locked(cause));
     }
-    let open = (volume.0, history.epoch());
     if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) = request {
         // The record of a later epoch may already admit hosts.
         let newest = volumes.get(volume).and_then(|slot| slot.desired());
@@ -80,7 +79,13 @@ pub(crate) async fn transfer<E: Environment>(
         DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
         DataRequest::Flush(_) => {
             let _permits = history.exclude_writes().await;
-            return Ok(session.node().engine().flush_transfers(open).await.map(|()| Vec::new())?);
+            return Ok(session
+                .node()
+                .engine()
+                .transfers()
+                .flush_transfers(volume.0, history.epoch())
+                .await
+                .map(|()| Vec::new())?);
         }
     };
     if !is_valid(&ranges, span_max) {
@@ -90,7 +95,8 @@ pub(crate) async fn transfer<E: Environment>(
     let total =
         |ranges: &[DataRange]| ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
     let expected = total(&ranges);
-    let done = session.node().engine().transfer(open, transfer, ranges).await?;
+    let done =
+        session.node().engine().transfers().transfer(volume.0, history.epoch(), transfer, ranges).await?;
     // The data cores omit what lies beyond the volume. The caller may know of a resize that they have yet to see.
     if total(&done) != expected {
         return Err(AgentError::NotPrimary);

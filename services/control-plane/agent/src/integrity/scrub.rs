@@ -34,7 +34,8 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
     async fn perform(&self, Scrub { id, .. }: Scrub) -> Result<(), AgentError> {
         let engine = self.session.node().engine();
         let has_ended = || self.running_scrub(id).is_none();
-        let permit = until(self.session.history().wait_until(|_| has_ended()), engine.scrub_permit()).await;
+        let permit =
+            until(self.session.history().wait_until(|_| has_ended()), engine.scrubber().scrub_permit()).await;
         let Some((permit, scrub)) = permit.zip(self.running_scrub(id)) else { return Ok(()) };
         let layout = layout(&self.session.history().committed())?;
         let first = layout.pieces(scrub.offset, 1).next();
@@ -61,7 +62,7 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
                 tracing::debug!(volume = %self.session.id(), %error, "failed to record scrub progress");
             }
         };
-        match engine.scrub(&permit, self.session.id().0, from, has_ended, checkpoint).await? {
+        match engine.scrubber().scrub(&permit, self.session.id().0, from, has_ended, checkpoint).await? {
             PassEnd::Completed => drop(permit),
             PassEnd::Stopped(_) => return Ok(()),
             PassEnd::Interrupted => return Err(AgentError::NotPrimary),

@@ -254,13 +254,14 @@ async fn probe<E: Environment>(
     let convert =
         |ProbeResult { latency, rate }, load: u64| Probe { latency_us: micros(latency), rate: rate + load };
     let devices = sample.device_rates.iter().filter(|(id, _)| subjects.contains(&Subject::Device(**id)));
-    let devices =
-        devices.map(async |(id, load)| Some((*id, convert(node.engine().probe_device(id.0).await?, *load))));
+    let devices = devices.map(async |(id, load)| {
+        Some((*id, convert(node.engine().prober().probe_device(id.0).await?, *load)))
+    });
     let peers =
         state.nodes.keys().filter(|id| subjects.contains(&Subject::Link(**id)) && !state.is_down(**id));
     let links = peers.map(async |id| {
         let address = node.timeout(ROUND_INTERVAL, node.env().resolve(&state.address(*id)?)).await??;
-        Some((*id, convert(node.engine().probe_link(address).await?, 0)))
+        Some((*id, convert(node.engine().prober().probe_link(address).await?, 0)))
     });
     let (devices, links) = join(join_all(devices), join_all(links)).await;
     Measurements {

@@ -60,7 +60,7 @@ impl<E: Environment> LocalNode<E> {
     }
 
     pub(crate) fn pools(&self) -> Result<BTreeSet<PoolId>, AgentError> {
-        Ok(self.engine.pools()?.into_values().map(PoolId).collect())
+        Ok(self.engine.pools().ids()?.into_values().map(PoolId).collect())
     }
 
     /// Returns whether this process and all its pools are registered in `state`.

@@ -109,7 +109,7 @@ impl<E: Environment> Reporter<E> {
     }
 
     async fn collect(&self) -> Result<(), AgentError> {
-        let devices = self.node.engine().device_statuses().await?;
+        let devices = self.node.engine().reporter().device_statuses().await?;
         let black_holes = self.node.env().black_holes();
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
         for device in &devices {
@@ -119,13 +119,16 @@ impl<E: Environment> Reporter<E> {
         }
         let local = self.node.engine().state()?;
         let mut missing = BTreeMap::<VolumeId, BTreeSet<_>>::new();
-        for device in local.devices.keys().filter(|device| !self.node.engine().is_attached(**device)) {
+        for device in
+            local.devices.keys().filter(|device| !self.node.engine().devices().is_attached(**device))
+        {
             for (segment, replica) in local.replicas_on(*device) {
                 missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));
             }
         }
         let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();
-        let index_percent = index_bytes.saturating_mul(100) / self.node.engine().index_limit_bytes().max(1);
+        let index_percent =
+            index_bytes.saturating_mul(100) / self.node.engine().lanes().index_limit_bytes().max(1);
         self.update(|report| {
             report.summary.index_percent = index_percent;
             report.summary.devices = devices.iter().filter_map(device_report).collect();

@@ -125,7 +125,7 @@ pub(crate) async fn back_up_record<E: Environment>(
     id: VolumeId,
 ) -> Result<(), AgentError> {
     save_records(node, &node.env().read().await?, [id]).await?;
-    node.engine().wait_for_backup().await;
+    node.engine().backups().wait_for_backup().await;
     Ok(())
 }
 
@@ -154,11 +154,11 @@ async fn discard_abandoned<E: Environment>(
         let has_survivor = replicas.iter().any(|replica| {
             segment.in_sync().any(|id| id.0 == replica.id)
                 && !replica.devices.is_empty()
-                && replica.devices.iter().all(|device| node.engine().is_attached(*device))
+                && replica.devices.iter().all(|device| node.engine().devices().is_attached(*device))
         });
         if is_local && has_survivor {
             for device in replicas.iter().flat_map(|replica| &replica.devices) {
-                if local.abandoned_devices.contains(device) && !node.engine().is_attached(*device) {
+                if local.abandoned_devices.contains(device) && !node.engine().devices().is_attached(*device) {
                     stale.push((*device, index));
                 }
             }
@@ -218,7 +218,7 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
 
 /// Waits until the devices have the current node state. A mark does not suffice for a key (SNAPSHOTS F8).
 pub(crate) async fn require_complete_backup<E: Environment>(node: &LocalNode<E>) -> Result<(), AgentError> {
-    match node.engine().require_backup(node.engine().state()?.revision).await? {
+    match node.engine().backups().require_backup(node.engine().state()?.revision).await? {
         BackupCoverage::Complete => Ok(()),
         BackupCoverage::MarkOnly => Err(AgentError::KeyNotStored),
     }

@@ -104,8 +104,8 @@ pub(super) async fn resignation_cause<E: Environment>(
     }
     let local = node.engine().state()?;
     let stored = local.replicas.get(&id.0).into_iter().flatten().flatten();
-    let incomplete =
-        stored.filter(|replica| !replica.devices.iter().all(|device| node.engine().is_attached(*device)));
+    let incomplete = stored
+        .filter(|replica| !replica.devices.iter().all(|device| node.engine().devices().is_attached(*device)));
     let incomplete: BTreeSet<_> = incomplete.map(|replica| replica.id).collect();
     let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica.0));
     Ok((!volume.segments.iter().any(is_unavailable)).then_some(PrimaryChangeCause::Failed))

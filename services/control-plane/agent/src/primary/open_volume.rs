@@ -183,7 +183,7 @@ impl<E: Environment> OpenVolume<E> {
         let limits = self.spec.io_limits;
         let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
         let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
-        Ok(self.node.engine().configure_qos(self.id.0, commands, bytes).await?)
+        Ok(self.node.engine().gates().configure_qos(self.id.0, commands, bytes).await?)
     }
 
     /// Applies the volume's resync rate limit, which all cores share.

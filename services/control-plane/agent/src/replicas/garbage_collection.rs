@@ -104,7 +104,7 @@ impl<E: Environment> GarbageCollector<E> {
     }
 
     pub(crate) async fn collect(&mut self) -> Result<(), AgentError> {
-        let freed = self.node.engine().free_deleted().await;
+        let freed = self.node.engine().replicas().free_deleted().await;
         self.free_obsolete().await.and(freed.map_err(AgentError::from))
     }
 
@@ -127,7 +127,7 @@ impl<E: Environment> GarbageCollector<E> {
         {
             return Ok(());
         }
-        self.node.engine().unlink_segments(flattened(&known.state, &before)).await?;
+        self.node.engine().replicas().unlink_segments(flattened(&known.state, &before)).await?;
         if !has_garbage(&known.state) {
             self.without_garbage = Some(SearchedStates { cluster: known.revision, local });
             return Ok(());
@@ -160,14 +160,15 @@ impl<E: Environment> GarbageCollector<E> {
                 obsolete.push((segment, replica));
             }
         }
-        for (segment, replica) in self.node.engine().free_unwritten(obsolete).await? {
+        for (segment, replica) in self.node.engine().replicas().free_unwritten(obsolete).await? {
             // Freeing takes time, so the volume may have started to open since the check above.
             if !self.is_stale_primary(state, VolumeId(segment.volume)) {
-                outcome = outcome.and(self.node.engine().free_replica(segment, replica.id).await.map(drop));
+                outcome = outcome
+                    .and(self.node.engine().replicas().free_replica(segment, replica.id).await.map(drop));
             }
         }
         deleted.retain(|id| !self.volumes.contains(VolumeId(*id)));
-        self.node.engine().delete_volumes(deleted.clone()).await?;
+        self.node.engine().replicas().delete_volumes(deleted.clone()).await?;
         forgotten = if self.node.bug(Bug::ForgetDeletedVolumeEarly) {
             deleted.clone()
         } else {
@@ -181,7 +182,7 @@ impl<E: Environment> GarbageCollector<E> {
         for id in deleted.iter().filter(|id| local.replicas.contains_key(*id)) {
             tracing::info!(%id, "released local replicas of deleted volume");
         }
-        outcome = outcome.and(self.node.engine().free_deleted().await);
+        outcome = outcome.and(self.node.engine().replicas().free_deleted().await);
         self.clear_tombstones(state, pools).await?;
         Ok(outcome?)
     }

@@ -96,7 +96,8 @@ impl<E: Environment> LocalReplicas<E> {
         let shards = self
             .node
             .engine()
-            .create_shards((id.0, known.ok_or(AgentError::VolumeNotFound)??), &replicas)
+            .replicas()
+            .create_shards(id.0, known.ok_or(AgentError::VolumeNotFound)??, &replicas)
             .await?;
         Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
     }
@@ -115,9 +116,9 @@ impl<E: Environment> LocalReplicas<E> {
         let volume = state.volumes.get(&id).ok_or(AgentError::VolumeNotFound)?;
         enter_cluster(&self.node, state.cluster).await?;
         if !volume.history.is_plain() {
-            self.node.engine().enable_layers().await?;
+            self.node.engine().layers().enable_layers().await?;
         }
-        Ok(self.node.engine().open_replicas(id.0, self.assignment(&state, id, volume)?).await?)
+        Ok(self.node.engine().replicas().open_replicas(id.0, self.assignment(&state, id, volume)?).await?)
     }
 
     fn assignment(&self, state: &State, id: VolumeId, volume: &Volume) -> Result<Assignment, AgentError> {

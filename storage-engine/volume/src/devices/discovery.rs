@@ -4,22 +4,24 @@
 //! superblock, which is authoritative from then on. If a device with replicas is not at any known path, all block
 //! devices are scanned for it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{Disk as _, Instant, World};
 use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
 use ashlar_store::format::Superblock;
-use uuid::Uuid;
 
+use super::pools::{ClaimRules, Pools};
+use super::registry::{Device, Devices};
 use crate::data_core::CorePlatform as _;
-use crate::engine::{Device, Engine};
 use crate::error::DeviceError;
+use crate::ids::{DeviceId, PoolId};
 use crate::platform::{DeviceOf, Platform};
-use crate::state::{State, StateError};
+use crate::state::{MetadataStore, State, StateError};
 
 /// How long to wait for a device that is still locked by in-flight I/O (PROTOCOL S18).
 pub(crate) const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,15 +36,6 @@ pub(crate) enum ScanScope {
     KnownPaths,
     /// Also all block devices. Too expensive for every poll.
     AllBlockDevices,
-}
-
-/// The node state needed to decide whether to accept a device.
-#[derive(Debug, Clone)]
-pub(crate) struct ClaimRules {
-    state: Arc<State>,
-    pub(crate) pools: BTreeSet<Uuid>,
-    /// Devices whose contents must never be used again (PROTOCOL R4).
-    pub(crate) removed: BTreeSet<Uuid>,
 }
 
 fn log_skipped(state: &State, path: &Path, error: &DeviceError) {
@@ -74,28 +67,36 @@ pub(crate) async fn lock<P: Platform>(
     }
 }
 
-impl<P: Platform> Engine<P> {
-    pub(crate) fn claim_rules(&self) -> Result<ClaimRules, StateError> {
-        let state = self.state()?;
-        let removed = state.devices.iter().filter(|(_, device)| device.presence.is_removed());
-        let removed = removed.map(|(id, _)| *id).collect();
-        Ok(ClaimRules { state, pools: self.pools()?.into_values().collect(), removed })
+/// Finds, locks and claims the devices that are not attached.
+pub(crate) struct Discovery<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    pools: Rc<Pools>,
+    devices: Rc<Devices<P>>,
+    /// The path of the device that is being added, which a rescan would find locked.
+    reserved: RefCell<Weak<PathBuf>>,
+}
+
+impl<P: Platform> Discovery<P> {
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        pools: Rc<Pools>,
+        devices: Rc<Devices<P>>,
+    ) -> Self {
+        Self { platform, metadata, pools, devices, reserved: RefCell::default() }
     }
 
-    /// Returns the configured and added device paths, with the pool for an unowned device at each.
-    fn known_paths(&self) -> Result<BTreeMap<PathBuf, Option<Uuid>>, StateError> {
-        let state = self.state()?;
-        let pools = self.pools()?;
-        let configured = self.settings.pools.iter();
-        let configured =
-            configured.flat_map(|(name, pool)| pool.devices.iter().map(move |path| (path, name)));
-        let all = state.added_devices.iter().chain(configured).filter(|(_, pool)| pools.contains_key(*pool));
-        Ok(all.map(|(path, pool)| (path.clone(), pools.get(pool).copied())).collect())
+    /// Excludes `path` from rescans until the result is dropped, or another path is reserved.
+    pub(crate) fn reserve(&self, path: &Path) -> Rc<PathBuf> {
+        let reservation = Rc::new(path.to_owned());
+        self.reserved.replace(Rc::downgrade(&reservation));
+        reservation
     }
 
     /// Opens all available devices at startup, and logs those that are skipped or missing.
     pub(crate) async fn discover(&self) -> Result<Vec<Device<P>>, StateError> {
-        let rules = self.claim_rules()?;
+        let rules = self.pools.claim_rules()?;
         let deadline = self.platform.now() + BUSY_TIMEOUT;
         let open = async |path: &Path, pool| {
             self.open_device(path, pool, &rules, deadline)
@@ -104,8 +105,8 @@ impl<P: Platform> Engine<P> {
                 .ok()
         };
         let mut found = Vec::new();
-        for (path, pool) in self.known_paths()? {
-            found.extend(open(&path, pool).await);
+        for (path, pool) in self.pools.known_paths()? {
+            found.extend(open(&path, Some(pool)).await);
         }
         for (path, id) in self.scan_block_devices(found.iter().map(Device::id).collect()).await? {
             tracing::warn!(device = %id, path = %path.display(), "found device at a different path");
@@ -125,22 +126,23 @@ impl<P: Platform> Engine<P> {
     pub(crate) async fn rescan(
         &self,
         scope: ScanScope,
-        skip: &BTreeSet<Uuid>,
+        skip: &BTreeSet<DeviceId>,
         logged: &mut BTreeMap<PathBuf, String>,
     ) -> Result<Vec<Device<P>>, StateError> {
-        let attached: BTreeMap<Uuid, PathBuf> =
-            self.devices.borrow().iter().map(|(id, device)| (*id, device.path.clone())).collect();
-        let rules = self.claim_rules()?;
-        let mut paths = self.known_paths()?;
-        let adding = self.adding.borrow().upgrade();
-        paths.retain(|path, _| attached.values().chain(adding.as_deref()).all(|used| used != path));
-        drop(adding);
+        let attached: BTreeMap<DeviceId, PathBuf> =
+            self.devices.attached().iter().map(|(id, device)| (*id, device.path.clone())).collect();
+        let rules = self.pools.claim_rules()?;
+        let mut paths = self.pools.known_paths()?;
+        let reserved = self.reserved.borrow().upgrade();
+        paths.retain(|path, _| attached.values().chain(reserved.as_deref()).all(|used| used != path));
+        drop(reserved);
         let mut candidates = Vec::new();
         for path in paths.keys() {
-            let superblock = self.platform.peek_superblock(path).await;
-            let claimable =
-                superblock.filter(|superblock| superblock.node.is_nil() || superblock.node == self.node);
-            candidates.extend(claimable.map(|superblock| (path.clone(), superblock.device.0)));
+            if let Some(superblock) = self.platform.peek_superblock(path).await
+                && (superblock.node.is_nil() || superblock.node == rules.state.node)
+            {
+                candidates.push((path.clone(), superblock.device.0));
+            }
         }
         if scope == ScanScope::AllBlockDevices {
             let located = attached.keys().chain(candidates.iter().map(|(_, id)| id)).copied().collect();
@@ -152,10 +154,7 @@ impl<P: Platform> Engine<P> {
                 Some(first) => Err(DeviceError::DuplicateId(id, first.clone(), path.clone())),
                 // Locking a removed device would interfere with reformatting it.
                 None if rules.removed.contains(&id) => Err(DeviceError::Removed(id)),
-                None => {
-                    self.open_device(&path, paths.get(&path).copied().flatten(), &rules, self.platform.now())
-                        .await
-                }
+                None => self.open_device(&path, paths.get(&path).copied(), &rules, self.platform.now()).await,
             };
             match opened {
                 Ok(device) => {
@@ -173,14 +172,18 @@ impl<P: Platform> Engine<P> {
     }
 
     /// Searches unknown paths for devices that hold data and are not in `located`.
-    async fn scan_block_devices(&self, located: BTreeSet<Uuid>) -> Result<Vec<(PathBuf, Uuid)>, StateError> {
-        let missing = &self.state()?.devices_with_data() - &located;
-        let known = self.known_paths()?;
+    async fn scan_block_devices(
+        &self,
+        located: BTreeSet<DeviceId>,
+    ) -> Result<Vec<(PathBuf, DeviceId)>, StateError> {
+        let state = self.metadata.state()?;
+        let missing = &state.devices_with_data() - &located;
+        let known = self.pools.known_paths()?;
         let paths = if missing.is_empty() { Vec::new() } else { self.platform.block_devices() };
         let mut found = Vec::new();
         for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
             if let Some(superblock) = self.platform.peek_superblock(&path).await
-                && superblock.node == self.node
+                && superblock.node == state.node
                 && missing.contains(&superblock.device.0)
             {
                 found.push((path, superblock.device.0));
@@ -193,7 +196,7 @@ impl<P: Platform> Engine<P> {
     pub(crate) async fn open_device(
         &self,
         path: &Path,
-        pool: Option<Uuid>,
+        pool: Option<PoolId>,
         rules: &ClaimRules,
         deadline: Instant,
     ) -> Result<Device<P>, DeviceError> {
@@ -213,7 +216,9 @@ impl<P: Platform> Engine<P> {
         let drive = self.platform.drive_info(&handle).await;
         let mut device =
             Device { superblock, path: path.to_owned(), is_volatile, cache_id, drive: None, handle };
-        drive.into_iter().for_each(|drive| device.record_drive(drive));
+        if let Some(drive) = drive {
+            device.record_drive(drive);
+        }
         Ok(device)
     }
 }
@@ -234,14 +239,16 @@ fn without_duplicates<P: Platform>(mut found: Vec<Device<P>>) -> Vec<Device<P>> 
 async fn claim<W: World>(
     world: &W,
     disk: &W::Disk,
-    pool: Option<Uuid>,
+    pool: Option<PoolId>,
     ClaimRules { state, pools, removed }: &ClaimRules,
 ) -> Result<Superblock, DeviceError> {
     let opened = open(world, disk).await?;
     let needs_restoring = opened.needs_restoring();
     let mut superblock = opened.superblock;
     let id = superblock.device.0;
-    if let Some(pool) = pool.filter(|_| superblock.node.is_nil()) {
+    if let Some(pool) = pool
+        && superblock.node.is_nil()
+    {
         superblock = restore(world, disk, &Superblock { node: state.node, pool, ..superblock }).await?;
         tracing::info!(device = %id, %pool, "claimed new device");
     } else if superblock.node != state.node {
@@ -254,7 +261,9 @@ async fn claim<W: World>(
         superblock = restore(world, disk, &superblock).await?;
         tracing::warn!(device = %id, "repaired corrupt superblock copies");
     }
-    if let Some(configured) = pool.filter(|pool| *pool != superblock.pool) {
+    if let Some(configured) = pool
+        && configured != superblock.pool
+    {
         tracing::warn!(
             device = %id, configured = state.pool_name(configured), pool = state.pool_name(superblock.pool),
             "ignoring configured pool: device already belongs to a different pool"

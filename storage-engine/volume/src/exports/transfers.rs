@@ -16,13 +16,11 @@ use ashlar_store::lane::ReadData;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use uuid::Uuid;
 
 use crate::data_core::{
     CorePlatform, DataCore, Durability, IoError, IoGate, OpenVolume, ShardRequest, ShardResponse,
 };
-use crate::engine::Engine;
-use crate::ids::CoreId;
+use crate::ids::{CoreId, VolumeId};
 use crate::platform::Platform;
 
 /// Maximum size of a piece with data, which fits a buffer of every world.
@@ -71,13 +69,19 @@ pub enum Transfer {
     Write,
 }
 
-/// A piece, its range of the volume, and the data to write.
-type Part = (Piece, DataRange);
+/// The part of a transfer that lies within one extent.
+struct Part {
+    piece: Piece,
+    /// Its range of the volume, and the data to write.
+    contents: DataRange,
+}
 
 async fn execute<C: CorePlatform>(
-    (gate, volume): (&IoGate<C>, &OpenVolume<C>),
-    (world, transfer): (&C::World, Transfer),
-    (piece, DataRange { range, data }): Part,
+    gate: &IoGate<C>,
+    volume: &OpenVolume<C>,
+    world: &C::World,
+    transfer: Transfer,
+    Part { piece, contents: DataRange { range, data } }: Part,
 ) -> Result<DataRange, IoError> {
     let shard = volume.shards.shard(piece.segment, piece.shard);
     let response = match (transfer, shard) {
@@ -117,7 +121,8 @@ impl<C: CorePlatform> DataCore<C> {
     /// Runs `work` unless the volume is not open in `epoch`, or until it closes. The next epoch waits for that.
     async fn in_epoch<T>(
         &self,
-        (id, epoch): (Uuid, PrimaryEpoch),
+        id: VolumeId,
+        epoch: PrimaryEpoch,
         work: impl AsyncFnOnce(&IoGate<C>, &OpenVolume<C>) -> Result<T, IoError>,
     ) -> Result<T, IoError> {
         let (gate, volume) = self.gate(id).zip(self.volume(id)).ok_or(IoError::NotPrimary)?;
@@ -126,22 +131,31 @@ impl<C: CorePlatform> DataCore<C> {
 
     async fn transfer(
         self: Rc<Self>,
-        volume: (Uuid, PrimaryEpoch),
+        volume: VolumeId,
+        epoch: PrimaryEpoch,
         transfer: Transfer,
         parts: Vec<Part>,
     ) -> Result<Vec<DataRange>, IoError> {
         let work = async |gate: &IoGate<C>, volume: &OpenVolume<C>| {
-            let pieces =
-                stream::iter(parts).map(|part| execute((gate, volume), (self.world(), transfer), part));
+            let pieces = stream::iter(parts).map(|part| execute(gate, volume, self.world(), transfer, part));
             // A failure must not cancel the other writes, which would then still be in flight.
             let results: Vec<_> = pieces.buffer_unordered(PIECES_MAX).collect().await;
             results.into_iter().collect()
         };
-        self.in_epoch(volume, work).await
+        self.in_epoch(volume, epoch, work).await
     }
 }
 
-impl<P: Platform> Engine<P> {
+/// Splits transfers among the cores that own their shards.
+pub struct Transfers<P: Platform> {
+    platform: P,
+}
+
+impl<P: Platform> Transfers<P> {
+    pub(crate) fn new(platform: P) -> Self {
+        Self { platform }
+    }
+
     /// Reads or writes ranges of the volume that is open in a primary epoch. Returns them in order and in smaller
     /// pieces, with the data that was read.
     ///
@@ -151,11 +165,12 @@ impl<P: Platform> Engine<P> {
     /// Fails like host I/O. A snapshot that the primary does not know yet, or no longer, is [`IoError::NotReady`].
     pub async fn transfer(
         &self,
-        volume: (Uuid, PrimaryEpoch),
+        volume: VolumeId,
+        epoch: PrimaryEpoch,
         transfer: Transfer,
         ranges: Vec<DataRange>,
     ) -> Result<Vec<DataRange>, IoError> {
-        let route = self.platform.run_on(0, move |core| async move { Some(core.gate(volume.0)?.route()) });
+        let route = self.platform.run_on(0, move |core| async move { Some(core.gate(volume)?.route()) });
         let route = route.await.ok().flatten().ok_or(IoError::NotPrimary)?;
         let mut cores = BTreeMap::<CoreId, Vec<Part>>::new();
         for mut rest in ranges {
@@ -164,14 +179,14 @@ impl<P: Platform> Engine<P> {
             let step = if is_discard { range.end - range.start } else { PIECE_BYTES };
             for start in range.clone().step_by(step.max(1) as usize) {
                 for piece in route.layout.pieces(start, step.min(range.end - start)) {
-                    let part = rest.split_to(piece.range.len as u64);
+                    let contents = rest.split_to(piece.range.len as u64);
                     let owner = route.owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
-                    cores.entry(owner).or_default().push((piece, part));
+                    cores.entry(owner).or_default().push(Part { piece, contents });
                 }
             }
         }
         let calls = cores.into_iter().map(|(owner, parts)| {
-            self.platform.run_on(owner, move |core| core.transfer(volume, transfer, parts))
+            self.platform.run_on(owner, move |core| core.transfer(volume, epoch, transfer, parts))
         });
         let mut done = Vec::new();
         for result in join_all(calls).await {
@@ -185,9 +200,9 @@ impl<P: Platform> Engine<P> {
     ///
     /// # Errors
     /// Fails like a host's Flush.
-    pub async fn flush_transfers(&self, volume: (Uuid, PrimaryEpoch)) -> Result<(), IoError> {
+    pub async fn flush_transfers(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Result<(), IoError> {
         let flush = self.platform.run_on(0, move |core| async move {
-            core.in_epoch(volume, async |gate, _| gate.flush().await).await
+            core.in_epoch(volume, epoch, async |gate, _| gate.flush().await).await
         });
         flush.await.map_err(|_| IoError::NotPrimary)?
     }

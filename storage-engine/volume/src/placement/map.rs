@@ -10,17 +10,16 @@ use std::ops::{RangeBounds, RangeInclusive};
 use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
-use uuid::Uuid;
 
 use crate::error::EngineError;
-use crate::ids::{CoreId, LaneId};
+use crate::ids::{CoreId, DeviceId, LaneAddress, LaneId, LaneIndex, PoolId, VolumeId};
 use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices, shard_in};
 
 /// The properties of a device that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DeviceCapacity {
-    pub(crate) pool: Uuid,
+    pub(crate) pool: PoolId,
     /// The core that runs each lane.
     pub(crate) lane_cores: Vec<CoreId>,
     pub(crate) space: DeviceSpace,
@@ -32,16 +31,16 @@ pub(crate) struct DeviceCapacity {
 #[derive(Debug, Clone, Default)]
 pub struct Clones {
     /// The volumes that have such a replica in the same pool.
-    pub volumes: Vec<Uuid>,
+    pub volumes: Vec<VolumeId>,
     /// One of them whose replica is in sync, if any is.
-    pub in_sync: Option<Uuid>,
+    pub in_sync: Option<VolumeId>,
 }
 
 /// A replica to place, and the volumes with which it must share its lanes.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkedReplica {
     pub(crate) record: ReplicaState,
-    pub(crate) ancestors: Vec<Uuid>,
+    pub(crate) ancestors: Vec<VolumeId>,
     pub(crate) clones: Clones,
 }
 
@@ -58,40 +57,80 @@ impl ShardCounts {
         self.0.get(&lane).copied().unwrap_or(0)
     }
 
-    fn on_device(&self, device: Uuid) -> u64 {
-        self.0.range((device, 0)..=(device, u32::MAX)).map(|(_, count)| count).sum()
+    fn on_device(&self, device: DeviceId) -> u64 {
+        self.0.range(LaneId::all_on(device)).map(|(_, count)| count).sum()
     }
 }
 
-fn shards_of(volume: Uuid) -> RangeInclusive<ShardId> {
+fn shards_of(volume: VolumeId) -> RangeInclusive<ShardId> {
     let shard = |index| ShardId { segment: SegmentId { volume, index }, index };
     shard(0)..=shard(u32::MAX)
+}
+
+/// A copy of a shard that is not live (PROTOCOL V4).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Remnant {
+    pub(crate) shard: ShardId,
+    pub(crate) pool: PoolId,
+    pub(crate) lane: LaneId,
+    pub(crate) stage: ShardStage,
 }
 
 /// In-memory map of the shards on this node's devices.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PlacementMap {
     /// The attached devices. The placements on a detached device are kept for its return.
-    pub(crate) devices: BTreeMap<Uuid, DeviceCapacity>,
+    devices: BTreeMap<DeviceId, DeviceCapacity>,
     /// The lanes that store each shard, at most one per pool.
     lanes: BTreeMap<ShardId, BTreeSet<LaneId>>,
     counts: ShardCounts,
     /// The copies that are not live (PROTOCOL V4).
     remnants: BTreeMap<(ShardId, LaneId), ShardStage>,
     /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
-    pub(crate) incomplete: BTreeSet<(SegmentId, LaneId)>,
+    incomplete: BTreeSet<(SegmentId, LaneId)>,
     /// Determines the quotas. A shard of an unknown volume has none.
-    layouts: BTreeMap<Uuid, Layout>,
+    layouts: BTreeMap<VolumeId, Layout>,
     /// Overrides the quotas of shards with snapshots or ancestors.
     layered_quotas: BTreeMap<ShardId, u64>,
     /// Devices that get new shards only as a last resort.
-    pub(crate) excluded: BTreeSet<Uuid>,
+    excluded: BTreeSet<DeviceId>,
+    /// Incremented whenever lanes have been opened or closed, which restarts their counters.
+    lanes_generation: u64,
 }
 
 impl PlacementMap {
+    /// Returns the usable devices.
+    pub(crate) fn devices(&self) -> &BTreeMap<DeviceId, DeviceCapacity> {
+        &self.devices
+    }
+
     /// Returns the core that runs a lane, if its device is attached.
-    pub(crate) fn core_of(&self, (device, lane): LaneId) -> Option<CoreId> {
-        self.devices.get(&device)?.lane_cores.get(lane as usize).copied()
+    fn core_of(&self, lane: LaneId) -> Option<CoreId> {
+        self.devices.get(&lane.device)?.lane_cores.get(lane.index.as_usize()).copied()
+    }
+
+    /// Returns where a lane runs, if its device is attached.
+    pub(crate) fn address_of(&self, lane: LaneId) -> Option<LaneAddress> {
+        Some(LaneAddress { core: self.core_of(lane)?, lane })
+    }
+
+    pub(super) fn lanes_generation(&self) -> u64 {
+        self.lanes_generation
+    }
+
+    /// Invalidates what was derived from the sizes of the shards. Must be called after lanes were opened or closed.
+    pub(crate) fn record_lanes_changed(&mut self) {
+        self.lanes_generation += 1;
+    }
+
+    /// Sets the devices that get new shards only as a last resort.
+    pub(crate) fn set_excluded(&mut self, devices: BTreeSet<DeviceId>) {
+        self.excluded = devices;
+    }
+
+    /// Records that a lane may have lost whole shards of a segment (PROTOCOL S22).
+    pub(crate) fn record_incomplete(&mut self, segment: SegmentId, lane: LaneId) {
+        self.incomplete.insert((segment, lane));
     }
 
     /// Returns whether any device, attached or not, is known to have a shard of a segment.
@@ -105,31 +144,36 @@ impl PlacementMap {
     }
 
     fn incomplete_lanes(&self, segment: SegmentId) -> impl Iterator<Item = LaneId> {
-        let lanes = (segment, (Uuid::nil(), 0))..=(segment, (Uuid::max(), u32::MAX));
+        let lanes = (segment, LaneId::MIN)..=(segment, LaneId::MAX);
         self.incomplete.range(lanes).map(|(_, lane)| *lane)
     }
 
     /// Returns whether another attached lane of the pool has a live copy of a shard that is live in `lane`.
     pub(crate) fn is_duplicate(&self, shard: ShardId, lane: LaneId) -> bool {
-        let pool = |lane: &LaneId| self.devices.get(&lane.0).map(|device| device.pool);
+        let pool = |lane: &LaneId| self.devices.get(&lane.device).map(|device| device.pool);
         self.lanes.get(&shard).is_some_and(|lanes| {
             lanes.contains(&lane) && lanes.iter().any(|other| *other != lane && pool(other) == pool(&lane))
         })
     }
 
     /// Adds a device. The caller then records the shards that were found on it.
-    pub(crate) fn attach(&mut self, id: Uuid, mut device: DeviceCapacity) {
-        self.remnants.retain(|(_, lane), _| lane.0 != id);
+    pub(crate) fn attach(&mut self, id: DeviceId, mut device: DeviceCapacity) {
+        self.remnants.retain(|(_, lane), _| lane.device != id);
         for (shard, lanes) in &self.lanes {
-            for (_, lane) in lanes.iter().filter(|lane| lane.0 == id) {
-                device.space.lanes[*lane as usize].quota += self.quota(*shard);
+            for lane in lanes.iter().filter(|lane| lane.device == id) {
+                device.space.lanes[lane.index.as_usize()].quota += self.quota(*shard);
             }
         }
         self.devices.insert(id, device);
     }
 
-    pub(crate) fn lane_space(&mut self, (device, lane): LaneId) -> Option<&mut LaneSpace> {
-        self.devices.get_mut(&device)?.space.lanes.get_mut(lane as usize)
+    /// Stops using a device, but keeps its placements for its return.
+    pub(crate) fn detach(&mut self, device: DeviceId) {
+        self.devices.remove(&device);
+    }
+
+    pub(super) fn lane_space(&mut self, lane: LaneId) -> Option<&mut LaneSpace> {
+        self.devices.get_mut(&lane.device)?.space.lanes.get_mut(lane.index.as_usize())
     }
 
     /// Returns the number of extents that a shard can grow to.
@@ -144,7 +188,7 @@ impl PlacementMap {
     }
 
     /// Updates the quotas of a volume's shards. Volumes never shrink, so a smaller layout is outdated.
-    pub(crate) fn set_layout(&mut self, volume: Uuid, layout: Layout) {
+    pub(crate) fn set_layout(&mut self, volume: VolumeId, layout: Layout) {
         if self.layouts.get(&volume).is_some_and(|known| known.bytes() >= layout.bytes()) {
             return;
         }
@@ -165,7 +209,7 @@ impl PlacementMap {
     }
 
     /// Updates the layouts of some volumes, and drops those of the others that have no shards.
-    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<Uuid, Layout>) {
+    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<VolumeId, Layout>) {
         if self.layouts != *layouts {
             layouts.iter().for_each(|(volume, layout)| self.set_layout(*volume, *layout));
             self.layouts.retain(|id, _| {
@@ -174,20 +218,20 @@ impl PlacementMap {
         }
     }
 
-    /// Returns the shard, pool, lane and stage of each remnant on an attached device.
-    pub(crate) fn remnants(&self) -> Vec<(ShardId, Uuid, LaneId, ShardStage)> {
-        let remnants = self.remnants.iter();
-        remnants
+    /// Returns the remnants on attached devices.
+    pub(crate) fn remnants(&self) -> Vec<Remnant> {
+        self.remnants
+            .iter()
             .filter_map(|(&(shard, lane), &stage)| {
-                Some((shard, self.devices.get(&lane.0)?.pool, lane, stage))
+                Some(Remnant { shard, pool: self.devices.get(&lane.device)?.pool, lane, stage })
             })
             .collect()
     }
 
     /// Returns whether a pool's attached devices have a copy of a shard that is not live.
-    pub(crate) fn has_remnants(&self, shard: ShardId, pool: Uuid) -> bool {
+    pub(crate) fn has_remnants(&self, shard: ShardId, pool: PoolId) -> bool {
         let in_pool = |device| self.devices.get(device).is_some_and(|device| device.pool == pool);
-        self.remnants.keys().any(|(id, (device, _))| *id == shard && in_pool(device))
+        self.remnants.keys().any(|(id, lane)| *id == shard && in_pool(&lane.device))
     }
 
     pub(crate) fn forget_remnant(&mut self, shard: ShardId, lane: LaneId) {
@@ -195,12 +239,12 @@ impl PlacementMap {
     }
 
     /// Returns whether a device has any shard or remnant.
-    pub(crate) fn has_shards_on(&self, device: Uuid) -> bool {
-        self.counts.on_device(device) > 0 || self.remnants.keys().any(|(_, lane)| lane.0 == device)
+    pub(crate) fn has_shards_on(&self, device: DeviceId) -> bool {
+        self.counts.on_device(device) > 0 || self.remnants.keys().any(|(_, lane)| lane.device == device)
     }
 
     /// Counts the shards of one volume.
-    pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
+    pub(crate) fn volume_counts(&self, volume: VolumeId) -> ShardCounts {
         let mut counts = ShardCounts::default();
         self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes).for_each(|lane| counts.add(*lane));
         counts
@@ -253,7 +297,7 @@ impl PlacementMap {
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
-    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[Uuid], lane: LaneId) -> bool {
+    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[VolumeId], lane: LaneId) -> bool {
         ancestors
             .iter()
             .all(|id| self.lanes.get(&shard_in(*id, shard)).is_some_and(|lanes| lanes.contains(&lane)))
@@ -263,8 +307,9 @@ impl PlacementMap {
     fn required_lane(&self, shard: ShardId, replica: &LinkedReplica) -> Result<Option<LaneId>, EngineError> {
         // Only a lane that may have lost the shard creates it as damaged. Anywhere else it would read as zeroes. If
         // relatives have survived, the shard can only have been in their lane.
-        let incomplete =
-            || self.incomplete_lanes(shard.segment).find(|lane| replica.record.devices.contains(&lane.0));
+        let incomplete = || {
+            self.incomplete_lanes(shard.segment).find(|lane| replica.record.devices.contains(&lane.device))
+        };
         Ok(self.family_lane(shard, replica)?.or_else(incomplete))
     }
 
@@ -280,16 +325,16 @@ impl PlacementMap {
     ) -> Result<Option<LaneId>, EngineError> {
         let relatives = ancestors.iter().chain(&clones.volumes);
         let mut lanes = relatives.filter_map(|volume| self.lane_in(shard_in(*volume, shard), record.pool));
-        let Some(lane) = lanes.find(|lane| record.devices.contains(&lane.0)) else { return Ok(None) };
-        let max = self.devices[&lane.0].shards_max;
+        let Some(lane) = lanes.find(|lane| record.devices.contains(&lane.device)) else { return Ok(None) };
+        let max = self.devices[&lane.device].shards_max;
         if self.counts.in_lane(lane) >= max {
-            return Err(EngineError::LaneFull { shard, device: lane.0, max });
+            return Err(EngineError::LaneFull { shard, device: lane.device, max });
         }
         Ok(Some(lane))
     }
 
     /// Records that a lane stores a shard.
-    pub(crate) fn record(&mut self, shard: ShardId, lane: LaneId) {
+    fn record(&mut self, shard: ShardId, lane: LaneId) {
         if self.lanes.entry(shard).or_default().insert(lane) {
             self.counts.add(lane);
             let quota = self.quota(shard);
@@ -328,47 +373,49 @@ impl PlacementMap {
     }
 
     /// Removes the placements of `shards` whose segment and device match.
-    fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, Uuid) -> bool) {
-        self.remnants.retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.0)));
+    fn remove(&mut self, shards: impl RangeBounds<ShardId>, matches: impl Fn(SegmentId, DeviceId) -> bool) {
+        self.remnants
+            .retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.device)));
         self.incomplete.retain(|&(segment, lane)| {
-            !(shards.contains(&ShardId { segment, index: 0 }) && matches(segment, lane.0))
+            !(shards.contains(&ShardId { segment, index: 0 }) && matches(segment, lane.device))
         });
         for (shard, lane) in self.placements(shards) {
-            if matches(shard.segment, lane.0) {
+            if matches(shard.segment, lane.device) {
                 self.forget(shard, lane);
             }
         }
     }
 
     /// Removes a device and all placements on it.
-    pub(crate) fn remove_device(&mut self, device: Uuid) {
+    pub(crate) fn remove_device(&mut self, device: DeviceId) {
         self.devices.remove(&device);
         self.remove(.., |_, id| id == device);
     }
 
     /// Removes a segment's placements on one device.
-    pub(crate) fn remove_segment_from_device(&mut self, device: Uuid, segment: SegmentId) {
+    pub(crate) fn remove_segment_from_device(&mut self, device: DeviceId, segment: SegmentId) {
         self.remove(shards_of(segment.volume), |stored, id| (stored, id) == (segment, device));
     }
 
     /// Removes a segment's placements in one pool.
-    pub(crate) fn remove_replica(&mut self, segment: SegmentId, pool: Uuid) {
+    pub(crate) fn remove_replica(&mut self, segment: SegmentId, pool: PoolId) {
         let devices: Vec<_> =
             self.devices.iter().filter(|(_, device)| device.pool == pool).map(|(id, _)| *id).collect();
         self.remove(shards_of(segment.volume), |stored, id| stored == segment && devices.contains(&id));
     }
 
     /// Removes all placements of a volume.
-    pub(crate) fn remove_volume(&mut self, volume: Uuid) {
+    pub(crate) fn remove_volume(&mut self, volume: VolumeId) {
         self.remove(shards_of(volume), |_, _| true);
     }
 
-    pub(crate) fn is_usable(&self, device: &Uuid) -> bool {
+    pub(crate) fn is_usable(&self, device: &DeviceId) -> bool {
         self.devices.contains_key(device)
     }
 
-    pub(crate) fn lane_in(&self, shard: ShardId, pool: Uuid) -> Option<LaneId> {
-        let in_pool = |lane: &&LaneId| self.devices.get(&lane.0).is_some_and(|device| device.pool == pool);
+    pub(crate) fn lane_in(&self, shard: ShardId, pool: PoolId) -> Option<LaneId> {
+        let in_pool =
+            |lane: &&LaneId| self.devices.get(&lane.device).is_some_and(|device| device.pool == pool);
         self.lanes.get(&shard)?.iter().find(in_pool).copied()
     }
 
@@ -392,7 +439,10 @@ impl PlacementMap {
             let share = (free_extents + 1) * u64::from(EXTENT_BLOCKS) / (self.counts.on_device(**id) + 1);
             (!self.excluded.contains(id), device.space.headroom().any(|room| room >= quota), share)
         })?;
-        let lanes = (0..).map(|number| (*id, number)).zip(&device.lane_cores).zip(device.space.headroom());
+        let lanes = LaneIndex::all()
+            .map(|index| LaneId { device: *id, index })
+            .zip(&device.lane_cores)
+            .zip(device.space.headroom());
         let best = lanes.min_by_key(|&((lane, core), room)| {
             let is_full = self.counts.in_lane(lane) >= device.shards_max;
             (is_full, room < quota, volume.in_lane(lane), self.counts.in_lane(lane), !cores.contains(core))
@@ -403,6 +453,8 @@ impl PlacementMap {
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
 
     const VOLUME: Uuid = Uuid::from_u128(9);
@@ -471,24 +523,27 @@ mod tests {
     #[test]
     fn existing_shard_keeps_its_lane_and_gets_a_replica_on_any_core() {
         let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3], 1000), (2, &[4], 1000)]);
-        map.record(shard(0), (id(0), 3));
+        map.record(shard(0), LaneId::new(id(0), 3));
         let placed = place(&mut map, &replicas, 8);
-        assert_eq!(placed[0], [(id(0), 3), (id(1), 0)]);
+        assert_eq!(placed[0], [LaneId::new(id(0), 3), LaneId::new(id(1), 0)]);
         assert_eq!(place(&mut map, &replicas, 8), placed);
     }
 
     #[test]
     fn replica_with_missing_device_gets_no_new_shards() {
         let (mut map, replicas) = node(&[(1, &[0], 1000), (1, &[0], 1000), (2, &[0], 1000)]);
-        map.record(shard(0), (id(1), 0));
-        map.devices.remove(&id(0));
-        assert_eq!(place(&mut map, &replicas, 2), [vec![(id(1), 0), (id(2), 0)], vec![(id(2), 0)]]);
+        map.record(shard(0), LaneId::new(id(1), 0));
+        map.detach(id(0));
+        assert_eq!(
+            place(&mut map, &replicas, 2),
+            [vec![LaneId::new(id(1), 0), LaneId::new(id(2), 0)], vec![LaneId::new(id(2), 0)]]
+        );
     }
 
     #[test]
     fn clone_is_available_only_in_the_lane_of_all_its_ancestors() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
-        let lane = (id(0), 1);
+        let lane = LaneId::new(id(0), 1);
         replicas[0].ancestors = vec![id(7), id(8)];
         for (volume, index) in [(7, 0), (8, 0), (7, 1)] {
             map.record(shard_in(id(volume), shard(index)), lane);
@@ -501,7 +556,7 @@ mod tests {
     #[test]
     fn lost_ancestor_is_recreated_beside_its_clones_once_none_is_in_sync() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
-        let lane = (id(0), 1);
+        let lane = LaneId::new(id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         for (in_sync, expected) in [(Some(id(7)), vec![]), (None, vec![lane])] {
             replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
@@ -512,9 +567,9 @@ mod tests {
     #[test]
     fn lost_clone_is_recreated_beside_its_ancestor_if_several_lanes_are_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        let lane = (id(0), 1);
+        let lane = LaneId::new(id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
-        map.incomplete.extend([(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
+        map.incomplete.extend([LaneId::new(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
         replicas[0].ancestors = vec![id(7)];
         assert_eq!(place(&mut map, &replicas, 1), [[lane]]);
     }
@@ -522,10 +577,10 @@ mod tests {
     #[test]
     fn ancestor_of_an_in_sync_clone_is_recreated_only_as_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        let lane = (id(0), 1);
+        let lane = LaneId::new(id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         replicas[0].clones = Clones { volumes: vec![id(7)], in_sync: Some(id(7)) };
-        for (incomplete, expected) in [((id(0), 0), vec![]), (lane, vec![lane])] {
+        for (incomplete, expected) in [(LaneId::new(id(0), 0), vec![]), (lane, vec![lane])] {
             map.incomplete.insert((shard(0).segment, incomplete));
             assert_eq!(place(&mut map, &replicas, 1), [expected]);
         }
@@ -534,7 +589,8 @@ mod tests {
     #[test]
     fn clone_is_refused_if_the_lane_of_its_family_is_full() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        (0..SHARDS_MAX as u32).for_each(|index| map.record(shard_in(id(7), shard(index)), (id(0), 0)));
+        (0..SHARDS_MAX as u32)
+            .for_each(|index| map.record(shard_in(id(7), shard(index)), LaneId::new(id(0), 0)));
         replicas[0].ancestors = vec![id(7)];
         let placed = map.place(shard(0), &replicas, &mut ShardCounts::default());
         assert!(matches!(placed, Err(EngineError::LaneFull { max: SHARDS_MAX, .. })), "{placed:?}");

@@ -1,4 +1,4 @@
-//! Executes one shard move, and resolves the copies that interrupted moves leave behind (PROTOCOL V1–V4).
+//! Executes one shard move (PROTOCOL V1–V4).
 //!
 //! | step | source | destination | after a crash |
 //! |---|---|---|---|
@@ -16,21 +16,19 @@
 //! is served until all have switched, and the state of the root decides the outcome (SNAPSHOTS F4, F5).
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::Bug;
-use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ShardStage, TransferError};
-use uuid::Uuid;
 
+use super::family::Families;
+use super::policy::{CurrentPolicy, PlannedMove};
+use super::tracker::MoveTracker;
 use crate::data_core::{Cutover, ShardMove};
-use crate::engine::Engine;
-use crate::error::{EngineError, MoveError};
-use crate::ids::LaneId;
-use crate::mover::PlannedMove;
-use crate::placement::PlacementMap;
+use crate::error::MoveError;
+use crate::placement::{Placement, PlacementMap};
 use crate::platform::Platform;
-use crate::state::{ReplicaState, State};
+use crate::state::MetadataStore;
 
 /// A pass over a shard ends early once at most this many reads are pending.
 const CUTOVER_PENDING: usize = 4;
@@ -39,7 +37,8 @@ const CUTOVER_PENDING: usize = 4;
 const PASSES: u32 = 4;
 
 /// Initial and maximum limit of a pause, which doubles with each attempt. Well below the replica timeout.
-const PAUSE_LIMITS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(1_600));
+const PAUSE_LIMIT_MIN: Duration = Duration::from_millis(50);
+const PAUSE_LIMIT_MAX: Duration = Duration::from_millis(1_600);
 
 /// Number of pauses after which a move is given up.
 const CUTOVER_ATTEMPTS: u32 = 16;
@@ -47,25 +46,35 @@ const CUTOVER_ATTEMPTS: u32 = 16;
 /// Time between two pauses, in which the waiting requests start.
 const PAUSE_GAP: Duration = Duration::from_millis(10);
 
-/// Returns the replica that a shard belongs to, if all its devices are attached.
-pub(super) fn complete_replica<'a>(
-    map: &PlacementMap,
-    state: &'a State,
-    shard: ShardId,
-    pool: Uuid,
-) -> Option<&'a ReplicaState> {
-    let replica = state.replica_in(shard.segment, pool);
-    replica.filter(|replica| replica.devices.iter().all(|device| map.is_usable(device)))
+/// Copies a family to its destination and switches to the copy.
+pub(super) struct MoveExecutor<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    placement: Rc<Placement>,
+    families: Rc<Families<P>>,
+    policy: Rc<CurrentPolicy>,
+    tracker: Rc<MoveTracker>,
 }
 
-impl<P: Platform> Engine<P> {
-    /// Performs steps 2 to 5. Afterwards, [`Self::delete_remnants`] deletes whichever copies are not live.
+impl<P: Platform> MoveExecutor<P> {
+    pub(super) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        placement: Rc<Placement>,
+        families: Rc<Families<P>>,
+        policy: Rc<CurrentPolicy>,
+        tracker: Rc<MoveTracker>,
+    ) -> Self {
+        Self { platform, metadata, placement, families, policy, tracker }
+    }
+
+    /// Performs steps 2 to 5. Afterwards, [`super::remnants::delete_remnants`] deletes whichever copies are not live.
     pub(super) async fn move_shard(&self, planned: &PlannedMove) -> Result<(), MoveError> {
-        let members = self.validate(&*self.placement.lock().await, planned);
+        let members = self.families.validate(&*self.placement.lock().await, planned);
         let root = members.and_then(|members| members.first().copied()).ok_or(TransferError::Canceled)?;
         let result = self.copy_and_commit(planned, root).await;
-        let end = self.platform.run_on(root.from.0, move |core| async move {
-            core.lanes_of(root.from.1.0).iter().for_each(|lane| lane.end_export());
+        let end = self.platform.run_on(root.from.core, move |core| async move {
+            core.lanes_of(root.from.lane.device).iter().for_each(|lane| lane.end_export());
         });
         end.await?;
         result
@@ -76,10 +85,11 @@ impl<P: Platform> Engine<P> {
     async fn update_members(
         &self,
         map: &mut PlacementMap,
-        (planned, root): (&PlannedMove, ShardMove),
+        planned: &PlannedMove,
+        root: ShardMove,
         started: Vec<ShardMove>,
     ) -> Result<Vec<ShardMove>, MoveError> {
-        let mut members = self.validate(map, planned).ok_or(TransferError::Canceled)?;
+        let mut members = self.families.validate(map, planned).ok_or(TransferError::Canceled)?;
         let mut started = BTreeMap::from_iter(started.into_iter().map(|plan| (plan.replica, plan)));
         for member in &mut members {
             match started.remove(&member.replica).map(|plan| plan.bad_sectors) {
@@ -96,14 +106,14 @@ impl<P: Platform> Engine<P> {
                     let plan = *member;
                     let begin = self
                         .platform
-                        .run_on(plan.from.0, move |core| async move { core.begin_move(plan).await });
+                        .run_on(plan.from.core, move |core| async move { core.begin_move(plan).await });
                     begin.await??;
                     map.record_stage(plan.shard, planned.to, ShardStage::Incoming);
                 }
             }
         }
         // A flattened clone leaves a partial copy. After a commit, a state restored from the devices could activate it.
-        let state = self.state()?;
+        let state = self.metadata.state()?;
         let is_flattened = |plan: &ShardMove| {
             state.segment_replicas(plan.shard.segment).iter().any(|replica| replica.id == plan.replica.0)
         };
@@ -114,20 +124,20 @@ impl<P: Platform> Engine<P> {
     async fn copy_pass(&self, planned: &PlannedMove, plan: ShardMove, pass: u32) -> Result<(), MoveError> {
         loop {
             let copy =
-                self.platform.run_on(plan.from.0, move |core| async move { core.copy_batch(plan).await });
+                self.platform.run_on(plan.from.core, move |core| async move { core.copy_batch(plan).await });
             let (bytes, progress) = match copy.await? {
                 // A clone was deleted. Should it still be a member at the cutover, that fails in the same way.
                 Err(TransferError::Canceled) if plan.depth > 0 => return Ok(()),
                 copied => copied?,
             };
-            self.mover.record_copied(planned.shard.lane.0, bytes);
-            if !self.mover.policy().allows(planned) {
+            self.tracker.record_copied(planned.shard.lane.device, bytes);
+            if !self.policy.get().allows(planned) {
                 return Err(TransferError::Canceled.into());
             }
             // Later passes must outrun the hosts' writes.
-            if bytes > 0 && pass == 0 && !self.mover.is_urgent.get() {
+            if bytes > 0 && pass == 0 && !self.policy.is_urgent() {
                 self.platform
-                    .run_on(plan.from.0, move |core| async move { core.pace_move(plan, bytes).await })
+                    .run_on(plan.from.core, move |core| async move { core.pace_move(plan, bytes).await })
                     .await?;
             }
             if progress.pending <= CUTOVER_PENDING || progress.passes > pass {
@@ -141,27 +151,26 @@ impl<P: Platform> Engine<P> {
         let to = planned.to;
         let mut members = Vec::new();
         for pass in 0..PASSES {
-            members =
-                self.update_members(&mut *self.placement.lock().await, (planned, root), members).await?;
+            members = self.update_members(&mut *self.placement.lock().await, planned, root, members).await?;
             for member in &members {
                 self.copy_pass(planned, *member, pass).await?;
             }
         }
         // Empty the write caches first, which shortens the pause.
         for lane in [root.from, root.to] {
-            let flush = self.platform.run_on(lane.0, move |core| async move {
+            let flush = self.platform.run_on(lane.core, move |core| async move {
                 core.on_lane(lane, |_, lane| async move { Ok(lane.flush().await?) }).await
             });
             flush.await??;
         }
         for attempt in 0..CUTOVER_ATTEMPTS {
-            let limit = (PAUSE_LIMITS.0 * (1 << attempt)).min(PAUSE_LIMITS.1);
+            let limit = (PAUSE_LIMIT_MIN * (1 << attempt)).min(PAUSE_LIMIT_MAX);
             let mut map = self.placement.lock().await;
-            members = self.update_members(&mut map, (planned, root), members).await?;
+            members = self.update_members(&mut map, planned, root, members).await?;
             let family = members.clone();
             let cutover = self
                 .platform
-                .run_on(root.from.0, move |core| async move { core.cut_over(&family, limit).await });
+                .run_on(root.from.core, move |core| async move { core.cut_over(&family, limit).await });
             let cutover = cutover.await??;
             if matches!(cutover, Cutover::Committed | Cutover::DestinationFailed) {
                 for member in &members {
@@ -171,8 +180,8 @@ impl<P: Platform> Engine<P> {
             }
             let failed = match cutover {
                 Cutover::Committed => return Ok(()),
-                Cutover::SourceFailed => from.0,
-                Cutover::DestinationFailed => to.0,
+                Cutover::SourceFailed => from.device,
+                Cutover::DestinationFailed => to.device,
                 Cutover::TimedOut => {
                     drop(map);
                     self.platform.sleep(PAUSE_GAP).await;
@@ -180,73 +189,9 @@ impl<P: Platform> Engine<P> {
                 }
             };
             // The stage on this device is unknown until it is attached again, so the other copy must be kept.
-            map.devices.remove(&failed);
+            map.detach(failed);
             return Err(MoveError::DeviceFailed(failed));
         }
         Err(MoveError::TooBusy)
-    }
-
-    /// Completes the moves that were interrupted between steps 4 and 5. Runs whenever devices have been attached.
-    pub(crate) async fn recover_moves(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
-        let state = self.state()?;
-        let remnants = map.remnants();
-        for &(shard, pool, to, _) in remnants.iter().filter(|remnant| remnant.3 == ShardStage::Incoming) {
-            let source = remnants
-                .iter()
-                .find(|other| (other.0, other.1, other.3) == (shard, pool, ShardStage::Retired));
-            if map.lane_in(shard, pool).is_some()
-                || source.is_none() && !self.platform.bug(Bug::ServeIncomingShard)
-            {
-                continue;
-            }
-            let mut family = state.family(shard, pool);
-            family.retain(|&(depth, member)| {
-                remnants.contains(&(member, pool, to, ShardStage::Incoming))
-                    && (depth == 0 || !self.platform.bug(Bug::RecoverySplitsFamily))
-            });
-            // Retire the source again, because recovery may have seen the flag only in its newest root.
-            let retire =
-                family.iter().filter_map(|(_, member)| Some((*member, source?.2, ShardStage::Retired)));
-            let activate = family.iter().rev().map(|(_, member)| (*member, to, ShardStage::Live));
-            for (shard, lane, stage) in retire.chain(activate) {
-                let Some(id) = map.core_of(lane) else { break };
-                let set = self
-                    .platform
-                    .run_on(id, move |core| async move { core.set_stage((id, lane), shard, stage).await });
-                if set.await?.is_err() {
-                    map.devices.remove(&lane.0);
-                    break;
-                }
-                map.record_stage(shard, lane, stage);
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes the remnants of shards that have a live copy, and those whose other copy was on a lost device.
-    pub(super) async fn delete_remnants(&self) -> Result<(), MoveError> {
-        let map = self.placement.lock().await;
-        let state = self.state()?;
-        let remnants = map.remnants();
-        let is_obsolete = |&&(shard, pool, ..): &&(ShardId, Uuid, LaneId, ShardStage)| {
-            let is_alone = remnants.iter().filter(|other| (other.0, other.1) == (shard, pool)).count() == 1;
-            let is_complete = complete_replica(&map, &state, shard, pool).is_some()
-                || self.platform.bug(Bug::DeleteUndecidedShard);
-            map.lane_in(shard, pool).is_some() || is_alone && is_complete
-        };
-        let obsolete = remnants.iter().filter(is_obsolete);
-        let obsolete: Vec<_> =
-            obsolete.filter_map(|&(shard, _, lane, _)| Some((shard, (map.core_of(lane)?, lane)))).collect();
-        drop(map);
-        for (shard, lane) in obsolete {
-            let delete = self.platform.run_on(lane.0, move |core| async move {
-                core.on_lane(lane, move |_, lane| async move { Ok(lane.delete_remnant(shard).await?) }).await
-            });
-            // A lane that fails reports its remnants again when it is reopened.
-            if delete.await?.is_ok() {
-                self.placement.lock().await.forget_remnant(shard, lane.1);
-            }
-        }
-        Ok(())
     }
 }

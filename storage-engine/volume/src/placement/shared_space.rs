@@ -3,22 +3,27 @@
 //! Lanes count their allocations against one counter per pool, so the limit holds between two measurements. Each
 //! measurement returns what has been freed.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use ashlar_store::lane::SpaceLimit;
-use uuid::Uuid;
 
-use crate::engine::Engine;
+use super::lock::Placement;
+use super::map::PlacementMap;
+use super::usage::{SizesVersion, shard_sizes, sizes_version};
+use crate::data_core::ShardSize;
 use crate::error::EngineError;
-use crate::platform::Platform;
+use crate::ids::{PoolId, VolumeId};
+use crate::platform::{CoreStopped, Platform};
 use crate::space::EXTENT_BYTES;
 
 /// Volumes, and the bytes that are provisioned for them in one pool.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeSet {
-    pub volumes: BTreeSet<Uuid>,
+    pub volumes: BTreeSet<VolumeId>,
     /// The sum over their replicas in the pool.
     pub provisioned_bytes: u64,
 }
@@ -47,7 +52,7 @@ pub struct SharedUsage {
 
 impl SharingPolicy {
     /// Returns the volumes without a guarantee and their usage, given the bytes that each volume has allocated.
-    fn resolve(self, allocated: &BTreeMap<Uuid, u64>) -> (BTreeSet<Uuid>, SharedUsage) {
+    fn resolve(self, allocated: &BTreeMap<VolumeId, u64>) -> (BTreeSet<VolumeId>, SharedUsage) {
         let Self { mut limit_bytes, mut thin, formerly_thin } = self;
         let used = |set: &VolumeSet| set.volumes.iter().filter_map(|id| allocated.get(id)).sum::<u64>();
         if used(&thin) + formerly_thin.provisioned_bytes <= limit_bytes {
@@ -62,7 +67,24 @@ impl SharingPolicy {
     }
 }
 
-impl<P: Platform> Engine<P> {
+/// Bytes by pool and volume.
+type Allocated = BTreeMap<PoolId, BTreeMap<VolumeId, u64>>;
+
+/// Enforces the limit of each pool that has volumes without a guarantee.
+pub struct SharedSpace<P: Platform> {
+    platform: P,
+    placement: Rc<Placement>,
+    /// The limits that are in effect.
+    limits: RefCell<BTreeMap<PoolId, SpaceLimit>>,
+    /// The last result of [`Self::allocated_bytes`].
+    allocated: RefCell<Option<(SizesVersion, Rc<Allocated>)>>,
+}
+
+impl<P: Platform> SharedSpace<P> {
+    pub(crate) fn new(platform: P, placement: Rc<Placement>) -> Self {
+        Self { platform, placement, limits: RefCell::default(), allocated: RefCell::default() }
+    }
+
     /// Applies the policy of each pool, and lifts the limits of all others. Returns the usage of the pools that have
     /// volumes without a guarantee. Must be called every few seconds, and not concurrently.
     ///
@@ -70,9 +92,9 @@ impl<P: Platform> Engine<P> {
     /// Fails if the node is shutting down.
     pub async fn limit_shared_space(
         &self,
-        policies: BTreeMap<Uuid, SharingPolicy>,
-    ) -> Result<BTreeMap<Uuid, SharedUsage>, EngineError> {
-        let mut previous = self.space_limits.borrow().clone();
+        policies: BTreeMap<PoolId, SharingPolicy>,
+    ) -> Result<BTreeMap<PoolId, SharedUsage>, EngineError> {
+        let mut previous = self.limits.borrow().clone();
         if policies.is_empty() && previous.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -97,18 +119,41 @@ impl<P: Platform> Engine<P> {
             usages.insert(pool, usage);
         }
         let by_device =
-            map.devices.iter().filter_map(|(id, device)| Some((*id, limits.get(&device.pool)?.clone())));
+            map.devices().iter().filter_map(|(id, device)| Some((*id, limits.get(&device.pool)?.clone())));
         let by_device = Arc::new(BTreeMap::from_iter(by_device));
-        self.space_limits.replace(limits);
-        self.on_all_cores(|core| async move { core.set_space_limits(&by_device) }).await?;
+        self.limits.replace(limits);
+        self.platform.on_all_cores(|core| async move { core.set_space_limits(&by_device) }).await?;
         Ok(usages)
+    }
+
+    /// Returns the space of the live shards.
+    async fn allocated_bytes(&self, map: &PlacementMap) -> Result<Rc<Allocated>, CoreStopped> {
+        let version = sizes_version(&self.platform, map).await?;
+        if let Some((measured, allocated)) = &*self.allocated.borrow()
+            && *measured == version
+        {
+            return Ok(Rc::clone(allocated));
+        }
+        let mut allocated = Allocated::new();
+        for ShardSize { shard, lane, extents } in shard_sizes(&self.platform).await? {
+            if extents > 0
+                && let Some(device) = map.devices().get(&lane.device)
+                && map.lane_in(shard, device.pool) == Some(lane)
+            {
+                let volumes = allocated.entry(device.pool).or_default();
+                *volumes.entry(shard.segment.volume).or_default() += extents * EXTENT_BYTES;
+            }
+        }
+        let allocated = Rc::new(allocated);
+        self.allocated.replace(Some((version, Rc::clone(&allocated))));
+        Ok(allocated)
     }
 }
 
 #[cfg(test)]
 #[test]
 fn volume_regains_its_guarantee_only_if_the_space_is_still_there() {
-    let [thin, former] = [1, 2].map(Uuid::from_u128);
+    let [thin, former] = [1, 2].map(uuid::Uuid::from_u128);
     let set = |volume| VolumeSet { volumes: [volume].into(), provisioned_bytes: 40 };
     let policy = SharingPolicy { limit_bytes: 100, thin: set(thin), formerly_thin: set(former) };
     let resolve = |bytes| {

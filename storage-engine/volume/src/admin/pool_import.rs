@@ -3,29 +3,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use ashlar_store::SegmentId;
 use ashlar_store::device::{open, restore};
 use ashlar_store::format::Superblock;
-use uuid::Uuid;
 
+use crate::backup::{DeviceBackup, read_all};
 use crate::data_core::CorePlatform as _;
-use crate::device_discovery::{BUSY_TIMEOUT, lock};
-use crate::engine::Engine;
+use crate::devices::{BUSY_TIMEOUT, Devices, Pools, lock};
 use crate::error::{DeviceError, EngineError};
+use crate::hotplug::Attacher;
+use crate::ids::{DeviceId, NodeId, PoolId};
+use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::settings::EngineSettings;
-use crate::state::{DeviceState, Presence, ReplicaState, State};
-use crate::state_backup::{DeviceBackup, read_all};
+use crate::state::{DeviceState, MetadataStore, Presence, ReplicaState, State};
 
 /// The records of a pool, to be merged into the node state.
 #[derive(Debug)]
 pub struct ImportedPool {
-    pub id: Uuid,
+    pub id: PoolId,
     /// The pool's name on this node.
     pub name: String,
     /// All devices of the pool, including absent ones.
-    pub devices: BTreeSet<Uuid>,
+    pub devices: BTreeSet<DeviceId>,
     pub replicas: BTreeMap<SegmentId, ReplicaState>,
     /// The previous owner's state, which has the pending deletions.
     pub previous: State,
@@ -62,10 +64,28 @@ impl ImportedPool {
     }
 }
 
-impl<P: Platform> Engine<P> {
-    /// Returns the ID of the attached device at `path`.
-    pub fn device_at(&self, path: &Path) -> Option<Uuid> {
-        self.devices.borrow().values().find(|device| device.path == path).map(|device| device.id())
+/// Moves the ownership of devices and their records between nodes.
+pub struct PoolImports<P: Platform> {
+    node: NodeId,
+    platform: P,
+    metadata: MetadataStore,
+    pools: Rc<Pools>,
+    devices: Rc<Devices<P>>,
+    placement: Rc<Placement>,
+    attacher: Rc<Attacher<P>>,
+}
+
+impl<P: Platform> PoolImports<P> {
+    pub(crate) fn new(
+        node: NodeId,
+        platform: P,
+        metadata: MetadataStore,
+        pools: Rc<Pools>,
+        devices: Rc<Devices<P>>,
+        placement: Rc<Placement>,
+        attacher: Rc<Attacher<P>>,
+    ) -> Self {
+        Self { node, platform, metadata, pools, devices, placement, attacher }
     }
 
     /// Reads a device without changing it. Returns `None` if it is in use or unreadable, or has no owner.
@@ -123,10 +143,10 @@ impl<P: Platform> Engine<P> {
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn release_pool(&self, pool: Uuid) -> Result<(), EngineError> {
+    pub async fn release_pool(&self, pool: PoolId) -> Result<(), EngineError> {
         let mut map = self.placement.lock().await;
-        let name = self.state()?.pool_name(pool);
-        let successor = self.settings.pools.contains_key(&name).then(|| (name, self.platform.new_id()));
+        let name = self.metadata.state()?.pool_name(pool);
+        let successor = self.pools.is_configured(&name).then(|| (name, self.platform.new_id()));
         let forget = move |state: &mut State| {
             let devices = state.forget_pool(pool);
             state.pools.extend(successor);
@@ -135,11 +155,11 @@ impl<P: Platform> Engine<P> {
         let devices = self.metadata.update(forget).await?;
         for id in &devices {
             map.remove_device(*id);
-            self.devices.borrow_mut().remove(id);
+            self.devices.remove(*id);
         }
         drop(map);
         for id in devices {
-            self.detach_device(id, "its pool was imported by another node".to_owned()).await?;
+            self.attacher.detach_device(id, "its pool was imported by another node".to_owned()).await?;
         }
         Ok(())
     }

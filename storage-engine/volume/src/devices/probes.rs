@@ -3,16 +3,16 @@
 //! Every probe does the same work, so the results of an idle and a loaded device can be compared.
 
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Buffer as _, Disk as _, World};
 use ashlar_replication::remote::drops_large_messages;
-use uuid::Uuid;
 
+use super::registry::{Device, Devices};
 use crate::core_allocator::ConnectionKey;
 use crate::data_core::CorePlatform;
-use crate::engine::{Device, Engine};
-use crate::ids::CoreId;
+use crate::ids::{CoreId, DeviceId};
 use crate::platform::Platform;
 use crate::task::until;
 
@@ -56,11 +56,21 @@ async fn measure<C: CorePlatform>(
     Some(ProbeResult { latency: Duration::from_nanos((squares / total_ns) as u64), rate: rate as u64 })
 }
 
-impl<P: Platform> Engine<P> {
+/// Probes the devices of this node and its links to other nodes.
+pub struct Prober<P: Platform> {
+    platform: P,
+    devices: Rc<Devices<P>>,
+}
+
+impl<P: Platform> Prober<P> {
+    pub(crate) fn new(platform: P, devices: Rc<Devices<P>>) -> Self {
+        Self { platform, devices }
+    }
+
     /// Probes writes and reads of a device's scratch block, and returns the worse result. The I/O bypasses the device
     /// queue and the metrics. Returns `None` if the device is detached or fails.
-    pub async fn probe_device(&self, id: Uuid) -> Option<ProbeResult> {
-        let Device { superblock, handle, is_volatile, .. } = self.devices.borrow().get(&id)?.clone();
+    pub async fn probe_device(&self, id: DeviceId) -> Option<ProbeResult> {
+        let Device { superblock, handle, is_volatile, .. } = self.devices.get(id)?;
         let block = superblock.layout.scratch_block();
         let core = (id.as_u128() % u128::from(self.platform.core_count())) as CoreId;
         let probe = self.platform.run_on(core, move |core| async move {

@@ -1,0 +1,106 @@
+//! Gives up on missing devices, so that their replicas are rebuilt on the rest of their pool (PROTOCOL R4).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::Instant;
+use ashlar_store::SegmentId;
+
+use crate::backup::Backups;
+use crate::devices::Devices;
+use crate::error::EngineError;
+use crate::ids::DeviceId;
+use crate::placement::Placement;
+use crate::platform::Platform;
+use crate::state::{DeviceState, LostReplicas, MetadataStore, Presence, StateError};
+
+/// Decides when a missing device is overdue, and reassigns its replicas.
+pub struct Rebuilds<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    devices: Rc<Devices<P>>,
+    placement: Rc<Placement>,
+    backups: Rc<Backups<P>>,
+    rebuild_after: Option<Duration>,
+    started: Instant,
+}
+
+impl<P: Platform> Rebuilds<P> {
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        devices: Rc<Devices<P>>,
+        placement: Rc<Placement>,
+        backups: Rc<Backups<P>>,
+        rebuild_after: Option<Duration>,
+    ) -> Self {
+        let started = platform.now();
+        Self { platform, metadata, devices, placement, backups, rebuild_after, started }
+    }
+
+    /// Returns the missing devices whose rebuild delay has expired or whose path now holds a different device.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn overdue_devices(&self) -> Result<Vec<DeviceId>, StateError> {
+        let is_overdue = |device: &DeviceState| {
+            let Presence::Missing { since_s } = device.presence else { return false };
+            let Some(delay) = self.rebuild_after else { return false };
+            // Also require enough uptime: during boot, the wall clock can jump and devices can appear late.
+            // A time in the future was taken from a wrong clock, and would otherwise delay the rebuild until then.
+            let has_expired = self.platform.unix_time_s().abs_diff(since_s) >= delay.as_secs()
+                && self.platform.now().since(self.started) >= delay;
+            has_expired || self.devices.device_at(&device.path).is_some()
+        };
+        Ok(self
+            .metadata
+            .state()?
+            .devices
+            .iter()
+            .filter(|(_, device)| is_overdue(device))
+            .map(|(id, _)| *id)
+            .collect())
+    }
+
+    /// Returns whether a device is missing, and will be rebuilt unless it returns within the rebuild delay.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub fn is_awaited(&self, device: DeviceId) -> Result<bool, StateError> {
+        let has_delay = self.rebuild_after.is_some();
+        Ok(has_delay && !self.devices.is_attached(device) && !self.overdue_devices()?.contains(&device))
+    }
+
+    /// Reassigns the `lost` replicas of a missing device to the rest of its pool. If that leaves nothing on the device,
+    /// it is marked permanently lost.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::DeviceInUse`] if the device has returned since the replicas were declared lost.
+    pub async fn rebuild_device(&self, device: DeviceId, lost: LostReplicas) -> Result<(), EngineError> {
+        let mut map = self.placement.lock().await;
+        if self.devices.is_attached(device) {
+            return Err(EngineError::DeviceInUse(device));
+        }
+        let usable = map.usable_devices();
+        let segments =
+            self.metadata.update(move |state| state.reassign_replicas(device, &lost, &usable)).await?;
+        let segments = segments.ok_or(EngineError::DeviceInUse(device))?;
+        // An import must know that the device is stale before its shards are created elsewhere (PROTOCOL R22). The
+        // updated state already allows that, so the lock must be held. Backup writes time out, which bounds the wait.
+        self.backups.wait_for_backup().await;
+        if self.metadata.state()?.devices.get(&device).is_some_and(|record| record.presence.is_removed()) {
+            tracing::warn!(%device, "marked missing device as lost; rebuilding its data within its pool");
+            map.remove_device(device);
+            self.devices.notify_changed();
+            return Ok(());
+        }
+        tracing::warn!(
+            %device, segments = segments.len(),
+            "rebuilding data of missing device within its pool, except for last in-sync replicas"
+        );
+        for (volume, index) in segments {
+            map.remove_segment_from_device(device, SegmentId { volume, index });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,62 @@
+//! Writes one backup to the catalog of one device.
+
+use std::error::Error;
+use std::time::Duration;
+
+use ashlar_store::device::{CatalogError, extend_catalog, read_catalog, write_catalog};
+use ashlar_store::format::CatalogHeader;
+
+use crate::data_core::CorePlatform as _;
+use crate::devices::Device;
+use crate::platform::Platform;
+use crate::state::backup_format::{capacity, with_mark};
+use crate::task::until;
+
+/// Timeout for writing a backup. A slower device will also fail its health probe.
+pub(super) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A write to a catalog.
+pub(super) enum Update {
+    /// Appends changes to the older slot.
+    Extend(CatalogHeader, Vec<u8>),
+    /// Writes the whole state.
+    Rewrite(Vec<u8>),
+    /// Marks the previous backup as outdated by this revision.
+    Mark(u64),
+}
+
+/// Writes to a catalog whose newest generation is `generation`, if that is known. Returns `None` after a timeout.
+pub(super) async fn write_update<P: Platform>(
+    platform: &P,
+    Device { superblock, handle, .. }: Device<P>,
+    generation: Option<u64>,
+    update: Update,
+) -> Option<Result<CatalogHeader, Box<dyn Error + Send + Sync>>> {
+    let write = platform.run_on(0, move |core| async move {
+        let world = core.world();
+        let disk = core.platform.open_disk(&handle)?;
+        let read = async || match read_catalog(world, &disk, &superblock).await {
+            Err(CatalogError::BothBad { .. }) => Ok((0, Vec::new())),
+            catalog => catalog.map(|catalog| (catalog.generation, catalog.bytes)),
+        };
+        let (generation, bytes) = match (update, generation) {
+            (Update::Extend(older, changes), _) => {
+                return Ok(extend_catalog(world, &disk, &superblock, older, &changes).await?);
+            }
+            (Update::Rewrite(backup), Some(generation)) => (generation, backup),
+            (Update::Rewrite(backup), None) => match read().await {
+                // Only a write heals unreadable slots. Both are written, since either may have a higher generation.
+                Err(CatalogError::Disk(_)) => {
+                    (write_catalog(world, &disk, &superblock, 0, &backup).await?.generation, backup)
+                }
+                found => (found?.0, backup),
+            },
+            (Update::Mark(revision), _) => {
+                let (generation, previous) = read().await?;
+                (generation, with_mark(&previous, revision, capacity(&superblock)))
+            }
+        };
+        Ok(write_catalog(world, &disk, &superblock, generation, &bytes).await?)
+    });
+    until(platform.sleep(WRITE_TIMEOUT), write).await?.ok()
+}

@@ -1,0 +1,253 @@
+//! Keeps the backup on every attached device up to date, and lets other tasks wait for it.
+
+use std::cell::{Cell, LazyCell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_io::sync::Notify;
+use ashlar_io::{BLOCK_BYTES, Bug, Instant};
+use ashlar_store::format::CatalogHeader;
+use ashlar_store::format::catalog::CatalogTooLarge;
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all};
+
+use super::catalog::{Update, WRITE_TIMEOUT, write_update};
+use crate::devices::{Device, Devices};
+use crate::error::EngineError;
+use crate::ids::DeviceId;
+use crate::platform::Platform;
+use crate::state::backup_format::{capacity, compress, encode_changes};
+use crate::state::{MetadataStore, State};
+use crate::task::until;
+
+/// Minimum delay between backups that no task waits for, to batch changes.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+
+/// After a backup, wait this multiple of its duration, so that a large state does not starve other work.
+const IDLE_FACTOR: u32 = 9;
+
+/// Age at which a slot is rewritten instead of extended, which repairs any damage to it.
+const EXTEND_FOR: Duration = Duration::from_mins(10);
+
+/// What the devices have of a revision of the node state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupCoverage {
+    /// A restore would include the revision, or the node has no attached device.
+    Complete,
+    /// The state is too large. A restore would be refused as outdated.
+    MarkOnly,
+}
+
+/// A write of the whole state to a slot.
+#[derive(Clone, Copy)]
+struct Rewrite {
+    at: Instant,
+    bytes: u64,
+}
+
+/// What this process has written to one slot of a catalog.
+#[derive(Clone)]
+struct SlotContents {
+    state: Arc<State>,
+    header: CatalogHeader,
+    rewritten: Rewrite,
+}
+
+impl SlotContents {
+    /// Returns the update that appends the changes up to `state`, unless it is time for a rewrite.
+    fn extension(&self, state: &State, capacity: u64, now: Instant) -> Option<Update> {
+        let changes = encode_changes(&self.state, state).ok()?;
+
+        let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
+        (total <= capacity.min(2 * self.rewritten.bytes) && now.since(self.rewritten.at) < EXTEND_FOR)
+            .then_some(Update::Extend(self.header, changes))
+    }
+}
+
+/// The result of the last write to a device's catalog.
+#[derive(Clone)]
+enum LastWrite {
+    /// A slot is `None` if it has a mark or is unknown.
+    Succeeded {
+        revision: u64,
+        newer: Option<SlotContents>,
+        older: Option<SlotContents>,
+    },
+    Failed,
+}
+
+/// The backups of the node state. Progress is counted in revisions of that state.
+pub struct Backups<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    devices: Rc<Devices<P>>,
+    /// The last revision whose writes have all succeeded, failed or timed out.
+    attempted: Cell<u64>,
+    /// The last revision that any device has stored.
+    stored: Cell<u64>,
+    /// The last revision for which any device has stored a mark.
+    marked: Cell<u64>,
+    finished: Notify,
+    /// Notified by tasks that wait for a backup.
+    wanted: Notify,
+    /// The devices whose catalog was too small for the last backup.
+    overflows: RefCell<BTreeMap<DeviceId, CatalogTooLarge>>,
+}
+
+impl<P: Platform> Backups<P> {
+    pub(crate) fn new(platform: P, metadata: MetadataStore, devices: Rc<Devices<P>>) -> Self {
+        Self {
+            platform,
+            metadata,
+            devices,
+            attempted: Cell::new(0),
+            stored: Cell::new(0),
+            marked: Cell::new(0),
+            finished: Notify::new(),
+            wanted: Notify::new(),
+            overflows: RefCell::default(),
+        }
+    }
+
+    /// Checks that the state fits the catalogs of all attached devices.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::BackupTooLarge`].
+    pub fn check_backup_size(&self) -> Result<(), EngineError> {
+        let overflows = self.overflows.borrow();
+        let first = overflows.iter().find(|(id, _)| self.devices.is_attached(**id));
+        first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
+    }
+
+    /// Waits until the current state has been written to the devices, or the attempt has failed.
+    pub async fn wait_for_backup(&self) {
+        if let Ok(state) = self.metadata.state() {
+            self.wait_for_attempt(state.revision).await;
+        }
+    }
+
+    /// Waits until a restore can no longer silently miss `revision` of the node state. One device suffices, because a
+    /// restore reads all of them.
+    ///
+    /// # Errors
+    /// Fails with [`EngineError::BackupFailed`] if the write failed on every attached device.
+    pub async fn require_backup(&self, revision: u64) -> Result<BackupCoverage, EngineError> {
+        self.wait_for_attempt(revision).await;
+        if self.stored.get().max(self.marked.get()) < revision {
+            // A device may have been attached since that attempt.
+            self.wait_for_backup().await;
+        }
+        if self.stored.get() >= revision
+            || self.devices.attached().is_empty()
+            || self.platform.bug(Bug::SnapshotWithoutBackup)
+        {
+            Ok(BackupCoverage::Complete)
+        } else if self.marked.get() >= revision {
+            Ok(BackupCoverage::MarkOnly)
+        } else {
+            Err(EngineError::BackupFailed)
+        }
+    }
+
+    async fn wait_for_attempt(&self, revision: u64) {
+        while self.attempted.get() < revision {
+            self.wanted.notify_one();
+            self.finished.notified().await;
+        }
+    }
+
+    /// Keeps the backup on every attached device up to date.
+    pub(crate) async fn run(self: Rc<Self>) {
+        let platform = &self.platform;
+
+        let mut written: BTreeMap<DeviceId, LastWrite> = BTreeMap::new();
+        while let Ok(state) = self.metadata.state() {
+            let start = platform.now();
+            written.retain(|id, _| self.devices.is_attached(*id));
+            let is_outdated = |device: &&Device<P>| match written.get(&device.id()) {
+                Some(LastWrite::Succeeded { revision, .. }) => *revision != state.revision,
+                Some(LastWrite::Failed) | None => true,
+            };
+            let outdated: Vec<_> = self.devices.attached().values().filter(is_outdated).cloned().collect();
+            let json = LazyCell::new(|| serde_json::to_vec(&state).ok());
+            let compressed = LazyCell::new(|| json.as_deref().map(compress));
+            let encode = |capacity| match json.as_ref()? {
+                json if json.len() as u64 <= capacity => Some(json.clone()),
+                _ => compressed.clone(),
+            };
+            let writes = outdated.into_iter().map(async |device| {
+                let id = device.id();
+                let last = written.get(&id).cloned();
+                (id, self.back_up(device, last, &state, &encode).await.unwrap_or(LastWrite::Failed))
+            });
+            let results = join_all(writes).await;
+            written.extend(results);
+            self.attempted.set(state.revision);
+            self.finished.notify_all();
+            let elapsed = platform.now().since(start);
+            // A snapshot or takeover that waits (SNAPSHOTS A1) shortens the pause, but leaves time for other work.
+            let wanted = join(platform.sleep(elapsed.min(BATCH_DELAY)), self.wanted.notified());
+            until(
+                wanted.map(drop),
+                platform.sleep((elapsed * IDLE_FACTOR).clamp(BATCH_DELAY, WRITE_TIMEOUT)),
+            )
+            .await;
+        }
+    }
+
+    /// Writes `state` to one device. `encode` returns the whole state, compressed if it exceeds the given capacity.
+    /// Returns `None` if the write fails.
+    async fn back_up(
+        &self,
+        device: Device<P>,
+        last: Option<LastWrite>,
+        state: &Arc<State>,
+        encode: impl Fn(u64) -> Option<Vec<u8>>,
+    ) -> Option<LastWrite> {
+        let id = device.id();
+        let capacity = capacity(&device.superblock);
+        let revision = state.revision;
+        let now = self.platform.now();
+        let has_failed = matches!(last, Some(LastWrite::Failed));
+        let (newer, older) = match last {
+            Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
+            Some(LastWrite::Failed) | None => (None, None),
+        };
+        let (update, rewritten) = if let Some(older) = older
+            && let Some(extension) = older.extension(state, capacity, now)
+        {
+            (extension, older.rewritten)
+        } else {
+            let backup = encode(capacity)?;
+            let bytes = backup.len() as u64;
+            let update = if bytes > capacity { Update::Mark(revision) } else { Update::Rewrite(backup) };
+            (update, Rewrite { at: now, bytes })
+        };
+        let is_mark = matches!(update, Update::Mark(_));
+        if is_mark {
+            self.overflows.borrow_mut().insert(id, CatalogTooLarge { bytes: rewritten.bytes, capacity });
+        } else {
+            self.overflows.borrow_mut().remove(&id);
+        }
+        let generation = newer.as_ref().map(|newer| newer.header.generation);
+        match write_update(&self.platform, device, generation, update).await? {
+            Ok(_) if is_mark => {
+                self.marked.set(revision);
+                Some(LastWrite::Succeeded { revision, newer: None, older: None })
+            }
+            Ok(header) => {
+                self.stored.set(revision);
+                let contents = SlotContents { state: Arc::clone(state), header, rewritten };
+                Some(LastWrite::Succeeded { revision, newer: Some(contents), older: newer })
+            }
+            Err(error) => {
+                if !has_failed {
+                    tracing::warn!(device = %id, %error, "failed to back up node state to device");
+                }
+                None
+            }
+        }
+    }
+}

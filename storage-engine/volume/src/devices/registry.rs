@@ -1,0 +1,149 @@
+//! The attached devices, and the faults of those that could not be attached.
+
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use ashlar_io::DriveInfo;
+use ashlar_io::sync::Notify;
+use ashlar_store::format::Superblock;
+
+use crate::ids::DeviceId;
+use crate::platform::{DeviceOf, Platform};
+use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
+
+/// A locked device of this node.
+#[derive(Clone)]
+pub(crate) struct Device<P: Platform> {
+    pub(crate) superblock: Superblock,
+    pub(crate) path: PathBuf,
+    pub(crate) is_volatile: bool,
+    /// See [`Devices::cache_id`].
+    pub(crate) cache_id: Option<String>,
+    /// The latest report of the drive, if it gives any.
+    pub(crate) drive: Option<DriveInfo>,
+    pub(crate) handle: DeviceOf<P>,
+}
+
+impl<P: Platform> Device<P> {
+    pub(crate) fn id(&self) -> DeviceId {
+        self.superblock.device.0
+    }
+
+    /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.
+    pub(crate) fn record_drive(&mut self, drive: DriveInfo) {
+        let warnings = |drive: &DriveInfo| drive.smart.map(|smart| smart.warnings()).unwrap_or_default();
+        let new = warnings(&drive);
+        if !new.is_empty() && self.drive.as_ref().is_none_or(|before| warnings(before) != new) {
+            tracing::warn!(
+                device = %self.id(), serial = drive.serial, warnings = new.join("; "),
+                "drive reports a problem"
+            );
+        }
+        if drive.smart.is_some_and(|smart| smart.has_failed_backup()) {
+            self.is_volatile = true;
+            self.cache_id = None;
+        }
+        self.drive = Some(drive);
+    }
+}
+
+/// The in-memory record of a node's devices. Performs no I/O.
+pub struct Devices<P: Platform> {
+    attached: RefCell<BTreeMap<DeviceId, Device<P>>>,
+    /// Errors of devices that are present but failed to open.
+    faults: RefCell<BTreeMap<DeviceId, String>>,
+    changed: Notify,
+}
+
+impl<P: Platform> Devices<P> {
+    pub(crate) fn new() -> Self {
+        Self { attached: RefCell::default(), faults: RefCell::default(), changed: Notify::new() }
+    }
+
+    pub fn is_attached(&self, device: DeviceId) -> bool {
+        self.attached.borrow().contains_key(&device)
+    }
+
+    /// Returns the ID of the attached device at `path`.
+    pub fn device_at(&self, path: &Path) -> Option<DeviceId> {
+        self.attached.borrow().values().find(|device| device.path == path).map(Device::id)
+    }
+
+    /// Returns the [`Platform::cache_id`] that a device had when it was attached, or `None` if it is not attached. The
+    /// ID of a device without a volatile write cache never changes.
+    pub fn cache_id(&self, device: DeviceId) -> Option<String> {
+        self.attached.borrow().get(&device)?.cache_id.clone()
+    }
+
+    /// Returns the attached devices whose drives report a defect.
+    pub fn failing_devices(&self) -> Vec<DeviceId> {
+        let is_failing = |device: &&Device<P>| {
+            let smart = device.drive.as_ref().and_then(|drive| drive.smart);
+            smart.is_some_and(|smart| smart.is_failing())
+        };
+        self.attached.borrow().values().filter(is_failing).map(Device::id).collect()
+    }
+
+    /// Returns the usable capacity of an attached device in bytes.
+    pub fn device_capacity(&self, device: DeviceId) -> Option<u64> {
+        let layout = self.attached.borrow().get(&device)?.superblock.layout;
+        Some(u64::from(layout.slabs()) * u64::from(layout.extents_per_slab()) * EXTENT_BYTES)
+    }
+
+    /// Returns the bytes that can be provisioned, and then written, on the attached ones of `devices` (PROTOCOL V5).
+    pub fn pool_capacity(&self, devices: impl Iterator<Item = DeviceId>) -> u64 {
+        let attached = self.attached.borrow();
+        let writable =
+            devices.filter_map(|id| Some(DeviceSpace::new(&attached.get(&id)?.superblock).writable()));
+        pool_capacity(&Vec::from_iter(writable)) * EXTENT_BYTES
+    }
+
+    /// Waits until a device has been attached, detached or removed since the last call. Supports one waiter.
+    pub async fn devices_changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Wakes [`Self::devices_changed`].
+    pub(crate) fn notify_changed(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Returns a copy of an attached device, which keeps it locked until the copy is dropped.
+    pub(crate) fn get(&self, device: DeviceId) -> Option<Device<P>> {
+        self.attached.borrow().get(&device).cloned()
+    }
+
+    /// Borrows the attached devices. The borrow must end before the next await.
+    pub(crate) fn attached(&self) -> Ref<'_, BTreeMap<DeviceId, Device<P>>> {
+        self.attached.borrow()
+    }
+
+    /// Records a device whose lanes have been opened.
+    pub(crate) fn insert(&self, device: Device<P>) {
+        self.faults.borrow_mut().remove(&device.id());
+        self.attached.borrow_mut().insert(device.id(), device);
+    }
+
+    /// Changes a device, unless it has been detached.
+    pub(crate) fn update(&self, device: DeviceId, change: impl FnOnce(&mut Device<P>)) {
+        if let Some(device) = self.attached.borrow_mut().get_mut(&device) {
+            change(device);
+        }
+    }
+
+    /// Forgets a device and its fault. Returns its path if it was attached.
+    pub(crate) fn remove(&self, device: DeviceId) -> Option<PathBuf> {
+        self.faults.borrow_mut().remove(&device);
+        self.attached.borrow_mut().remove(&device).map(|device| device.path)
+    }
+
+    /// Returns why the last attempt to open a device's lanes has failed, if it has.
+    pub(crate) fn fault(&self, device: DeviceId) -> Option<String> {
+        self.faults.borrow().get(&device).cloned()
+    }
+
+    pub(crate) fn record_fault(&self, device: DeviceId, reason: String) {
+        self.faults.borrow_mut().insert(device, reason);
+    }
+}

@@ -1,0 +1,141 @@
+//! Attaches and detaches devices, under the placement lock.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_store::format::Root;
+
+use super::recovery::Recovery;
+use crate::devices::{ClaimRules, Device, Devices, Pools};
+use crate::error::EngineError;
+use crate::ids::{DeviceId, LaneId, LaneIndex};
+use crate::lanes::{Lanes, OpenedLanes};
+use crate::placement::{DeviceCapacity, Placement, PlacementMap};
+use crate::platform::{CoreStopped, Platform};
+use crate::space::DeviceSpace;
+use crate::state::{DeviceState, MetadataStore, Presence};
+use crate::task::until;
+
+/// How long devices that are to be attached wait for the placement lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Keeps the lanes, the placement map, the device registry and the node state in agreement about each device.
+pub(crate) struct Attacher<P: Platform> {
+    platform: P,
+    metadata: MetadataStore,
+    pools: Rc<Pools>,
+    devices: Rc<Devices<P>>,
+    placement: Rc<Placement>,
+    lanes: Rc<Lanes<P>>,
+    recovery: Recovery<P>,
+}
+
+impl<P: Platform> Attacher<P> {
+    pub(crate) fn new(
+        platform: P,
+        metadata: MetadataStore,
+        pools: Rc<Pools>,
+        devices: Rc<Devices<P>>,
+        placement: Rc<Placement>,
+        lanes: Rc<Lanes<P>>,
+        recovery: Recovery<P>,
+    ) -> Self {
+        Self { platform, metadata, pools, devices, placement, lanes, recovery }
+    }
+
+    pub(crate) async fn detach_device(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
+        // Stop the lanes before locking, because the lock holder may be blocked on this device.
+        self.lanes.stop(device, reason.clone()).await?;
+        let mut map = self.placement.lock().await;
+        map.detach(device);
+        self.devices.remove(device);
+        self.devices.notify_changed();
+        self.lanes.close(device, reason).await?;
+        map.record_lanes_changed();
+        self.lanes.update_budgets(&mut map).await
+    }
+
+    /// Opens the lanes of `devices`, and persists which devices are present and missing.
+    pub(crate) async fn attach_devices(&self, mut devices: Vec<Device<P>>) -> Result<(), EngineError> {
+        // Only hotplug can release a lock holder that is blocked on a hung device, so a poll must not wait for the
+        // lock.
+        let mut map = match self.placement.try_lock() {
+            Some(map) => map,
+            None if devices.is_empty() => return Ok(()),
+            None => until(self.platform.sleep(LOCK_TIMEOUT), self.placement.lock())
+                .await
+                .ok_or(EngineError::Busy)?,
+        };
+        // A device may have been marked lost, or its pool released, since it was opened.
+        let ClaimRules { pools, removed, .. } = self.pools.claim_rules()?;
+        devices.retain(|device| pools.contains(&device.superblock.pool));
+        devices.retain(|device| !removed.contains(&device.id()) && !self.devices.is_attached(device.id()));
+        if !devices.is_empty() {
+            self.recover_devices(devices, &mut map).await?;
+        }
+        let record = |device: &Device<P>| DeviceState {
+            pool: device.superblock.pool,
+            path: device.path.clone(),
+            is_volatile: device.is_volatile,
+            presence: Presence::Present,
+        };
+        let attached: BTreeMap<_, _> =
+            self.devices.attached().iter().map(|(id, device)| (*id, record(device))).collect();
+        let state = self.metadata.state()?;
+        let now_s = self.platform.unix_time_s();
+        if !state.devices.iter().filter(|(_, device)| device.presence == Presence::Present).eq(&attached) {
+            self.metadata.update(move |state| state.set_attached(attached, now_s)).await?;
+            self.devices.notify_changed();
+        }
+        Ok(())
+    }
+
+    /// Recovers all lanes of `devices` in parallel, and attaches the devices that are usable.
+    async fn recover_devices(
+        &self,
+        mut devices: Vec<Device<P>>,
+        map: &mut PlacementMap,
+    ) -> Result<(), EngineError> {
+        // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
+        devices.sort_by_key(|device| device.superblock.pool);
+        let opened = self.lanes.open(&devices).await;
+        for (device, opened) in devices.into_iter().zip(opened) {
+            let id = device.id();
+            match opened? {
+                Ok(lanes) => {
+                    record_lanes(map, &device, lanes);
+                    self.devices.insert(device);
+                    self.recovery.recover_device(map, id).await?;
+                }
+                Err(error) => {
+                    let reason = error.to_string();
+                    // The device's contents are unknown. A later poll retries, because the cause may be transient.
+                    tracing::error!(device = %id, path = %device.path.display(), reason, "failed to open device");
+                    self.devices.record_fault(id, reason.clone());
+                    self.lanes.abandon(id, reason).await?;
+                }
+            }
+        }
+        self.recovery.finish(map).await?;
+        map.record_lanes_changed();
+        Ok(self.lanes.update_budgets(map).await?)
+    }
+}
+
+/// Adds a device and the shards that were found on it to `map`.
+fn record_lanes<P: Platform>(map: &mut PlacementMap, device: &Device<P>, lanes: OpenedLanes) {
+    let superblock = &device.superblock;
+    let capacity = DeviceCapacity {
+        pool: superblock.pool,
+        lane_cores: lanes.cores,
+        space: DeviceSpace::new(superblock),
+        shards_max: Root::shards_max(&superblock.layout),
+    };
+    map.attach(device.id(), capacity);
+    for (index, shards) in LaneIndex::all().zip(lanes.shards) {
+        for (shard, stage) in shards {
+            map.record_stage(shard, LaneId { device: device.id(), index }, stage);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Polls for devices that have failed, returned or are new, and warns about those that are nearly full.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{BLOCK_BYTES, Instant};
+use futures_util::future::join_all;
+
+use super::attacher::Attacher;
+use crate::devices::{Device, Devices, Discovery, ScanScope};
+use crate::error::EngineError;
+use crate::ids::DeviceId;
+use crate::lanes::Lanes;
+use crate::placement::Placement;
+use crate::platform::Platform;
+use crate::status::StatusReporter;
+
+/// Interval between device checks. Together with the probe timeout, this detects a dead device within 5 s.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of polls between scans of all block devices, and between queries of the drives' health.
+const POLLS_PER_FULL_SCAN: u64 = 10;
+
+/// Maximum backoff before reattaching a device that keeps failing.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// Usage threshold for the nearly-full warning.
+const NEARLY_FULL_PERCENT: u64 = 90;
+
+/// The time for which a failed device is left alone.
+struct Backoff {
+    since: Instant,
+    delay: Duration,
+}
+
+/// The hotplug task.
+pub(crate) struct DevicePoller<P: Platform> {
+    platform: P,
+    devices: Rc<Devices<P>>,
+    discovery: Rc<Discovery<P>>,
+    placement: Rc<Placement>,
+    lanes: Rc<Lanes<P>>,
+    attacher: Rc<Attacher<P>>,
+    reporter: Rc<StatusReporter<P>>,
+    /// The last error logged for each unusable path.
+    logged: BTreeMap<PathBuf, String>,
+    backoff: BTreeMap<DeviceId, Backoff>,
+    /// Devices for which the nearly-full warning has been logged.
+    nearly_full: BTreeSet<String>,
+}
+
+impl<P: Platform> DevicePoller<P> {
+    pub(crate) fn new(
+        platform: P,
+        devices: Rc<Devices<P>>,
+        discovery: Rc<Discovery<P>>,
+        placement: Rc<Placement>,
+        lanes: Rc<Lanes<P>>,
+        attacher: Rc<Attacher<P>>,
+        reporter: Rc<StatusReporter<P>>,
+    ) -> Self {
+        Self {
+            platform,
+            devices,
+            discovery,
+            placement,
+            lanes,
+            attacher,
+            reporter,
+            logged: BTreeMap::new(),
+            backoff: BTreeMap::new(),
+            nearly_full: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        for poll in 1_u64.. {
+            self.platform.tick(POLL_INTERVAL).await;
+            let scope = if poll % POLLS_PER_FULL_SCAN == 0 {
+                ScanScope::AllBlockDevices
+            } else {
+                ScanScope::KnownPaths
+            };
+            // Fails only at shutdown or if the metadata store cannot write, which it logs. The next poll catches up.
+            let _ = self.poll(scope).await;
+        }
+    }
+
+    async fn poll(&mut self, scope: ScanScope) -> Result<(), EngineError> {
+        for failed in self.detach_failed().await {
+            self.back_off(failed, self.platform.now());
+        }
+        self.attach_found(scope).await?;
+        if scope == ScanScope::AllBlockDevices {
+            self.query_drives().await;
+            if let Some(mut map) = self.placement.try_lock() {
+                self.lanes.update_budgets(&mut map).await?;
+            }
+            self.warn_if_nearly_full().await?;
+        }
+        Ok(())
+    }
+
+    fn back_off(&mut self, device: DeviceId, now: Instant) {
+        let delay = self.backoff.get(&device).map_or(POLL_INTERVAL, |last| (last.delay * 2).min(BACKOFF_MAX));
+        self.backoff.insert(device, Backoff { since: now, delay });
+    }
+
+    /// Checks all attached devices. Returns those that have failed and are now detached.
+    async fn detach_failed(&self) -> Vec<DeviceId> {
+        let devices = Vec::from_iter(self.devices.attached().values().cloned());
+        // Detach concurrently: the holder of the placement lock may be blocked on any of the failed devices.
+        let checks = devices.into_iter().map(|device| async move {
+            let id = device.id();
+            let reason = self.check_device(&device).await?;
+            tracing::error!(device = %id, path = %device.path.display(), reason, "device failed; detaching it");
+            self.attacher.detach_device(id, reason).await.ok()?;
+            Some(id)
+        });
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the reason if a device has disappeared, shrunk, failed or stopped responding.
+    async fn check_device(&self, device: &Device<P>) -> Option<String> {
+        let id = device.id();
+        let expected = device.superblock.layout.device_blocks() * BLOCK_BYTES as u64;
+        match self.platform.device_bytes(&device.handle).await {
+            Ok(0) => Some("device was unplugged or truncated".to_owned()),
+            Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
+            Ok(_) => {
+                let probes =
+                    self.platform.on_all_cores(move |core| async move { core.probe(id).await }).await.ok()?;
+                let reason = probes.into_iter().flatten().next()?;
+                // A device that was removed meanwhile has stopped lanes, but has not failed.
+                self.devices.is_attached(id).then_some(reason)
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    }
+
+    async fn attach_found(&mut self, scope: ScanScope) -> Result<(), EngineError> {
+        let now = self.platform.now();
+        let skip = self.backoff.iter().filter(|(_, backoff)| now.since(backoff.since) < backoff.delay);
+        let skip = skip.map(|(id, _)| *id).collect();
+        let found = self.discovery.rescan(scope, &skip, &mut self.logged).await?;
+        let ids = Vec::from_iter(found.iter().map(Device::id));
+        self.attacher.attach_devices(found).await?;
+        for id in ids {
+            if !self.devices.is_attached(id) {
+                self.back_off(id, now);
+            }
+        }
+        Ok(())
+    }
+
+    async fn query_drives(&self) {
+        let devices = Vec::from_iter(self.devices.attached().values().cloned());
+        let queries = devices.iter().map(|device| self.platform.drive_info(&device.handle));
+        for (device, drive) in devices.iter().zip(join_all(queries).await) {
+            if let Some(drive) = drive {
+                self.devices.update(device.id(), |device| device.record_drive(drive));
+            }
+        }
+    }
+
+    async fn warn_if_nearly_full(&mut self) -> Result<(), EngineError> {
+        for device in self.reporter.device_statuses().await? {
+            let capacity = device.used_bytes + device.free_bytes;
+            let free_bytes = device.free_bytes;
+            if device.used_bytes < capacity / 100 * NEARLY_FULL_PERCENT {
+                self.nearly_full.remove(&device.id);
+            } else if capacity > 0 && self.nearly_full.insert(device.id.clone()) {
+                tracing::warn!(device = device.id, pool = %device.pool, free_bytes, "device is nearly full");
+            }
+        }
+        Ok(())
+    }
+}

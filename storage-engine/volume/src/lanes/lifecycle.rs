@@ -1,0 +1,159 @@
+//! Opens and closes the lanes of devices, and keeps their shares of the node's memory up to date.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_store::ShardId;
+use ashlar_store::lane::{LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap};
+use ashlar_store::qos::BackgroundShare;
+use futures_util::future::join_all;
+
+use super::broadcast::stop_lanes;
+use super::budgets;
+use super::journal_positions::PositionRecorder;
+use crate::data_core::CorePlatform as _;
+use crate::devices::Device;
+use crate::ids::{CoreId, DeviceId, LaneId, LaneIndex};
+use crate::placement::{PlacementMap, measure_space};
+use crate::platform::{CoreStopped, Platform};
+
+/// Why the lanes of a device could not be opened.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AttachError {
+    #[error(transparent)]
+    Open(#[from] std::io::Error),
+    #[error(transparent)]
+    Slabs(#[from] LaneError),
+    #[error("failed to open lane {0}: {1}")]
+    Lane(LaneIndex, OpenError),
+}
+
+/// The open lanes of one device. Both vectors are indexed by lane.
+pub(crate) struct OpenedLanes {
+    pub(crate) cores: Vec<CoreId>,
+    pub(crate) shards: Vec<Vec<(ShardId, ShardStage)>>,
+}
+
+/// Runs the lanes of the attached devices on the data cores.
+pub struct Lanes<P: Platform> {
+    platform: P,
+    positions: Rc<PositionRecorder<P>>,
+    index_bytes: Option<u64>,
+}
+
+impl<P: Platform> Lanes<P> {
+    pub(crate) fn new(platform: P, positions: Rc<PositionRecorder<P>>, index_bytes: Option<u64>) -> Self {
+        Self { platform, positions, index_bytes }
+    }
+
+    /// Returns the memory that the snapshot indexes of all lanes may use together, in bytes.
+    pub fn index_limit_bytes(&self) -> u64 {
+        self.index_bytes.unwrap_or(self.platform.cache_bytes() / 2)
+    }
+
+    /// Recovers all lanes of `devices` in parallel, and returns the results in the same order. A device that fails must
+    /// be passed to [`Self::abandon`].
+    pub(crate) async fn open(
+        &self,
+        devices: &[Device<P>],
+    ) -> Vec<Result<Result<OpenedLanes, AttachError>, CoreStopped>> {
+        let allocator = self.platform.core_allocator();
+        let assign = |device: &Device<P>| {
+            let numa_node = self.platform.numa_node(&device.handle);
+            (0..device.superblock.layout.lanes())
+                .map(|_| allocator.assign_lane(device.id(), numa_node))
+                .collect()
+        };
+        let cores: Vec<Vec<CoreId>> = devices.iter().map(assign).collect();
+        let lanes = allocator.lane_counts().into_iter().sum();
+        let config = budgets::initial_config(self.platform.cache_bytes(), self.index_limit_bytes(), lanes);
+        join_all(devices.iter().zip(cores).map(|(device, cores)| self.open_device(device, cores, config)))
+            .await
+    }
+
+    /// Opens each lane of a device on its core. The inner error is the first fault.
+    async fn open_device(
+        &self,
+        device: &Device<P>,
+        cores: Vec<CoreId>,
+        config: LaneConfig,
+    ) -> Result<Result<OpenedLanes, AttachError>, CoreStopped> {
+        let superblock = &device.superblock;
+        let handle = device.handle.clone();
+        let id = superblock.device;
+        let layout = superblock.layout;
+        let first_core = *cores.first().expect("a valid layout has at least one lane");
+        let slabs = self.platform.run_on(first_core, move |core| async move {
+            let disk = core.platform.open_disk(&handle)?;
+            Ok(SlabMap::read(core.world(), &disk, id, &layout).await?)
+        });
+        let slabs = match slabs.await? {
+            Ok(slabs) => Arc::new(slabs),
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let config = LaneConfig { non_atomic_writes: superblock.non_atomic_writes, ..config };
+        let opening = LaneIndex::all().zip(&cores).map(|(index, core)| {
+            let handle = device.handle.clone();
+            let slabs = Arc::clone(&slabs);
+            let config = LaneConfig {
+                reached: self.positions.reached(LaneId { device: device.id(), index }),
+                ..config
+            };
+            let location = LaneLocation { device: id, layout, lane: index.0 };
+            self.platform.run_on(*core, move |core| async move {
+                let opened = core.open_lane(handle, location, slabs, config).await;
+                opened.map_err(|error| AttachError::Lane(index, error))
+            })
+        });
+        let shards: Result<Result<_, _>, _> = join_all(opening).await.into_iter().collect();
+        Ok(shards?.map(|shards| OpenedLanes { cores, shards }))
+    }
+
+    /// Drops those lanes that did open on a device that has failed to open.
+    pub(crate) async fn abandon(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
+        stop_lanes(&self.platform, device, reason.clone()).await?;
+        self.platform.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await?;
+        self.platform.core_allocator().release_lanes(device);
+        Ok(())
+    }
+
+    /// Stops the lanes of an attached device, and notes their final journal positions.
+    pub(crate) async fn stop(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
+        stop_lanes(&self.platform, device, reason).await?;
+        self.positions.update().await
+    }
+
+    /// Drops the lanes after [`Self::stop`], and starts evicting their replicas.
+    pub(crate) async fn close(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
+        self.platform.core_allocator().release_lanes(device);
+        self.platform
+            .on_all_cores(move |core| async move { core.detach_device(device, &reason) })
+            .await
+            .map(drop)
+    }
+
+    /// Measures the usage of all lanes and resizes their caches. Runs when devices change, and periodically.
+    pub(crate) async fn update_budgets(&self, map: &mut PlacementMap) -> Result<(), CoreStopped> {
+        self.platform.lanes_changed();
+        let used = measure_space(&self.platform, map).await?;
+        let indexes = self.platform.on_all_cores(|core| async move { core.index_sizes() }).await?;
+        let indexes = indexes.into_iter().flatten().collect();
+        let cache_pages = Arc::new(budgets::divide_cache(self.platform.cache_bytes(), &used));
+        let index_bytes = Arc::new(budgets::divide_index(self.index_limit_bytes(), &indexes));
+        self.platform
+            .on_all_cores(|core| async move { core.resize_caches(&cache_pages, &index_bytes) })
+            .await
+            .map(drop)
+    }
+
+    /// Sets the share of background I/O on the devices that are attached now.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn set_background_share(&self, share: BackgroundShare) -> Result<(), CoreStopped> {
+        self.platform
+            .on_all_cores(move |core| async move { core.set_background_share(share) })
+            .await
+            .map(drop)
+    }
+}

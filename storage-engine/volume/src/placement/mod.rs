@@ -1,0 +1,19 @@
+//! Where the shards of a node are, and how much space they use and may grow to.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `lock` | exclusive access to the map |
+//! | `map` | assigning shards to lanes |
+//! | `usage` | measuring the lanes and their shards |
+//! | `shared_space` | the limit on volumes with thin snapshots |
+
+mod lock;
+mod map;
+mod shared_space;
+mod usage;
+
+pub use lock::Placement;
+pub use map::Clones;
+pub(crate) use map::{DeviceCapacity, LinkedReplica, PlacementMap, Remnant};
+pub use shared_space::{SharedSpace, SharedUsage, SharingPolicy, VolumeSet};
+pub(crate) use usage::{SizesVersion, measure_space, shard_sizes, sizes_version};
