@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::core_allocator::{CoreAllocator, NumaNode};
-use crate::data_core::{CorePlatform, DataCore};
+use crate::data_core::{CoreCalls, CorePlatform, DataCore};
 use crate::ids::CoreId;
 
 /// The locked device type of a platform.
@@ -27,7 +27,7 @@ pub struct CoreStopped(pub CoreId);
 /// See the [module documentation](self). All methods are called on one thread.
 pub trait Platform: Clone + 'static {
     /// The environment of each data core.
-    type Core: CorePlatform;
+    type Core: CoreCalls;
 
     /// Returns the number of data cores, which is at least 1.
     fn core_count(&self) -> CoreId;

@@ -14,7 +14,7 @@ use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
-use ashlar_volume::data_core::{CoreId, CorePlatform, DataCore, OperationCounts};
+use ashlar_volume::data_core::{CoreCalls, CoreId, CorePlatform, DataCore, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
@@ -70,20 +70,6 @@ impl CorePlatform for SimCore {
         self.cores.borrow().len() as CoreId
     }
 
-    fn call<T, F, Fut>(
-        &self,
-        core: CoreId,
-        task: F,
-    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        let state = Weak::clone(&self.cores.borrow()[usize::from(core)]);
-        self.queues.call((self.id, core), async move { Some(task(state.upgrade()?).await) })
-    }
-
     fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
         Ok(self.node.drives.borrow()[*index].device.open_locked(lock))
     }
@@ -96,6 +82,22 @@ impl CorePlatform for SimCore {
 
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {
         CoreDialer(self.node.network.dialer(self.node.machine, &self.node.world, address.port().into()), key)
+    }
+}
+
+impl CoreCalls for SimCore {
+    fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let state = Weak::clone(&self.cores.borrow()[usize::from(core)]);
+        self.queues.call((self.id, core), async move { Some(task(state.upgrade()?).await) })
     }
 }
 

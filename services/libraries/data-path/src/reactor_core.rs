@@ -13,7 +13,7 @@ use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_replication::remote::{Identity, Session};
 use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
-    CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
+    CoreCalls, CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
 };
 use futures_util::future::{FutureExt as _, OptionFuture};
 
@@ -60,20 +60,6 @@ impl CorePlatform for ReactorCore {
         ashlar_reactor::core_count() as u16
     }
 
-    fn call<T, F, Fut>(
-        &self,
-        core: u16,
-        task: F,
-    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static,
-    {
-        let start = move || OptionFuture::from(current_core().map(task));
-        ashlar_reactor::call(CoreId(core), start).map(|result| result.ok()?)
-    }
-
     fn open_disk(&self, device: &AnyDevice) -> io::Result<AnyDisk> {
         device.open()
     }
@@ -103,6 +89,22 @@ impl CorePlatform for ReactorCore {
             failed,
         };
         disk.counts().into_iter().map(convert).collect()
+    }
+}
+
+impl CoreCalls for ReactorCore {
+    fn call<T, F, Fut>(
+        &self,
+        core: u16,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        let start = move || OptionFuture::from(current_core().map(task));
+        ashlar_reactor::call(CoreId(core), start).map(|result| result.ok()?)
     }
 }
 

@@ -6,8 +6,8 @@ use ashlar_io::{BLOCK_BYTES, DiskOperation, World};
 use ashlar_replication::remote::SessionActivity;
 use uuid::Uuid;
 
-use super::platform::{CorePlatform, OperationCounts};
-use super::state::{Baseline, DataCore};
+use super::platform::OperationCounts;
+use super::state::{Baseline, CoreCalls, DataCore};
 
 /// A flush may take this many times as long as a write before it is suspicious.
 const FLUSH_WEIGHT: u64 = 10;
@@ -52,7 +52,7 @@ fn lane_activity(before: &[OperationCounts], after: &[OperationCounts]) -> LaneA
     activity
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Sleeps for half to all of `limit`, and records how late the core wakes up. A fixed duration could stay in phase
     /// with the period of a CPU quota.
     pub(super) async fn sleep_and_measure(&self, limit: Duration) {

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use ashlar_cipher::{BlockCipher, CipherError};
 
-use super::io_gate::IoError;
+use super::request::IoError;
 
 /// Whether a volume's data is encrypted. That never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

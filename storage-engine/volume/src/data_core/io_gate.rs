@@ -6,8 +6,7 @@
 //! have dirty shards (PROTOCOL R20).
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
 use ashlar_replication::layout::Piece;
-use ashlar_replication::{AllocationCounter, DirtyFlag, Layout, PeerError, ShardError, Traced, VolumeError};
+use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
 use smallvec::SmallVec;
@@ -23,9 +22,11 @@ use uuid::Uuid;
 
 use super::encryption::{GateCipher, Protection};
 use super::open_volume::OpenVolume;
-use super::platform::{BufferOf, CorePlatform, RequestStage};
-use super::state::DataCore;
-use crate::ids::CoreId;
+use super::platform::{BufferOf, DataOf, RequestOf, RequestStage};
+use super::request::{Durability, IoError, ShardRequest, ShardResponse, is_demoted};
+use super::route::{INLINE_FLUSH_CALLS, ShardRoute};
+use super::server_node::ServerCalls;
+use crate::ids::{CoreId, VolumeId};
 use crate::rate_limiter::RateLimiter;
 use crate::task::until;
 
@@ -38,140 +39,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
-const INLINE_FLUSH_CALLS: usize = 8;
-
-/// Maps volume offsets to shards and their cores.
-#[derive(Debug, Clone)]
-pub struct ShardRoute {
-    /// The volume's geometry.
-    pub layout: Layout,
-    /// Owner core of each shard, indexed by [`Layout::shard_position`]. Empty if the volume is not open.
-    pub cores: Arc<[CoreId]>,
-    /// The distinct owners and their dirty flags.
-    owners: Arc<[(CoreId, DirtyFlag)]>,
-    /// Number of leading `owners` that are certain to have open shards, and so leases.
-    initial_owners: usize,
-    /// The extents allocated by all owners.
-    pub(super) allocation: AllocationCounter,
-}
-
-impl ShardRoute {
-    /// Creates the route for one primary epoch. All cores must use clones of the same route.
-    pub fn new(layout: Layout, cores: Vec<CoreId>) -> Self {
-        let owners: BTreeSet<_> = cores.iter().copied().collect();
-        let initial_owners = owners.len();
-        let owners = owners.into_iter().map(|core| (core, DirtyFlag::default())).collect();
-        Self { layout, cores: cores.into(), owners, initial_owners, allocation: AllocationCounter::default() }
-    }
-
-    /// Allows any of `core_count` cores to be assigned in [`Self::cores`] (PROTOCOL R21). Call this before cloning.
-    pub fn add_spare_owners(&mut self, core_count: CoreId) {
-        let spare = (0..core_count).filter(|core| self.dirty_flag(*core).is_none());
-        self.owners =
-            self.owners.iter().cloned().chain(spare.map(|core| (core, DirtyFlag::default()))).collect();
-    }
-
-    /// Returns the dirty flag of a core, unless it cannot own a shard.
-    pub(super) fn dirty_flag(&self, core: CoreId) -> Option<&DirtyFlag> {
-        self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)
-    }
-
-    /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
-    fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
-        let owners = || self.owners.iter().take(self.initial_owners).map(|(owner, _)| *owner);
-        let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
-        let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
-        if cores.is_empty() {
-            cores.extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.into())));
-        }
-        cores
-    }
-
-    /// Returns the core that owns a shard.
-    #[inline]
-    pub fn owner(&self, segment: u32, shard: u32) -> Option<CoreId> {
-        self.cores.get(self.layout.shard_position(segment, shard)).copied()
-    }
-}
-
-/// When a write may be acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Durability {
-    /// The data may still be in a volatile cache.
-    Cached,
-    /// The data must be durable (FUA).
-    Durable,
-}
-
-/// The operation to perform on one piece of a host request.
-#[derive(Debug, Clone)]
-pub enum ShardRequest<D> {
-    Read,
-    /// A write from the start of a buffer from [`IoGate::seal`], or from a block boundary within it.
-    Write(D, Durability),
-    /// A write from any offset in a buffer. Always uses read-modify-write.
-    PartialWrite(D, Durability),
-    /// Deallocation or zeroing.
-    Clear(Durability),
-}
-
-/// The [`ShardRequest`] type of a platform.
-pub type RequestOf<C> = ShardRequest<DataOf<C>>;
-
-type DataOf<C> = <BufferOf<C> as Buffer>::Data;
-
-/// Result of a [`ShardRequest`].
-#[derive(Debug)]
-pub enum ShardResponse<B> {
-    /// A completed write or clear, or a read of only zeroes.
-    Done,
-    /// A completed write that was sampled for tracing.
-    Traced(Traced),
-    /// The whole blocks that cover the piece. Only its own bytes are decrypted.
-    Blocks(B),
-}
-
-/// A failed host request, classified by what the host should do.
-#[derive(Debug, thiserror::Error)]
-pub enum IoError {
-    /// The host should retry on this path.
-    #[error("volume is suspended")]
-    NotReady,
-    /// The host should retry on another path.
-    #[error("this node is not the primary")]
-    NotPrimary,
-    /// The request was not started, because its controller has ended (PROTOCOL R9).
-    #[error("request was canceled")]
-    Canceled,
-    /// A device is full.
-    #[error("no space left")]
-    NoSpace,
-    /// A device is full, but a shard move is freeing space. The host should retry on this path.
-    #[error("waiting for a shard move to free space")]
-    AwaitingSpace,
-    /// No in-sync replica has valid data, but a replica that may be booting could. The host should retry on this path.
-    #[error("waiting for a replica that can verify the data")]
-    AwaitingReplica,
-    /// No replica has valid data.
-    #[error("unrecovered read error")]
-    Unrecovered,
-    /// Any other failure. Not retryable.
-    #[error(transparent)]
-    Failed(Box<dyn std::error::Error + Send + Sync>),
-}
-
-fn is_demoted(error: &VolumeError) -> bool {
-    matches!(
-        error,
-        VolumeError::Shard(
-            ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Fenced { .. }, .. }
-        )
-    )
-}
-
 /// Fails the volume if its last in-sync replica has stopped. Nothing else reports a brief outage of a remote device.
-fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
+fn note_failure<C: ServerCalls>(volume: &OpenVolume<C>, error: &VolumeError) {
     volume.record_error(error);
     if let VolumeError::Shard(ShardError::Failed { cause: PeerError::Stopped { .. }, .. }) = error {
         volume.has_failed.set(true);
@@ -179,7 +48,7 @@ fn note_failure<C: CorePlatform>(volume: &OpenVolume<C>, error: &VolumeError) {
 }
 
 #[cold]
-pub(super) fn request_failed<C: CorePlatform>(
+pub(super) fn request_failed<C: ServerCalls>(
     volume: &OpenVolume<C>,
     error: impl Into<VolumeError>,
 ) -> IoError {
@@ -188,29 +57,22 @@ pub(super) fn request_failed<C: CorePlatform>(
     error.into()
 }
 
-impl From<VolumeError> for IoError {
-    fn from(error: VolumeError) -> Self {
-        match error {
-            error if is_demoted(&error) => Self::NotPrimary,
-            VolumeError::Shard(ShardError::NoSpace { is_temporary: true, .. }) => Self::AwaitingSpace,
-            VolumeError::Shard(
-                ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
-            ) => Self::NoSpace,
-            VolumeError::Shard(ShardError::Unrecovered { is_temporary: true, .. }) => Self::AwaitingReplica,
-            VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
-            VolumeError::Shard(ShardError::NoHead { .. }) => Self::NotPrimary,
-            // The last in-sync device is missing but may return.
-            VolumeError::ShardNotOpen { .. }
-            | VolumeError::Shard(ShardError::Failed {
-                cause: PeerError::Stopped { .. } | PeerError::TimedOut | PeerError::Detached,
-                ..
-            }) => Self::NotReady,
-            error => Self::Failed(Box::new(error)),
-        }
-    }
+/// Access to the gates of the other cores.
+pub trait GateCalls: ServerCalls {
+    /// Runs a task on a core, in the manner of [`super::CoreCalls::call`], with the volume's gate if that core has one.
+    fn call_gate<T, F, Fut>(
+        &self,
+        core: CoreId,
+        volume: VolumeId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Option<Rc<IoGate<Self>>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
 }
 
-pub(super) enum GateState<C: CorePlatform> {
+pub(super) enum GateState<C: GateCalls> {
     /// This node is not the primary, so requests fail immediately.
     Standby,
     Open(Rc<OpenVolume<C>>),
@@ -219,12 +81,11 @@ pub(super) enum GateState<C: CorePlatform> {
 }
 
 /// See the [module documentation](self).
-pub struct IoGate<C: CorePlatform> {
+pub struct IoGate<C: GateCalls> {
     id: Uuid,
     world: C::World,
     core_id: CoreId,
-    /// Weak, because the core owns its gates.
-    core: Weak<DataCore<C>>,
+    platform: Rc<C>,
     pub(super) route: RefCell<ShardRoute>,
     state: RefCell<GateState<C>>,
     /// Number of state and route changes.
@@ -237,22 +98,23 @@ pub struct IoGate<C: CorePlatform> {
     cipher: Option<GateCipher>,
 }
 
-impl<C: CorePlatform> IoGate<C> {
-    pub(super) fn new(core: &Rc<DataCore<C>>, id: Uuid, route: ShardRoute, protection: Protection) -> Self {
-        let world = core.world().clone();
-        let core_id = core.id();
-        let core = Rc::downgrade(core);
-        let route = RefCell::new(route);
-        let state = RefCell::new(GateState::Standby);
+impl<C: GateCalls> IoGate<C> {
+    pub(super) fn new(
+        platform: Rc<C>,
+        core_id: CoreId,
+        id: Uuid,
+        route: ShardRoute,
+        protection: Protection,
+    ) -> Self {
         let queue =
             FairQueue::new(Scope::Volume { id: id.into(), volume: Arc::default(), node: Arc::default() });
         Self {
             id,
-            world,
+            world: platform.world().clone(),
             core_id,
-            core,
-            route,
-            state,
+            platform,
+            route: RefCell::new(route),
+            state: RefCell::new(GateState::Standby),
             generation: Cell::new(0),
             changed: Notify::new(),
             queue,
@@ -477,18 +339,19 @@ impl<C: CorePlatform> IoGate<C> {
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let id = self.id;
         let started = self.world.now();
         let arguments = (*piece, request.clone(), cancel.cloned());
-        let call = self.core.upgrade().ok_or(IoError::NotReady)?.call(owner, move |core| async move {
-            let started = core.world().now();
+        let call = self.platform.call_gate(owner, self.id, move |gate| async move {
             let (piece, request, cancel) = &arguments;
-            let result = match core.gate(id) {
-                Some(gate) => gate.execute(piece, request, cancel.as_ref()).await,
-                None => Err(IoError::NotPrimary),
+            let (result, on_owner) = match &gate {
+                Some(gate) => {
+                    let started = gate.world.now();
+                    (gate.execute(piece, request, cancel.as_ref()).await, gate.world.now().since(started))
+                }
+                None => (Err(IoError::NotPrimary), Duration::ZERO),
             };
             // Return the token, so that only the queue's core writes its reference count.
-            (result, core.world().now().since(started), arguments.2)
+            (result, on_owner, arguments.2)
         });
         let (result, on_owner, _cancel) = call.await.ok_or(IoError::NotReady)?;
         let elapsed = self.world.now().since(started).saturating_sub(on_owner);
@@ -565,13 +428,11 @@ impl<C: CorePlatform> IoGate<C> {
         if self.world.bug(Bug::FlushOneCore) {
             cores.truncate(1);
         }
-        let id = self.id;
-        let core = self.core.upgrade().ok_or(IoError::NotReady)?;
-        let flush = move |core: Rc<DataCore<C>>| async move {
-            core.gate(id).ok_or(IoError::NotPrimary)?.flush_owned().await
-        };
+        let flush =
+            |gate: Option<Rc<Self>>| async move { gate.ok_or(IoError::NotPrimary)?.flush_owned().await };
         let others = cores.iter().filter(|owner| **owner != self.core_id);
-        let calls: SmallVec<[_; INLINE_FLUSH_CALLS]> = others.map(|owner| core.call(*owner, flush)).collect();
+        let calls: SmallVec<[_; INLINE_FLUSH_CALLS]> =
+            others.map(|owner| self.platform.call_gate(*owner, self.id, flush)).collect();
         let mut result = if cores.contains(&self.core_id) { self.flush_owned().await } else { Ok(()) };
         for call in calls {
             result = match call.await.unwrap_or(Err(IoError::NotReady)) {

@@ -18,8 +18,7 @@ use futures_util::future::join_all;
 
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
-use super::platform::CorePlatform;
-use super::state::{CoreError, DataCore};
+use super::state::{CoreCalls, CoreError, DataCore};
 use crate::ids::{DeviceId, LaneId, VolumeId};
 use crate::task::until;
 
@@ -54,7 +53,7 @@ impl Deletion {
     }
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Opens a lane and returns the shards that it holds.
     ///
     /// # Errors
@@ -196,7 +195,7 @@ impl<C: CorePlatform> DataCore<C> {
     /// Drops the stopped lanes of a device. Its replicas are evicted in the background, because that needs a quorum.
     pub(crate) fn detach_device(&self, device: DeviceId, reason: &str) {
         self.lanes.borrow_mut().retain(|lane, _| lane.device != device);
-        if let Ok((_, server)) = self.server() {
+        if let Ok(server) = self.server() {
             server.remove_device(ashlar_store::format::DeviceId(device));
         }
         for gate in self.gates.borrow().values() {
@@ -228,7 +227,7 @@ impl<C: CorePlatform> DataCore<C> {
         layout: Layout,
         shards: Vec<(ReplicaId, ShardId, LaneId)>,
     ) -> Result<(), CoreError> {
-        let (_, server) = self.server()?;
+        let server = self.server()?;
         for (replica, shard, lane) in shards {
             let Some(lane) = self.lanes.borrow().get(&lane).cloned() else { continue };
             if server.contains(replica, shard) {
@@ -249,19 +248,19 @@ impl<C: CorePlatform> DataCore<C> {
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
     pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
-        self.server().map(|(_, server)| server.extent_counts(volume)).unwrap_or_default()
+        self.server().map(|server| server.extent_counts(volume)).unwrap_or_default()
     }
 
     /// Stops serving one replica of a volume.
     pub(crate) fn close_replica(&self, volume: VolumeId, replica: ReplicaId) {
-        if let Ok((_, server)) = self.server() {
+        if let Ok(server) = self.server() {
             server.remove_replica(volume, replica);
         }
     }
 
     /// Stops serving all replicas of a deleted volume.
     pub(crate) fn close_replicas(&self, volume: VolumeId) {
-        if let Ok((_, server)) = self.server() {
+        if let Ok(server) = self.server() {
             server.remove_volume(volume);
         }
     }

@@ -16,8 +16,7 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use super::open_volume::{Eviction, OpenVolume, Peer};
-use super::platform::CorePlatform;
-use super::state::DataCore;
+use super::state::{CoreCalls, DataCore};
 use crate::task::until;
 
 /// Maximum interval for checking for expired leases.
@@ -26,7 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of a last renewal attempt before eviction. The lease may have expired only because this process stalled.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Closes the broken sessions of instances that are not `registered`, which fails their requests. A session cannot
     /// learn of a restart by reconnecting if the node now has another address.
     pub fn close_stale_sessions(&self, registered: &BTreeSet<Uuid>) {
@@ -76,11 +75,11 @@ impl<C: CorePlatform> DataCore<C> {
     }
 }
 
-fn is_refused<C: CorePlatform>(peer: &Peer<C>) -> bool {
+fn is_refused<C: CoreCalls>(peer: &Peer<C>) -> bool {
     matches!(peer, NodePeer::Remote(remote) if remote.is_refused())
 }
 
-async fn evict_expired<C: CorePlatform>(volume: &OpenVolume<C>) {
+async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
     let now = volume.world.now();
     // One shard represents each replica.
     let mut expired = BTreeMap::new();

@@ -14,6 +14,7 @@
 //! | `resync` | starting resyncs |
 //! | `shard_move` | copying a shard and switching to the copy |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
+//! | `request`, `route` | those requests, and the core that owns each shard |
 //! | `encryption` | the cipher of an encrypted volume |
 //! | `open_volume` | an open volume and its background tasks |
 //! | `symptoms` | stalls and errors of an open volume, for the health model |
@@ -29,7 +30,9 @@ mod lease_expiry;
 mod membership;
 mod open_volume;
 mod platform;
+mod request;
 mod resync;
+mod route;
 mod server_node;
 mod shard_move;
 mod state;
@@ -40,13 +43,15 @@ mod unwritten;
 pub use crate::ids::CoreId;
 pub use activity::{CoreActivity, LaneActivity};
 pub use encryption::Protection;
-pub use io_gate::{Durability, IoError, IoGate, RequestOf, ShardRequest, ShardResponse, ShardRoute};
+pub use io_gate::{GateCalls, IoGate};
 pub(crate) use lanes::{Deletion, ShardSize};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
-pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestStage};
-pub use server_node::CoreNode;
+pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage};
+pub use request::{Durability, IoError, ShardRequest, ShardResponse};
+pub use route::ShardRoute;
+pub use server_node::{CoreNode, ServerCalls};
 pub(crate) use shard_move::{Cutover, ShardMove};
-pub use state::{CoreError, DataCore};
+pub use state::{CoreCalls, CoreError, DataCore};
 pub use symptoms::Symptoms;
 pub use takeover::{ReplicaLocation, ShardPlan};

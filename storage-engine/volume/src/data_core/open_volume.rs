@@ -15,7 +15,7 @@ use futures_util::{StreamExt as _, stream};
 use super::first_writes::FirstWrites;
 use super::membership::CoreMembership;
 use super::platform::CorePlatform;
-use super::server_node::CoreNode;
+use super::server_node::{CoreNode, ServerCalls};
 use crate::task::CancelSignal;
 
 /// Maximum number of concurrent evictions per volume. Each is a separate Raft proposal.
@@ -55,7 +55,7 @@ pub(super) enum Resync {
 }
 
 /// See the [module documentation](self). Every request and background task holds a reference.
-pub struct OpenVolume<C: CorePlatform> {
+pub struct OpenVolume<C: ServerCalls> {
     pub(super) world: C::World,
     pub(crate) shards: Shards<C>,
     pub(super) membership: Rc<CoreMembership>,
@@ -72,7 +72,7 @@ pub struct OpenVolume<C: CorePlatform> {
     pub(crate) closed: CancelSignal,
 }
 
-impl<C: CorePlatform> OpenVolume<C> {
+impl<C: ServerCalls> OpenVolume<C> {
     /// Applies a committed in-sync set.
     pub fn apply_set(&self, segment: u32, set: InSyncSet) {
         self.shards.apply_set(segment, set);

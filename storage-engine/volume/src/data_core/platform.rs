@@ -7,11 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
-use ashlar_io::{Dial, DiskOperation, World};
+use ashlar_io::{Buffer, Dial, DiskOperation, World};
 use ashlar_replication::remote::{Identity, Session};
 
-use super::io_gate::RequestOf;
-use super::state::DataCore;
+use super::request::ShardRequest;
 use crate::core_allocator::ConnectionKey;
 use crate::ids::CoreId;
 
@@ -27,7 +26,6 @@ pub struct CoreAddress {
 /// Latency and errors of one type of disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OperationCounts {
-    /// The operation type.
     pub operation: DiskOperation,
     /// Latency of completed operations.
     pub latency: Histogram,
@@ -48,6 +46,12 @@ pub enum RequestStage {
 
 /// The I/O buffer type of a data core.
 pub type BufferOf<C> = <<C as CorePlatform>::World as World>::Buffer;
+
+/// The [`ShardRequest`] type of a platform.
+pub type RequestOf<C> = ShardRequest<DataOf<C>>;
+
+/// The contents of a buffer that can no longer change.
+pub(super) type DataOf<C> = <BufferOf<C> as Buffer>::Data;
 
 /// The disk type of a data core.
 pub type DiskOf<C> = <<C as CorePlatform>::World as World>::Disk;
@@ -75,25 +79,10 @@ pub trait CorePlatform: Sized + 'static {
     /// Records the latency of one piece of a host request, if the platform collects it.
     fn record_latency(_stage: RequestStage, _request: &RequestOf<Self>, _bytes: usize, _elapsed: Duration) {}
 
-    /// Returns this core's world.
     fn world(&self) -> &Self::World;
 
     /// Returns the number of data cores of the node.
     fn core_count(&self) -> CoreId;
-
-    /// Runs a task on a data core, which may be this one. Resolves to `None` if that core has stopped.
-    ///
-    /// The task is queued by this call, not by polling, and runs to completion even if the future is dropped. Tasks
-    /// from one core to another are first polled in the order of the calls (PROTOCOL M4).
-    fn call<T, F, Fut>(
-        &self,
-        core: CoreId,
-        task: F,
-    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
-    where
-        T: Send + 'static,
-        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
-        Fut: Future<Output = T> + 'static;
 
     /// Opens a device for I/O on this core.
     ///

@@ -7,11 +7,10 @@ use ashlar_replication::{InSyncSet, PeerError, ReplicaId, ResyncError, ShardErro
 use ashlar_store::SegmentId;
 
 use super::open_volume::{Eviction, Resync};
-use super::platform::CorePlatform;
-use super::state::{CoreError, DataCore};
+use super::state::{CoreCalls, CoreError, DataCore};
 use super::takeover::ReplicaLocation;
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Starts resyncing a replica, unless it is unreachable or already resyncing. `shards` must cover all of this
     /// core's shards of the segment. Calls for one volume must not overlap.
     ///

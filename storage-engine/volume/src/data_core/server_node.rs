@@ -6,12 +6,29 @@ use std::rc::Rc;
 use ashlar_io::PrimaryEpoch;
 use ashlar_replication::PeerError;
 use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
-use futures_util::future::{FutureExt as _, OptionFuture};
 use uuid::Uuid;
 
 use super::platform::CorePlatform;
 use crate::ids::CoreId;
 use crate::state::{MetadataStore, TakeoverState};
+
+/// The replica server of one core.
+pub(super) type Server<C> = Rc<ReplicaServer<<C as CorePlatform>::World, CoreNode<C>>>;
+
+/// Access to the replica servers of the other cores.
+pub trait ServerCalls: CorePlatform {
+    /// Runs a task on the server of a core, in the manner of [`super::CoreCalls::call`]. Resolves to `None` if that
+    /// core has no server.
+    fn call_server<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Server<Self>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
+}
 
 /// The node as one core's replica server sees it.
 pub struct CoreNode<C> {
@@ -26,7 +43,7 @@ impl<C> Clone for CoreNode<C> {
     }
 }
 
-impl<C: CorePlatform> ServerNode<C::World> for CoreNode<C> {
+impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
     fn core(&self) -> CoreId {
         self.id
     }
@@ -45,10 +62,7 @@ impl<C: CorePlatform> ServerNode<C::World> for CoreNode<C> {
         F: FnOnce(Rc<ReplicaServer<C::World, Self>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let call = self
-            .platform
-            .call(core, |core| OptionFuture::from(core.server().ok().map(|(_, server)| task(server))));
-        call.map(Option::flatten)
+        self.platform.call_server(core, task)
     }
 }
 

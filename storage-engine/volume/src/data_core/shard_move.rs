@@ -13,8 +13,7 @@ use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage
 use ashlar_store::qos::Urgency;
 use futures_util::future::{Either, join_all, select};
 
-use super::platform::CorePlatform;
-use super::state::DataCore;
+use super::state::{CoreCalls, DataCore};
 use crate::ids::{LaneAddress, LaneId};
 use crate::task::until;
 
@@ -50,7 +49,7 @@ fn detached(LaneId { device, .. }: LaneId) -> TransferError {
     LaneError::Stopped(format!("device {device} was detached")).into()
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Runs a step on a lane of any core. The step is canceled only if the lane stops.
     pub(crate) async fn on_lane<T, F, Fut>(
         &self,
@@ -155,7 +154,7 @@ impl<C: CorePlatform> DataCore<C> {
         let is_paused = Cell::new(true);
         let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));
         let pause = move |core: Rc<Self>| async move {
-            if let Ok((_, server)) = core.server() {
+            if let Ok(server) = core.server() {
                 server.pause(&shards).await;
             }
         };
@@ -226,10 +225,10 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     async fn redirect(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) {
-        if self.server().is_ok_and(|(_, server)| server.unregister(replica, shard)) {
+        if self.server().is_ok_and(|server| server.unregister(replica, shard)) {
             let registered = self.call(to.core, move |core| async move {
                 let lane = core.lanes.borrow().get(&to.lane).cloned()?;
-                let (_, server) = core.server().ok()?;
+                let server = core.server().ok()?;
                 server.register(
                     replica,
                     shard,
@@ -247,7 +246,11 @@ impl<C: CorePlatform> DataCore<C> {
     }
 
     async fn resume(&self) {
-        let resume = |core: Rc<Self>| async move { _ = core.server().map(|(_, server)| server.resume()) };
+        let resume = |core: Rc<Self>| async move {
+            if let Ok(server) = core.server() {
+                server.resume();
+            }
+        };
         join_all((0..self.platform.core_count()).map(|core| self.call(core, resume))).await;
     }
 }

@@ -6,20 +6,22 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Link, World};
+use ashlar_io::{Buffer, Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
 use ashlar_store::ShardId;
 use ashlar_store::lane::Lane;
-use futures_util::future::join_all;
+use futures_util::FutureExt as _;
+use futures_util::future::{OptionFuture, join_all};
 use uuid::Uuid;
 
 use super::encryption::Protection;
-use super::io_gate::{GateState, IoGate, ShardRoute};
+use super::io_gate::{GateCalls, GateState, IoGate};
 use super::open_volume::{OpenVolume, Peer};
 use super::platform::{BufferOf, CorePlatform, OperationCounts};
-use super::server_node::CoreNode;
-use crate::ids::{CoreId, LaneId};
+use super::route::ShardRoute;
+use super::server_node::{CoreNode, Server, ServerCalls};
+use crate::ids::{CoreId, LaneId, VolumeId};
 use crate::state::MetadataStore;
 use crate::task::{CancelSignal, until};
 
@@ -32,7 +34,6 @@ const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The reachable replicas of each shard, by segment and shard index.
 pub(super) type ShardPeers<C> = BTreeMap<(u32, u32), Vec<(ReplicaId, Rc<Peer<C>>)>>;
 
-type Server<C> = Rc<ReplicaServer<<C as CorePlatform>::World, CoreNode<C>>>;
 type PeerSession<C> = Rc<Session<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>>;
 
 /// Error in an operation on a data core.
@@ -59,15 +60,65 @@ pub enum CoreError {
 }
 
 /// Progress of a takeover.
-pub(super) enum Takeover<C: CorePlatform> {
+pub(super) enum Takeover<C: CoreCalls> {
     /// The replicas have accepted the new epoch.
     Fenced(ShardPeers<C>),
     /// The shards are open, and I/O waits for the other cores.
     Opened(Rc<OpenVolume<C>>),
 }
 
+/// A [`CorePlatform`] on which cores can call each other. The parts of a [`DataCore`] call only their counterparts,
+/// through the narrower traits that this one implies.
+pub trait CoreCalls: CorePlatform {
+    /// Runs a task on a data core, which may be this one. Resolves to `None` if that core has stopped.
+    ///
+    /// The task is queued by this call, not by polling, and runs to completion even if the future is dropped. Tasks
+    /// from one core to another are first polled in the order of the calls (PROTOCOL M4).
+    fn call<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static;
+}
+
+impl<C: CoreCalls> ServerCalls for C {
+    fn call_server<T, F, Fut>(
+        &self,
+        core: CoreId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Server<Self>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        self.call(core, |core| OptionFuture::from(core.server().ok().map(task))).map(Option::flatten)
+    }
+}
+
+impl<C: CoreCalls> GateCalls for C {
+    #[inline]
+    fn call_gate<T, F, Fut>(
+        &self,
+        core: CoreId,
+        volume: VolumeId,
+        task: F,
+    ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
+    where
+        T: Send + 'static,
+        F: FnOnce(Option<Rc<IoGate<Self>>>) -> Fut + Send + 'static,
+        Fut: Future<Output = T> + 'static,
+    {
+        self.call(core, move |core| task(core.gate(volume)))
+    }
+}
+
 /// The lanes, volumes and peer connections of one data core.
-pub struct DataCore<C: CorePlatform> {
+pub struct DataCore<C: CoreCalls> {
     pub(super) id: CoreId,
     pub(crate) platform: Rc<C>,
     pub(super) lanes: RefCell<BTreeMap<LaneId, Lane<C::World>>>,
@@ -80,7 +131,7 @@ pub struct DataCore<C: CorePlatform> {
     pub(super) stopped: CancelSignal,
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Creates the state of core `id`. Must be called on that core.
     pub fn new(id: CoreId, platform: C) -> Rc<Self> {
         let platform = Rc::new(platform);
@@ -104,17 +155,15 @@ impl<C: CorePlatform> DataCore<C> {
         core
     }
 
-    /// Returns this core's world.
     pub fn world(&self) -> &C::World {
         self.platform.world()
     }
 
-    /// Returns this core's index.
     pub fn id(&self) -> CoreId {
         self.id
     }
 
-    /// Runs a task on a data core. See [`CorePlatform::call`].
+    /// Runs a task on a data core. See [`CoreCalls::call`].
     pub fn call<T, F, Fut>(
         &self,
         core: CoreId,
@@ -131,7 +180,7 @@ impl<C: CorePlatform> DataCore<C> {
     /// Cancels all tasks and closes all lanes cleanly.
     pub async fn shut_down(&self) {
         let drain = |core: Rc<Self>| async move {
-            if let Ok((_, server)) = core.server() {
+            if let Ok(server) = core.server() {
                 server.drain(..).await;
             }
         };
@@ -140,13 +189,14 @@ impl<C: CorePlatform> DataCore<C> {
         self.stopped.cancel();
         self.gates.take().into_values().for_each(|gate| drop(gate.set_state(GateState::Standby)));
         self.sessions.take().into_values().for_each(|session| session.close());
-        drop((self.takeovers.take(), self.server.take()));
+        self.takeovers.take();
+        self.server.take();
         self.close_lanes().await;
     }
 
     /// Sets the identity that this core presents to other nodes. Idempotent.
     pub fn set_identity(&self, identity: Identity, metadata: MetadataStore) {
-        if self.stopped.is_canceled() || self.server().is_ok_and(|(current, _)| current == identity) {
+        if self.stopped.is_canceled() || self.identity().is_ok_and(|current| current == identity) {
             return;
         }
         // Existing sessions carry the identity from the previous cluster.
@@ -156,21 +206,28 @@ impl<C: CorePlatform> DataCore<C> {
         self.server.replace(Some((identity, server)));
     }
 
-    pub(crate) fn server(&self) -> Result<(Identity, Server<C>), CoreError> {
-        self.server.borrow().clone().ok_or(CoreError::NotRunning)
+    /// Fails before [`Self::set_identity`], and after shutdown.
+    pub(crate) fn server(&self) -> Result<Server<C>, CoreError> {
+        self.server.borrow().as_ref().map(|(_, server)| Rc::clone(server)).ok_or(CoreError::NotRunning)
+    }
+
+    /// Fails like [`Self::server`].
+    pub(crate) fn identity(&self) -> Result<Identity, CoreError> {
+        self.server.borrow().as_ref().map(|(identity, _)| *identity).ok_or(CoreError::NotRunning)
     }
 
     /// Serves replication requests until the connection closes or the core shuts down.
     pub async fn serve(&self, link: impl Link<Buffer = BufferOf<C>>) {
-        if let Ok((_, server)) = self.server() {
+        if let Ok(server) = self.server() {
             self.stopped.run(server.serve(link)).await;
         }
     }
 
     /// Creates the gate of a volume that is not open, or updates its size.
-    pub fn create_gate(self: &Rc<Self>, volume: Uuid, layout: Layout, protection: Protection) {
+    pub fn create_gate(&self, volume: Uuid, layout: Layout, protection: Protection) {
         let route = ShardRoute::new(layout, Vec::new());
-        let new = || Rc::new(IoGate::new(self, volume, route.clone(), protection));
+        let new =
+            || Rc::new(IoGate::new(Rc::clone(&self.platform), self.id, volume, route.clone(), protection));
         self.gates.borrow_mut().entry(volume).or_insert_with(new).route.replace(route);
     }
 

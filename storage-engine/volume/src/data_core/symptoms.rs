@@ -6,9 +6,9 @@ use ashlar_io::World;
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
-use super::io_gate::IoError;
 use super::open_volume::OpenVolume;
-use super::platform::CorePlatform;
+use super::request::IoError;
+use super::server_node::ServerCalls;
 
 /// The wait after which I/O counts as stalled. Longer than the replica timeout, which ends ordinary waits.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub struct Symptoms {
     pub has_lost_blocks: bool,
 }
 
-impl<C: CorePlatform> OpenVolume<C> {
+impl<C: ServerCalls> OpenVolume<C> {
     /// Records a failed host request, if the storage is at fault.
     #[cold]
     pub(super) fn record_error(&self, error: &VolumeError) {

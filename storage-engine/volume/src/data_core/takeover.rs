@@ -31,11 +31,12 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::first_writes::FirstWrites;
-use super::io_gate::{GateState, ShardRoute};
+use super::io_gate::GateState;
 use super::membership::{CoreMembership, InSyncSets, MembershipRequest};
 use super::open_volume::{OpenVolume, Peer, TrackedPeers};
-use super::platform::{CoreAddress, CorePlatform};
-use super::state::{CoreError, DataCore, ShardPeers, Takeover};
+use super::platform::CoreAddress;
+use super::route::ShardRoute;
+use super::state::{CoreCalls, CoreError, DataCore, ShardPeers, Takeover};
 use crate::core_allocator::ConnectionKey;
 use crate::ids::CoreId;
 use crate::task::until;
@@ -69,7 +70,7 @@ pub struct ShardPlan {
     pub replicas: Vec<(ReplicaId, ReplicaLocation)>,
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Fences shard replicas, with one concurrent request per node so that a dead node costs only one timeout.
     pub(super) async fn fence_replicas(
         &self,
@@ -101,7 +102,8 @@ impl<C: CorePlatform> DataCore<C> {
         shards: &[ShardLocation],
     ) -> Result<Vec<FenceResult<C>>, PeerError> {
         // There is no server after shutdown, so no session is created that would never be closed.
-        let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
+        let identity = self.identity().map_err(|_| PeerError::Detached)?;
+        let server = self.server().map_err(|_| PeerError::Detached)?;
         let Some(to) = remote else {
             let peers = server.open_routes(volume, epoch, shards).await;
             return Ok(peers
@@ -126,7 +128,7 @@ impl<C: CorePlatform> DataCore<C> {
         epoch: PrimaryEpoch,
         plans: Vec<ShardPlan>,
     ) -> Result<Vec<(u32, ReplicaId, Uuid)>, CoreError> {
-        self.server()?.1.take_over(volume, epoch).await?;
+        self.server()?.take_over(volume, epoch).await?;
         let requests = plans.iter().flat_map(|ShardPlan { shard, replicas, .. }| {
             replicas.iter().map(move |(replica, location)| ((*replica, *shard), *location))
         });
@@ -169,7 +171,8 @@ impl<C: CorePlatform> DataCore<C> {
         epoch: PrimaryEpoch,
         remote: Option<SocketAddr>,
     ) -> Result<Uuid, PeerError> {
-        let (identity, server) = self.server().map_err(|_| PeerError::Detached)?;
+        let identity = self.identity().map_err(|_| PeerError::Detached)?;
+        let server = self.server().map_err(|_| PeerError::Detached)?;
         let Some(to) = remote else {
             return server.take_over(volume, epoch).await.map(|()| identity.instance);
         };
@@ -285,7 +288,7 @@ impl<C: CorePlatform> DataCore<C> {
         if let Some(volume) = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby)) {
             volume.drain().await;
         }
-        if let Ok((_, server)) = self.server() {
+        if let Ok(server) = self.server() {
             server.drain(volume..=volume).await;
         }
     }

@@ -8,13 +8,15 @@ use ashlar_io::{Bug, World as _};
 use uuid::Uuid;
 
 use super::first_writes::FirstWrites;
-use super::io_gate::{IoError, RequestOf, ShardRequest, ShardResponse, request_failed};
+use super::io_gate::request_failed;
 use super::membership::InSyncSets;
 use super::open_volume::{Eviction, OpenVolume};
-use super::platform::{BufferOf, CorePlatform};
-use super::state::DataCore;
+use super::platform::{BufferOf, RequestOf};
+use super::request::{IoError, ShardRequest, ShardResponse};
+use super::server_node::ServerCalls;
+use super::state::{CoreCalls, DataCore};
 
-impl<C: CorePlatform> OpenVolume<C> {
+impl<C: ServerCalls> OpenVolume<C> {
     /// Executes a request whose shard is not open on this core. [`IoError::NotReady`] makes it wait for a new route.
     pub(crate) async fn execute_unwritten(
         &self,
@@ -38,7 +40,7 @@ impl<C: CorePlatform> OpenVolume<C> {
     }
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Opens this core's shards of the unwritten segments in `sets`, all of whose members must have been fenced.
     pub fn open_unwritten(&self, id: Uuid, sets: &InSyncSets) {
         let (segments, peers) = self.take_fenced(id, sets);

@@ -98,14 +98,14 @@ impl<P: Platform> Prober<P> {
     /// which is not a gray failure. The rate is 0 if only small messages reach it.
     pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
         let probe = self.platform.run_on(0, move |core| async move {
-            let identity = core.server().ok()?.0;
+            let identity = core.identity().ok()?;
             // Checked first, because on such a link the pings below would block a session that carries I/O.
             let dialer = core.platform.dialer(address, ConnectionKey::new(identity.node, 0));
             if drops_large_messages(core.world(), dialer, identity).await {
                 return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
             }
             // The core may have stopped serving meanwhile.
-            let session = core.session(core.server().ok()?.0, address);
+            let session = core.session(core.identity().ok()?, address);
             if !session.is_connected() {
                 until(core.world().sleep(PROBE_OPERATION_TIMEOUT), session.ping()).await?.ok()?;
             }

@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 
 use crate::data_core::{
-    CorePlatform, DataCore, Durability, IoError, IoGate, OpenVolume, ShardRequest, ShardResponse,
+    CoreCalls, DataCore, Durability, IoError, IoGate, OpenVolume, ShardRequest, ShardResponse,
 };
 use crate::ids::{CoreId, VolumeId};
 use crate::platform::Platform;
@@ -76,7 +76,7 @@ struct Part {
     contents: DataRange,
 }
 
-async fn execute<C: CorePlatform>(
+async fn execute<C: CoreCalls>(
     gate: &IoGate<C>,
     volume: &OpenVolume<C>,
     world: &C::World,
@@ -117,7 +117,7 @@ async fn execute<C: CorePlatform>(
     Ok(DataRange { range, data: data.into() })
 }
 
-impl<C: CorePlatform> DataCore<C> {
+impl<C: CoreCalls> DataCore<C> {
     /// Runs `work` unless the volume is not open in `epoch`, or until it closes. The next epoch waits for that.
     async fn in_epoch<T>(
         &self,

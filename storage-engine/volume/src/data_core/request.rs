@@ -1,0 +1,95 @@
+//! Host requests as the gates see them, and their results.
+
+use ashlar_replication::{PeerError, ShardError, Traced, VolumeError};
+
+/// When a write may be acknowledged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Durability {
+    /// The data may still be in a volatile cache.
+    Cached,
+    /// The data must be durable (FUA).
+    Durable,
+}
+
+/// The operation to perform on one piece of a host request.
+#[derive(Debug, Clone)]
+pub enum ShardRequest<D> {
+    Read,
+    /// A write from the start of a buffer from [`super::IoGate::seal`], or from a block boundary within it.
+    Write(D, Durability),
+    /// A write from any offset in a buffer. Always uses read-modify-write.
+    PartialWrite(D, Durability),
+    /// Deallocation or zeroing.
+    Clear(Durability),
+}
+
+/// Result of a [`ShardRequest`].
+#[derive(Debug)]
+pub enum ShardResponse<B> {
+    /// A completed write or clear, or a read of only zeroes.
+    Done,
+    /// A completed write that was sampled for tracing.
+    Traced(Traced),
+    /// The whole blocks that cover the piece. Only its own bytes are decrypted.
+    Blocks(B),
+}
+
+/// A failed host request, classified by what the host should do.
+#[derive(Debug, thiserror::Error)]
+pub enum IoError {
+    /// The host should retry on this path.
+    #[error("volume is suspended")]
+    NotReady,
+    /// The host should retry on another path.
+    #[error("this node is not the primary")]
+    NotPrimary,
+    /// The request was not started, because its controller has ended (PROTOCOL R9).
+    #[error("request was canceled")]
+    Canceled,
+    /// A device is full.
+    #[error("no space left")]
+    NoSpace,
+    /// A device is full, but a shard move is freeing space. The host should retry on this path.
+    #[error("waiting for a shard move to free space")]
+    AwaitingSpace,
+    /// No in-sync replica has valid data, but a replica that may be booting could. The host should retry on this path.
+    #[error("waiting for a replica that can verify the data")]
+    AwaitingReplica,
+    /// No replica has valid data.
+    #[error("unrecovered read error")]
+    Unrecovered,
+    /// Any other failure. Not retryable.
+    #[error(transparent)]
+    Failed(Box<dyn std::error::Error + Send + Sync>),
+}
+
+pub(super) fn is_demoted(error: &VolumeError) -> bool {
+    matches!(
+        error,
+        VolumeError::Shard(
+            ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Fenced { .. }, .. }
+        )
+    )
+}
+
+impl From<VolumeError> for IoError {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            error if is_demoted(&error) => Self::NotPrimary,
+            VolumeError::Shard(ShardError::NoSpace { is_temporary: true, .. }) => Self::AwaitingSpace,
+            VolumeError::Shard(
+                ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
+            ) => Self::NoSpace,
+            VolumeError::Shard(ShardError::Unrecovered { is_temporary: true, .. }) => Self::AwaitingReplica,
+            VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
+            VolumeError::Shard(ShardError::NoHead { .. }) => Self::NotPrimary,
+            // The last in-sync device is missing but may return.
+            VolumeError::ShardNotOpen { .. }
+            | VolumeError::Shard(ShardError::Failed {
+                cause: PeerError::Stopped { .. } | PeerError::TimedOut | PeerError::Detached,
+                ..
+            }) => Self::NotReady,
+            error => Self::Failed(Box::new(error)),
+        }
+    }
+}

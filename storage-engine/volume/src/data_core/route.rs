@@ -1,0 +1,66 @@
+//! The cores that own the shards of a volume.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ashlar_replication::{AllocationCounter, DirtyFlag, Layout};
+use smallvec::SmallVec;
+
+use crate::ids::CoreId;
+
+/// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
+pub(super) const INLINE_FLUSH_CALLS: usize = 8;
+
+/// Maps volume offsets to shards and their cores.
+#[derive(Debug, Clone)]
+pub struct ShardRoute {
+    /// The volume's geometry.
+    pub layout: Layout,
+    /// Owner core of each shard, indexed by [`Layout::shard_position`]. Empty if the volume is not open.
+    pub cores: Arc<[CoreId]>,
+    /// The distinct owners and their dirty flags.
+    owners: Arc<[(CoreId, DirtyFlag)]>,
+    /// Number of leading `owners` that are certain to have open shards, and so leases.
+    initial_owners: usize,
+    /// The extents allocated by all owners.
+    pub(super) allocation: AllocationCounter,
+}
+
+impl ShardRoute {
+    /// Creates the route for one primary epoch. All cores must use clones of the same route.
+    pub fn new(layout: Layout, cores: Vec<CoreId>) -> Self {
+        let owners: BTreeSet<_> = cores.iter().copied().collect();
+        let initial_owners = owners.len();
+        let owners = owners.into_iter().map(|core| (core, DirtyFlag::default())).collect();
+        Self { layout, cores: cores.into(), owners, initial_owners, allocation: AllocationCounter::default() }
+    }
+
+    /// Allows any of `core_count` cores to be assigned in [`Self::cores`] (PROTOCOL R21). Call this before cloning.
+    pub fn add_spare_owners(&mut self, core_count: CoreId) {
+        let spare = (0..core_count).filter(|core| self.dirty_flag(*core).is_none());
+        self.owners =
+            self.owners.iter().cloned().chain(spare.map(|core| (core, DirtyFlag::default()))).collect();
+    }
+
+    /// Returns the dirty flag of a core, unless it cannot own a shard.
+    pub(super) fn dirty_flag(&self, core: CoreId) -> Option<&DirtyFlag> {
+        self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)
+    }
+
+    /// Returns the cores that a Flush on `core` must visit: the dirty owners, or else any owner for its leases.
+    pub(super) fn cores_to_flush(&self, core: CoreId) -> SmallVec<[CoreId; INLINE_FLUSH_CALLS]> {
+        let owners = || self.owners.iter().take(self.initial_owners).map(|(owner, _)| *owner);
+        let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
+        let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
+        if cores.is_empty() {
+            cores.extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.into())));
+        }
+        cores
+    }
+
+    /// Returns the core that owns a shard.
+    #[inline]
+    pub fn owner(&self, segment: u32, shard: u32) -> Option<CoreId> {
+        self.cores.get(self.layout.shard_position(segment, shard)).copied()
+    }
+}
