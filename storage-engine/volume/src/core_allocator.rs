@@ -98,7 +98,9 @@ impl CoreAllocator {
     /// NUMA node of the network interface.
     pub fn connection_core(&self, key: ConnectionKey, numa_node: NumaNode) -> CoreId {
         let mut state = self.0.lock();
-        if let Some(core) = state.connections.get(&key).filter(|_| !state.forgets_connections) {
+        if !state.forgets_connections
+            && let Some(core) = state.connections.get(&key)
+        {
             return *core;
         }
         let best = state.cores.iter_mut().min_by_key(|core| {

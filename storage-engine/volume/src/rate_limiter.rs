@@ -12,28 +12,44 @@ pub struct RateLimit {
     pub burst: u64,
 }
 
-/// The buckets for commands and for bytes.
+/// A bucket is `None` if there is no such limit.
 #[derive(Debug, Clone)]
-pub(crate) struct RateLimiter([Option<TokenBucket>; 2]);
+pub(crate) struct RateLimiter {
+    commands: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
+}
+
+impl RateLimit {
+    fn bucket(self) -> Option<TokenBucket> {
+        (self.per_s > 0).then(|| TokenBucket::new(self.per_s, self.burst))
+    }
+}
 
 impl RateLimiter {
-    pub(crate) fn new(limits: [RateLimit; 2]) -> Option<Self> {
-        let buckets =
-            limits.map(|RateLimit { per_s, burst }| (per_s > 0).then(|| TokenBucket::new(per_s, burst)));
-        buckets.iter().any(Option::is_some).then_some(Self(buckets))
+    /// Returns `None` if neither is limited.
+    pub(crate) fn new(commands: RateLimit, bytes: RateLimit) -> Option<Self> {
+        let limiter = Self { commands: commands.bucket(), bytes: bytes.bucket() };
+        (limiter.commands.is_some() || limiter.bytes.is_some()).then_some(limiter)
     }
 
     /// Charges a command if it may start now. Cores that race here leave a debt, which later commands repay.
     pub(crate) fn try_reserve(&self, bytes: u64, now: Instant) -> bool {
-        let is_ready = self.0.iter().flatten().all(|bucket| bucket.is_ready(now));
-        is_ready.then(|| self.reserve(bytes, now)).is_some()
+        let is_ready = self.commands.iter().chain(&self.bytes).all(|bucket| bucket.is_ready(now));
+        if is_ready {
+            self.reserve(bytes, now);
+        }
+        is_ready
     }
 
     /// Charges a command and returns when it may start.
     pub(crate) fn reserve(&self, bytes: u64, now: Instant) -> Instant {
-        let charges = self.0.iter().zip([1, bytes]);
-        charges
-            .filter_map(|(bucket, tokens)| Some(bucket.as_ref()?.reserve(tokens, now)))
-            .fold(now, Instant::max)
+        let mut start = now;
+        if let Some(bucket) = &self.commands {
+            start = start.max(bucket.reserve(1, now));
+        }
+        if let Some(bucket) = &self.bytes {
+            start = start.max(bucket.reserve(bytes, now));
+        }
+        start
     }
 }

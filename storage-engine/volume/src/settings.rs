@@ -9,7 +9,6 @@ use std::time::Duration;
 pub struct EngineSettings {
     /// Configured pools by name. More pools and devices can be added at runtime.
     pub pools: BTreeMap<String, PoolSettings>,
-    /// Scrub rate and frequency.
     pub scrub: ScrubSettings,
     /// Delay before a missing device is rebuilt, or `None` to wait indefinitely.
     pub rebuild_after: Option<Duration>,
@@ -35,7 +34,6 @@ pub struct RestoreSettings {
 /// A configured pool.
 #[derive(Debug, Clone, Default)]
 pub struct PoolSettings {
-    /// Device class, if any.
     pub class: Option<String>,
     /// Paths at which to look for the pool's devices.
     pub devices: Vec<PathBuf>,

@@ -12,6 +12,8 @@ use ashlar_store::format::Superblock;
 use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
 use ashlar_store::{SegmentId, ShardId};
 
+pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
+
 /// The largest quota of a plain volume (1 GiB).
 const QUOTA_MAX: u64 = SEGMENT_BYTES / EXTENT_BYTES / SHARDS_PER_SEGMENT as u64;
 
@@ -168,11 +170,8 @@ pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
             + largest.min(quota - 1);
         if quota < QUOTA_MAX { usable.min(quota * u64::from(SHARDS_PER_SEGMENT)) } else { usable }
     };
-    (1..=QUOTA_MAX).map(capacity).max().unwrap_or(0)
+    (1..=QUOTA_MAX).map(capacity).max().expect("the range is not empty")
 }
-
-/// Extent size in bytes.
-pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
 #[cfg(test)]
 mod tests {

@@ -8,7 +8,7 @@ use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::ShardId;
-use ashlar_store::lane::IndexUsage;
+use ashlar_store::lane::{DamageReport, IndexUsage, LaneCounters};
 use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
@@ -23,7 +23,7 @@ use crate::state::{MetadataStore, Presence, ScrubState};
 /// Status of a volume's replicas in one pool, aggregated over all segments.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ReplicaStatus {
-    /// Pool name.
+    /// Name of the pool on this node.
     pub pool: String,
     /// Number of in-sync segments.
     pub in_sync: u64,
@@ -53,7 +53,6 @@ pub struct VolumeStatus {
     pub provisioned_bytes: u64,
     /// Bytes allocated per replica, counting only segments stored on this node.
     pub used_bytes: u64,
-    /// Current primary epoch.
     pub primary_epoch: PrimaryEpoch,
     /// Desired number of replicas.
     pub replica_count: u64,
@@ -90,7 +89,6 @@ pub enum ScrubStage {
 /// Scrub progress of a volume. Counters reset when it is opened, and times are Unix timestamps in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// Whether a pass is running.
     pub stage: ScrubStage,
     /// Byte offset reached by the current pass, or 0 if there is none.
     pub done_bytes: u64,
@@ -115,7 +113,7 @@ pub struct DeviceStatus {
     pub id: String,
     /// Current or last known path.
     pub path: String,
-    /// Pool name.
+    /// Name of the pool on this node.
     pub pool: String,
     pub pool_id: PoolId,
     /// Bytes of extents that hold data.
@@ -153,8 +151,21 @@ pub struct DeviceStatus {
 /// One core's status of a volume.
 type CoreStatus = ashlar_replication::status::VolumeStatus;
 
-/// One core's status of a volume, and the number of extents of each replica in its lanes.
-type CoreReport = (CoreStatus, BTreeMap<ReplicaId, u64>);
+/// What one core knows of a volume.
+struct CoreReport {
+    status: CoreStatus,
+    /// The number of extents of each replica in the core's lanes.
+    extents: BTreeMap<ReplicaId, u64>,
+}
+
+/// One lane's part of a [`DeviceStatus`].
+struct LaneStatus {
+    used_extents: u64,
+    counters: LaneCounters,
+    operations: Vec<OperationCounts>,
+    failure: Option<String>,
+    damage: DamageReport,
+}
 
 /// The control plane's description of a volume.
 #[derive(Debug)]
@@ -165,7 +176,6 @@ pub struct VolumeSpec {
     pub bytes: u64,
     /// Geometry, if valid.
     pub layout: Option<Layout>,
-    /// Current primary epoch.
     pub primary_epoch: PrimaryEpoch,
     /// Desired number of replicas.
     pub replica_count: u64,
@@ -178,7 +188,6 @@ pub struct VolumeSpec {
 /// The control plane's description of a replica.
 #[derive(Debug)]
 pub struct ReplicaSpec {
-    /// Segment index.
     pub segment: u32,
     pub id: Uuid,
     /// Display name of the pool.
@@ -213,7 +222,9 @@ impl<P: Platform> StatusReporter<P> {
         let cores = self.platform.on_all_cores(|core| async move {
             let statuses = core.map_volumes(|volume| volume.shards.status()).await;
             BTreeMap::from_iter(
-                statuses.into_iter().map(|(id, status)| (id, (status, core.extent_counts(id)))),
+                statuses
+                    .into_iter()
+                    .map(|(id, status)| (id, CoreReport { status, extents: core.extent_counts(id) })),
             )
         });
         let cores = cores.await?;
@@ -289,15 +300,12 @@ impl<P: Platform> StatusReporter<P> {
         status: &mut DeviceStatus,
     ) -> Result<(), EngineError> {
         let lanes = self.platform.on_all_cores(move |core| async move {
-            Vec::from_iter(core.lanes_of(device).iter().map(|lane| {
-                let failure = lane.stopped().map(|error| error.to_string());
-                (
-                    lane.space(),
-                    lane.counters(),
-                    core.platform.disk_counts(lane.disk()),
-                    failure,
-                    lane.damage(),
-                )
+            Vec::from_iter(core.lanes_of(device).iter().map(|lane| LaneStatus {
+                used_extents: lane.space().used,
+                counters: lane.counters(),
+                operations: core.platform.disk_counts(lane.disk()),
+                failure: lane.stopped().map(|error| error.to_string()),
+                damage: lane.damage(),
             }))
         });
         let lanes = lanes.await?;
@@ -307,9 +315,11 @@ impl<P: Platform> StatusReporter<P> {
         let is_in_use = |shard: &ShardId| {
             state.segment_replicas(shard.segment).iter().any(|replica| replica.pool == pool)
         };
-        for (space, counters, operations, failure, mut damage) in lanes.into_iter().flatten() {
+        for LaneStatus { used_extents, counters, operations, failure, mut damage } in
+            lanes.into_iter().flatten()
+        {
             damage.shards.retain(is_in_use);
-            status.used_bytes += space.used * EXTENT_BYTES;
+            status.used_bytes += used_extents * EXTENT_BYTES;
             status.lanes += 1;
             status.damaged_shards += damage.shards.len() as u64;
             status.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
@@ -337,7 +347,7 @@ impl VolumeSpec {
     fn extents(&self, cores: &[&CoreReport]) -> u64 {
         let mut by_segment = BTreeMap::<u32, (bool, u64)>::new();
         for replica in &self.replicas {
-            let counts = cores.iter().filter_map(|(_, counts)| counts.get(&ReplicaId(replica.id)).copied());
+            let counts = cores.iter().filter_map(|core| core.extents.get(&ReplicaId(replica.id)).copied());
             if let Some(count) = counts.reduce(|sum, count| sum + count) {
                 let best = by_segment.entry(replica.segment).or_default();
                 *best = (replica.in_sync, count).max(*best);
@@ -347,7 +357,7 @@ impl VolumeSpec {
     }
 
     fn status(&self, cores: &[&CoreReport], saved_scrub: ScrubState, now: Instant) -> VolumeStatus {
-        let statuses: Vec<_> = cores.iter().map(|(status, _)| status).collect();
+        let statuses: Vec<_> = cores.iter().map(|core| &core.status).collect();
         let mut replicas: BTreeMap<&str, ReplicaStatus> = BTreeMap::new();
         let mut in_sync_counts: BTreeMap<u32, u64> = BTreeMap::new();
         for replica in &self.replicas {
@@ -424,19 +434,14 @@ impl ReplicaStatus {
     fn add(&mut self, states: &[&ReplicaState], now: Instant) {
         let mut resyncing = false;
         for state in states {
-            match state {
-                ReplicaState::Resyncing { progress, .. } => {
-                    resyncing = true;
-                    self.done_bytes += progress.done_bytes;
-                    self.total_bytes += progress.total_bytes;
-                    self.bytes_per_s += progress.bytes_per_s;
-                    let eta_s = progress.eta.map(|eta| eta.as_secs_f64());
-                    self.eta_s = match (self.eta_s, eta_s) {
-                        (Some(a), Some(b)) => Some(a.max(b)),
-                        (a, b) => a.or(b),
-                    };
+            if let ReplicaState::Resyncing { progress, .. } = state {
+                resyncing = true;
+                self.done_bytes += progress.done_bytes;
+                self.total_bytes += progress.total_bytes;
+                self.bytes_per_s += progress.bytes_per_s;
+                if let Some(eta) = progress.eta {
+                    self.eta_s = Some(self.eta_s.unwrap_or(0.0).max(eta.as_secs_f64()));
                 }
-                ReplicaState::OutOfSync(_) | ReplicaState::RemovalPending(_) | ReplicaState::InSync => {}
             }
             let Some(loss) = state.failure() else { continue };
             let ago_s = now.since(loss.detected_at).as_secs_f64();

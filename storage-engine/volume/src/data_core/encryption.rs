@@ -24,6 +24,11 @@ impl GateCipher {
         self.0.replace(Some(cipher));
     }
 
+    #[inline]
+    pub(super) fn is_locked(&self) -> bool {
+        self.0.borrow().is_none()
+    }
+
     /// Runs an operation. A locked volume refers the host to another path.
     #[inline]
     pub(super) fn run(

@@ -57,6 +57,9 @@ pub(super) fn request_failed<C: ServerCalls>(
     error.into()
 }
 
+/// The queue ID of requests that do not come from a host.
+const INTERNAL_QUEUE: u64 = 0;
+
 /// Access to the gates of the other cores.
 pub trait GateCalls: ServerCalls {
     /// Runs a task on a core, in the manner of [`super::CoreCalls::call`], with the volume's gate if that core has one.
@@ -124,7 +127,6 @@ impl<C: GateCalls> IoGate<C> {
         }
     }
 
-    /// Returns the volume's geometry.
     pub fn layout(&self) -> Layout {
         self.route.borrow().layout
     }
@@ -175,7 +177,9 @@ impl<C: GateCalls> IoGate<C> {
 
     /// Lets an encrypted volume accept requests.
     pub(crate) fn unlock(&self, cipher: BlockCipher) {
-        self.cipher.iter().zip(Some(cipher)).for_each(|(own, cipher)| own.unlock(cipher));
+        if let Some(own) = &self.cipher {
+            own.unlock(cipher);
+        }
     }
 
     /// Returns the data to store at a byte offset: `source` or else the contents of `buffer`, encrypted if the volume
@@ -235,7 +239,10 @@ impl<C: GateCalls> IoGate<C> {
             }
             ShardRequest::Clear(_) => Cost::write(0),
         };
-        let queue = cancel.filter(|_| !self.world.bug(Bug::FifoHostQueues)).map_or(0, C::queue_id);
+        let queue = match cancel {
+            Some(token) if !self.world.bug(Bug::FifoHostQueues) => C::queue_id(token),
+            _ => INTERNAL_QUEUE,
+        };
         self.queue.enter(FlowId(queue), cost, self.world.now())
     }
 
@@ -260,7 +267,8 @@ impl<C: GateCalls> IoGate<C> {
     async fn wait_for_retry(
         &self,
         error: IoError,
-        (segment, generation): (u32, u64),
+        segment: u32,
+        generation: u64,
         since: &mut Option<Instant>,
     ) -> Result<(), IoError> {
         match error {
@@ -304,13 +312,15 @@ impl<C: GateCalls> IoGate<C> {
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         // Even the holes of a locked volume must not be read (ENCRYPTION E5).
-        self.cipher.as_ref().map_or(Ok(()), |cipher| cipher.run(|_| Ok(())))?;
+        if self.cipher.as_ref().is_some_and(GateCipher::is_locked) {
+            return Err(IoError::NotPrimary);
+        }
         let mut failing_since = None;
         loop {
             let mut permit = self.enqueue(piece, request, cancel);
             (&mut permit).await;
             // A late read is harmless, and need not carry its token to another core.
-            let cancel = cancel.filter(|_| !matches!(request, ShardRequest::Read));
+            let cancel = if matches!(request, ShardRequest::Read) { None } else { cancel };
             let generation = self.generation.get();
             let owner = self.route.borrow().owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
             let result = if owner == self.core_id {
@@ -326,7 +336,7 @@ impl<C: GateCalls> IoGate<C> {
                 }
                 result => return result,
             };
-            Box::pin(self.wait_for_retry(error, (piece.segment, generation), &mut failing_since)).await?;
+            Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut failing_since)).await?;
         }
     }
 
@@ -455,9 +465,8 @@ impl<C: GateCalls> IoGate<C> {
     async fn flush_owned(&self) -> Result<(), IoError> {
         let volume = self.open_volume().await?;
         let flushed = volume.shards.flush().await.inspect_err(|error| note_failure(&volume, error));
-        flushed.map_err(|error| match is_demoted(&error) {
-            true => IoError::NotPrimary,
-            false => IoError::Failed(Box::new(error)),
+        flushed.map_err(|error| {
+            if is_demoted(&error) { IoError::NotPrimary } else { IoError::Failed(Box::new(error)) }
         })?;
         volume.shards.confirm_primary().await.map_err(|error| request_failed(&volume, error))
     }

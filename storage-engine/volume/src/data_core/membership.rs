@@ -23,7 +23,6 @@ pub enum MemberChange {
 /// A request to change the in-sync set of one segment.
 #[derive(Debug)]
 pub struct MembershipRequest {
-    /// Segment index.
     pub segment: u32,
     /// The epoch of the set on which the request is based.
     pub expected_epoch: MembershipEpoch,

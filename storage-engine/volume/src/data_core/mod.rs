@@ -51,7 +51,7 @@ pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts,
 pub use request::{Durability, IoError, ShardRequest, ShardResponse};
 pub use route::ShardRoute;
 pub use server_node::{CoreNode, ServerCalls};
-pub(crate) use shard_move::{Cutover, ShardMove};
+pub(crate) use shard_move::{CopiedBatch, Cutover, ShardMove};
 pub use state::{CoreCalls, CoreError, DataCore};
 pub use symptoms::Symptoms;
 pub use takeover::{ReplicaLocation, ShardPlan};

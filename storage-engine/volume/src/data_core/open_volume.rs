@@ -39,7 +39,6 @@ pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
 /// A replica to stop using.
 #[derive(Debug, Clone)]
 pub struct Eviction {
-    /// Segment index.
     pub segment: u32,
     pub replica: ReplicaId,
     /// The shards that are unavailable.
@@ -67,7 +66,7 @@ pub struct OpenVolume<C: ServerCalls> {
     pub(super) is_probing: Cell<bool>,
     /// Set once the last in-sync replica of a segment has restarted or lost its device.
     pub(super) has_failed: Cell<bool>,
-    pub(super) errors: RecentErrors,
+    pub(super) last_error: RefCell<Option<FailedRequest>>,
     /// Cancels the background tasks.
     pub(crate) closed: CancelSignal,
 }
@@ -171,9 +170,10 @@ impl<C: ServerCalls> OpenVolume<C> {
     }
 }
 
-/// The latest errors of an open volume on one core.
-#[derive(Debug, Default)]
-pub(super) struct RecentErrors {
-    /// The time, segment and cause of the last failed request.
-    pub(super) request: RefCell<Option<(Instant, u32, String)>>,
+/// A host request that has failed or stalled through a fault of the storage.
+#[derive(Debug)]
+pub(super) struct FailedRequest {
+    pub(super) at: Instant,
+    pub(super) segment: u32,
+    pub(super) cause: String,
 }

@@ -19,7 +19,6 @@ use crate::ids::CoreId;
 pub struct CoreAddress {
     /// The node's cluster address.
     pub address: SocketAddr,
-    /// The core on that node.
     pub core: CoreId,
 }
 

@@ -53,7 +53,9 @@ impl<C: CoreCalls> DataCore<C> {
             // An attempt may have reattached a device that was detached meanwhile, which would keep it locked.
             let mut shards = Vec::new();
             volume.for_each_local(|(_, id, shard), peer| {
-                shards.extend((id == replica && peer.is_stopped()).then_some(shard))
+                if id == replica && peer.is_stopped() {
+                    shards.push(shard);
+                }
             });
             if !shards.is_empty() {
                 let reason =

@@ -14,7 +14,6 @@ pub(super) const INLINE_FLUSH_CALLS: usize = 8;
 /// Maps volume offsets to shards and their cores.
 #[derive(Debug, Clone)]
 pub struct ShardRoute {
-    /// The volume's geometry.
     pub layout: Layout,
     /// Owner core of each shard, indexed by [`Layout::shard_position`]. Empty if the volume is not open.
     pub cores: Arc<[CoreId]>,

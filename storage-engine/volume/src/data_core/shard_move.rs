@@ -33,6 +33,13 @@ pub(crate) struct ShardMove {
     pub(crate) bad_sectors: BadSectors,
 }
 
+#[derive(Debug)]
+pub(crate) struct CopiedBatch {
+    pub(crate) bytes: u64,
+    /// What remains after the batch.
+    pub(crate) progress: ExportProgress,
+}
+
 /// Result of an attempt to switch a family to its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cutover {
@@ -105,8 +112,7 @@ impl<C: CoreCalls> DataCore<C> {
         self.on_lane(to, move |_, lane| async move { lane.begin_import(shard).await }).await
     }
 
-    /// Copies one batch. Returns its size in bytes and the progress afterwards.
-    pub(crate) async fn copy_batch(&self, plan: ShardMove) -> Result<(u64, ExportProgress), TransferError> {
+    pub(crate) async fn copy_batch(&self, plan: ShardMove) -> Result<CopiedBatch, TransferError> {
         let ShardMove { shard, from, to, bad_sectors, .. } = plan;
         let export = self.on_lane(from, move |core, lane| async move {
             core.measure_background(&lane, lane.export(shard, bad_sectors)).await
@@ -117,7 +123,7 @@ impl<C: CoreCalls> DataCore<C> {
             core.measure_background(&lane, lane.import(shard, &batch)).await
         });
         import.await?;
-        Ok((bytes, self.source_lane(plan)?.export_progress(shard)?))
+        Ok(CopiedBatch { bytes, progress: self.source_lane(plan)?.export_progress(shard)? })
     }
 
     /// Reports the latency of `io` to the device's throttle.

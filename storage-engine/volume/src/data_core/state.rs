@@ -135,18 +135,17 @@ impl<C: CoreCalls> DataCore<C> {
     /// Creates the state of core `id`. Must be called on that core.
     pub fn new(id: CoreId, platform: C) -> Rc<Self> {
         let platform = Rc::new(platform);
-        let (lanes, gates, resources, takeovers, sessions, baseline, server, stopped) = Default::default();
         let core = Rc::new(Self {
             id,
             platform,
-            lanes,
-            gates,
-            resources,
-            takeovers,
-            sessions,
-            baseline,
-            server,
-            stopped,
+            lanes: Default::default(),
+            gates: Default::default(),
+            resources: Default::default(),
+            takeovers: Default::default(),
+            sessions: Default::default(),
+            baseline: Default::default(),
+            server: Default::default(),
+            stopped: Default::default(),
         });
         let monitor = Rc::clone(&core);
         core.world().spawn(async move {

@@ -6,7 +6,7 @@ use ashlar_io::World;
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
-use super::open_volume::OpenVolume;
+use super::open_volume::{FailedRequest, OpenVolume};
 use super::request::IoError;
 use super::server_node::ServerCalls;
 
@@ -43,24 +43,26 @@ impl<C: ServerCalls> OpenVolume<C> {
             }
             _ => return,
         };
-        self.errors.request.replace(Some((self.world.now(), shard.segment.index, cause)));
+        self.last_error.replace(Some(FailedRequest {
+            at: self.world.now(),
+            segment: shard.segment.index,
+            cause,
+        }));
     }
 
     /// Records that a write has been waiting for a shard move to free space, unless the wait is still brief.
     pub(super) fn record_space_wait(&self, segment: u32, waited: Duration) {
         if waited >= STALLED_AFTER {
-            self.errors.request.replace(Some((
-                self.world.now(),
-                segment,
-                IoError::AwaitingSpace.to_string(),
-            )));
+            let cause = IoError::AwaitingSpace.to_string();
+            self.last_error.replace(Some(FailedRequest { at: self.world.now(), segment, cause }));
         }
     }
 
     /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
     pub fn symptoms(&self) -> Option<Box<Symptoms>> {
         let now = self.world.now();
-        self.errors.request.borrow_mut().take_if(|(failed_at, ..)| now.since(*failed_at) >= ERROR_RETENTION);
+        self.last_error.borrow_mut().take_if(|failed| now.since(failed.at) >= ERROR_RETENTION);
+        let failed = self.last_error.borrow().as_ref().map(|failed| (failed.segment, failed.cause.clone()));
         let unopened =
             self.first_writes.oldest_request().filter(|(since, _)| now.since(*since) >= STALLED_AFTER);
         let unopened = unopened
@@ -68,13 +70,7 @@ impl<C: ServerCalls> OpenVolume<C> {
         let symptoms = Symptoms {
             needs_takeover: self.needs_takeover(),
             replicas: self.shards.symptoms(STALLED_AFTER),
-            error: self
-                .errors
-                .request
-                .borrow()
-                .clone()
-                .map(|(_, segment, cause)| (segment, cause))
-                .or(unopened),
+            error: failed.or(unopened),
             has_lost_blocks: self.shards.has_lost_blocks(),
         };
         (symptoms != Symptoms::default()).then(|| Box::new(symptoms))

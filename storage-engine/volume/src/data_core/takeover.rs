@@ -62,9 +62,7 @@ pub enum ReplicaLocation {
 /// A shard to take over.
 #[derive(Debug, Clone)]
 pub struct ShardPlan {
-    /// Segment index.
     pub segment: u32,
-    /// Shard index.
     pub shard: u32,
     /// The in-sync replicas that were located.
     pub replicas: Vec<(ReplicaId, ReplicaLocation)>,
@@ -233,18 +231,17 @@ impl<C: CoreCalls> DataCore<C> {
         let shards =
             Volume::open(world.clone(), Rc::clone(&self.resources), spec, &membership, segments).await?;
         let peers = RefCell::new(peers);
-        let (resyncs, is_probing, has_failed, closed) = Default::default();
         let volume = OpenVolume {
             world,
             shards,
             membership,
             peers,
-            resyncs,
+            resyncs: Default::default(),
             first_writes,
-            is_probing,
-            has_failed,
-            errors: Default::default(),
-            closed,
+            is_probing: Default::default(),
+            has_failed: Default::default(),
+            last_error: RefCell::default(),
+            closed: Default::default(),
         };
         self.advance_takeover(id, Takeover::Opened(Rc::new(volume)))
     }

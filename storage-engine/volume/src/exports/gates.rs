@@ -35,7 +35,7 @@ impl<P: Platform> Gates<P> {
     ) -> Result<(), CoreStopped> {
         let scope =
             Scope::Volume { id: volume.into(), volume: Arc::default(), node: Arc::clone(&self.contention) };
-        let new_limiter = move || RateLimiter::new([commands, bytes]);
+        let new_limiter = move || RateLimiter::new(commands, bytes);
         let limiter = new_limiter();
         let configured = self.platform.on_all_cores(move |core| async move {
             let limiter = if core.world().bug(Bug::LimitPerCore) { new_limiter() } else { limiter };

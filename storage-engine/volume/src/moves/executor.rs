@@ -24,7 +24,7 @@ use ashlar_store::lane::{BadSectors, ShardStage, TransferError};
 use super::family::Families;
 use super::policy::{CurrentPolicy, PlannedMove};
 use super::tracker::MoveTracker;
-use crate::data_core::{Cutover, ShardMove};
+use crate::data_core::{CopiedBatch, Cutover, ShardMove};
 use crate::error::MoveError;
 use crate::placement::{Placement, PlacementMap};
 use crate::platform::Platform;
@@ -92,11 +92,11 @@ impl<P: Platform> MoveExecutor<P> {
         let mut members = self.families.validate(map, planned).ok_or(TransferError::Canceled)?;
         let mut started = BTreeMap::from_iter(started.into_iter().map(|plan| (plan.replica, plan)));
         for member in &mut members {
+            // A lane was reopened on another core.
+            if member.from != root.from || member.to != root.to {
+                return Err(TransferError::Canceled.into());
+            }
             match started.remove(&member.replica).map(|plan| plan.bad_sectors) {
-                // A lane was reopened on another core.
-                _ if (member.from, member.to) != (root.from, root.to) => {
-                    return Err(TransferError::Canceled.into());
-                }
                 // The other replicas have failed since unreadable blocks were given up.
                 Some(BadSectors::MarkLost) if member.bad_sectors == BadSectors::Fail => {
                     return Err(TransferError::Canceled.into());
@@ -125,7 +125,7 @@ impl<P: Platform> MoveExecutor<P> {
         loop {
             let copy =
                 self.platform.run_on(plan.from.core, move |core| async move { core.copy_batch(plan).await });
-            let (bytes, progress) = match copy.await? {
+            let CopiedBatch { bytes, progress } = match copy.await? {
                 // A clone was deleted. Should it still be a member at the cutover, that fails in the same way.
                 Err(TransferError::Canceled) if plan.depth > 0 => return Ok(()),
                 copied => copied?,

@@ -107,7 +107,7 @@ impl<P: Platform> Mover<P> {
         loop {
             self.policy_changed.notified().await;
             // Fails only at shutdown or if the metadata store cannot write, which it logs.
-            while let Ok(1..) = self.run_moves().await {}
+            while self.run_moves().await.is_ok_and(|planned| planned > 0) {}
         }
     }
 

@@ -107,7 +107,7 @@ impl Planner {
             .iter()
             .map(|(id, device)| (*id, device, utilization(device, device.used())))
             .collect();
-        devices.sort_by(|a, b| a.2.total_cmp(&b.2));
+        devices.sort_by(|(.., a), (.., b)| a.total_cmp(b));
         devices
     }
 
@@ -231,9 +231,9 @@ impl Planner {
         let reason = self.leveling_reason()?;
         let mean = self.mean();
         let devices = self.by_utilization();
-        for &(from, source, high) in devices.iter().rev().take_while(|device| device.2 > mean) {
-            for &(to, destination, low) in devices.iter().take_while(|device| device.2 < mean) {
-                let room = destination.headroom().max().unwrap_or(0);
+        for &(from, source, high) in devices.iter().rev().take_while(|(.., high)| *high > mean) {
+            for &(to, destination, low) in devices.iter().take_while(|(.., low)| *low < mean) {
+                let room = destination.headroom().max().expect("a device has at least one lane");
                 let source_used = source.used();
                 let destination_used = destination.used();
                 let filled = |shard: &Candidate| utilization(destination, destination_used + shard.used);

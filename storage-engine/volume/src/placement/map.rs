@@ -77,7 +77,7 @@ pub(crate) struct Remnant {
 }
 
 /// In-memory map of the shards on this node's devices.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct PlacementMap {
     /// The attached devices. The placements on a detached device are kept for its return.
     devices: BTreeMap<DeviceId, DeviceCapacity>,

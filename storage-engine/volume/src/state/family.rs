@@ -59,13 +59,17 @@ impl State {
         for (index, replicas) in (0..).zip(assigned) {
             let segment = SegmentId { volume, index };
             match parents.get(&index) {
-                Some(parent) => replicas.iter().for_each(|ids| self.link(segment, *ids, *parent, attached)),
+                Some(parent) => {
+                    for &(id, pool) in replicas {
+                        self.link(segment, id, pool, *parent, attached);
+                    }
+                }
                 None => self.unlink(segment),
             }
         }
     }
 
-    fn link(&mut self, segment: SegmentId, (id, pool): (Uuid, Uuid), parent: Uuid, attached: &UsableDevices) {
+    fn link(&mut self, segment: SegmentId, id: Uuid, pool: Uuid, parent: Uuid, attached: &UsableDevices) {
         let mut devices = attached.get(&pool).cloned().unwrap_or_default();
         if let Some(parent) = self.replica_in(SegmentId { volume: parent, ..segment }, pool) {
             devices.retain(|device| parent.devices.contains(device));

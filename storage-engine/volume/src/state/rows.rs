@@ -118,10 +118,17 @@ impl ChangedRows {
 
 /// Applies a row to the JSON form of a state. `null` deletes a map entry.
 pub(super) fn set_row(fields: &mut Map<String, Value>, key: &str, value: Value) {
-    let Some((field, key)) = key.split_once('/') else { return drop(fields.insert(key.to_owned(), value)) };
+    let Some((field, key)) = key.split_once('/') else {
+        fields.insert(key.to_owned(), value);
+        return;
+    };
     match fields.entry(field).or_insert_with(|| Map::new().into()) {
-        Value::Object(map) if value.is_null() => drop(map.remove(key)),
-        Value::Object(map) => drop(map.insert(key.to_owned(), value)),
+        Value::Object(map) if value.is_null() => {
+            map.remove(key);
+        }
+        Value::Object(map) => {
+            map.insert(key.to_owned(), value);
+        }
         // The schema rejects the field.
         _ => {}
     }

@@ -79,9 +79,7 @@ pub struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TakeoverState {
-    /// The primary epoch.
     pub epoch: PrimaryEpoch,
-    /// The primary's node ID.
     pub node: Uuid,
 }
 
@@ -89,13 +87,11 @@ pub struct TakeoverState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceState {
-    /// Pool ID.
     pub pool: Uuid,
     /// Last known path.
     pub path: PathBuf,
     /// Whether the device has a volatile write cache.
     pub is_volatile: bool,
-    /// Whether the device is present, missing or removed.
     pub presence: Presence,
 }
 
@@ -151,7 +147,6 @@ pub struct ScrubState {
 pub struct ReplicaState {
     /// Replica ID. Never reused.
     pub id: Uuid,
-    /// Pool ID.
     pub pool: Uuid,
     /// Devices that may hold shards of this replica (PROTOCOL R4).
     pub devices: BTreeSet<Uuid>,

@@ -15,7 +15,6 @@ pub(crate) type UsableDevices = BTreeMap<Uuid, BTreeSet<Uuid>>;
 pub struct LostReplicas {
     /// Identifies the outage this applies to. If the device returned in between, its replicas may be in sync again.
     pub presence: Presence,
-    /// Replica IDs.
     pub replicas: BTreeSet<Uuid>,
 }
 
@@ -156,8 +155,8 @@ impl State {
 
     /// Records that a deleted volume's space has been freed on a device.
     pub(crate) fn mark_freed(&mut self, volume: Uuid, device: Uuid) {
-        if self.deleted.get_mut(&volume).is_some_and(|devices| devices.remove(&device) && devices.is_empty())
-        {
+        let Some(devices) = self.deleted.get_mut(&volume) else { return };
+        if devices.remove(&device) && devices.is_empty() {
             self.deleted.remove(&volume);
         }
     }
@@ -172,7 +171,9 @@ impl State {
         lost: &LostReplicas,
         usable: &UsableDevices,
     ) -> Option<BTreeSet<(Uuid, u32)>> {
-        self.devices.get(&device).filter(|record| record.presence == lost.presence)?;
+        if self.devices.get(&device)?.presence != lost.presence {
+            return None;
+        }
         let (reassigned, kept): (Vec<_>, Vec<_>) =
             self.replicas_on(device).into_iter().partition(|(_, replica)| lost.replicas.contains(replica));
         for (segment, id) in &reassigned {
@@ -197,10 +198,11 @@ impl State {
     pub(crate) fn forget_pool(&mut self, pool: Uuid) -> Vec<Uuid> {
         for (volume, mut segments) in self.replicas.clone() {
             segments.iter_mut().for_each(|replicas| replicas.retain(|replica| replica.pool != pool));
-            match segments.iter().all(Vec::is_empty) {
-                true => self.replicas.remove(&volume),
-                false => self.replicas.insert(volume, segments),
-            };
+            if segments.iter().all(Vec::is_empty) {
+                self.replicas.remove(&volume);
+            } else {
+                self.replicas.insert(volume, segments);
+            }
         }
         let devices =
             Vec::from_iter(self.devices.extract_if(.., |_, device| device.pool == pool).map(|(id, _)| id));
