@@ -184,6 +184,14 @@ impl<P: Platform> Backups<P> {
             });
             let results = join_all(writes).await;
             written.extend(results);
+            debug_assert!(
+                self.attempted.get() <= state.revision,
+                "the revision of the node state never decreases"
+            );
+            debug_assert!(
+                self.stored.get().max(self.marked.get()) <= state.revision,
+                "no backup is newer than the durable state"
+            );
             self.attempted.set(state.revision);
             self.finished.notify_all();
             let elapsed = platform.now().since(start);

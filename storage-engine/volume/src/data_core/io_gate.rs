@@ -158,6 +158,7 @@ impl<C: GateCalls> IoGate<C> {
 
     /// Replaces the route of an open volume, and retries the requests that are waiting for a segment to open.
     pub fn update_route(&self, route: ShardRoute) {
+        debug_assert!(route.flushes_all_owners(), "each owner of a shard has a dirty flag (R20)");
         self.route.replace(route);
         self.generation.set(self.generation.get() + 1);
         self.changed.notify_all();
@@ -248,6 +249,7 @@ impl<C: GateCalls> IoGate<C> {
 
     /// Waits until the volume is open in a generation later than `generation`.
     async fn wait_for_open(&self, generation: u64) -> Result<Rc<OpenVolume<C>>, IoError> {
+        debug_assert!(generation <= self.generation.get(), "the generation of a gate never decreases");
         let wait = async {
             loop {
                 match &*self.state.borrow() {
@@ -377,6 +379,7 @@ impl<C: GateCalls> IoGate<C> {
         cancel: Option<&C::CancelToken>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         let volume = self.volume().ok_or_else(|| self.closed_error())?;
+        debug_assert!(!volume.closed.is_canceled(), "no request starts on a volume that has been closed");
         if cancel.is_some_and(C::is_canceled) && !self.world.bug(Bug::StartLateCommand) {
             return Err(IoError::Canceled);
         }

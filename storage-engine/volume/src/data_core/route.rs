@@ -41,6 +41,11 @@ impl ShardRoute {
             self.owners.iter().cloned().chain(spare.map(|core| (core, DirtyFlag::default()))).collect();
     }
 
+    /// Returns whether each core that owns a shard has a dirty flag, without which a Flush would skip it.
+    pub(super) fn flushes_all_owners(&self) -> bool {
+        self.cores.iter().all(|core| self.dirty_flag(*core).is_some())
+    }
+
     /// Returns the dirty flag of a core, unless it cannot own a shard.
     pub(super) fn dirty_flag(&self, core: CoreId) -> Option<&DirtyFlag> {
         self.owners.iter().find(|(owner, _)| *owner == core).map(|(_, flag)| flag)

@@ -156,6 +156,14 @@ impl<C: CoreCalls> DataCore<C> {
         family: &[ShardMove],
         limit: Duration,
     ) -> Result<Cutover, TransferError> {
+        // Recovery decides the outcome by the root, which must therefore be retired first (SNAPSHOTS F5).
+        let root = family.first().expect("a family has a root");
+        assert!(root.depth == 0 && family.is_sorted_by_key(|plan| plan.depth), "ancestors come first");
+        assert!(
+            family.iter().all(|plan| plan.from == root.from && plan.to == root.to),
+            "a family moves between the same lanes"
+        );
+        debug_assert_eq!(root.from.core, self.id, "the core of the source drives the cutover");
         let mut expired = pin!(self.world().sleep(limit));
         let is_paused = Cell::new(true);
         let shards = Vec::from_iter(family.iter().map(|plan| (plan.replica, plan.shard)));

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Link, World};
+use ashlar_io::{Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
 use ashlar_store::ShardId;
@@ -232,6 +232,7 @@ impl<C: CoreCalls> DataCore<C> {
 
     /// Removes the gate of a volume that is closed and no longer exported.
     pub fn remove_gate(&self, volume: Uuid) {
+        debug_assert!(self.volume(volume).is_none(), "volume {volume} is closed before its gate is removed");
         self.gates.borrow_mut().remove(&volume);
     }
 

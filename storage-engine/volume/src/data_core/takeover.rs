@@ -274,8 +274,10 @@ impl<C: CoreCalls> DataCore<C> {
             volume.shards.publish_dirty(flag.clone());
         }
         volume.shards.publish_allocation(route.allocation.clone());
+        debug_assert!(route.flushes_all_owners(), "each owner of a shard has a dirty flag (R20)");
         gate.route.replace(route);
-        gate.set_state(GateState::Open(volume));
+        let previous = gate.set_state(GateState::Open(volume));
+        debug_assert!(previous.is_none(), "volume {id} is closed and drained before its next takeover (R6)");
         Ok(())
     }
 

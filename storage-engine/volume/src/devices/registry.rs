@@ -121,6 +121,7 @@ impl<P: Platform> Devices<P> {
 
     /// Records a device whose lanes have been opened.
     pub(crate) fn insert(&self, device: Device<P>) {
+        debug_assert!(!self.is_attached(device.id()), "device {} is attached twice", device.id());
         self.faults.borrow_mut().remove(&device.id());
         self.attached.borrow_mut().insert(device.id(), device);
     }

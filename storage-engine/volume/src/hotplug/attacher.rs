@@ -67,6 +67,10 @@ impl<P: Platform> Attacher<P> {
                 .await
                 .ok_or(EngineError::Busy)?,
         };
+        debug_assert!(
+            map.devices().keys().all(|id| self.devices.is_attached(*id)),
+            "while the placement lock is free, shards are placed only on attached devices"
+        );
         // A device may have been marked lost, or its pool released, since it was opened.
         let ClaimRules { pools, removed, .. } = self.pools.claim_rules()?;
         devices.retain(|device| pools.contains(&device.superblock.pool));

@@ -140,6 +140,10 @@ impl<P: Platform> Lanes<P> {
         let indexes = indexes.into_iter().flatten().collect();
         let cache_pages = Arc::new(budgets::divide_cache(self.platform.cache_bytes(), &used));
         let index_bytes = Arc::new(budgets::divide_index(self.index_limit_bytes(), &indexes));
+        debug_assert!(
+            index_bytes.values().sum::<usize>() as u64 <= self.index_limit_bytes(),
+            "the shares of the lanes stay within the limit"
+        );
         self.platform
             .on_all_cores(|core| async move { core.resize_caches(&cache_pages, &index_bytes) })
             .await

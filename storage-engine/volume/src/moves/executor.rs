@@ -149,6 +149,7 @@ impl<P: Platform> MoveExecutor<P> {
     async fn copy_and_commit(&self, planned: &PlannedMove, root: ShardMove) -> Result<(), MoveError> {
         let from = planned.shard.lane;
         let to = planned.to;
+        assert_ne!(from, to, "a move has two different lanes");
         let mut members = Vec::new();
         for pass in 0..PASSES {
             members = self.update_members(&mut *self.placement.lock().await, planned, root, members).await?;
@@ -174,8 +175,7 @@ impl<P: Platform> MoveExecutor<P> {
             let cutover = cutover.await??;
             if matches!(cutover, Cutover::Committed | Cutover::DestinationFailed) {
                 for member in &members {
-                    map.record_stage(member.shard, from, ShardStage::Retired);
-                    map.record_stage(member.shard, to, ShardStage::Live);
+                    map.record_move(member.shard, from, to);
                 }
             }
             let failed = match cutover {

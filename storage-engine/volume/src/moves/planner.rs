@@ -154,6 +154,11 @@ impl Planner {
     }
 
     fn apply(&mut self, PlannedMove { shard, to, reason }: &PlannedMove) {
+        debug_assert!(
+            !self.evacuating.contains(&to.device),
+            "no shard moves to a device that is being evacuated"
+        );
+        debug_assert!(shard.used <= shard.quota, "a planned quota covers what the shard already uses");
         if let Some(device) = self.devices.get_mut(&shard.lane.device) {
             let lane = &mut device.lanes[shard.lane.index.as_usize()];
             lane.quota = lane.quota.saturating_sub(shard.quota);
@@ -162,6 +167,11 @@ impl Planner {
             lane.used.slabs = lane.used.slabs.min(lane.used.extents);
         }
         if let Some(device) = self.devices.get_mut(&to.device) {
+            debug_assert!(
+                device.headroom().nth(to.index.as_usize()) >= Some(shard.quota),
+                "the destination of {} has room for its quota",
+                shard.id
+            );
             let lane = &mut device.lanes[to.index.as_usize()];
             lane.quota += shard.quota;
             lane.used.extents += shard.used;

@@ -64,6 +64,7 @@ pub(super) async fn delete_remnants(
         let is_complete =
             complete_replica(&map, &state, shard, pool).is_some() || platform.bug(Bug::DeleteUndecidedShard);
         if map.lane_in(shard, pool).is_some() || is_alone && is_complete {
+            assert_ne!(map.lane_in(shard, pool), Some(lane), "the live copy of {shard} is not a remnant");
             obsolete.extend(map.address_of(lane).map(|address| (shard, address)));
         }
     }

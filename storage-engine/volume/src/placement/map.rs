@@ -53,6 +53,14 @@ impl ShardCounts {
         *self.0.entry(lane).or_default() += 1;
     }
 
+    fn remove(&mut self, lane: LaneId) {
+        let count = self.0.get_mut(&lane).expect("a lane with a shard has a count");
+        *count -= 1;
+        if *count == 0 {
+            self.0.remove(&lane);
+        }
+    }
+
     fn in_lane(&self, lane: LaneId) -> u64 {
         self.0.get(&lane).copied().unwrap_or(0)
     }
@@ -158,6 +166,8 @@ impl PlacementMap {
 
     /// Adds a device. The caller then records the shards that were found on it.
     pub(crate) fn attach(&mut self, id: DeviceId, mut device: DeviceCapacity) {
+        debug_assert!(!self.is_usable(&id), "device {id} is attached twice");
+        debug_assert_eq!(device.lane_cores.len(), device.space.lanes.len(), "each lane has a core");
         self.remnants.retain(|(_, lane), _| lane.device != id);
         for (shard, lanes) in &self.lanes {
             for lane in lanes.iter().filter(|lane| lane.device == id) {
@@ -165,6 +175,28 @@ impl PlacementMap {
             }
         }
         self.devices.insert(id, device);
+        self.debug_assert_totals();
+    }
+
+    /// Checks the shard count and the quota of each lane, which are updated incrementally, against the placements.
+    fn debug_assert_totals(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        let mut counts = ShardCounts::default();
+        let mut quotas = BTreeMap::<LaneId, u64>::new();
+        for (shard, lane) in self.placements(..) {
+            counts.add(lane);
+            *quotas.entry(lane).or_default() += self.quota(shard);
+        }
+        assert_eq!(self.counts.0, counts.0, "each lane's count is the number of its shards");
+        for (&id, device) in &self.devices {
+            for (index, space) in LaneIndex::all().zip(&device.space.lanes) {
+                let lane = LaneId { device: id, index };
+                let expected = quotas.get(&lane).copied().unwrap_or(0);
+                assert_eq!(space.quota, expected, "the quota of {lane:?} is the sum over its shards");
+            }
+        }
     }
 
     /// Stops using a device, but keeps its placements for its return.
@@ -206,6 +238,7 @@ impl PlacementMap {
         placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
         self.layered_quotas = quotas;
         placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
+        self.debug_assert_totals();
     }
 
     /// Updates the layouts of some volumes, and drops those of the others that have no shards.
@@ -335,6 +368,10 @@ impl PlacementMap {
 
     /// Records that a lane stores a shard.
     fn record(&mut self, shard: ShardId, lane: LaneId) {
+        debug_assert!(
+            !self.remnants.contains_key(&(shard, lane)),
+            "{shard} is both live and a remnant in {lane:?}"
+        );
         if self.lanes.entry(shard).or_default().insert(lane) {
             self.counts.add(lane);
             let quota = self.quota(shard);
@@ -355,6 +392,16 @@ impl PlacementMap {
         }
     }
 
+    /// Records that the move of a shard has been committed (PROTOCOL V3).
+    pub(crate) fn record_move(&mut self, shard: ShardId, from: LaneId, to: LaneId) {
+        debug_assert!(
+            self.lanes.get(&shard).is_some_and(|lanes| lanes.contains(&from)),
+            "{shard} is live in its source {from:?} until the move commits"
+        );
+        self.record_stage(shard, from, ShardStage::Retired);
+        self.record_stage(shard, to, ShardStage::Live);
+    }
+
     /// Reverts [`Self::record`].
     fn forget(&mut self, shard: ShardId, lane: LaneId) {
         if !self.lanes.get_mut(&shard).is_some_and(|lanes| lanes.remove(&lane)) {
@@ -363,11 +410,10 @@ impl PlacementMap {
         if self.lanes[&shard].is_empty() {
             self.lanes.remove(&shard);
         }
-        if let Some(count @ 2..) = self.counts.0.remove(&lane) {
-            self.counts.0.insert(lane, count - 1);
-        }
+        self.counts.remove(lane);
         let quota = self.quota(shard);
         if let Some(space) = self.lane_space(lane) {
+            debug_assert!(space.quota >= quota, "the quota of {lane:?} includes that of {shard}");
             space.quota -= quota;
         }
     }
@@ -390,6 +436,7 @@ impl PlacementMap {
     pub(crate) fn remove_device(&mut self, device: DeviceId) {
         self.devices.remove(&device);
         self.remove(.., |_, id| id == device);
+        self.debug_assert_totals();
     }
 
     /// Removes a segment's placements on one device.

@@ -134,6 +134,9 @@ async fn run(
         let state = Arc::clone(&durable.read());
         let mut next = State::clone(&state);
         let replies: Vec<Completion> = batch.drain(..).map(|change| change(&mut next)).collect();
+        // The superblocks name the node, and a restore picks the backup with the highest revision.
+        assert_eq!(next.node, state.node, "an update never changes the node ID");
+        assert_eq!(next.revision, state.revision, "only the writer advances the revision");
         let mut saved = Ok(());
         if next != *state {
             next.revision += 1;
