@@ -13,8 +13,8 @@ use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
 use uuid::Uuid;
 
-use crate::encryption::Keys;
 use crate::inventory::Inventory;
+use crate::keys::Keys;
 use crate::rpc::new_id;
 
 #[derive(Clone)]

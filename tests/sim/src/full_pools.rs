@@ -11,17 +11,11 @@ use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::cluster::{Cluster, Machine};
+use crate::host_log::FullPeriods;
 use crate::rpc::run_in;
 
 /// Interval at which the limits are lowered again, because agents keep resetting them.
 const INTERVAL: Duration = Duration::from_millis(200);
-
-/// The periods in which some pool was full.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct FullPeriods {
-    started: u32,
-    ended: u32,
-}
 
 async fn set_policies(machine: &Machine, policies: BTreeMap<Uuid, SharingPolicy>) {
     let Some(process) = machine.process() else { return };

@@ -5,16 +5,14 @@
 //! are faulty: if the volume depends on one, a critical condition of the volume must name a faulty machine or one of
 //! its pools or devices. A member that is cut off must say so instead.
 
-use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
 use ashlar_control::ids::{DeviceId, MemberId, NodeId, VolumeId};
-use ashlar_control::state::{Primary, State, Volume};
+use ashlar_control::state::{State, Volume};
 use ashlar_io::{Instant, World};
-use ashlar_volume::data_core::IoError;
 
 use crate::cluster::{Cluster, Process};
 use crate::multipath;
@@ -31,51 +29,6 @@ const GRACE: Duration = Duration::from_secs(2);
 
 /// How long after a fault its machine may still be blamed.
 const BLAME_TIME: Duration = Duration::from_secs(20);
-
-/// What the hosts have experienced.
-#[derive(Default)]
-pub(crate) struct HostLog {
-    next_id: Cell<u64>,
-    pending: RefCell<BTreeMap<u64, (VolumeId, Primary, Instant)>>,
-    /// The first and the last failure of an uninterrupted series.
-    failures: RefCell<BTreeMap<VolumeId, (Instant, Instant)>>,
-    /// The volumes that have gained an optimized path since the last check.
-    pub(crate) new_paths: RefCell<BTreeSet<VolumeId>>,
-}
-
-/// A host request in flight.
-pub(crate) struct PendingRequest<'a> {
-    cluster: &'a Cluster,
-    volume: VolumeId,
-    id: u64,
-}
-
-impl<'a> PendingRequest<'a> {
-    pub(crate) fn start(cluster: &'a Cluster, volume: VolumeId, on: Primary) -> Self {
-        let log = &cluster.host_log;
-        let id = log.next_id.replace(log.next_id.get() + 1);
-        log.pending.borrow_mut().insert(id, (volume, on, cluster.world.now()));
-        Self { cluster, volume, id }
-    }
-
-    pub(crate) fn finish<T>(self, result: Result<T, IoError>) -> Result<T, IoError> {
-        let now = self.cluster.world.now();
-        let mut failures = self.cluster.host_log.failures.borrow_mut();
-        match &result {
-            Ok(_) => _ = failures.remove(&self.volume),
-            // A lost block is no outage. `remedies` checks that a condition names it.
-            Err(IoError::Canceled | IoError::Unrecovered) => {}
-            Err(_) => failures.entry(self.volume).or_insert((now, now)).1 = now,
-        }
-        result
-    }
-}
-
-impl Drop for PendingRequest<'_> {
-    fn drop(&mut self) {
-        self.cluster.host_log.pending.borrow_mut().remove(&self.id);
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
@@ -267,15 +220,15 @@ impl Monitor {
         let log = &cluster.host_log;
         let pending = log.pending.borrow();
         let mut failures = log.failures.borrow_mut();
-        failures.retain(|_, (_, last)| now.since(*last) < GRACE / 2);
-        let on_primary = pending
-            .values()
-            .filter(|(id, on, _)| state.volumes.get(id).is_some_and(|volume| volume.primary == Some(*on)));
+        failures.retain(|_, series| now.since(series.last) < GRACE / 2);
+        let on_primary = pending.values().filter(|request| {
+            state.volumes.get(&request.volume).is_some_and(|volume| volume.primary == Some(request.on))
+        });
         // A hidden volume has no hosts.
         let is_visible = |id: &VolumeId| state.volumes.get(id).is_some_and(|volume| !volume.is_hidden());
         on_primary
-            .map(|(id, _, since)| (*id, *since, "a stalled request"))
-            .chain(failures.iter().map(|(id, (since, _))| (*id, *since, "failing requests")))
+            .map(|request| (request.volume, request.since, "a stalled request"))
+            .chain(failures.iter().map(|(id, series)| (*id, series.first, "failing requests")))
             .chain(self.without_path.iter().map(|(id, since)| (*id, *since, "a missing path")))
             .chain(self.stranded.iter().map(|((id, ..), since)| (*id, *since, "a stranded host")))
             .filter(|(id, since, _)| is_visible(id) && now.since(*since) >= CHECK_AFTER)

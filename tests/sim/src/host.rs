@@ -20,8 +20,8 @@ use futures_util::future::{Either, select};
 use crate::cluster::{Cluster, Process};
 use crate::controller::Controller;
 use crate::fault_classes::FaultClass;
-use crate::health::PendingRequest;
 use crate::history::BLOCKS;
+use crate::host_log::PendingRequest;
 use crate::oracle::Oracle;
 use crate::platform::SimCore;
 use crate::rpc::{run_in, timeout, wait_until};
@@ -474,7 +474,8 @@ impl HostPath {
                 history.served_epoch.max(agent.open_epoch(self.volume).unwrap_or(PrimaryEpoch::ZERO));
             (history.served_epoch, history.cache_losses)
         };
-        let pending = PendingRequest::start(&self.cluster, self.volume, agent.local());
+        let pending =
+            PendingRequest::start(&self.cluster.host_log, &self.cluster.world, self.volume, agent.local());
         let response =
             pending.finish(run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?)?;
         let history = self.cluster.history(self.volume);

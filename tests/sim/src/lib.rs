@@ -23,13 +23,13 @@
 //! | `operator` | random changes to volumes, drives, nodes and the control plane |
 //! | `snapshot_operations` | random operations on snapshots and clones |
 //! | `backups` | a faulty backup target, random backups and restores, and their checks |
-//! | `encryption` | keyring files that lose keys, rotations, and the decryption of stored blocks |
+//! | `keys`, `encryption` | keyring files that lose keys, rotations, and the decryption of stored blocks |
 //! | `workflow_client` | the operator's access to the workflows of the API |
 //! | `liveness` | the definition of a converged cluster |
-//! | `health` | outages have a condition that names their cause, and a healthy cluster has none |
+//! | `health`, `host_log` | outages have a condition that names their cause, and a healthy cluster has none |
 //! | `audit`, `snapshot_audit` | offline checks of the drives |
 //! | `host`, `controller` | the I/O workload |
-//! | `multipath` | host connections and links |
+//! | `associations`, `multipath` | host connections and links |
 //! | `reservations` | the target's enforcement of reservations |
 //! | `cluster`, `settings` | machines, their processes and the calls between them |
 //! | `history` | the consistency model of one volume |
@@ -42,6 +42,7 @@
 //! | `trace` | descriptions of the cluster state |
 
 mod addresses;
+mod associations;
 mod audit;
 mod backups;
 mod cluster;
@@ -58,7 +59,9 @@ mod harness;
 mod health;
 mod history;
 mod host;
+mod host_log;
 mod inventory;
+mod keys;
 mod lane;
 mod liveness;
 mod media_faults;

@@ -1,111 +1,17 @@
-//! Hosts that hold connections, and their links to the nodes (CONTROL C17, C18).
-//!
-//! They behave like Linux with the recommended connect options. A node's connections are updated whenever its agent
-//! asks for them, so a suspended node accepts none.
+//! Faults of the links between hosts and nodes, and the check that hosts are still served (CONTROL C18).
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::ConnectedHosts;
 use ashlar_control::ids::VolumeId;
-use ashlar_io::{Instant, World};
+use ashlar_io::World;
 use ashlar_sim::Random;
 
-use crate::cluster::{Cluster, Process, SimEnvironment};
+use crate::cluster::{Cluster, Process};
 use crate::host;
 use crate::rpc::{timeout, wait_until};
 use crate::trace::describe;
-
-/// Time after which the target ends an association without traffic (NVME N7).
-const KEEP_ALIVE_EXPIRY: Duration = Duration::from_millis(2_200);
-
-/// A connection that the agent has seen this often cannot have raced with the removal of its export.
-const ESTABLISHED_AFTER_POLLS: u32 = 5;
-
-/// A host that uses every volume.
-#[derive(Default)]
-pub(crate) struct Host {
-    pub(crate) nqn: String,
-    /// Whether the host connects to nodes that are advertised after it has attached a volume.
-    pub(crate) has_discovery: Cell<bool>,
-    /// The machines to which the link is down.
-    pub(crate) blocked: RefCell<BTreeSet<usize>>,
-    /// The machines to which the host keeps reconnecting.
-    controllers: RefCell<BTreeMap<VolumeId, BTreeSet<usize>>>,
-}
-
-impl Host {
-    /// Adds a host that connects to the nodes that are advertised now.
-    pub(crate) fn attach(cluster: &Cluster) -> Rc<Self> {
-        let host = Rc::new(Self { nqn: format!("host{}", cluster.hosts.borrow().len()), ..Self::default() });
-        cluster.hosts.borrow_mut().push(Rc::clone(&host));
-        host
-    }
-
-    fn reaches(&self, volume: VolumeId, machine: usize) -> bool {
-        !self.blocked.borrow().contains(&machine)
-            && self.controllers.borrow().get(&volume).is_some_and(|machines| machines.contains(&machine))
-    }
-}
-
-/// The associations on one node by volume and host, with their last traffic and the number of polls that saw them.
-#[derive(Default)]
-pub(crate) struct Associations(BTreeMap<(VolumeId, String), (Instant, u32)>);
-
-impl Associations {
-    /// Lets hosts connect, expires silent ones and returns the rest.
-    pub(crate) fn poll(&mut self, cluster: &Cluster, node: &SimEnvironment) -> ConnectedHosts {
-        let now = cluster.world.now();
-        for host in cluster.hosts.borrow().iter() {
-            for (&id, export) in node.exports.borrow().iter() {
-                let is_known =
-                    host.controllers.borrow().get(&id).map(|machines| machines.contains(&node.machine));
-                if is_known.is_none_or(|is_known| !is_known && host.has_discovery.get()) {
-                    host.controllers.borrow_mut().entry(id).or_default().extend(advertised(cluster, id));
-                }
-                // A simulated volume allows either all hosts or none.
-                if export.admission.hosts.is_empty() {
-                    self.0.remove(&(id, host.nqn.clone()));
-                } else if host.reaches(id, node.machine) {
-                    let association = self.0.entry((id, host.nqn.clone())).or_insert((now, 0));
-                    *association = (now, association.1 + 1);
-                }
-            }
-        }
-        self.0.retain(|_, (last_traffic, _)| now.since(*last_traffic) < KEEP_ALIVE_EXPIRY);
-        let mut connected = BTreeMap::<_, BTreeSet<_>>::new();
-        self.0.keys().for_each(|(id, host)| _ = connected.entry(*id).or_default().insert(host.clone()));
-        connected.into()
-    }
-
-    /// Ends the associations of a volume. Its hosts reconnect at the next poll.
-    pub(crate) fn disconnect(&mut self, volume: VolumeId) {
-        self.0.retain(|(id, _), _| *id != volume);
-    }
-
-    /// Ends the associations of a removed export, and checks that no host loses a path to an existing volume.
-    pub(crate) fn close(&mut self, cluster: &Cluster, volume: VolumeId) {
-        for ((_, host), (_, polls)) in self.0.extract_if(.., |(id, _), _| *id == volume) {
-            if polls >= ESTABLISHED_AFTER_POLLS && !cluster.history(volume).may_be_deleted {
-                cluster
-                    .simulation
-                    .fail(format!("volume {volume} was unexported while {host} was connected (C17)"));
-            }
-        }
-    }
-}
-
-fn advertised(cluster: &Cluster, id: VolumeId) -> Vec<usize> {
-    let state = cluster.state();
-    let nodes = state.volumes.get(&id).map(|volume| state.advertised_nodes(id, volume)).unwrap_or_default();
-    let machines = cluster.machines().into_iter();
-    machines
-        .filter(|machine| machine.node(&state).is_some_and(|node| nodes.contains(&node)))
-        .map(|machine| machine.index)
-        .collect()
-}
 
 /// Takes down the links of some or all hosts to a machine.
 pub(crate) fn cut_links(cluster: &Cluster, machine: usize, random: &mut Random) {

@@ -52,6 +52,8 @@ pub(crate) struct Operator {
     pub(crate) pending: RefCell<Vec<String>>,
     /// Set while a node or drive is being removed. Only one is at a time.
     is_removing: Cell<bool>,
+    /// Set while the master key is being replaced.
+    pub(crate) is_rotating: Cell<bool>,
     /// The machine whose pool is being moved. A drive added to that pool would block its import.
     pub(crate) moving_from: Cell<Option<usize>>,
     pub(crate) backup: RefCell<Option<VersionedState>>,
@@ -59,8 +61,14 @@ pub(crate) struct Operator {
 
 impl Operator {
     pub(crate) fn new(cluster: &Rc<Cluster>) -> Rc<Self> {
-        let (pending, is_removing, moving_from, backup) = Default::default();
-        Rc::new(Self { cluster: Rc::clone(cluster), pending, is_removing, moving_from, backup })
+        Rc::new(Self {
+            cluster: Rc::clone(cluster),
+            pending: RefCell::default(),
+            is_removing: Cell::new(false),
+            is_rotating: Cell::new(false),
+            moving_from: Cell::new(None),
+            backup: RefCell::default(),
+        })
     }
 
     pub(crate) fn note(&self, message: impl std::fmt::Display) {

@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
+use CopyState::{Corrupt, Intact, Marked, Torn, Unverifiable};
 use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_sim::model::Model;
@@ -42,11 +43,10 @@ use ashlar_sim::value::Value;
 use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
 use uuid::Uuid;
 
-use crate::cluster::Cluster;
 use crate::drive::Drive;
-use crate::encryption::Keys;
 use crate::history::History;
 use crate::inventory::Scope;
+use crate::keys::Keys;
 
 const EXTENT: u64 = EXTENT_BLOCKS as u64;
 
@@ -61,8 +61,6 @@ enum CopyState {
     Marked,
     Unverifiable,
 }
-
-use CopyState::{Corrupt, Intact, Marked, Torn, Unverifiable};
 
 type Copies = BTreeMap<ReplicaId, CopyState>;
 
@@ -289,38 +287,13 @@ pub(crate) struct Oracle {
     written: BTreeMap<Value, Range<u64>>,
 }
 
-impl Cluster {
-    /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to
-    /// a model must be preceded by such a call.
-    pub(crate) fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Histories) -> T) -> Option<T> {
-        let mut oracle = self.oracle.borrow_mut();
-        let histories = self.histories.borrow();
-        let oracle = oracle.as_mut()?;
-        oracle.poll(&self.drives(), &histories);
-        Some(call(oracle, &histories))
-    }
-
-    /// Returns whether a block may read as anything, because the operator has accepted the loss of one of `values`.
-    pub(crate) fn is_accepted(
-        &self,
-        volume: VolumeId,
-        block: u64,
-        values: impl FnOnce() -> Vec<Value>,
-    ) -> bool {
-        let oracle = self.oracle.borrow();
-        oracle.as_ref().and_then(|oracle| oracle.volumes.get(&volume)).is_some_and(|versions| {
-            versions.accepted.range(all_values(block)).next().is_some()
-                && values().into_iter().any(|value| versions.accepted.contains(&(block, value)))
-        })
-    }
-}
-
 impl Oracle {
     pub(crate) fn new(used_blocks: u64) -> Self {
         Self { used_blocks, ..Self::default() }
     }
 
-    fn poll(&mut self, drives: &[Rc<Drive>], histories: &Histories) {
+    /// Accounts for what has happened to the drives since the last call.
+    pub(crate) fn poll(&mut self, drives: &[Rc<Drive>], histories: &Histories) {
         self.clock += 1;
         for drive in drives {
             let log = self.drives.entry(drive.id).or_default();
@@ -342,6 +315,18 @@ impl Oracle {
                 self.tear(pool, histories);
             }
         }
+    }
+
+    /// Returns whether the operator has accepted the loss of one of the `values` of a block.
+    pub(crate) fn is_accepted(
+        &self,
+        volume: VolumeId,
+        block: u64,
+        values: impl FnOnce() -> Vec<Value>,
+    ) -> bool {
+        let Some(versions) = self.volumes.get(&volume) else { return false };
+        versions.accepted.range(all_values(block)).next().is_some()
+            && values().into_iter().any(|value| versions.accepted.contains(&(block, value)))
     }
 
     fn tear(&mut self, pool: PoolId, histories: &Histories) {

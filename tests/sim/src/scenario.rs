@@ -16,7 +16,7 @@ use crate::faults::Faults;
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::media_faults::Media;
-use crate::multipath::{self, Host};
+use crate::multipath;
 use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
 use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
@@ -194,7 +194,7 @@ impl Run {
             return Err("failed to create a volume in a new cluster".to_owned());
         }
         for _ in 0..random.below(3) {
-            Host::attach(cluster).has_discovery.set(random.coin());
+            cluster.attach_host().has_discovery.set(random.coin());
         }
         if random.coin() {
             operator.propose(Command::UpdateRebalance { update: EAGER_REBALANCE }).await;

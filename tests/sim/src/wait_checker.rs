@@ -7,13 +7,14 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::state::{EventKind, Segment, State, VolumeChange};
 use ashlar_io::{Instant, World};
+use ashlar_sim::SimWorld;
 
-use crate::cluster::Cluster;
 use crate::history::Ending;
 
 #[derive(Default)]
@@ -50,12 +51,13 @@ impl WaitChecker {
     /// Checks the commits between two states.
     pub(crate) fn observe(
         &self,
-        cluster: &Cluster,
+        world: &SimWorld,
+        replica_wait: Option<Duration>,
         before: &State,
         after: &State,
         ended: &BTreeMap<Instance, Ending>,
     ) {
-        let now = cluster.world.now();
+        let now = world.now();
         let mut registered = self.registered.borrow_mut();
         after.nodes.values().for_each(|node| _ = registered.entry(node.instance).or_insert(now));
         let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
@@ -68,8 +70,8 @@ impl WaitChecker {
         // A node's clock may run up to 1% fast.
         let has_waited = |(node, _): &(NodeId, Instance)| {
             let since = before.nodes.get(node).and_then(|node| registered.get(&node.instance));
-            let wait = cluster.settings.replica_wait.get();
-            since.zip(wait).is_some_and(|(since, wait)| now.since(*since) >= wait * 99 / 100)
+
+            since.zip(replica_wait).is_some_and(|(since, wait)| now.since(*since) >= wait * 99 / 100)
         };
         for id in after.changed_volumes(before) {
             let Some((old, new)) = before.volumes.get(&id).zip(after.volumes.get(&id)) else { continue };
@@ -90,14 +92,14 @@ impl WaitChecker {
                 if !gives_up_cache || !new.iter().all(has_lost_cache) {
                     continue;
                 }
-                cluster.simulation.cover("takeovers that gave up a cache");
+                world.simulation().cover("takeovers that gave up a cache");
                 if !new.iter().any(has_waited) && !self.excused.borrow().contains(&id) {
-                    cluster
-                        .simulation
+                    world
+                        .simulation()
                         .fail(format!("volume {id} gave up unflushed writes before its wait ended (R31)"));
                 } else if !has_event {
-                    cluster
-                        .simulation
+                    world
+                        .simulation()
                         .fail(format!("volume {id} gave up unflushed writes without an event (R31)"));
                 }
             }

@@ -1,44 +1,20 @@
 //! An object store whose requests are slow, fail before or after their effect, and outlive their senders.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_backup::{BackupError, Bucket};
-use ashlar_io::{Instant, World};
+use ashlar_io::World;
 use ashlar_sim::Random;
 
+use super::store::Fault;
 use crate::cluster::Cluster;
 use crate::rpc::run_in;
 
 /// The longest time that a request takes.
 const LATENCY_MAX: Duration = Duration::from_secs(3);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
-    Unreachable,
-    Denied,
-    Full,
-    Slow,
-    /// Some requests fail, and may still take effect at any time until [`LATENCY_MAX`].
-    Flaky,
-}
-
-#[derive(Default)]
-pub(super) struct Store {
-    pub(super) objects: RefCell<BTreeMap<String, Vec<u8>>>,
-    /// The current fault and its end.
-    fault: Cell<Option<(Fault, Instant)>>,
-    pub(super) requests: Cell<u64>,
-}
-
-impl Store {
-    fn below(&self, directory: &str) -> Vec<String> {
-        let prefix = format!("{directory}/");
-        Vec::from_iter(self.objects.borrow().keys().filter(|name| name.starts_with(&prefix)).cloned())
-    }
-}
 
 impl Cluster {
     /// Starts a random fault of the store, which ends by itself.

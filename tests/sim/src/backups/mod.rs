@@ -2,15 +2,17 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `bucket` | an object store with faults |
+//! | `store`, `bucket` | an object store with faults, and the requests to it |
 //! | `client` | a node's access to the workflows that move data |
-//! | `model` | every complete backup equals its snapshot, and keeps its objects |
+//! | `model`, `checker` | every complete backup equals its snapshot, and keeps its objects |
 //! | `operations` | random requests, and the final check for leaked objects |
 
 mod bucket;
+mod checker;
 mod client;
 mod model;
 mod operations;
+mod store;
 
 use std::cell::{Cell, RefCell};
 
@@ -29,7 +31,7 @@ pub(crate) struct Backups {
     limits: Cell<Option<BackupLimits>>,
     /// The encryption key, or empty.
     key: RefCell<String>,
-    store: bucket::Store,
+    store: store::Store,
     model: RefCell<model::BackupModel>,
 }
 

@@ -24,9 +24,9 @@ use ashlar_sim::SimWorld;
 use ashlar_volume::task::until;
 
 use super::{CALL_TIMEOUT, Cluster, Process, RETRY_DELAY};
+use crate::associations::Associations;
 use crate::database::StateDisk;
-use crate::encryption::SimEntropy;
-use crate::multipath::Associations;
+use crate::keys::SimEntropy;
 use crate::platform::SimPlatform;
 use crate::raft::RaftDriver;
 use crate::reservations::Fences;
@@ -220,7 +220,14 @@ impl Environment for SimEnvironment {
         wait_until(&self.world, || !self.cluster().is_unexport_delayed.get()).await;
         self.exports.borrow_mut().remove(&volume);
         self.fences.remove(volume);
-        self.associations.borrow_mut().close(&self.cluster(), volume);
+        let cluster = self.cluster();
+        for host in self.associations.borrow_mut().close(volume) {
+            if !cluster.history(volume).may_be_deleted {
+                cluster
+                    .simulation
+                    .fail(format!("volume {volume} was unexported while {host} was connected (C17)"));
+            }
+        }
         Ok(())
     }
 
@@ -240,7 +247,10 @@ impl Environment for SimEnvironment {
     }
 
     async fn connected_hosts(&self) -> ConnectedHosts {
-        self.associations.borrow_mut().poll(&self.cluster(), self)
+        let cluster = self.cluster();
+        let hosts = cluster.hosts.borrow();
+        let advertised = |volume| cluster.advertised_machines(volume);
+        self.associations.borrow_mut().poll(cluster.world.now(), &hosts, &self.exports.borrow(), advertised)
     }
 
     /// Simulated hosts connect only when they are polled.

@@ -1,5 +1,6 @@
 //! Machines, their processes, and the calls between them that gRPC carries in production.
 
+mod daemon;
 mod environment;
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
@@ -7,50 +8,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, Environment, NodeInfo, VersionedState};
+use ashlar_agent::{Agent, Environment, VersionedState};
 use ashlar_control::Command;
-use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, StartToken, VolumeId};
-use ashlar_control::leader::Reconcilers;
-use ashlar_control::membership::{JoinRequest, plan_join};
-use ashlar_control::raft::{Envelope, Identity, Member, MemberChange, Role, bootstrap_from_state};
+use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
+use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
 use ashlar_control::state::{ClusterChange, ControlMember, Population, Revision, State};
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;
 use ashlar_sim::network::Network;
-use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
-use ashlar_volume::{Engine, EngineError, PoolSettings, RecoverError};
+use ashlar_sim::value::Value;
+use ashlar_sim::{SimWorld, Simulation};
+use ashlar_volume::PoolSettings;
 
-pub(crate) use self::environment::SimEnvironment;
-use crate::backups::{self, Backups};
-use crate::database::{MetadataDatabase, RaftDatabase, Rows, StateDisk};
+use crate::associations::Host;
+use crate::backups::Backups;
+use crate::database::{RaftDatabase, Rows, StateDisk};
 use crate::drive::Drive;
-use crate::encryption::Keys;
-use crate::fault_classes::FaultClass;
-use crate::health::HostLog;
 use crate::history::{Ending, History};
-use crate::multipath::Host;
-use crate::oracle::Oracle;
-use crate::platform::{Drives, SimNode, SimPlatform};
+use crate::host_log::{FullPeriods, HostLog};
+use crate::keys::Keys;
+use crate::oracle::{Histories, Oracle};
+use crate::platform::{Drives, SimPlatform};
 use crate::raft::{SimMember, revision};
-use crate::rpc::{address, new_id, now_ms, run_in, timeout, wait_until};
+use crate::rpc::{address, new_id, run_in, timeout, wait_until};
 use crate::settings::ClusterSettings;
 use crate::snapshot_model::SnapshotModel;
 use crate::trace::describe;
 use crate::wait_checker::WaitChecker;
 
+pub(crate) use self::environment::SimEnvironment;
+
 /// How long a call waits for a leader or for a partition to heal.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-const TOKEN_TTL_MS: u64 = 10_000;
-
-/// The time that a moved member spends probing its previous address.
-const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
-
-/// Maximum drift of each clock, so that two clocks differ by at most 1% (PROTOCOL R12).
-const DRIFT_PPM_MAX: u64 = 5_000;
 
 /// Selects commands.
 pub(crate) type CommandFilter = fn(&Command) -> bool;
@@ -137,7 +129,7 @@ pub(crate) struct Cluster {
     pub(crate) is_unexport_delayed: Cell<bool>,
     /// A machine whose agent is not notified of changes to the cluster state.
     pub(crate) frozen_machine: Cell<Option<usize>>,
-    pub(crate) full_periods: Cell<crate::full_pools::FullPeriods>,
+    pub(crate) full_periods: Cell<FullPeriods>,
     pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
     /// The newest state that any member has applied.
@@ -220,6 +212,45 @@ impl Cluster {
         let new =
             || History::new(if self.is_volatile() { Durability::Flushed } else { Durability::Acknowledged });
         RefMut::map(self.histories.borrow_mut(), |histories| histories.entry(volume).or_insert_with(new))
+    }
+
+    /// Calls the oracle, if the run has one, after it has accounted for what has happened to the drives. Each change to
+    /// a model must be preceded by such a call.
+    pub(crate) fn with_oracle<T>(&self, call: impl FnOnce(&mut Oracle, &Histories) -> T) -> Option<T> {
+        let mut oracle = self.oracle.borrow_mut();
+        let histories = self.histories.borrow();
+        let oracle = oracle.as_mut()?;
+        oracle.poll(&self.drives(), &histories);
+        Some(call(oracle, &histories))
+    }
+
+    /// Returns whether a block may read as anything, because the operator has accepted the loss of one of `values`.
+    pub(crate) fn is_accepted(
+        &self,
+        volume: VolumeId,
+        block: u64,
+        values: impl FnOnce() -> Vec<Value>,
+    ) -> bool {
+        self.oracle.borrow().as_ref().is_some_and(|oracle| oracle.is_accepted(volume, block, values))
+    }
+
+    /// Adds a host that connects to the nodes that are advertised now.
+    pub(crate) fn attach_host(&self) -> Rc<Host> {
+        let host = Rc::new(Host::new(format!("host{}", self.hosts.borrow().len())));
+        self.hosts.borrow_mut().push(Rc::clone(&host));
+        host
+    }
+
+    /// Returns the machines at which discovery advertises a volume.
+    fn advertised_machines(&self, id: VolumeId) -> Vec<usize> {
+        let state = self.state();
+        let nodes =
+            state.volumes.get(&id).map(|volume| state.advertised_nodes(id, volume)).unwrap_or_default();
+        let machines = self.machines().into_iter();
+        machines
+            .filter(|machine| machine.node(&state).is_some_and(|node| nodes.contains(&node)))
+            .map(|machine| machine.index)
+            .collect()
     }
 
     /// Adds a stopped machine with one drive for each entry of `pools`.
@@ -305,157 +336,6 @@ impl Cluster {
             .replace(VersionedState { revision: Revision { incarnation, revision: state.revision }, state });
     }
 
-    /// Starts a machine's process unless it is running. The number of cores can change with every start.
-    pub(crate) fn start(self: &Rc<Self>, machine: &Rc<Machine>) {
-        if machine.process().is_some() || machine.is_retired.get() {
-            return;
-        }
-        let mut random = self.simulation.random();
-        let drift_ppm = random.below(2 * DRIFT_PPM_MAX + 1) as i32 - DRIFT_PPM_MAX as i32;
-        let world =
-            self.simulation.start(ProcessSettings { drift_ppm, ..ProcessSettings::named(&machine.name) });
-        let network = self.network.clone();
-        let drives = Rc::clone(&machine.drives);
-        let journal_positions = Rc::clone(&machine.journal_positions);
-        let node =
-            SimNode { world: world.clone(), machine: machine.index, network, drives, journal_positions };
-        let process = Rc::new(Process {
-            world: world.clone(),
-            platform: SimPlatform::start(
-                node,
-                self.settings.cores.get().unwrap_or(random.between(1, 4) as u16),
-            ),
-            environment: SimEnvironment {
-                cluster: Rc::downgrade(self),
-                world: world.clone(),
-                entropy: self.keys.entropy.clone(),
-                machine: machine.index,
-                raft: Rc::default(),
-                exports: Rc::default(),
-                fences: Rc::default(),
-                associations: Rc::default(),
-            },
-            agent: OnceCell::new(),
-            requests: Cell::new(0),
-        });
-        machine.process.replace(Some(Rc::clone(&process)));
-        world.spawn(Rc::clone(self).run_node(Rc::clone(machine), process));
-    }
-
-    async fn run_node(self: Rc<Self>, machine: Rc<Machine>, process: Rc<Process>) {
-        let world = &process.world;
-        // The service manager restarts the daemon until it can open its databases.
-        wait_until(world, || machine.state_disk.get() < StateDisk::Full).await;
-        let store = MetadataDatabase {
-            world: world.clone(),
-            rows: Rc::clone(&machine.metadata),
-            disk: Rc::clone(&machine.state_disk),
-        };
-        let settings = self.settings.engine(machine.pools.borrow().clone());
-        let engine =
-            Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
-        let agent = match engine.await {
-            Err(EngineError::Recover(RecoverError::Outdated(_))) => {
-                return machine.has_refused_restore.set(true);
-            }
-            engine => Agent::start(engine.expect("start engine"), process.environment.clone()),
-        };
-        let zone = ("zone".to_owned(), (machine.index.saturating_sub(1) % 3).to_string());
-        agent.start_registration(NodeInfo {
-            name: machine.name.clone(),
-            addresses: Vec::new(),
-            topology: self.settings.faults.has(FaultClass::Zones).then_some(zone).into_iter().collect(),
-            slow_threshold: Duration::from_millis(10),
-        });
-        machine.instances.borrow_mut().push(agent.local().instance);
-        let node = process.agent.get_or_init(|| agent).local().node;
-        self.keys.supply(&process);
-        backups::run_jobs(&self, &process, node);
-        world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
-        world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
-        loop {
-            let Some(identity) = machine.identity.get() else {
-                world.sleep(RETRY_DELAY).await;
-                self.join(&machine, node).await;
-                continue;
-            };
-            if machine.state_disk.get() == StateDisk::Exhausted {
-                world.sleep(RETRY_DELAY).await;
-                continue;
-            }
-            machine.raft.borrow().mount(&machine.state_disk);
-            let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
-            let member = (
-                member.expect("start member"),
-                Reconcilers::new(self.settings.rebuild_after, world.random()),
-            );
-            let send = |envelope| self.send(machine.index, envelope);
-            let ended =
-                process.environment.raft.run(world, member, send, |member| self.observe(member)).await;
-            ended.expect("Raft member has no fatal error");
-            // A member that was removed stays stopped.
-            wait_until(world, || {
-                process.environment.raft.has_failed.take() || machine.identity.get() != Some(identity)
-            })
-            .await;
-        }
-    }
-
-    /// Makes one attempt to add a machine to the Raft group, with a new join token.
-    async fn join(self: &Rc<Self>, machine: &Machine, node: NodeId) -> Option<()> {
-        let new = machine.as_member(&self.network);
-        let hash = self.world.random().to_string();
-        let disk = new.disk;
-        let cluster = Rc::clone(self);
-        let index = machine.index;
-        let name = machine.name.clone();
-        let address = new.address.clone();
-        let request = JoinRequest { token_hash: hash.clone(), disk, node: Some(node), name, address };
-        let handler = async move |leader: Rc<Process>| {
-            let environment = &leader.environment;
-            let now_ms = now_ms(&leader.world);
-            let identity = environment.identity()?;
-            environment
-                .propose(Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS })
-                .await
-                .ok()?
-                .ok()?;
-            let command = plan_join(&environment.read().await.ok()?.state, request, now_ms).ok()?;
-            environment.propose(command).await.ok()?.ok()?;
-            // A request from before a restore would add an orphaned member, which only an operator removes.
-            if cluster.machine(index).disk.get() != disk {
-                return None;
-            }
-            environment.raft.submit(|member| member.change_members(&MemberChange::Add(vec![new])).ok()).await;
-            let state = environment.raft.versioned_state()?.state;
-            let (&id, _) = state.members.iter().find(|(_, member)| member.disk == disk)?;
-            Some(Identity { id, disk, ..identity })
-        };
-        let leader = self.leader()?.environment.machine;
-        let identity = self.call((machine.index, leader), handler).await?;
-        // A restore may have replaced the control directory meanwhile.
-        (machine.disk.get() == disk).then(|| machine.identity.set(Some(identity)))
-    }
-
-    /// Keeps a member's registered address up to date.
-    async fn announce_address(self: Rc<Self>, machine: Rc<Machine>, environment: SimEnvironment) {
-        let mut seen = None;
-        loop {
-            let VersionedState { revision, state } = environment.wait_for_change(seen.take()).await;
-            let ControlMember { disk, address } = machine.as_member(&self.network);
-            match state.members.iter().find(|(_, known)| known.disk == disk && known.address != address) {
-                Some((&member, _)) => {
-                    environment.world.sleep(ANNOUNCE_DELAY).await;
-                    let token = StartToken(disk.0);
-                    _ = environment
-                        .propose(Command::SetAddress { member, disk, address, previous: None, token })
-                        .await;
-                }
-                None => seen = Some(revision),
-            }
-        }
-    }
-
     /// Powers a machine off and erases everything but its drives and its configuration file.
     pub(crate) fn reinstall(&self, machine: &Machine) {
         self.cut_power(machine);
@@ -502,7 +382,8 @@ impl Cluster {
         if let Err(violation) = state.check_invariants() {
             self.simulation.fail(violation);
         }
-        self.wait_checker.observe(self, &previous.state, state, &self.ended.borrow());
+        let replica_wait = self.settings.replica_wait.get();
+        self.wait_checker.observe(&self.world, replica_wait, &previous.state, state, &self.ended.borrow());
         for id in state.changed_volumes(&previous.state) {
             self.simulation.note(format!("committed: {}", describe(state, id)));
             self.changed.notify_all();

@@ -4,12 +4,15 @@
 //! The scenario stands in for the replication layer: it assigns versions, orders overlapping requests, advances the
 //! commit watermark and processes recovery reports.
 
+mod addresses;
+mod damage;
 mod media_faults;
 mod recovery;
 mod shard;
+mod state;
 mod worker;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,21 +28,17 @@ use ashlar_sim::random::Random;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::tiny_layout::{self, Capacity};
 use ashlar_sim::world::SimWorld;
-use ashlar_store::ExtentId;
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
 
-use crate::lane::media_faults::{Damage, Medium};
-use crate::lane::shard::Shard;
-use crate::lane::worker::Worker;
+use self::addresses::{BLOCKS, EXTENTS, SHARDS};
+use self::media_faults::{Damage, Medium};
+use self::shard::Shard;
+use self::state::{ProcessState, State};
+use self::worker::Worker;
+use crate::harness::settings;
 
-/// Extents that the workload writes.
-const EXTENTS: u32 = 6;
 /// Staging extents needed on a non-atomic device: three for each of up to two lanes.
 const STAGING_EXTENTS: u32 = 6;
-/// Blocks used in each extent. Kept small so that requests often overlap.
-const BLOCKS: u32 = 24;
-/// Number of shards, distributed over the lanes.
-const SHARDS: u32 = 2;
 /// Operation timeout in virtual time, far above the slowest device operation with retries.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -84,41 +83,6 @@ struct Engine {
     state: Rc<RefCell<State>>,
 }
 
-struct State {
-    model: Model,
-    shards: Vec<Shard>,
-    /// Whether durable data was deliberately damaged.
-    damaged: bool,
-    /// Whether that was a journal block without a copy.
-    has_lost_records: bool,
-    /// Blocks that could not be read.
-    lost: BTreeSet<(ExtentId, u32)>,
-    /// Blocks whose next write is forged to have a reserved checksum value (PROTOCOL S4). Each is forged only once,
-    /// because recovery treats equal checksums as equal data.
-    to_forge: BTreeSet<u64>,
-}
-
-impl State {
-    /// Returns whether to forge this write of `address`, at most once per block.
-    fn should_forge(&mut self, address: u64) -> bool {
-        self.to_forge.remove(&address)
-    }
-}
-
-/// State shared between one process and the scenario.
-#[derive(Default)]
-struct ProcessState {
-    /// Set to stop the workload and close the lanes.
-    closing: Cell<bool>,
-    /// Notified on each acknowledged update.
-    acknowledged: Notify,
-    /// Number of running workers.
-    workers: Cell<u32>,
-    /// Notified when `workers` or `closed` changes.
-    changed: Notify,
-    closed: Cell<bool>,
-}
-
 impl Engine {
     fn new(simulation: &Simulation, random: &mut Random) -> Self {
         let torn = random.one_in(4);
@@ -154,7 +118,7 @@ impl Engine {
             ..LaneConfig::default()
         };
         let blocks =
-            (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| shard::address(extent, block)));
+            (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| addresses::address(extent, block)));
         let to_forge = blocks.filter(|_| random.one_in(4)).collect();
         simulation.note(format!(
             "{:?}, {config:?}, volatile {volatile}, torn {torn}, medium {medium:?}",

@@ -7,25 +7,11 @@ use std::rc::Rc;
 use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
 use ashlar_sim::random::Random;
-use ashlar_store::ids::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::ids::{Blocks, ExtentId, ShardId, Version};
 use ashlar_store::lane::{Order, ShardSlot};
-use uuid::Uuid;
 
-use super::SHARDS;
+use super::addresses::{SEGMENT, SHARDS};
 use super::media_faults::Medium;
-
-/// The only segment.
-pub(super) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(0x5e9), index: 7 };
-
-/// Returns the model address of a block.
-pub(super) fn address(extent: u32, block: u32) -> u64 {
-    u64::from(extent) * u64::from(EXTENT_BLOCKS) + u64::from(block)
-}
-
-/// Returns the model addresses of a block range.
-pub(super) fn addresses(extent: u32, blocks: Blocks) -> impl Iterator<Item = u64> {
-    (blocks.first()..blocks.end()).map(move |block| address(extent, block))
-}
 
 /// An acknowledged update.
 #[derive(Debug, Clone, Copy)]

@@ -15,9 +15,11 @@ use ashlar_store::checksum::Checksum;
 use ashlar_store::ids::{Blocks, Version};
 use ashlar_store::lane::{Change, Lane, LaneError, Order, Origin, ReadData, Write};
 
+use super::Engine;
+use super::addresses::{BLOCKS, EXTENTS, address, addresses};
 use super::media_faults::{Damage, Medium};
-use super::shard::{Acknowledged, Shard, address, addresses};
-use super::{BLOCKS, EXTENTS, Engine, ProcessState, State};
+use super::shard::{Acknowledged, Shard};
+use super::state::{ProcessState, State};
 
 /// Maximum request size in blocks.
 const RANGE_MAX: u64 = 6;

@@ -11,7 +11,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;
 
-use super::{PAIR, Setup};
+use super::setup::{ONE_DRIVE, PAIR, Setup};
 use crate::harness::Harness;
 use crate::operator::EAGER_REBALANCE;
 
@@ -75,7 +75,7 @@ pub(super) async fn rebalance_onto_new_node(h: &Harness) {
 pub(super) async fn crashes_during_rebalance(h: &Harness) {
     configure(h, RebalanceUpdate { concurrency: Some(1), ..EAGER_REBALANCE }).await;
     write_all_extents(h).await;
-    h.cluster.start(&h.cluster.add_machine(super::ONE_DRIVE));
+    h.cluster.start(&h.cluster.add_machine(ONE_DRIVE));
     for started in 1..=3 {
         h.wait("a move", || copies(h) >= started).await;
         h.sleep_ms(*h.random().pick(&[0, 5, 500])).await;

@@ -10,6 +10,7 @@ use ashlar_sim::disk::Faults;
 use super::backups::fail_backups;
 use super::moves::on_agent;
 use super::recovery::reinstall_and_recover;
+use super::setup::PAIR;
 use crate::harness::Harness;
 use crate::{health, host};
 
@@ -110,7 +111,7 @@ pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
     let key = h.cluster.keys.add();
     h.retry("activate the key", async || h.operator.activate(key).await.then_some(())).await;
     h.wait_for_delayed().await;
-    let new = h.create_volume(super::PAIR).await;
+    let new = h.create_volume(PAIR).await;
     h.wait("the new volume", || is_served(h)).await;
     h.overwrite().await;
     // The first backup of the volume's record is asynchronous.

@@ -12,7 +12,7 @@ use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::ScrubSettings;
 
-use super::{MIRROR, Setup};
+use super::setup::{MIRROR, Setup};
 use crate::harness::Harness;
 use crate::health;
 

@@ -25,6 +25,7 @@ mod reservations;
 mod resync;
 mod reverts;
 mod rollback;
+mod setup;
 mod snapshot_space;
 mod snapshot_steps;
 mod snapshots;
@@ -35,11 +36,14 @@ use std::time::Duration;
 
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{RunError, Simulation};
-use ashlar_volume::ScrubSettings;
 use ashlar_volume::task::until;
 use futures_util::future::LocalBoxFuture;
 
-use crate::drive::Drive;
+use self::setup::{
+    BUSY_FAMILY, BUSY_PAIR, BUSY_TRIPLE, DURABLE_PAIR, FAMILY, FIVE_NODES, MANY_CORES, MIRROR, ONE_DRIVE,
+    ONE_LANE, ONE_SHARD, PAIR, SIX_SEGMENTS, SPARE_POOL, SPARSE, Setup, TIMED, TWO_CORES, TWO_DRIVES,
+    VOLATILE_TRIPLE,
+};
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::rpc::timeout;
@@ -49,77 +53,6 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum interval between background requests.
 const WORKLOAD_INTERVAL_MS: u64 = 200;
-
-/// The cluster and the volume with which a script starts.
-#[derive(Debug, Clone, Copy)]
-struct Setup {
-    /// The pool of each drive of each machine.
-    nodes: &'static [&'static [&'static str]],
-    replicas: u32,
-    /// The size of the volume.
-    extents: u64,
-    /// Shards per segment.
-    shards: u32,
-    /// Extents per shard.
-    shard_extents: u64,
-    /// Cores per node, or `None` for a random number.
-    cores: Option<u16>,
-    /// Lanes per drive, or `None` for a random number.
-    lanes: Option<u32>,
-    /// Slabs per drive.
-    slabs: u64,
-    cache: Cache,
-    scrub: Option<ScrubSettings>,
-    /// The rebuild delay, or `None` for no automatic rebuilds.
-    rebuild_after_s: Option<u64>,
-    /// Whether hosts issue random requests in the background.
-    is_busy: bool,
-    /// Whether the script measures performance, which needs slow drives with steady latencies.
-    is_timed: bool,
-}
-
-const ONE_DRIVE: &[&str] = &["a"];
-const TWO_DRIVES: &[&str] = &["a", "a"];
-/// Three nodes and an idle volume with one segment and two replicas.
-const PAIR: Setup = Setup {
-    nodes: &[ONE_DRIVE; 3],
-    replicas: 2,
-    extents: 2,
-    shards: 2,
-    shard_extents: 1,
-    cores: None,
-    lanes: None,
-    slabs: Drive::SLABS,
-    cache: Cache::Random,
-    scrub: None,
-    rebuild_after_s: None,
-    is_busy: false,
-    is_timed: false,
-};
-const DURABLE_PAIR: Setup = Setup { cache: Cache::Durable, ..PAIR };
-const VOLATILE_TRIPLE: Setup = Setup { replicas: 3, cache: Cache::Volatile, ..PAIR };
-const TWO_CORES: Setup = Setup { cores: Some(2), lanes: Some(2), ..PAIR };
-const BUSY_PAIR: Setup = Setup { is_busy: true, ..PAIR };
-const BUSY_TRIPLE: Setup = Setup { replicas: 3, ..BUSY_PAIR };
-/// Three segments, each with a replica on every node.
-const SPARSE: Setup = Setup { extents: 6, replicas: 3, ..DURABLE_PAIR };
-/// Keeps its quorum when two replicas are down.
-const FIVE_NODES: Setup = Setup { nodes: &[ONE_DRIVE; 5], ..BUSY_TRIPLE };
-/// A fixed number of lanes gives all drives the same capacity.
-const SIX_SEGMENTS: Setup = Setup { extents: 18, shards: 3, lanes: Some(2), ..BUSY_PAIR };
-const SPARE_POOL: Setup = Setup { nodes: &[&["a", "b"]], replicas: 1, ..PAIR };
-/// One node with a mirror of two drives.
-const MIRROR: Setup = Setup { nodes: &[&["a", "b"]], ..DURABLE_PAIR };
-/// The default numbers of shards and lanes on a large machine.
-const MANY_CORES: Setup = Setup { extents: 32, shards: 32, cores: Some(32), lanes: Some(4), ..MIRROR };
-/// Connections are served by other cores than the lane's.
-const ONE_LANE: Setup = Setup { cores: Some(4), lanes: Some(1), ..DURABLE_PAIR };
-const TIMED: Setup = Setup { is_timed: true, cores: Some(4), lanes: Some(2), ..MIRROR };
-/// One node, one drive and one shard.
-const ONE_SHARD: Setup = Setup { nodes: &[ONE_DRIVE], replicas: 1, shards: 1, shard_extents: 2, ..PAIR };
-/// Has space for snapshots and clones.
-const FAMILY: Setup = Setup { slabs: Drive::SNAPSHOT_SLABS, ..PAIR };
-const BUSY_FAMILY: Setup = Setup { is_busy: true, ..FAMILY };
 
 macro_rules! scripts {
     ($($module:ident::$name:ident: $setup:expr,)+) => {

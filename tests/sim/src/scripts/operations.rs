@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::operator::Request;
 
+use super::setup::ONE_DRIVE;
 use crate::faults::{change_addresses, change_all_addresses, shut_down};
 use crate::harness::Harness;
 use crate::rpc::timeout;
@@ -33,7 +34,7 @@ pub(super) async fn delete_while_node_is_down(h: &Harness) {
 
 /// A node joins, and the Raft leader is drained and removed (CONTROL C7).
 pub(super) async fn replace_leader(h: &Harness) {
-    h.cluster.add_machine(super::ONE_DRIVE);
+    h.cluster.add_machine(ONE_DRIVE);
     h.settle().await;
     h.wait("the new drive", || h.cluster.state().devices.len() == 4).await;
     let leader = h.cluster.machine(h.cluster.leader().expect("there is a leader").environment.machine);

@@ -9,9 +9,10 @@ use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
 use ashlar_control::state::{PathPolicy, SchedulingState};
 
 use super::moves::on_agent;
+use crate::associations::Host;
 use crate::harness::Harness;
 use crate::host::optimized_paths;
-use crate::multipath::{self, Host};
+use crate::multipath;
 
 /// The time within which I/O resumes after the loss of a link.
 const RESUME_LIMIT: Duration = Duration::from_secs(5);
@@ -21,7 +22,7 @@ const WITHDRAWAL_LIMIT_MS: u64 = 7_000;
 
 /// Attaches a host without persistent discovery that has no link to the `blocked` nodes.
 async fn attach(h: &Harness, blocked: &[usize]) -> Rc<Host> {
-    let host = Host::attach(&h.cluster);
+    let host = h.cluster.attach_host();
     host.blocked.borrow_mut().extend(blocked);
     h.sleep_ms(1_500).await;
     host

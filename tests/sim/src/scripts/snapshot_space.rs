@@ -12,7 +12,7 @@ use ashlar_volume::data_core::IoError;
 use futures_util::future::join3;
 
 use super::moves::{fill, on_agent, start_removal, wait_for_removal};
-use super::{PAIR, Setup};
+use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
 
 /// A primary runs two measurements of a volume at a time, and accepts more once they have ended.

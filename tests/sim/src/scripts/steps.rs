@@ -10,7 +10,7 @@ use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 
-use super::Setup;
+use super::setup::Setup;
 use crate::cluster::CommandFilter;
 use crate::drive::Drive;
 use crate::harness::Harness;

@@ -1,0 +1,160 @@
+//! Restores each backup when it completes, compares it with its snapshot, and records the objects that this has read.
+//! None of them may change until the backup is deleted. Also gives the models of new volumes their contents.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+
+use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repository, SeriesName};
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
+use ashlar_sim::model::Model;
+use ashlar_sim::value::Value;
+use ashlar_store::EXTENT_BLOCKS;
+use futures_util::{FutureExt as _, TryStreamExt as _};
+
+use super::bucket::SimBucket;
+use super::model::{Completed, Contents, Image};
+use crate::cluster::Cluster;
+use crate::snapshot_model::SnapshotModel;
+
+fn set_contents(contents: &Contents, snapshots: &SnapshotModel, head: &mut Model) {
+    match contents {
+        Contents::Snapshot(source) => snapshots.copy(*source, head),
+        Contents::Image(Image(blocks)) => {
+            let write =
+                head.write(blocks.iter().map(|(block, value)| (*block, value.expect("image is valid"))));
+            head.acknowledge(write);
+            let flush = head.flush();
+            head.flushed(flush);
+        }
+    }
+}
+
+impl Cluster {
+    /// Records a committed volume record, before the snapshot model does.
+    pub(crate) fn observe_population(&self, id: VolumeId, volume: &Volume, head: &mut Model) {
+        let mut model = self.backups.model.borrow_mut();
+        let snapshots = self.snapshots.borrow();
+        let history = &volume.history;
+        let contents = match &history.population {
+            // The snapshot model follows the revert of a promotion.
+            Some(_) if history.reverting.is_some() => {
+                model.populating.remove(&id);
+                return;
+            }
+            Some(Population::Import) => Contents::Image(model.imports[&volume.name].clone()),
+            Some(Population::Restore(restore)) => {
+                if restore.partial.is_some() {
+                    self.simulation.cover("restores committed within a pass");
+                }
+                let goal = restore.goal.as_ref().or(restore.reached.as_ref().map(|(reached, _)| reached));
+                Contents::Snapshot(
+                    model.sources[&(restore.series.0, goal.expect("restore has a backup").number)],
+                )
+            }
+            None => {
+                let Some(contents) = model.populating.remove(&id) else { return };
+                let is_import = matches!(contents, Contents::Image(_));
+                self.simulation.cover(if is_import { "imports" } else { "restores" });
+                return set_contents(&contents, &snapshots, head);
+            }
+        };
+        if history.snapshots.values().any(|snapshot| model.checkpoints.insert(snapshot.id)) {
+            self.simulation.cover("backups applied by standbys");
+            set_contents(&contents, &snapshots, head);
+        }
+        model.populating.insert(id, contents);
+    }
+
+    /// Checks the backups that the latest state has completed, and notes those that it has deleted.
+    pub(crate) fn observe_backups(self: &Rc<Self>) {
+        let versioned = self.versioned_state();
+        let mut model = self.backups.model.borrow_mut();
+        let backups = &versioned.state.backups;
+        let incarnation = versioned.revision.incarnation;
+        let mut current = BTreeSet::new();
+        for series in backups.series.values() {
+            model
+                .sources
+                .extend(backups.all_of(series).map(|(number, it)| ((series.id.0, number), it.snapshot)));
+            for (number, backup) in backups.of(series.id) {
+                let series =
+                    SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: None };
+                let name = BackupName { series, number, name: backup.name.clone() };
+                model.completed.entry(name.clone()).or_insert_with(|| {
+                    let checked = self.check_backup(&name, backup.snapshot);
+                    let objects =
+                        checked.inspect_err(|error| self.simulation.fail(format!("backup {name}: {error}")));
+                    Completed { objects: objects.unwrap_or_default(), incarnation, is_deleted: false }
+                });
+                current.insert(name);
+            }
+        }
+        for (name, backup) in
+            model.completed.iter_mut().filter(|(_, backup)| backup.incarnation == incarnation)
+        {
+            backup.is_deleted = !current.contains(name);
+        }
+    }
+
+    /// Restores a backup and compares it with its snapshot. Returns the objects that it needs.
+    fn check_backup(
+        self: &Rc<Self>,
+        name: &BackupName,
+        source: SnapshotRef,
+    ) -> Result<BTreeSet<String>, String> {
+        let reads = Rc::default();
+        let bucket = SimBucket { cluster: Rc::clone(self), reads: Some(Rc::clone(&reads)) };
+        let repository = Repository::new(bucket, self.backups.key());
+        let mut image = Image::default();
+        let manifest = {
+            let mut restore = pin!(async {
+                let manifest = repository.manifest(name).await?;
+                for pass in repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await? {
+                    for step in repository
+                        .replay(&name.series, &pass, 0, Destination::Written)
+                        .try_collect::<Vec<_>>()
+                        .await?
+                    {
+                        step.chunk.into_ranges().for_each(|(range, data)| image.apply(range, &data));
+                    }
+                }
+                Ok::<_, BackupError>(manifest)
+            });
+            std::iter::repeat_with(|| restore.as_mut().now_or_never())
+                .flatten()
+                .next()
+                .expect("endless iterator")
+        };
+        let manifest = manifest.map_err(|error| error.to_string())?;
+        self.simulation.cover(if manifest.full { "full backups" } else { "incremental backups" });
+        if self.snapshots.borrow().is_clone(source.volume) {
+            self.simulation.cover("backups of clones");
+        }
+        if self.snapshots.borrow().was_reverted(source.volume) {
+            self.simulation.cover("backups of reverted volumes");
+        }
+        self.check_image(source, manifest.size_bytes, &image).map(|()| reads.take())
+    }
+
+    /// Compares an image of `bytes` with a snapshot.
+    pub(super) fn check_image(
+        &self,
+        source: SnapshotRef,
+        bytes: u64,
+        Image(image): &Image,
+    ) -> Result<(), String> {
+        let firsts = (0..bytes / EXTENT_BYTES).map(|extent| extent * u64::from(EXTENT_BLOCKS));
+        let used = firsts.flat_map(|first| first..=first + self.settings.blocks);
+        for block in BTreeSet::from_iter(used.chain(image.keys().copied())) {
+            let possible = || Vec::from_iter(self.snapshots.borrow().possible(source, block));
+            if !self.is_accepted(source.volume, block, possible) {
+                let value = image.get(&block).copied().unwrap_or(Some(Value::Zero));
+                let value = value.ok_or_else(|| format!("block {block} is garbage"))?;
+                self.snapshots.borrow_mut().check_block(source, block, value)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Damages the idle device of the lane scenario, and decides which errors a read may then return.
+
+use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::disk::{Content, Device};
+use ashlar_sim::random::Random;
+use ashlar_store::format::{BlockCopy, Extent, JournalBlock, RootHeader, Slab, Slot};
+use ashlar_store::lane::{LaneError, LaneLocation};
+
+use super::addresses::BLOCKS;
+use super::media_faults::{Damage, Medium};
+use super::state::State;
+
+impl Medium {
+    /// Returns whether `error` is a permitted result of a read, given the earlier errors in `state`.
+    pub(super) fn permits(self, error: &LaneError, state: &mut State) -> bool {
+        match (self, error) {
+            (Self::Damaged(_), _) if !state.damaged => false,
+            (Self::LosesChecksums | Self::BadSectors, LaneError::Disk(_) | LaneError::Mismatch { .. }) => {
+                true
+            }
+            (Self::Damaged(Damage::Root | Damage::TablePage), LaneError::Mismatch { .. }) => true,
+            (Self::Damaged(Damage::JournalBlock), LaneError::Mismatch { .. }) => state.has_lost_records,
+            (Self::Damaged(Damage::Data), LaneError::Mismatch { extent, blocks, .. }) => {
+                state.lost.extend(blocks.iter().map(|block| (*extent, *block)));
+                state.lost.len() == 1
+            }
+            _ => false,
+        }
+    }
+}
+
+impl Damage {
+    /// Damages the device. Returns `false` if it has no suitable block.
+    pub(super) fn apply(
+        self,
+        device: &Device,
+        site: &LaneLocation,
+        state: &mut State,
+        random: &mut Random,
+    ) -> bool {
+        let Some((slot, root)) = newest_root(device, site) else { return false };
+        match self {
+            Self::Root => device.corrupt(site.layout.root(site.lane, slot).first),
+            Self::TablePage => {
+                let slab = site.layout.slab(Slab(random.below(site.layout.slabs().into()) as u32));
+                Slot::BOTH.into_iter().for_each(|slot| device.corrupt(slab.table_page(0, slot)));
+            }
+            Self::Data => {
+                let extent = Extent(random.below(u64::from(site.layout.extents())) as u32);
+                let block = random.below(u64::from(BLOCKS)) as u32;
+                device.corrupt(site.layout.extent_block(extent, block));
+            }
+            Self::JournalBlock => {
+                let Some(last) = last_durable(device, site, &root) else { return false };
+                let sequence = random.between(root.tail, last);
+                state.has_lost_records = !has_copy(device, site, sequence);
+                let lost = site.layout.journal_block(site.lane, sequence);
+                let other = site.layout.journal_block(site.lane, random.between(root.tail, last + 1));
+                match random.below(3) {
+                    0 => device.corrupt(lost),
+                    // Simulate a lost write.
+                    1 => device.overwrite(lost, Content::ZERO),
+                    // Simulate a misdirected write.
+                    _ if lost != other => device.overwrite(lost, device.peek(other)),
+                    _ => device.corrupt(lost),
+                }
+            }
+        }
+        true
+    }
+}
+
+fn bytes(content: &Content) -> Vec<u8> {
+    content.bytes().map_or_else(|| vec![0; BLOCK_BYTES], <[u8]>::to_vec)
+}
+
+/// Returns whether the successor of a journal block has all its records.
+fn has_copy(device: &Device, site: &LaneLocation, sequence: u64) -> bool {
+    let address = site.layout.journal_block(site.lane, sequence + 1);
+    let block = bytes(&device.peek(address));
+    let next = JournalBlock::open(&block, &site.layout, site.device, site.lane, address);
+    next.is_ok_and(|next| matches!(next.copy_of(sequence), Some(BlockCopy::Whole(_))))
+}
+
+fn newest_root(device: &Device, site: &LaneLocation) -> Option<(Slot, RootHeader)> {
+    let headers = Slot::BOTH.into_iter().filter_map(|slot| {
+        let block = bytes(&device.peek(site.layout.root(site.lane, slot).first));
+        let header = RootHeader::decode(&block, &site.layout, site.device, site.lane, slot).ok()?;
+        Some((slot, header))
+    });
+    headers.max_by_key(|(_, header)| header.generation)
+}
+
+/// Returns the last journal block that a later block or the root records as durable.
+fn last_durable(device: &Device, site: &LaneLocation, root: &RootHeader) -> Option<u64> {
+    let tail = root.tail;
+    let ring = site.layout.journal(site.lane).blocks;
+    let acked = (tail..tail + ring).filter_map(|sequence| {
+        let address = site.layout.journal_block(site.lane, sequence);
+        let block = bytes(&device.peek(address));
+        let block = JournalBlock::open(&block, &site.layout, site.device, site.lane, address).ok()?;
+        (block.header.sequence == sequence).then_some(block.header.acked_through)
+    });
+    acked.chain([root.acked_through]).max().filter(|last| *last >= tail)
+}
