@@ -52,7 +52,7 @@ impl Cluster {
             book.add_hint(local, local_address);
             Some((member.identity().id, book.known(&member)))
         };
-        let (member, referrals) = self.call((from, to), handler).await?;
+        let (member, referrals) = self.call(from, to, handler).await?;
         let mut book = process.environment.raft.address_book.borrow_mut();
         book.add_hint(member, peer);
         book.add_referrals(referrals);

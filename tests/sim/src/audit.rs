@@ -23,8 +23,19 @@ pub(crate) fn used_blocks(cluster: &Cluster) -> impl Iterator<Item = Blocks> {
     (0..end).step_by(step).filter_map(move |first| Blocks::new(first, (end - first).min(step as u32)))
 }
 
-/// The location of each shard.
-type Shards = BTreeMap<(PoolId, ShardId), (Lane<SimWorld>, ShardSlot)>;
+/// Where a drive stores a shard.
+pub(crate) struct StoredShard {
+    pub(crate) lane: Lane<SimWorld>,
+    pub(crate) slot: ShardSlot,
+}
+
+impl StoredShard {
+    fn allocated_extents(&self) -> u64 {
+        self.lane.extents(self.slot).len() as u64 + self.lane.pack_usage(self.slot).packs
+    }
+}
+
+type Shards = BTreeMap<(PoolId, ShardId), StoredShard>;
 
 /// Checks that every replica has the expected data (D3), and that every allocated extent belongs to a replica. All
 /// extents of all volumes must have been read, and written if possible, just before.
@@ -39,7 +50,7 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
         for (index, segment) in (0..).zip(&volume.segments) {
             for pool in segment.replicas.values().map(|replica| replica.pool) {
                 let segment = SegmentId { volume: id.0, index };
-                check_replica(cluster, volume, (pool, segment), &mut shards)
+                check_replica(cluster, volume, pool, segment, &mut shards)
                     .await
                     .map_err(|error| format!("{segment} on {}: {error}", state.pool_name(pool)))?;
             }
@@ -51,21 +62,18 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
         shards.retain(|(other, _), _| Some(*other) != pool);
     }
     let is_accepted = |volume, block, values: Vec<Value>| cluster.is_accepted(volume, block, || values);
-    match shards.iter().find(|(_, stored)| allocated_extents(stored) > 0) {
+    match shards.iter().find(|(_, stored)| stored.allocated_extents() > 0) {
         Some(((pool, shard), _)) => Err(format!("leaked {shard} on {}", state.pool_name(*pool)).into()),
         None => Ok(cluster.snapshots.borrow().check_changes(is_accepted)?),
     }
-}
-
-fn allocated_extents((lane, slot): &(Lane<SimWorld>, ShardSlot)) -> u64 {
-    lane.extents(*slot).len() as u64 + lane.pack_usage(*slot).packs
 }
 
 /// Checks one replica of a segment, and removes it from `shards`.
 async fn check_replica(
     cluster: &Cluster,
     volume: &Volume,
-    (pool, segment): (PoolId, SegmentId),
+    pool: PoolId,
+    segment: SegmentId,
     shards: &mut Shards,
 ) -> Result<(), Box<dyn Error>> {
     let position = u64::from(segment.index);
@@ -76,27 +84,22 @@ async fn check_replica(
         let id = ShardId { segment, index: index % volume.shards };
         let stored = shards.get(&(pool, id));
         if volume.history.is_plain() {
-            let (lane, _) = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
+            let StoredShard { lane, .. } = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
             for blocks in used_blocks(cluster) {
-                compare(
-                    cluster,
-                    VolumeId(segment.volume),
-                    (first, blocks),
-                    &lane.read(extent, blocks).await?,
-                )?;
+                compare(cluster, VolumeId(segment.volume), first, blocks, &lane.read(extent, blocks).await?)?;
             }
             check_sequence(cluster, lane, extent, first)
                 .map_err(|error| format!("extent {index}: {error} (R15)"))?;
         } else {
             let shard = LayeredShard { cluster, volume, id, stored };
             for blocks in used_blocks(cluster) {
-                shard.check_views(index, (first, blocks)).await?;
+                shard.check_views(index, first, blocks).await?;
                 shard.check_space(index, blocks).await.map_err(|error| format!("extent {index}: {error}"))?;
             }
         }
     }
     let stored = (0..volume.shards).filter_map(|index| shards.remove(&(pool, ShardId { segment, index })));
-    let allocated: u64 = stored.map(|stored| allocated_extents(&stored)).sum();
+    let allocated: u64 = stored.map(|stored| stored.allocated_extents()).sum();
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
     // Thin snapshots are provisioned only after they have grown (C47).
     let is_guaranteed = !volume.history.has_thin_snapshots();
@@ -116,7 +119,7 @@ fn check_sequence(
     first: u64,
 ) -> Result<(), String> {
     let history = cluster.history(VolumeId(extent.segment.volume));
-    let writes = history.writes.get(&first).copied().filter(|_| history.cache_losses == 0).unwrap_or(0);
+    let writes = if history.cache_losses > 0 { 0 } else { history.writes.get(&first).copied().unwrap_or(0) };
     let slots = lane.shards().into_iter().filter(|(_, shard)| shard.segment == extent.segment);
     let mut stored = slots.flat_map(|(slot, _)| lane.extents(slot));
     match stored.find(|stored| stored.index == extent.index && stored.last.sequence < writes) {
@@ -130,7 +133,8 @@ fn check_sequence(
 pub(crate) fn decode(
     cluster: &Cluster,
     volume: VolumeId,
-    (first, blocks): (u64, Blocks),
+    first: u64,
+    blocks: Blocks,
     data: &ReadData<SimBuffer>,
     possible: impl Fn(u64) -> Vec<Value>,
 ) -> Result<Vec<(u64, Value)>, String> {
@@ -153,11 +157,12 @@ pub(crate) fn decode(
 pub(crate) fn compare(
     cluster: &Cluster,
     volume: VolumeId,
-    range: (u64, Blocks),
+    first: u64,
+    blocks: Blocks,
     data: &ReadData<SimBuffer>,
 ) -> Result<(), Box<dyn Error>> {
     let possible = |address| cluster.history(volume).model.possible(address);
-    for (address, value) in decode(cluster, volume, range, data, possible)? {
+    for (address, value) in decode(cluster, volume, first, blocks, data, possible)? {
         let possible = possible(address);
         if possible.iter().any(|expected| *expected != value) {
             return Err(format!("block {address} is {value:?} instead of {possible:?} (D3)").into());
@@ -182,12 +187,12 @@ async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
                 Lane::open(world.clone(), disk.clone(), location, Arc::clone(&slabs), LaneConfig::default())
                     .await?;
             for (slot, shard) in lane.shards() {
-                let stored = (lane.clone(), slot);
-                if allocated_extents(&stored) == 0 {
+                let stored = StoredShard { lane: lane.clone(), slot };
+                if stored.allocated_extents() == 0 {
                     shards.entry((pool, shard)).or_insert(stored);
                 } else if shards
                     .insert((pool, shard), stored)
-                    .is_some_and(|other| allocated_extents(&other) > 0)
+                    .is_some_and(|other| other.allocated_extents() > 0)
                 {
                     return Err(format!("{shard} is stored twice on {}", state.pool_name(pool)).into());
                 }

@@ -124,15 +124,18 @@ impl RaftDatabase {
 
     fn write(&self, write: impl FnOnce(&mut RaftContents)) -> Result<(), StorageFailure> {
         let contents = &mut *self.0.borrow_mut();
-        let (lands, result) = match &mut contents.power_failure {
-            Some((0, lands)) => (std::mem::take(lands), Err(failure("the power has failed"))),
-            pending => {
-                pending.iter_mut().for_each(|(writes, _)| *writes -= 1);
-                (true, Ok(()))
+        match &mut contents.power_failure {
+            Some((0, lands)) => {
+                if std::mem::take(lands) {
+                    write(contents);
+                }
+                return Err(failure("the power has failed"));
             }
-        };
-        lands.then(|| write(contents));
-        result
+            Some((writes, _)) => *writes -= 1,
+            None => {}
+        }
+        write(contents);
+        Ok(())
     }
 }
 

@@ -17,6 +17,14 @@ use crate::inventory::Inventory;
 use crate::keys::Keys;
 use crate::rpc::new_id;
 
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DriveGeometry {
+    pub(crate) lanes: u32,
+    pub(crate) slabs: u64,
+    /// The size of each lane's journal.
+    pub(crate) journal_blocks: u64,
+}
+
 #[derive(Clone)]
 pub(crate) struct Drive {
     pub(crate) id: Uuid,
@@ -47,17 +55,18 @@ impl Drive {
 
     /// Creates a drive that no node has claimed yet.
     pub(crate) fn new(
-        (world, keys): (&SimWorld, &Rc<Keys>),
+        world: &SimWorld,
+        keys: &Rc<Keys>,
         name: &str,
         pool: &str,
-        (lanes, slabs, journal_blocks): (u32, u64, u64),
+        geometry: DriveGeometry,
         settings: DeviceSettings,
     ) -> Self {
         let id = DeviceId(new_id(world));
-        let layout = layout(lanes, slabs, journal_blocks);
+        let layout = layout(geometry);
         let device =
             Device::new(world.simulation(), name, settings, Rc::new(move |block| zone(&layout, block)));
-        for lane in 0..lanes {
+        for lane in 0..geometry.lanes {
             let root = Root::empty(lane).encode(&layout, id).expect("encode empty root");
             device.poke(root.slot.first, Content::new(root.first));
         }
@@ -136,13 +145,19 @@ impl Drive {
 
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.
     pub(crate) fn superblock(&self) -> Option<Superblock> {
+        if !self.device.is_healthy() {
+            return None;
+        }
         let decode = |address| Superblock::decode(self.device.peek(address).bytes()?, address).ok();
-        let copies = self.layout.superblocks().into_iter().filter(|_| self.device.is_healthy());
-        copies.filter_map(decode).max_by_key(|superblock| superblock.generation)
+        self.layout
+            .superblocks()
+            .into_iter()
+            .filter_map(decode)
+            .max_by_key(|superblock| superblock.generation)
     }
 }
 
-fn layout(lanes: u32, slabs: u64, journal_blocks: u64) -> Layout {
+fn layout(DriveGeometry { lanes, slabs, journal_blocks }: DriveGeometry) -> Layout {
     let catalog = AreaArray { first: 2, blocks: 16 };
     let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
     let journals =

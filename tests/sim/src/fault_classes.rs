@@ -107,10 +107,9 @@ impl FaultSelection {
         let all = FaultClass::value_variants().iter().copied();
         let (media, others): (Vec<_>, Vec<_>) =
             all.partition(|class| (*class as u16) < FaultClass::Zones as u16);
-        let mut classes = Vec::from_iter(media.into_iter().filter(|_| random.one_in(one_in)));
+        let mut classes = draw_each(media, one_in, random);
         // A copy of the generator, so that further classes do not change what existing seeds do otherwise.
-        let mut copy = random.clone();
-        classes.extend(others.into_iter().filter(|_| copy.one_in(one_in)));
+        classes.extend(draw_each(others, one_in, &mut random.clone()));
         let FaultClasses(drawn) = classes.into_iter().collect();
         match self {
             Self::Any => FaultClasses(drawn),
@@ -118,4 +117,15 @@ impl FaultSelection {
             Self::Exactly(classes) => classes,
         }
     }
+}
+
+/// Keeps each class with a chance of one in `one_in`.
+fn draw_each(classes: Vec<FaultClass>, one_in: u64, random: &mut Random) -> Vec<FaultClass> {
+    let mut drawn = Vec::new();
+    for class in classes {
+        if random.one_in(one_in) {
+            drawn.push(class);
+        }
+    }
+    drawn
 }

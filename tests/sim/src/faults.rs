@@ -142,11 +142,10 @@ impl Faults {
             multipath::cut_links(cluster, machine.index, random);
             cluster.world.sleep(2 * duration).await;
             cluster.simulation.note(format!("restored the host links of {}", machine.name));
-            return cluster
-                .hosts
-                .borrow()
-                .iter()
-                .for_each(|host| _ = host.blocked.borrow_mut().remove(&machine.index));
+            for host in cluster.hosts.borrow().iter() {
+                host.blocked.borrow_mut().remove(&machine.index);
+            }
+            return;
         }
         if random.one_in(8) {
             let end = GrayFault::random(cluster, random).start(cluster, machine);
@@ -170,9 +169,9 @@ impl Faults {
             }
             12 => cluster.network.reset_random_connections(),
             13 => {
-                machine
-                    .process()
-                    .inspect(|process| cluster.simulation.suspend(process.world.process(), duration));
+                if let Some(process) = machine.process() {
+                    cluster.simulation.suspend(process.world.process(), duration);
+                }
                 cluster.world.sleep(duration).await;
             }
             14 if random.one_in(3) => {

@@ -9,8 +9,9 @@ use ashlar_sim::Random;
 use crate::cluster::{Cluster, Machine};
 use crate::database::StateDisk;
 
-/// A starved process is stopped for the first duration out of every second one.
-const STARVATION: (Duration, Duration) = (Duration::from_millis(190), Duration::from_millis(200));
+/// A starved process is stopped for `STARVATION_STOP` out of every `STARVATION_PERIOD`.
+const STARVATION_STOP: Duration = Duration::from_millis(190);
+const STARVATION_PERIOD: Duration = Duration::from_millis(200);
 
 const DRIVE_DELAY: Duration = Duration::from_millis(100);
 
@@ -92,9 +93,9 @@ fn starve(cluster: &Cluster, machine: Rc<Machine>) {
     cluster.world.spawn(async move {
         while machine.is_starved.get() {
             if let Some(process) = machine.process() {
-                world.simulation().suspend(process.world.process(), STARVATION.0);
+                world.simulation().suspend(process.world.process(), STARVATION_STOP);
             }
-            world.sleep(STARVATION.1).await;
+            world.sleep(STARVATION_PERIOD).await;
         }
     });
 }

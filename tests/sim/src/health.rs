@@ -82,7 +82,9 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
         {
             faults.push(Fault::Control(node));
         }
-        faults.extend(cluster.keys.is_missing_on(machine.index).then_some(Fault::Keyring(node)));
+        if cluster.keys.is_missing_on(machine.index) {
+            faults.push(Fault::Keyring(node));
+        }
         let drives = machine.drives.borrow();
         faults.extend(
             drives
@@ -191,13 +193,14 @@ impl Monitor {
         self.stranded.retain(|(_, host, _), _| links.get(*host) == self.host_links.get(*host));
         self.host_links = links;
         let can_report = self.faults.is_empty() && state.adoptions.is_empty();
-        track(&mut self.stranded, multipath::stranded_paths(cluster).into_iter().filter(|_| can_report), now);
+        let stranded = if can_report { multipath::stranded_paths(cluster) } else { Vec::new() };
+        track(&mut self.stranded, stranded, now);
         let mut unexplained = BTreeMap::new();
         for (id, outage) in self.outages(cluster, &state) {
             for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
                 if let Some(found) = conditions(&processes[node])
                     && let Some(member) = processes[node].environment.raft.member()
-                    && !self.explains(&found, (*node, member.identity().id), id, &state, now)
+                    && !self.explains(&found, *node, member.identity().id, id, &state, now)
                 {
                     unexplained.insert((*node, id), (outage, found));
                 }
@@ -239,7 +242,8 @@ impl Monitor {
     fn explains(
         &self,
         found: &[Condition],
-        (observer, member): (NodeId, MemberId),
+        observer: NodeId,
+        member: MemberId,
         id: VolumeId,
         state: &State,
         now: Instant,

@@ -53,7 +53,8 @@ impl History {
     /// damaged (PROTOCOL R19).
     pub(crate) fn observe(
         &mut self,
-        (id, volume): (VolumeId, &Volume),
+        id: VolumeId,
+        volume: &Volume,
         ended: &BTreeMap<Instance, Ending>,
         oracle: Option<&Oracle>,
     ) {
@@ -73,7 +74,7 @@ impl History {
                     .filter(|(_, it)| it.in_sync.is_some_and(|it| !has_lost_cache(it)));
                 let kept = Vec::from_iter(kept.map(|(replica, _)| *replica));
                 let damaged =
-                    oracle.map(|oracle| oracle.damaged_unflushed_blocks((id, index), &kept, &self.model));
+                    oracle.map(|oracle| oracle.damaged_unflushed_blocks(id, index, &kept, &self.model));
                 self.model.lose_cache_of(&damaged.unwrap_or_default());
             }
         }

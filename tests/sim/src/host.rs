@@ -20,6 +20,7 @@ use futures_util::future::{Either, select};
 use crate::cluster::{Cluster, Process};
 use crate::controller::Controller;
 use crate::fault_classes::FaultClass;
+use crate::full_pools;
 use crate::history::BLOCKS;
 use crate::host_log::PendingRequest;
 use crate::oracle::Oracle;
@@ -82,14 +83,19 @@ pub(crate) fn path_to(cluster: &Rc<Cluster>, volume: VolumeId) -> Option<HostPat
     optimized_paths(cluster).into_iter().find(|path| path.volume == volume && !path.is_superseded())
 }
 
-/// Writes to the volumes of `group` in turn. Each write starts after the previous one was acknowledged.
+/// Issues up to `writes` writes to the volumes of `group` in turn, for as long as `is_wanted` holds. Each write starts
+/// after the previous one was acknowledged.
 pub(crate) async fn write_in_order(
     cluster: &Rc<Cluster>,
     group: &[VolumeId],
-    turns: impl Iterator<Item = u64>,
+    writes: u64,
+    is_wanted: impl Fn() -> bool,
 ) {
     let mut random = cluster.simulation.random();
-    for turn in turns {
+    for turn in 0..writes {
+        if !is_wanted() {
+            return;
+        }
         let Some(path) = path_to(cluster, group[turn as usize % group.len()]) else { return };
         let block = random.below(path.extents) * u64::from(EXTENT_BLOCKS) + random.below(BLOCKS);
         if path.write(block..block + 1, Value::new(&mut random)).await.is_err() {
@@ -103,7 +109,10 @@ pub(crate) async fn write_in_order(
 /// Starts `count` random requests without waiting for them.
 pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
     let paths = optimized_paths(cluster);
-    for _ in (0..count).filter(|_| !paths.is_empty()) {
+    if paths.is_empty() {
+        return;
+    }
+    for _ in 0..count {
         let path = random.pick(&paths).clone();
         let random = random.fork();
         // The queue of a superseded primary is usually full of stalled writes.
@@ -115,9 +124,10 @@ pub(crate) fn submit(cluster: &Rc<Cluster>, count: u64, random: &mut Random) {
                 let cluster = &path.cluster;
                 let before = path.cluster.full_periods.get();
                 if let Err(error @ IoError::NoSpace) = path.random_request(random).await {
-                    match crate::full_pools::may_refuse(cluster, path.volume, before) {
-                        true => cluster.simulation.cover("writes refused by a full pool"),
-                        false => cluster.simulation.fail(format!("write to {} failed: {error}", path.volume)),
+                    if full_pools::may_refuse(cluster, path.volume, before) {
+                        cluster.simulation.cover("writes refused by a full pool");
+                    } else {
+                        cluster.simulation.fail(format!("write to {} failed: {error}", path.volume));
                     }
                 }
                 path.process.requests.update(|requests| requests - 1);
@@ -269,7 +279,7 @@ impl HostPath {
     ) -> Result<(), IoError> {
         let attempt =
             self.execute(&blocks, self.payload_as(&blocks, value, durability), Controller::default());
-        self.record_write(&blocks, (value, durability), attempt).await
+        self.record_write(&blocks, value, durability, attempt).await
     }
 
     /// Sends a write that must have no effect. The model never learns of it, so no read may return it.
@@ -317,7 +327,7 @@ impl HostPath {
             }
             Err(IoError::Canceled)
         };
-        match (self.record_write(&blocks, (value, Durability::Cached), attempt).await, retried) {
+        match (self.record_write(&blocks, value, Durability::Cached, attempt).await, retried) {
             (result @ (Ok(()) | Err(IoError::NoSpace)), _) | (_, Some(result)) => result,
             (Err(_), None) => retry.await,
         }
@@ -327,7 +337,8 @@ impl HostPath {
     async fn record_write<T>(
         &self,
         blocks: &Range<u64>,
-        (value, durability): (Value, Durability),
+        value: Value,
+        durability: Durability,
         attempt: impl Future<Output = Result<T, IoError>>,
     ) -> Result<(), IoError> {
         let used = blocks.start..blocks.end.min(blocks.start + self.cluster.settings.blocks + 1);
@@ -375,11 +386,11 @@ impl HostPath {
         let checked = match (&result, ticket) {
             // The operator may have accepted a loss during the read.
             (Ok(response), _) if defined.iter().all(is_defined) => {
-                self.check_read(read, (blocks.start, &defined), response)
+                self.check_read(read, blocks.start, &defined, response)
             }
             (Err(IoError::Unrecovered), Some(ticket)) => {
                 cluster.simulation.cover("reads of lost blocks");
-                self.with_oracle(|oracle, model| oracle.check_failed_read(&ticket, (volume, blocks), model))
+                self.with_oracle(|oracle, model| oracle.check_failed_read(&ticket, volume, blocks, model))
                     .unwrap_or(Ok(()))
             }
             _ => Ok(()),
@@ -395,7 +406,8 @@ impl HostPath {
     fn check_read(
         &self,
         read: ReadId,
-        (first, blocks): (u64, &[u64]),
+        first: u64,
+        blocks: &[u64],
         response: &ShardResponse<SimBuffer>,
     ) -> Result<(), String> {
         let bytes = |block: &u64| match response {

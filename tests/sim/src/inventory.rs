@@ -83,8 +83,17 @@ pub(crate) struct Inventory {
 
 impl Inventory {
     pub(crate) fn new(layout: Layout, id: DeviceId) -> Self {
-        let (count, writes, headers, records, shards, slabs, extents) = Default::default();
-        Self { layout, id, count, writes, headers, records, shards, slabs, extents }
+        Self {
+            layout,
+            id,
+            count: Default::default(),
+            writes: Default::default(),
+            headers: Default::default(),
+            records: Default::default(),
+            shards: Default::default(),
+            slabs: Default::default(),
+            extents: Default::default(),
+        }
     }
 
     pub(crate) fn record_write(&mut self, address: u64, previous: Content, content: &Content) {
@@ -263,7 +272,7 @@ impl Inventory {
                 let is_damaged =
                     |first| (first..first + PackMap::BLOCKS as u64).any(|at| self.is_damaged(at));
                 let is_lost = |slot| PackMap::addresses(&self.layout, pack, slot).into_iter().all(is_damaged);
-                contents_of(pack).filter(|_| Slot::BOTH.into_iter().any(is_lost))
+                if Slot::BOTH.into_iter().any(is_lost) { contents_of(pack) } else { None }
             }
         }
     }

@@ -98,14 +98,14 @@ impl Media {
             let candidates = drive.inventory.borrow().confirmed(&drive.device);
             let Some(address) = self.aim(drive, &candidates, random) else { return };
             let content = drive.device.peek(address);
-            self.damage(drive, (address, &candidates), *random.pick(&kinds), random);
+            self.damage(drive, address, &candidates, *random.pick(&kinds), random);
             if drive.inventory.borrow().get(address).structure != DATA || !random.one_in(3) {
                 continue;
             }
             for other in drives.iter().filter(|other| other.id != drive.id) {
                 let candidates = other.inventory.borrow().confirmed(&other.device);
                 if let Some(&address) = candidates.iter().find(|at| other.device.peek(**at) == content) {
-                    self.damage(other, (address, &candidates), *random.pick(&kinds), random);
+                    self.damage(other, address, &candidates, *random.pick(&kinds), random);
                 }
             }
         }
@@ -120,7 +120,10 @@ impl Media {
             .for_each(|at| by_structure.entry(inventory.get(*at).structure).or_default().push(*at));
         let data = by_structure.remove(&DATA).unwrap_or_default();
         if self.has(FaultClass::Metadata) && !by_structure.is_empty() && random.coin() {
-            let journal = by_structure.get(&Structure::Zone(Zone::Journal)).filter(|_| random.one_in(3));
+            let journal = match by_structure.get(&Structure::Zone(Zone::Journal)) {
+                Some(blocks) if random.one_in(3) => Some(blocks),
+                _ => None,
+            };
             let any = by_structure.values().nth(random.index(by_structure.len()));
             return pick_early(journal.or(any)?, random);
         }
@@ -134,7 +137,10 @@ impl Media {
         let picks = Vec::from_iter((0..AIM_ATTEMPTS).filter_map(|_| pick_early(&data, random)));
         // The others belong to snapshots or are unused.
         let current = picks.iter().find(|at| self.version_at(drive, **at).is_some_and(is_current));
-        current.filter(|_| !random.one_in(4)).or(picks.first()).copied()
+        match current {
+            Some(address) if !random.one_in(4) => Some(*address),
+            _ => picks.first().copied(),
+        }
     }
 
     fn version_at(&self, drive: &Drive, address: u64) -> Option<(u64, Value)> {
@@ -143,13 +149,7 @@ impl Media {
     }
 
     /// Applies a fault to `address`. A misdirected write lands on one of `candidates`.
-    fn damage(
-        &self,
-        drive: &Drive,
-        (address, candidates): (u64, &[u64]),
-        kind: FaultClass,
-        random: &mut Random,
-    ) {
+    fn damage(&self, drive: &Drive, address: u64, candidates: &[u64], kind: FaultClass, random: &mut Random) {
         let write = drive.inventory.borrow().get(address).clone();
         let content = match kind {
             FaultClass::BadSector => None,
@@ -159,8 +159,10 @@ impl Media {
                 _ => write.content.corrupted(random),
             }),
             _ => {
-                let version = self.version_at(drive, address).filter(|_| write.structure == DATA);
-                if version.is_some_and(|version| !self.lost_writes.borrow_mut().insert(version)) {
+                if let Some(version) = self.version_at(drive, address)
+                    && write.structure == DATA
+                    && !self.lost_writes.borrow_mut().insert(version)
+                {
                     return;
                 }
                 Some(write.previous)
@@ -185,8 +187,11 @@ impl Media {
             return;
         }
         let structure = drive.inventory.borrow().get(address).structure;
-        let version = self.version_at(drive, address).filter(|_| structure == DATA);
-        if let Some(substitute) = version.zip(content.clone()).filter(|_| kind != FaultClass::BitRot) {
+        let identified = self.version_at(drive, address);
+        let version = if structure == DATA { identified } else { None };
+        if kind != FaultClass::BitRot
+            && let Some(substitute) = version.zip(content.clone())
+        {
             if self.substitutes.borrow().contains(&substitute) {
                 return;
             }
@@ -199,7 +204,7 @@ impl Media {
         simulation.cover(structure.coverage());
         drive.inventory.borrow_mut().mark_damaged(address);
         self.cluster.with_oracle(|oracle, histories| match version {
-            Some(version) => oracle.corrupt(drive, version, histories),
+            Some((block, value)) => oracle.corrupt(drive, block, value, histories),
             None => oracle.corrupt_metadata(drive, address, histories),
         });
         self.cluster.update_histories();
@@ -215,7 +220,10 @@ impl Media {
 
     /// Remembers the contents to which each drive may later be rolled back.
     pub(crate) fn take_images(&self) {
-        let drives = self.cluster.drives().into_iter().filter(|_| self.has(FaultClass::Rollback));
+        if !self.has(FaultClass::Rollback) {
+            return;
+        }
+        let drives = self.cluster.drives().into_iter();
         let images = drives.map(|drive| (drive.id, (drive.device.image(), drive.inventory.borrow().clone())));
         self.images.replace(images.collect());
     }
@@ -252,8 +260,8 @@ impl Media {
         cluster.cut_power(&machine);
         let image = self.images.borrow_mut().remove(&drive.id);
         let mut straggler = None;
-        match image.filter(|_| !self.has(FaultClass::LastWrites) || random.coin()) {
-            Some((image, inventory)) => {
+        match image {
+            Some((image, inventory)) if !self.has(FaultClass::LastWrites) || random.coin() => {
                 cluster.simulation.cover("drives rolled back");
                 for lane in 0..drive.layout.lanes() {
                     cluster.with_oracle(|oracle, all| oracle.lose_metadata(drive, &Scope::Lane(lane), all));
@@ -269,7 +277,7 @@ impl Media {
                 drive.is_disowned.set(drive.owner().is_some_and(|previous| Some(previous) != owner));
                 drive.inventory.replace(inventory);
             }
-            None => self.damage_last_writes(drive, random),
+            _ => self.damage_last_writes(drive, random),
         }
         others.iter().for_each(|machine| cluster.start(machine));
         let has_started =
@@ -285,13 +293,17 @@ impl Media {
 
     fn damage_last_writes(&self, drive: &Drive, random: &mut Random) {
         let kinds = self.cluster.settings.faults.media();
-        for _ in (0..random.between(1, 4)).filter(|_| self.has(FaultClass::LastWrites) && !kinds.is_empty()) {
+        let count = random.between(1, 4);
+        if !self.has(FaultClass::LastWrites) || kinds.is_empty() {
+            return;
+        }
+        for _ in 0..count {
             let mut candidates = drive.inventory.borrow().stored(&drive.device);
             let confirmed = BTreeSet::from_iter(drive.inventory.borrow().confirmed(&drive.device));
             candidates.retain(|address| !confirmed.contains(address));
             let Some(address) = self.aim(drive, &candidates, random) else { return };
             self.cluster.simulation.cover("last writes damaged");
-            self.damage(drive, (address, &candidates), *random.pick(&kinds), random);
+            self.damage(drive, address, &candidates, *random.pick(&kinds), random);
         }
     }
 }

@@ -15,7 +15,10 @@ use crate::trace::describe;
 
 /// Takes down the links of some or all hosts to a machine.
 pub(crate) fn cut_links(cluster: &Cluster, machine: usize, random: &mut Random) {
-    for host in cluster.hosts.borrow().iter().filter(|_| !random.one_in(3)) {
+    for host in cluster.hosts.borrow().iter() {
+        if random.one_in(3) {
+            continue;
+        }
         cluster.simulation.note(format!("cut the link of {} to n{machine}", host.nqn));
         host.blocked.borrow_mut().insert(machine);
     }
@@ -40,7 +43,9 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)>
             for (&id, export) in node.exports.borrow().iter() {
                 if !export.admission.hosts.is_empty() && host.reaches(id, node.machine) {
                     working.push((id, index, node.machine));
-                    served.extend(export.is_primary.then_some(id));
+                    if export.is_primary {
+                        served.insert(id);
+                    }
                 }
             }
         }

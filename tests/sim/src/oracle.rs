@@ -132,7 +132,7 @@ impl Versions {
     }
 
     /// Worsens the state of the copies in `pool`. An absent copy cannot be torn.
-    fn mark(&mut self, (block, value): (u64, Value), pool: PoolId, state: CopyState) {
+    fn mark(&mut self, block: u64, value: Value, pool: PoolId, state: CopyState) {
         let Some(members) = self.segments.get(self.segment_of(block)) else { return };
         let Some(copies) = self.copies.get_mut(&(block, value)) else { return };
         for id in members.in_pool(pool) {
@@ -302,7 +302,8 @@ impl Oracle {
             let is_disrupted =
                 std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
             let is_reopened = std::mem::replace(&mut log.opens, device.opens()) != log.opens;
-            let (Some(pool), is_missing) = (log.pool, log.is_missing) else { continue };
+            let Some(pool) = log.pool else { continue };
+            let is_missing = log.is_missing;
             for (address, scope) in if is_reopened { std::mem::take(&mut log.latent) } else { Vec::new() } {
                 if drive.inventory.borrow().is_damaged(address) {
                     self.lose_metadata(drive, &scope, histories);
@@ -341,7 +342,7 @@ impl Oracle {
                         .any(|id| versions.members(block).pools[id] == pool)
                     && !versions.is_recoverable(block, &model.possible(block), |_| true);
                 for value in model.possible_after_power_loss(block) {
-                    versions.mark((block, value), pool, if is_lost { Corrupt } else { Torn });
+                    versions.mark(block, value, pool, if is_lost { Corrupt } else { Torn });
                 }
             }
         }
@@ -406,11 +407,7 @@ impl Oracle {
                     siblings.into_iter().find(|at| versions.locate(*at).1 == versions.locate(block).1);
                 let copies = sibling.and_then(|at| versions.copies.get(&(at, Value::Zero))).cloned();
                 for (replica, _) in copies.into_iter().flatten().filter(|(_, state)| *state == Unverifiable) {
-                    versions.mark(
-                        (block, Value::Zero),
-                        versions.members(block).pools[&replica],
-                        Unverifiable,
-                    );
+                    versions.mark(block, Value::Zero, versions.members(block).pools[&replica], Unverifiable);
                 }
             }
             versions.extents = extent + 1;
@@ -475,7 +472,10 @@ impl Oracle {
         for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
             let members = &versions.segments[versions.segment_of(block)];
             let copies = versions.copies.get_mut(&(block, model.possible(block)[0]));
-            let Some(copies) = copies.filter(|_| model.is_settled(block)) else { continue };
+            let Some(copies) = copies else { continue };
+            if !model.is_settled(block) {
+                continue;
+            }
             let absent = copies.extract_if(.., |id, state| *state == Torn && !members.in_sync.contains(id));
             has_new_absence |= absent.count() > 0;
             copies.values_mut().filter(|state| **state == Torn).for_each(|state| *state = Intact);
@@ -512,7 +512,8 @@ impl Oracle {
     pub(crate) fn check_failed_read(
         &self,
         ticket: &ReadTicket,
-        (volume, blocks): (VolumeId, Range<u64>),
+        volume: VolumeId,
+        blocks: Range<u64>,
         model: &Model,
     ) -> Result<(), String> {
         if !ticket.was_recoverable || !self.is_readable(volume, blocks.clone(), model, ticket.started) {
@@ -537,7 +538,8 @@ impl Oracle {
     /// Returns the unflushed blocks of a segment whose copies are damaged on all of `replicas`.
     pub(crate) fn damaged_unflushed_blocks(
         &self,
-        (volume, segment): (VolumeId, usize),
+        volume: VolumeId,
+        segment: usize,
         replicas: &[ReplicaId],
         model: &Model,
     ) -> Vec<u64> {
@@ -553,9 +555,11 @@ impl Oracle {
     /// Returns the version that a stored block holds.
     pub(crate) fn identify(&self, bytes: &[u8], keys: &Keys) -> Option<(u64, Value)> {
         let Some(value) = Value::named_in(bytes) else {
+            if !keys.are_used() {
+                return None;
+            }
             // Ciphertext depends on its address.
-            let written = self.written.values().filter(|_| keys.are_used());
-            let blocks = BTreeSet::from_iter(written.flat_map(|blocks| blocks.clone()));
+            let blocks = BTreeSet::from_iter(self.written.values().flat_map(|blocks| blocks.clone()));
             return blocks.into_iter().find_map(|block| {
                 Some((block, keys.decode_any(block, bytes).filter(|value| self.written.contains_key(value))?))
             });
@@ -565,9 +569,9 @@ impl Oracle {
     }
 
     /// Records that a copy of a version was destroyed.
-    pub(crate) fn corrupt(&mut self, drive: &Drive, version: (u64, Value), histories: &Histories) {
+    pub(crate) fn corrupt(&mut self, drive: &Drive, block: u64, value: Value, histories: &Histories) {
         let Some(pool) = self.pool_of(drive) else { return };
-        self.volumes.values_mut().for_each(|versions| versions.mark(version, pool, Corrupt));
+        self.volumes.values_mut().for_each(|versions| versions.mark(block, value, pool, Corrupt));
         self.spread(histories);
     }
 
@@ -582,7 +586,8 @@ impl Oracle {
     }
 
     pub(crate) fn lose_metadata(&mut self, drive: &Drive, scope: &Scope, histories: &Histories) {
-        let (Some(pool), inventory) = (self.pool_of(drive), drive.inventory.borrow()) else { return };
+        let Some(pool) = self.pool_of(drive) else { return };
+        let inventory = drive.inventory.borrow();
         let drives = self.drives.values().filter(|log| log.pool == Some(pool));
         let drives = Vec::from_iter(drives.filter_map(|log| log.drive.as_ref()));
         let is_stored = |shard: ShardId| {
@@ -604,8 +609,8 @@ impl Oracle {
                         || members.in_pool(pool).any(|id| members.in_sync.contains(&id)) && !is_stored(shard)
                 }
             };
-            for version in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
-                versions.mark(version, pool, Unverifiable);
+            for (block, value) in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
+                versions.mark(block, value, pool, Unverifiable);
             }
         }
         self.spread(histories);
@@ -624,9 +629,10 @@ impl Oracle {
             let blocks = (0..versions.extents).map(|extent| extent * EXTENT).chain(versions.marked.clone());
             blocks.into_iter().all(|block| {
                 let members = versions.members(block);
-                let values = match versions.is_plain {
-                    true => model.possible_after_power_loss(block),
-                    false => versions.values(block),
+                let values = if versions.is_plain {
+                    model.possible_after_power_loss(block)
+                } else {
+                    versions.values(block)
                 };
                 let mut others = members.in_sync.iter().filter(|id| members.pools[id] != pool);
                 others.any(|id| versions.state(block, &values, *id) <= Torn)
@@ -644,7 +650,7 @@ impl Oracle {
             model.mark_in_doubt(write);
             let members = versions.members(block);
             for pool in Vec::from_iter(members.out_of_sync.iter().map(|id| members.pools[id])) {
-                versions.mark((block, value), pool, Unverifiable);
+                versions.mark(block, value, pool, Unverifiable);
             }
         }
     }
@@ -667,15 +673,15 @@ impl Oracle {
 /// Gives a segment of a clone the damage that the same versions have in an ancestor.
 fn inherit(clone: &mut Versions, segment: usize, ancestor: &Versions) {
     for &block in ancestor.marked.iter().filter(|block| ancestor.segment_of(**block) == segment) {
-        for (version, copies) in ancestor.copies.range(all_values(block)) {
+        for (&(_, value), copies) in ancestor.copies.range(all_values(block)) {
             // A snapshot has no torn blocks unless they are lost (SNAPSHOTS H3).
-            let is_lost = !ancestor.is_recoverable(block, &[version.1], |_| true);
+            let is_lost = !ancestor.is_recoverable(block, &[value], |_| true);
             for (id, state) in copies.iter().filter(|(_, state)| **state > Torn || is_lost && **state == Torn)
             {
-                clone.mark(*version, ancestor.members(block).pools[id], Corrupt.max(*state));
+                clone.mark(block, value, ancestor.members(block).pools[id], Corrupt.max(*state));
             }
-            if ancestor.accepted.contains(version) {
-                clone.accepted.insert(*version);
+            if ancestor.accepted.contains(&(block, value)) {
+                clone.accepted.insert((block, value));
             }
         }
     }

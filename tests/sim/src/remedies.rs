@@ -129,7 +129,8 @@ impl Operator {
         let source = self.conditions_of(volume).into_iter().find_map(|condition| {
             state.find_node(condition.remedy.split_once(" --from ")?.1.split(' ').next()?)
         });
-        if let Some(from) = source.filter(|_| self.cluster.settings.replica_wait.get().is_none())
+        if let Some(from) = source
+            && self.cluster.settings.replica_wait.get().is_none()
             && self.execute(&Request::RecoverVolume { volume, from }).await
         {
             self.cluster.simulation.cover("waits for dead replicas ended by the operator");
@@ -206,12 +207,14 @@ fn find_stale_source(
     stranded: &[&Segment],
     dead: &BTreeSet<PoolId>,
 ) -> Option<NodeId> {
+    if !volume.history.is_plain() {
+        return None;
+    }
     let has_replica = |node: &NodeId, segment: &Segment| {
         let mut complete = segment.replicas.values().filter(|replica| !replica.is_blank);
         complete.any(|replica| !dead.contains(&replica.pool) && state.node_of(replica.pool) == Some(*node))
     };
-    let mut nodes = state.nodes.keys().copied().filter(|_| volume.history.is_plain());
-    nodes.find(|node| stranded.iter().all(|segment| has_replica(node, segment)))
+    state.nodes.keys().copied().find(|node| stranded.iter().all(|segment| has_replica(node, segment)))
 }
 
 impl Harness {

@@ -43,7 +43,8 @@ impl Fences {
     pub(crate) async fn write<T>(
         &self,
         world: &SimWorld,
-        (volume, host): (VolumeId, HostId),
+        volume: VolumeId,
+        host: HostId,
         write: impl Future<Output = T>,
     ) -> Option<T> {
         if self.enforced.borrow().get(&volume).is_some_and(|state| !state.permits(host, CommandGroup::Write))

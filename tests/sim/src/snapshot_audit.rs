@@ -6,12 +6,11 @@ use std::error::Error;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{SnapshotRef, Volume};
 use ashlar_sim::SimWorld;
-use ashlar_store::lane::{
-    Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, ShardSlot, View,
-};
+use ashlar_store::lane::{Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, View};
 use ashlar_store::{Blocks, Checksum, Delta, Layer, SegmentId, ShardId};
 
 use crate::audit;
+use crate::audit::StoredShard;
 use crate::cluster::Cluster;
 
 /// One replica of a shard.
@@ -20,7 +19,7 @@ pub(crate) struct LayeredShard<'a> {
     pub(crate) volume: &'a Volume,
     pub(crate) id: ShardId,
     /// `None` if no drive of the pool has the shard.
-    pub(crate) stored: Option<&'a (Lane<SimWorld>, ShardSlot)>,
+    pub(crate) stored: Option<&'a StoredShard>,
 }
 
 impl LayeredShard<'_> {
@@ -36,7 +35,8 @@ impl LayeredShard<'_> {
     pub(crate) async fn check_views(
         &self,
         extent: u32,
-        (first, blocks): (u64, Blocks),
+        first: u64,
+        blocks: Blocks,
     ) -> Result<(), Box<dyn Error>> {
         let volume = VolumeId(self.id.segment.volume);
         let history = &self.volume.history;
@@ -45,21 +45,24 @@ impl LayeredShard<'_> {
         for (layer, snapshot) in snapshots.chain((!self.volume.is_hidden()).then_some((history.head, None))) {
             let view = View { shard: self.id, delta: Delta::through(Layer(layer.0)), ancestors: &ancestors };
             let data = match self.stored {
-                Some((lane, _)) => lane.read_view(view, extent, blocks, BufferSource::Spare).await?,
+                Some(StoredShard { lane, .. }) => {
+                    lane.read_view(view, extent, blocks, BufferSource::Spare).await?
+                }
                 None => ReadData::Zeroes,
             };
             let Some(snapshot) = snapshot else {
-                return audit::compare(self.cluster, volume, (first, blocks), &data);
+                return audit::compare(self.cluster, volume, first, blocks, &data);
             };
             let snapshot = SnapshotRef { volume, snapshot };
             let model = &self.cluster.snapshots;
             let possible = |block| Vec::from_iter(model.borrow().possible(snapshot, block));
-            for (block, value) in audit::decode(self.cluster, volume, (first, blocks), &data, possible)? {
+            for (block, value) in audit::decode(self.cluster, volume, first, blocks, &data, possible)? {
                 model.borrow_mut().check_block(snapshot, block, value)?;
             }
-            self.cluster.simulation.cover(match self.volume.is_hidden() {
-                true => "snapshot extents audited in hidden volumes",
-                false => "snapshot extents audited",
+            self.cluster.simulation.cover(if self.volume.is_hidden() {
+                "snapshot extents audited in hidden volumes"
+            } else {
+                "snapshot extents audited"
             });
         }
         Ok(())
@@ -87,7 +90,8 @@ impl LayeredShard<'_> {
 
     /// Checks that some view sees each of `blocks` that has data, and that the shard has no needless pack.
     pub(crate) async fn check_space(&self, extent: u32, blocks: Blocks) -> Result<(), Box<dyn Error>> {
-        let (Some((lane, slot)), history) = (self.stored, &self.volume.history) else { return Ok(()) };
+        let Some(StoredShard { lane, slot }) = self.stored else { return Ok(()) };
+        let history = &self.volume.history;
         let retention = Retention {
             snapshots: history.snapshots.keys().map(|layer| Layer(layer.0)).collect(),
             head: if self.volume.is_hidden() { Head::Deleted } else { Head::Live(Layer(history.head.0)) },

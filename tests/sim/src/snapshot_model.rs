@@ -85,17 +85,16 @@ pub(crate) struct SnapshotModel {
 
 impl SnapshotModel {
     pub(crate) fn new(simulation: &Simulation) -> Self {
-        let (writes, images, origins, flattening, reverting, reverted, cuts, changes) = Default::default();
         Self {
             simulation: simulation.clone(),
-            writes,
-            images,
-            origins,
-            flattening,
-            reverting,
-            reverted,
-            cuts,
-            changes,
+            writes: Default::default(),
+            images: Default::default(),
+            origins: Default::default(),
+            flattening: Default::default(),
+            reverting: Default::default(),
+            reverted: Default::default(),
+            cuts: Default::default(),
+            changes: Default::default(),
         }
     }
 
@@ -286,7 +285,7 @@ impl SnapshotModel {
         // Retries and zeroing store the same value more than once.
         let sources = writes.clone().filter(|write| write.value == value).map(|write| &write.time);
         let is_racing = !image.initial(block).contains(&value);
-        let started = sources.clone().map(|time| time.start).min().filter(|_| is_racing);
+        let started = if is_racing { sources.clone().map(|time| time.start).min() } else { None };
         let ended = sources.map(|time| time.end).max().unwrap_or(0);
         // A write that was acknowledged before the window may have been lost with the caches.
         let replaced = writes

@@ -213,7 +213,7 @@ impl Operator {
         let volumes = Vec::from_iter(group.iter().map(|id| format!("volumes/{}", state.identity_of(*id))));
         let race = async {
             self.wait_for_primaries().await;
-            host::write_in_order(cluster, group, (0..writes).take_while(|_| is_pending())).await;
+            host::write_in_order(cluster, group, writes, &is_pending).await;
         };
         self.outcome(join(Workflows(self).create_snapshot(&name, &volumes), race).await.0);
         while is_pending() {

@@ -43,7 +43,8 @@ fn no_leader(error: ControlError) -> Status {
 impl NodeClient {
     async fn on_primary<T: 'static>(
         &self,
-        (state, record): (&State, VolumeId),
+        state: &State,
+        record: VolumeId,
         call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> Result<T, AgentError> + 'static,
     ) -> Result<T, Status> {
         let result = async {
@@ -53,7 +54,7 @@ impl NodeClient {
             let handler = async |process: Rc<Process>| Some(call(Rc::clone(process.agent.get()?)).await);
             match self.process.environment.machine {
                 from if from == to => run_in(&self.process.world, handler(Rc::clone(&self.process))).await?,
-                from => self.cluster.call((from, to), handler).await,
+                from => self.cluster.call(from, to, handler).await,
             }
         };
         let result = result.await.ok_or_else(|| Reason::NotReady.status("the primary is unreachable"))?;
@@ -97,7 +98,7 @@ impl Client for NodeClient {
         query: ChangeQuery,
     ) -> Result<ChangedRanges, Status> {
         let changes =
-            self.on_primary((state, record), async move |agent| agent.changed_ranges(record, query).await);
+            self.on_primary(state, record, async move |agent| agent.changed_ranges(record, query).await);
         changes.await.map_err(|status| Reason::NotReady.status(status.message()))
     }
 
@@ -139,7 +140,7 @@ impl DataClient for NodeClient {
         record: VolumeId,
         request: DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
-        self.on_primary((state, record), async move |agent| agent.transfer(record, request).await).await
+        self.on_primary(state, record, async move |agent| agent.transfer(record, request).await).await
     }
 
     async fn open_bucket(&self, _: Location) -> Result<SimBucket, BackupError> {

@@ -226,8 +226,9 @@ impl Operator {
             return Some(format!("volume {id} is incomplete: {population:?}"));
         }
         for (key, series) in &state.backups.series {
-            let complete = state.backups.of(series.id).map(|(number, _)| number).filter(|_| deletes_all);
-            let unwanted = complete.chain(series.failed.as_ref().map(|(number, ..)| *number)).next();
+            let complete = if deletes_all { state.backups.of(series.id).next() } else { None };
+            let failed = series.failed.as_ref().map(|(number, ..)| *number);
+            let unwanted = complete.map(|(number, _)| number).or(failed);
             let key = key.clone();
             let id = series.id;
             let problem = Some(format!("{series:?}"));
@@ -301,7 +302,8 @@ impl Harness {
         }
         let series_of = |object: &String| object.split('/').nth(1)?.rsplit('.').next()?.parse().ok();
         let stored = BTreeSet::from_iter(backups.store.objects.borrow().keys().filter_map(series_of));
-        for id in stored.difference(&own).filter(|_| is_recovered) {
+        let foreign = if is_recovered { &stored - &own } else { BTreeSet::new() };
+        for id in foreign {
             let name = format!("backupTargets/{TARGET}/series/{id}");
             let deleted = self.operator.on_node(async move |it| it.delete_series(&name).await).await;
             deleted.ok_or_else(|| format!("failed to delete the foreign series {id}"))?;

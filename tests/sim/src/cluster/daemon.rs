@@ -117,13 +117,14 @@ impl Cluster {
             }
             machine.raft.borrow().mount(&machine.state_disk);
             let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
-            let member = (
-                member.expect("start member"),
-                Reconcilers::new(self.settings.rebuild_after, world.random()),
-            );
+            let member = member.expect("start member");
+            let reconcilers = Reconcilers::new(self.settings.rebuild_after, world.random());
             let send = |envelope| self.send(machine.index, envelope);
-            let ended =
-                process.environment.raft.run(world, member, send, |member| self.observe(member)).await;
+            let ended = process
+                .environment
+                .raft
+                .run(world, member, reconcilers, send, |member| self.observe(member))
+                .await;
             ended.expect("Raft member has no fatal error");
             // A member that was removed stays stopped.
             wait_until(world, || {
@@ -164,7 +165,7 @@ impl Cluster {
             Some(Identity { id, disk, ..identity })
         };
         let leader = self.leader()?.environment.machine;
-        let identity = self.call((machine.index, leader), handler).await?;
+        let identity = self.call(machine.index, leader, handler).await?;
         // A restore may have replaced the control directory meanwhile.
         (machine.disk.get() == disk).then(|| machine.identity.set(Some(identity)))
     }

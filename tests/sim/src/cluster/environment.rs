@@ -69,7 +69,7 @@ impl SimEnvironment {
             if let Some(machine) = known.and_then(|id| cluster.machine_of(id)) {
                 let changed = wait_until(&self.world, || leader() != Some(known));
                 if let Some(Some(response)) =
-                    until(changed, cluster.call((self.machine, machine.index), handler.clone())).await
+                    until(changed, cluster.call(self.machine, machine.index, handler.clone())).await
                 {
                     return Ok(response);
                 }
@@ -172,7 +172,7 @@ impl Environment for SimEnvironment {
             Some(RemoteReplicas { address, node: Some(local.node), instance: local.instance, opened })
         };
         let to = self.cluster().network.resolve(address.port().into())?;
-        let response = self.cluster().call((self.machine, to), handler).await;
+        let response = self.cluster().call(self.machine, to, handler).await;
         wait_until(&self.world, || !(is_listing && self.cluster().is_listing_delayed.get())).await;
         response
     }
@@ -184,7 +184,7 @@ impl Environment for SimEnvironment {
         };
         let call = async {
             let to = self.cluster().network.resolve(self.resolve(address).await?.port().into())?;
-            self.cluster().call((self.machine, to), handler).await
+            self.cluster().call(self.machine, to, handler).await
         };
         call.await.unwrap_or_else(|| Err(CallError::unreachable("connection failed")))
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, Environment, VersionedState};
+use ashlar_agent::{Agent, VersionedState};
 use ashlar_control::Command;
 use ashlar_control::ids::{DiskId, Instance, MemberId, NodeId, VolumeId};
 use ashlar_control::raft::{Envelope, Identity, Role, bootstrap_from_state};
@@ -24,7 +24,7 @@ use ashlar_volume::PoolSettings;
 use crate::associations::Host;
 use crate::backups::Backups;
 use crate::database::{RaftDatabase, Rows, StateDisk};
-use crate::drive::Drive;
+use crate::drive::{Drive, DriveGeometry};
 use crate::history::{Ending, History};
 use crate::host_log::{FullPeriods, HostLog};
 use crate::keys::Keys;
@@ -293,10 +293,11 @@ impl Cluster {
         let name = machine.next_drive_name();
         let lanes = self.settings.lanes.get().unwrap_or(self.simulation.random().between(1, 3) as u32);
         let drive = Rc::new(Drive::new(
-            (&self.world, &self.keys),
+            &self.world,
+            &self.keys,
             &name,
             pool,
-            (lanes, self.settings.slabs, self.settings.journal_blocks),
+            DriveGeometry { lanes, slabs: self.settings.slabs, journal_blocks: self.settings.journal_blocks },
             self.settings.drive.clone(),
         ));
         if self.settings.faults.damages_drives() {
@@ -312,7 +313,8 @@ impl Cluster {
     pub(crate) fn bootstrap(&self, founder: &Machine, backup: Option<VersionedState>) {
         self.processes().iter().for_each(|process| process.environment.raft.stop());
         for machine in self.machines.borrow().iter() {
-            drop((machine.identity.take(), machine.raft.take()));
+            machine.identity.take();
+            machine.raft.take();
             machine.disk.set(DiskId(new_id(&self.world)));
         }
         let mut state = backup.as_ref().map_or_else(|| self.state(), |backup| backup.state.clone());
@@ -339,12 +341,10 @@ impl Cluster {
     /// Powers a machine off and erases everything but its drives and its configuration file.
     pub(crate) fn reinstall(&self, machine: &Machine) {
         self.cut_power(machine);
-        drop((
-            machine.identity.take(),
-            machine.raft.take(),
-            machine.metadata.take(),
-            machine.journal_positions.take(),
-        ));
+        machine.identity.take();
+        machine.raft.take();
+        machine.metadata.take();
+        machine.journal_positions.take();
     }
 
     /// Kills a machine's process.
@@ -397,7 +397,7 @@ impl Cluster {
         let state = self.state();
         for (id, volume) in &state.volumes {
             let mut history = self.history(*id);
-            history.observe((*id, volume), &self.ended.borrow(), self.oracle.borrow().as_ref());
+            history.observe(*id, volume, &self.ended.borrow(), self.oracle.borrow().as_ref());
             // An import that fails deletes its volume.
             history.may_be_deleted |= volume.history.population == Some(Population::Import);
             self.keys.observe(*id, volume);
@@ -439,7 +439,8 @@ impl Cluster {
     /// up or died.
     pub(crate) async fn call<T: 'static>(
         self: &Rc<Self>,
-        (from, to): (usize, usize),
+        from: usize,
+        to: usize,
         handler: impl AsyncFnOnce(Rc<Process>) -> Option<T> + 'static,
     ) -> Option<T> {
         let cluster = Rc::clone(self);

@@ -35,7 +35,6 @@ use self::media_faults::{Damage, Medium};
 use self::shard::Shard;
 use self::state::{ProcessState, State};
 use self::worker::Worker;
-use crate::harness::settings;
 
 /// Staging extents needed on a non-atomic device: three for each of up to two lanes.
 const STAGING_EXTENTS: u32 = 6;
@@ -119,7 +118,12 @@ impl Engine {
         };
         let blocks =
             (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| addresses::address(extent, block)));
-        let to_forge = blocks.filter(|_| random.one_in(4)).collect();
+        let mut to_forge = BTreeSet::new();
+        for block in blocks {
+            if random.one_in(4) {
+                to_forge.insert(block);
+            }
+        }
         simulation.note(format!(
             "{:?}, {config:?}, volatile {volatile}, torn {torn}, medium {medium:?}",
             layout.geometry()

@@ -103,7 +103,8 @@ impl RaftDriver {
     pub(crate) async fn run(
         &self,
         world: &SimWorld,
-        (member, mut reconcilers): (SimMember, Reconcilers),
+        member: SimMember,
+        mut reconcilers: Reconcilers,
         send: impl Fn(Envelope),
         observe: impl Fn(&SimMember),
     ) -> Result<(), FatalError> {

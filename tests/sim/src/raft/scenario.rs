@@ -49,11 +49,17 @@ impl Scenario for RaftScenario {
         let mut random = simulation.random();
         // Low rates keep the group healthy enough to reach more states.
         let corrupt_one_in = random.one_in(5).then(|| *random.pick(&[4, 40, 400]));
-        let (members, blocked, invariants, commands) = Default::default();
         let simulation = simulation.clone();
         let is_faulty = Cell::new(true);
-        let group =
-            Rc::new(Group { simulation, members, blocked, is_faulty, corrupt_one_in, invariants, commands });
+        let group = Rc::new(Group {
+            simulation,
+            members: Default::default(),
+            blocked: Default::default(),
+            is_faulty,
+            corrupt_one_in,
+            invariants: Default::default(),
+            commands: Default::default(),
+        });
         group.simulation.run(group.play(&mut random))?.map_err(RunError::Failed)
     }
 }
@@ -172,15 +178,18 @@ impl Group {
             Settings { seed: 7, log_bytes_max: 5_000, chunk_bytes: 8_000, bugs, ..Settings::default() };
         world.clone().spawn(async move {
             let member = match Member::start(machine.identity, machine.database.clone(), settings) {
-                Ok(member) => (member, Reconcilers::new(None, world.random())),
+                Ok(member) => member,
                 Err(FatalError::Storage(_)) => return driver.has_failed.set(true),
                 Err(error) => return group.require(Err(error)),
             };
+            let reconcilers = Reconcilers::new(None, world.random());
             if world.bug(Bug::LogIsNotSynced) {
                 machine.database.stop_syncing_log();
             }
             let check = |member: &SimMember| group.require(group.invariants.borrow_mut().check(member));
-            group.require(driver.run(&world, member, |envelope| group.send(envelope), check).await);
+            group.require(
+                driver.run(&world, member, reconcilers, |envelope| group.send(envelope), check).await,
+            );
         });
     }
 
@@ -244,7 +253,11 @@ impl Group {
                 }
             }
             let any = self.driver(random.pick(&self.machines()).identity.id);
-            if let Some(driver) = self.leader().filter(|_| !random.one_in(3)).or(any) {
+            let driver = match self.leader() {
+                Some(leader) if !random.one_in(3) => Some(leader),
+                _ => any,
+            };
+            if let Some(driver) = driver {
                 let group = Rc::clone(self);
                 let mut random = random.fork();
                 world.spawn(async move { group.request(&driver, &mut random).await });

@@ -22,13 +22,22 @@ use crate::history::BLOCKS;
 const ROOT: usize = 0;
 const LEAF: usize = 2;
 
-/// The points at which a move is interrupted: shortly after a member's copy on a drive has entered a stage.
-const STEPS: [(usize, usize, ShardStage); 5] = [
-    (LEAF, DESTINATION, ShardStage::Incoming),
-    (ROOT, SOURCE, ShardStage::Retired),
-    (LEAF, SOURCE, ShardStage::Retired),
-    (LEAF, DESTINATION, ShardStage::Live),
-    (ROOT, DESTINATION, ShardStage::Live),
+/// A point at which a move is interrupted: shortly after a member's copy on a drive has entered a stage.
+#[derive(Clone, Copy)]
+struct Step {
+    /// Index into the family.
+    member: usize,
+    /// [`SOURCE`] or [`DESTINATION`].
+    side: usize,
+    stage: ShardStage,
+}
+
+const STEPS: [Step; 5] = [
+    Step { member: LEAF, side: DESTINATION, stage: ShardStage::Incoming },
+    Step { member: ROOT, side: SOURCE, stage: ShardStage::Retired },
+    Step { member: LEAF, side: SOURCE, stage: ShardStage::Retired },
+    Step { member: LEAF, side: DESTINATION, stage: ShardStage::Live },
+    Step { member: ROOT, side: DESTINATION, stage: ShardStage::Live },
 ];
 
 /// Creates, selects and writes a clone.
@@ -72,11 +81,7 @@ async fn wait_for_arrival(h: &Harness, family: &[VolumeId], drive: &Drive) {
 }
 
 /// Starts replacing the first node's drive, and returns at one of the [`STEPS`] of the first shard's move.
-async fn move_until(
-    h: &Harness,
-    family: &[VolumeId],
-    (member, side, stage): (usize, usize, ShardStage),
-) -> [Rc<Drive>; 2] {
+async fn move_until(h: &Harness, family: &[VolumeId], Step { member, side, stage }: Step) -> [Rc<Drive>; 2] {
     set_paused(h, true).await;
     let drives = add_drive(h, 0).await;
     start_removal(h, 0, &drives[SOURCE]).await;
@@ -135,7 +140,8 @@ pub(super) async fn family_move_crashes(h: &Harness) {
 pub(super) async fn family_moves_while_clones_change(h: &Harness) {
     let mut family = create_family(h).await;
     let source = h.volume().history.origin.expect("the leaf is a clone");
-    let [old, new] = move_until(h, &family, (ROOT, DESTINATION, ShardStage::Incoming)).await;
+    let [old, new] =
+        move_until(h, &family, Step { member: ROOT, side: DESTINATION, stage: ShardStage::Incoming }).await;
     // Holds up the copy, but usually not long enough for the drive to count as failed.
     new.device.hang();
     if h.random().coin() {

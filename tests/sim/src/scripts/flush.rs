@@ -73,7 +73,10 @@ pub(super) async fn power_loss_during_shutdown(h: &Harness) {
     let [primary, other] = h.roles().await;
     let path = h.path(primary);
     let writes = async {
-        for block in (0..BLOCKS).cycle().take_while(|_| h.is_in_sync(primary)) {
+        for block in (0..BLOCKS).cycle() {
+            if !h.is_in_sync(primary) {
+                break;
+            }
             // The last write may fail.
             let _ = path.write(block..block + 1, h.value()).await;
             h.cluster.world.sleep(Duration::from_micros(100)).await;

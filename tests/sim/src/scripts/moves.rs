@@ -6,8 +6,7 @@ use ashlar_agent::Agent;
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::EXTENT_BYTES;
-use ashlar_control::state::RebalanceUpdate;
+use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use ashlar_store::lane::ShardStage;
@@ -16,7 +15,7 @@ use ashlar_volume::OnOtherPool;
 use futures_util::future::join_all;
 
 use crate::cluster::SimEnvironment;
-use crate::drive::Drive;
+use crate::drive::{Drive, DriveGeometry};
 use crate::harness::Harness;
 use crate::rpc::run_in;
 
@@ -24,13 +23,21 @@ use crate::rpc::run_in;
 pub(super) const SOURCE: usize = 0;
 pub(super) const DESTINATION: usize = 1;
 
-/// The points at which a move is interrupted: up to this many polls after a drive's copy has entered a stage, which
-/// happens before the stage is durable.
-const STEPS: [(usize, ShardStage, u64); 4] = [
-    (DESTINATION, ShardStage::Incoming, 60),
-    (SOURCE, ShardStage::Retired, 10),
-    (DESTINATION, ShardStage::Live, 1),
-    (DESTINATION, ShardStage::Live, 60),
+/// A point at which a move is interrupted: up to `polls` polls after a drive's copy has entered a stage, which happens
+/// before the stage is durable.
+#[derive(Clone, Copy)]
+struct Step {
+    /// [`SOURCE`] or [`DESTINATION`].
+    side: usize,
+    stage: ShardStage,
+    polls: u64,
+}
+
+const STEPS: [Step; 4] = [
+    Step { side: DESTINATION, stage: ShardStage::Incoming, polls: 60 },
+    Step { side: SOURCE, stage: ShardStage::Retired, polls: 10 },
+    Step { side: DESTINATION, stage: ShardStage::Live, polls: 1 },
+    Step { side: DESTINATION, stage: ShardStage::Live, polls: 60 },
 ];
 
 pub(super) async fn on_agent<T: 'static>(
@@ -56,10 +63,11 @@ async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> 
     let lanes = h.random().between(1, 3) as u32;
     let name = format!("n0/d{}", machine.drives.borrow().len());
     let drive = Rc::new(Drive::new(
-        (&h.cluster.world, &h.cluster.keys),
+        &h.cluster.world,
+        &h.cluster.keys,
         &name,
         "a",
-        (lanes, slabs, h.cluster.settings.journal_blocks),
+        DriveGeometry { lanes, slabs, journal_blocks: h.cluster.settings.journal_blocks },
         settings,
     ));
     machine.drives.borrow_mut().push(Rc::clone(&drive));
@@ -98,11 +106,7 @@ pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(uuid::U
 }
 
 /// Starts replacing a node's drive, and returns at one of the [`STEPS`] of the first shard's move.
-async fn move_until(
-    h: &Harness,
-    node: usize,
-    (side, stage, polls): (usize, ShardStage, u64),
-) -> [Rc<Drive>; 2] {
+async fn move_until(h: &Harness, node: usize, Step { side, stage, polls }: Step) -> [Rc<Drive>; 2] {
     let drives = add_drive(h, node).await;
     fill(h).await;
     start_removal(h, node, &drives[SOURCE]).await;

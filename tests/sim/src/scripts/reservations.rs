@@ -111,7 +111,7 @@ async fn write(h: &Harness, node: usize, host: HostId) -> bool {
         process
             .environment
             .fences
-            .write(&process.world, (id, host), gate.submit(&piece, &request, None))
+            .write(&process.world, id, host, gate.submit(&piece, &request, None))
             .await?
             .ok()
     });
