@@ -131,7 +131,7 @@ export default board(
     Snapshots: [
       graphPanel({
         title: 'Snapshot count',
-        description: 'Ready snapshots, including those from before a revert.',
+        description: 'Snapshots that are ready.',
         unit: 'short',
         queries: { snapshots: 'max(ashlar_volume_snapshots)' },
       }),

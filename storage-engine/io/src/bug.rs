@@ -385,8 +385,6 @@ bugs! {
     ReclaimUnverifiedSuspects = "A4",
     /// A flatten is reported without copying the inherited blocks.
     AgentSkipsFlattenCopy = "A5",
-    /// A reverted volume is exported while its previous record still is.
-    AgentExportsIdentityTwice = "A6",
     /// Failover does not notice that a primary's node has restarted.
     KeepRestartedPrimary = "R1",
     /// Missing replicas are never placed.

@@ -119,16 +119,13 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
             state.exporting_nodes(id, volume).contains(&local.node).then_some((
                 volume.bytes,
                 epoch.is_some(),
-                volume.identity(id),
                 volume.history.access == Access::ReadOnly,
             ))
         });
-        let actual = exports
-            .get(&id)
-            .map(|export| (export.bytes, export.is_primary, export.identity, export.is_read_only));
+        let actual = exports.get(&id).map(|export| (export.bytes, export.is_primary, export.is_read_only));
         ensure!(
             actual == expected,
-            "exports (bytes, primary, identity, read-only) {actual:?} instead of {expected:?}: {}",
+            "exports (bytes, primary, read-only) {actual:?} instead of {expected:?}: {}",
             describe(state, id)
         );
     }

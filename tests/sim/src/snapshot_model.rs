@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{
-    BACKUP_PREFIX, CopyStage, History, InPlaceRevert, SnapshotRef, SnapshotState, State, Volume,
+    BACKUP_PREFIX, CopyStage, History, Revert, SnapshotRef, SnapshotState, State, Volume,
 };
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Simulation;
@@ -36,7 +36,7 @@ struct Image {
     initial: BTreeMap<u64, Vec<Value>>,
     observed: BTreeMap<u64, Value>,
     may_be_deleted: bool,
-    /// The identity of the volume, if a schedule took the snapshot.
+    /// The volume, if a schedule took the snapshot.
     scheduled_for: Option<VolumeId>,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct SnapshotModel {
     images: BTreeMap<SnapshotRef, Image>,
     origins: BTreeMap<VolumeId, SnapshotRef>,
     flattening: BTreeSet<VolumeId>,
-    reverting: BTreeMap<VolumeId, InPlaceRevert>,
+    reverting: BTreeMap<VolumeId, Revert>,
     reverted: BTreeSet<VolumeId>,
     /// The times at which each group may have been cut.
     cuts: BTreeMap<SnapshotId, Range<u64>>,
@@ -123,18 +123,17 @@ impl SnapshotModel {
             && self.origins.insert(id, origin).is_none()
         {
             self.simulation.cover(match history {
-                History { revert: Some(_), .. } => "reverts",
                 History { snapshot_copy: Some(_), .. } => "copies of snapshots",
                 _ => "clones",
             });
             self.inherit(origin, head, CopyStage::Copied);
         }
-        self.reverted.extend((history.revert.is_some() || history.reverting.is_some()).then_some(id));
+        self.reverted.extend(history.reverting.is_some().then_some(id));
         match history.reverting {
             // A restore has brought back the last stage of a finished revert. Later writes must survive.
-            Some(InPlaceRevert { stage: CopyStage::Copied, .. }) if !self.reverting.contains_key(&id) => {}
+            Some(Revert { stage: CopyStage::Copied, .. }) if !self.reverting.contains_key(&id) => {}
             Some(revert) if self.reverting.insert(id, revert) != Some(revert) => {
-                self.simulation.cover("stages of in-place reverts");
+                self.simulation.cover("stages of reverts");
                 let source = SnapshotRef { volume: id, snapshot: history.snapshots[&revert.layer].id };
                 self.inherit(source, head, revert.stage);
             }
@@ -161,7 +160,7 @@ impl SnapshotModel {
                         may_be_deleted: snapshot.is_temporary()
                             || snapshot.name.starts_with(BACKUP_PREFIX)
                             || history.snapshot_copy.is_some(),
-                        scheduled_for: snapshot.schedule.as_ref().map(|_| volume.identity(id)),
+                        scheduled_for: snapshot.schedule.as_ref().map(|_| id),
                     }
                 });
             if snapshot.state == SnapshotState::Pending {
@@ -174,17 +173,17 @@ impl SnapshotModel {
                 if snapshot.group_size > 1 {
                     self.simulation.cover("snapshots ready in groups");
                 }
-                if let Some(identity) = image.scheduled_for {
-                    self.expire_scheduled(identity, now);
+                if let Some(scheduled) = image.scheduled_for {
+                    self.expire_scheduled(scheduled, now);
                 }
             }
         }
     }
 
     /// Lets a volume's schedule, which keeps one snapshot, delete those that were ready before `now` (CONTROL C38).
-    fn expire_scheduled(&mut self, identity: VolumeId, now: u64) {
+    fn expire_scheduled(&mut self, volume: VolumeId, now: u64) {
         self.simulation.cover("scheduled snapshots");
-        for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(identity)) {
+        for image in self.images.values_mut().filter(|image| image.scheduled_for == Some(volume)) {
             image.may_be_deleted |= image.window.end < now;
         }
     }

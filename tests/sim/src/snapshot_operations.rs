@@ -17,7 +17,7 @@ use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRange
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
 use ashlar_workflows::snapshot_catalog::Selector;
-use ashlar_workflows::{Client, SourcePolicy, Workflows};
+use ashlar_workflows::{SourcePolicy, Workflows};
 use futures_util::future::{join, join_all};
 
 use crate::host;
@@ -25,7 +25,7 @@ use crate::operator::{Operator, VOLUME_EXTENTS_MAX};
 use crate::rpc::{now_ms, timeout, wait_until};
 use crate::snapshot_model::Changes;
 
-/// Number of volume records from which no clones are added, so that any one drive can hold them all.
+/// Number of volumes, including hidden ones, from which no clones are added, so that any one drive can hold them all.
 pub(crate) const RECORDS_MAX: usize = 5;
 
 /// Number of dependent writes that usually lasts from the request of a snapshot until after its cut.
@@ -39,15 +39,6 @@ const SAVE_TIME: Duration = Duration::from_millis(2);
 
 /// The shortest interval that a schedule can have.
 pub(crate) const SCHEDULE_INTERVAL_S: u32 = 60;
-
-/// How a volume is reverted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RevertMethod {
-    /// As the API does, which is in place if possible.
-    Default,
-    /// By a clone that replaces the record, as below feature level 10.
-    Clone,
-}
 
 pub(crate) fn listed(state: &State) -> Vec<SnapshotRef> {
     state.snapshots().map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
@@ -80,7 +71,7 @@ impl Operator {
                 spec.size_bytes = if random.one_in(3) { larger } else { 0 };
                 spec.replica_count = if random.one_in(3) { random.between(1, 3) as u32 } else { 0 };
                 if random.one_in(4) {
-                    request.source = format!("volumes/{}", state.identity_of(source.volume));
+                    request.source = format!("volumes/{}", source.volume);
                 }
                 self.spawn(format!("clone {}", request.source), async move |operator| {
                     operator.outcome(Workflows(operator).create_clone(&request, SourcePolicy::Replace).await);
@@ -97,13 +88,11 @@ impl Operator {
                     }
                 });
             }
-            7 if may_clone => self.spawn(format!("revert to a clone of {source:?}"), async move |operator| {
-                _ = operator.revert(source, RevertMethod::Clone).await
-            }),
-            7..9 if may_clone || !state.volumes[&source.volume].is_hidden() => self
-                .spawn(format!("revert to {source:?}"), async move |operator| {
-                    _ = operator.revert(source, RevertMethod::Default).await
-                }),
+            7..9 if !state.volumes[&source.volume].is_hidden() => {
+                self.spawn(format!("revert to {source:?}"), async move |operator| {
+                    _ = operator.revert(source).await
+                });
+            }
             9 => self.spawn(format!("delete the volume of {source:?}"), async move |operator| {
                 _ = operator.delete_volume(source.volume).await
             }),
@@ -209,8 +198,7 @@ impl Operator {
         let name = format!("s{}", self.cluster.world.random());
         let listed = || Some(Selector::group(&name).all(&cluster.state()).first()?.snapshot.clone());
         let is_pending = || listed().is_some_and(|snapshot| snapshot.state == SnapshotState::Pending);
-        let state = cluster.state();
-        let volumes = Vec::from_iter(group.iter().map(|id| format!("volumes/{}", state.identity_of(*id))));
+        let volumes = Vec::from_iter(group.iter().map(|id| format!("volumes/{id}")));
         let race = async {
             self.wait_for_primaries().await;
             host::write_in_order(cluster, group, writes, &is_pending).await;
@@ -224,7 +212,7 @@ impl Operator {
 
     pub(crate) async fn delete_snapshot(&self, snapshot: SnapshotId, only: Option<VolumeId>) -> bool {
         self.cluster.snapshots.borrow_mut().allow_deletion(snapshot, only);
-        let volume = only.map(|id| self.cluster.state().identity_of(id).to_string());
+        let volume = only.map(|id| id.to_string());
         let snapshot = snapshot.to_string();
         let selector = Selector { volume: volume.as_deref(), snapshot: Some(&snapshot) };
         self.outcome(Workflows(self).delete_selected(selector).await).is_some()
@@ -236,7 +224,7 @@ impl Operator {
     }
 
     pub(crate) fn resource_name(&self, SnapshotRef { volume, snapshot }: SnapshotRef) -> String {
-        format!("volumes/{}/snapshots/{snapshot}", self.cluster.state().identity_of(volume))
+        format!("volumes/{volume}/snapshots/{snapshot}")
     }
 
     fn clone_request(&self, source: SnapshotRef) -> CloneVolumeRequest {
@@ -279,30 +267,19 @@ impl Operator {
         }
     }
 
-    /// Detaches the snapshot's volume, reverts it and attaches it again. Returns its record.
-    pub(crate) async fn revert(&self, source: SnapshotRef, method: RevertMethod) -> Option<VolumeId> {
-        let state = self.cluster.state();
-        let identity = state.volumes.get(&source.volume)?.identity(source.volume);
-        let (volume, _) = state.records_of(identity).find(|(_, record)| !record.is_hidden())?;
+    /// Detaches the snapshot's volume, reverts it and attaches it again. Returns whether the revert was started.
+    pub(crate) async fn revert(&self, source: SnapshotRef) -> bool {
+        let volume = source.volume;
         self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
-        let replacement = match method {
-            RevertMethod::Default => self
-                .outcome(Workflows(self).revert(&identity.to_string(), &source.snapshot.to_string()).await),
-            RevertMethod::Clone => {
-                let replacement = VolumeId(Client::new_id(self));
-                self.execute(&Request::RevertVolume { volume, replacement, source })
-                    .await
-                    .then_some(replacement)
-            }
-        };
-        let volume = replacement.unwrap_or(volume);
+        let result = Workflows(self).revert(&volume.to_string(), &source.snapshot.to_string()).await;
+        let has_started = self.outcome(result).is_some();
         let is_reverting =
             |state: State| state.volumes.get(&volume).is_some_and(|it| it.history.reverting.is_some());
         while is_reverting(self.cluster.state()) {
             self.wait_for_volume_change().await;
         }
         self.propose(Command::SetHosts { volume, hosts: [ANY_HOST.to_owned()].into() }).await;
-        replacement
+        has_started
     }
 
     /// Lists the changed ranges, and passes them to the model.

@@ -78,8 +78,7 @@ impl WaitChecker {
             let mut events = after.events.values().rev().take_while(|event| event.revision > before.revision);
             let has_event = events.any(|event| {
                 let EventKind::Volume { volume, change } = &event.kind else { return false };
-                volume.id == new.identity(id)
-                    && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
+                volume.id == id && matches!(change, VolumeChange::PossibleWriteLoss | VolumeChange::Recovered)
             });
             for (old, new) in old.segments.iter().zip(&new.segments) {
                 let old = members(before, old);

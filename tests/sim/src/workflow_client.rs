@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, Environment};
 use ashlar_cipher::{Entropy, Keyring};
-use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::{Command, Outcome, Rejection, State};
@@ -31,10 +30,6 @@ impl Client for Operator {
     }
 
     async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
-        // A concurrent revert may have replaced the record that the operator looked up.
-        if let Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, .. } } = &command {
-            self.cluster.history(*volume).may_be_deleted = true;
-        }
         let no_leader = || Reason::NoLeader.status("no leader");
         let leader = self.cluster.leader().ok_or_else(no_leader)?;
         let environment = leader.environment.clone();
@@ -55,15 +50,15 @@ impl Client for Operator {
     async fn layer_changes(
         &self,
         _: &State,
-        record: VolumeId,
+        volume: VolumeId,
         query: ChangeQuery,
     ) -> Result<ChangedRanges, Status> {
         let call = async {
             let (world, agent) = self.cluster.processes().into_iter().find_map(|process| {
-                let agent = process.agent.get().filter(|agent| agent.open_epoch(record).is_some())?;
+                let agent = process.agent.get().filter(|agent| agent.open_epoch(volume).is_some())?;
                 Some((process.world.clone(), Rc::clone(agent)))
             })?;
-            run_in(&world, async move { agent.changed_ranges(record, query).await }).await
+            run_in(&world, async move { agent.changed_ranges(volume, query).await }).await
         };
         let changes = call.await.ok_or_else(|| Reason::NotReady.status("no primary"))?;
         changes.map_err(|error| Reason::NotReady.status(error.to_string()))

@@ -46,8 +46,6 @@ pub struct VersionedState {
 /// A volume as hosts see it on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Export {
-    /// The ID from which the NQN and the namespace identifiers derive. It survives reverts (CONTROL C36).
-    pub identity: VolumeId,
     /// The volume's name, which never changes.
     pub name: String,
     /// Size in bytes.
@@ -139,7 +137,7 @@ pub trait Environment: 'static {
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);
 
-    /// Creates or updates a volume's export. No other volume is exported with the same identity.
+    /// Creates or updates a volume's export.
     fn export(&self, volume: VolumeId, export: &Export) -> impl Future<Output = Result<(), ExportError>>;
 
     /// Removes a volume's export, if it has one.

@@ -101,8 +101,8 @@ struct Reconciler<'a, E: Environment> {
     role: Role<E>,
     /// The export as last applied.
     export: Option<Export>,
-    /// The identity under which the volume may be exported.
-    identity: Option<VolumeId>,
+    /// Whether an export has been attempted, even if it failed, and has not been removed since.
+    may_be_exported: bool,
     /// Whether the gates have the key of an encrypted volume.
     is_unlocked: bool,
 }
@@ -116,7 +116,7 @@ pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: Volum
         slot: &slot,
         role: Role::Standby,
         export: None,
-        identity: None,
+        may_be_exported: false,
         is_unlocked: false,
     };
     let record = |result| parts.failures.record(Task::Volume(id), result);
@@ -146,7 +146,7 @@ pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: Volum
 impl<E: Environment> Reconciler<'_, E> {
     async fn reconcile(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
         let assigned_epoch = (volume.primary == Some(self.node.as_primary())).then_some(volume.primary_epoch);
-        if volume.is_hidden() && self.identity.is_some() {
+        if volume.is_hidden() && self.may_be_exported {
             // Hiding a volume ends its primary epoch.
             self.close().await?;
             self.unexport().await?;
@@ -256,7 +256,7 @@ impl<E: Environment> Reconciler<'_, E> {
             _ => self.resize_gates(volume).await.map(|()| volume.bytes)?,
         };
         if !volume.is_hidden() {
-            self.claim_identity(volume.identity(self.id)).await?;
+            self.may_be_exported = true;
             self.export(volume, bytes).await?;
         }
         if self.slot.phase() == Phase::Unexported {
@@ -265,28 +265,11 @@ impl<E: Environment> Reconciler<'_, E> {
         Ok(())
     }
 
-    /// Waits until the record that a revert has replaced is no longer exported (SNAPSHOTS A6).
-    async fn claim_identity(&mut self, identity: VolumeId) -> Result<(), AgentError> {
-        let id = self.id;
-        let claim = async {
-            while !self.parts.volumes.claim_identity(identity, id)
-                && !self.node.bug(Bug::AgentExportsIdentityTwice)
-            {
-                self.parts.volumes.changed().await;
-            }
-        };
-        let busy = || ExportError("the volume is still exported as it was before a revert".to_owned());
-        self.node.timeout(PENDING_INTERVAL, claim).await.ok_or_else(busy)?;
-        self.identity = Some(identity);
-        Ok(())
-    }
-
     async fn unexport(&mut self) -> Result<(), AgentError> {
         self.export = None;
-        if let Some(identity) = self.identity {
-            self.node.env().unexport(self.id).await?;
-            self.identity = None;
-            self.parts.volumes.release_identity(identity);
+        if self.may_be_exported {
+ self.node.env().unexport(self.id).await?;
+ self.may_be_exported = false;
         }
         Ok(())
     }
@@ -302,7 +285,6 @@ impl<E: Environment> Reconciler<'_, E> {
         let supports_reservations = state.feature_level >= FeatureLevel::SECURITY
             || self.export.as_ref().is_some_and(|export| export.supports_reservations);
         self.apply(Export {
-            identity: volume.identity(self.id),
             name: volume.name.to_string(),
             bytes,
             block_size: volume.block_size,

@@ -53,8 +53,7 @@ impl Api {
         let query = |id: &NodeId| tokio::time::timeout(NODE_TIMEOUT, self.query_connections(&state, *id));
         let responses = join_all(Vec::from_iter(state.nodes.keys().map(query))).await;
         let exported = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
-        let volumes =
-            BTreeMap::from_iter(exported.map(|(id, volume)| (subsystem(volume.identity(*id)), &volume.name)));
+        let volumes = BTreeMap::from_iter(exported.map(|(id, volume)| (subsystem(*id), &volume.name)));
         let mut response = ListConnectionsResponse::default();
         for (node, found) in state.nodes.values().zip(responses) {
             let Ok(Some(found)) = found else {

@@ -11,10 +11,7 @@ use crate::convert::timestamp;
 fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
     let reference = |object: &Object| v1::ObjectReference {
         r#type: object.type_name().to_owned(),
-        uid: match object {
-            Object::Volume(id) => state.identity_of(*id).to_string(),
-            other => other.id(),
-        },
+        uid: object.id(),
         display_name: object.name(state),
     };
     let severity = match condition.kind.severity() {

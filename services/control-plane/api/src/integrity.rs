@@ -46,9 +46,9 @@ pub(crate) fn requested_scrub(scrub: state::Scrub) -> RequestedScrub {
     }
 }
 
-/// Returns the resource names of those `records` that exist.
-fn resource_names(state: &State, records: impl IntoIterator<Item = VolumeId>) -> Vec<String> {
-    records.into_iter().filter_map(|id| Some(resource_name(id, state.volumes.get(&id)?))).collect()
+/// Returns the resource names of those `volumes` that exist.
+fn resource_names(state: &State, volumes: impl IntoIterator<Item = VolumeId>) -> Vec<String> {
+    volumes.into_iter().filter_map(|id| Some(resource_name(id, state.volumes.get(&id)?))).collect()
 }
 
 /// Returns the pool named `source`, or all pools of the node with that name. An empty name yields none.

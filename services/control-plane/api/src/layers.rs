@@ -1,4 +1,4 @@
-//! `LayerService`: the space, the changes and the data of a volume record's layers, which only its primary has.
+//! `LayerService`: the space, the changes and the data of a volume's layers, which only its primary has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,11 +41,11 @@ impl Api {
     pub(crate) async fn transfer_remotely(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         request: DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let failed = |cause: &str| {
-            Reason::NotReady.status(format!("failed to reach volume {}: {cause}", state.volume_name(record)))
+            Reason::NotReady.status(format!("failed to reach volume {}: {cause}", state.volume_name(volume)))
         };
         let blank = |ranges: Vec<_>| ranges.into_iter().map(DataRange::blank).collect();
         let (operation, ranges) = match request {
@@ -57,9 +57,9 @@ impl Api {
         let operation = Some(operation);
         let ranges = ranges_to_proto(ranges);
         let request =
-            self.plane.peer_request(TransferDataRequest { volume: record.to_string(), operation, ranges });
+            self.plane.peer_request(TransferDataRequest { volume: volume.to_string(), operation, ranges });
         let mut client =
-            self.primary_client(state, record).ok_or_else(|| failed("it has no reachable primary"))?;
+            self.primary_client(state, volume).ok_or_else(|| failed("it has no reachable primary"))?;
         match tokio::time::timeout(TRANSFER_TIMEOUT, client.transfer_data(request)).await {
             Ok(Ok(response)) => Ok(ranges_from_proto(response.into_inner().ranges)),
             Ok(Err(status)) if Reason::from_status(&status).is_some() => Err(status),
@@ -71,26 +71,26 @@ impl Api {
     pub(crate) fn primary_client(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
     ) -> Option<LayerServiceClient<Channel>> {
-        let primary = state.known_record(record)?.primary.filter(|primary| !state.is_down(primary.node))?;
+        let primary = state.known_volume(volume)?.primary.filter(|primary| !state.is_down(primary.node))?;
         Some(LayerServiceClient::new(self.plane.channel(&state.address(primary.node)?)?))
     }
 
     /// Sets the space of those `snapshots` whose primaries respond in time. `entries` are in the same order.
     pub(crate) async fn add_space(&self, state: &State, entries: &[Entry<'_>], snapshots: &mut [Snapshot]) {
-        let records = BTreeSet::from_iter(entries.iter().map(|entry| entry.record));
-        let measure = |record: VolumeId| async move {
-            let request = self.plane.peer_request(MeasureLayersRequest { volume: record.to_string() });
-            let response = self.primary_client(state, record)?.measure_layers(request).await.ok()?;
-            Some((record, response.into_inner().views))
+        let volumes = BTreeSet::from_iter(entries.iter().map(|entry| entry.volume_id));
+        let measure = |volume: VolumeId| async move {
+            let request = self.plane.peer_request(MeasureLayersRequest { volume: volume.to_string() });
+            let response = self.primary_client(state, volume)?.measure_layers(request).await.ok()?;
+            Some((volume, response.into_inner().views))
         };
-        let responses = stream::iter(records).map(measure).buffer_unordered(MEASUREMENTS_MAX);
+        let responses = stream::iter(volumes).map(measure).buffer_unordered(MEASUREMENTS_MAX);
         let responses: Vec<_> = responses.take_until(tokio::time::sleep(MEASURE_TIMEOUT)).collect().await;
         let measured = BTreeMap::from_iter(responses.into_iter().flatten());
         for (entry, snapshot) in entries.iter().zip(snapshots) {
             if entry.snapshot.state == SnapshotState::Ready
-                && let Some(views) = measured.get(&entry.record)
+                && let Some(views) = measured.get(&entry.volume_id)
             {
                 snapshot.space = views.get(&entry.layer.0).copied();
             }

@@ -30,10 +30,8 @@ impl Api {
         if self.agent.open_epoch(volume).await != Some(epoch) {
             return Some("the primary has not opened the volume yet");
         }
-        let Ok(identity) = self.plane.read_local(move |state| state.identity_of(volume)).await else {
-            return Some("the primary's control plane member is not running");
-        };
-        let (target, Ok(exported)) = (&self.target, Nqn::parse(&subsystem(identity))) else {
+        let target = &self.target;
+        let Ok(exported) = Nqn::parse(&subsystem(volume)) else {
             return Some("the volume has an invalid NQN");
         };
         let inventory = target.inventory();

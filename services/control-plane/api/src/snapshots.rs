@@ -126,11 +126,10 @@ impl SnapshotService for Api {
         let DeleteSnapshotScheduleRequest { volume, display_name: name } = request.into_inner();
         let state = self.plane.read(State::clone).await?;
         let volume = resolve_in(&state, resource_id("volumes", &volume)?)?;
-        let record = check_adopted(&state, volume)?;
-        if !record.history.schedules.contains_key(&name) {
-            return Err(
-                Reason::NoSuchResource.status(format!("schedule {name} of volume {} not found", record.name))
-            );
+        let current = check_adopted(&state, volume)?;
+        if !current.history.schedules.contains_key(&name) {
+            return Err(Reason::NoSuchResource
+                .status(format!("schedule {name} of volume {} not found", current.name)));
         }
         self.workflows().change_snapshots(SnapshotChange::SetSchedule { volume, name, policy: None }).await?;
         Ok(Response::new(DeleteSnapshotScheduleResponse {}))

@@ -151,11 +151,11 @@ impl Client for TransferClient {
     async fn layer_changes(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         query: ChangeQuery,
     ) -> Result<ChangedRanges, Status> {
         let state = state.clone();
-        self.on_api_runtime(|api| async move { api.layer_changes(&state, record, query).await }).await
+        self.on_api_runtime(|api| async move { api.layer_changes(&state, volume, query).await }).await
     }
 
     fn now_ms(&self) -> u64 {
@@ -193,16 +193,16 @@ impl DataClient for TransferClient {
     async fn transfer(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         request: DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let agent = &self.api.agent;
-        let primary = state.known_record(record).and_then(|volume| volume.primary);
+        let primary = state.known_volume(volume).and_then(|volume| volume.primary);
         if primary.is_some_and(|primary| primary.node == agent.local().node) {
-            return agent.transfer(record, request).await.map_err(|error| transfer_status(&error));
+            return agent.transfer(volume, request).await.map_err(|error| transfer_status(&error));
         }
         let state = state.clone();
-        self.on_api_runtime(|api| async move { api.transfer_remotely(&state, record, request).await }).await
+        self.on_api_runtime(|api| async move { api.transfer_remotely(&state, volume, request).await }).await
     }
 
     async fn open_bucket(&self, location: Location) -> Result<ObjectBucket, BackupError> {

@@ -34,17 +34,17 @@ pub(crate) async fn read_or_stale<T, F: Future<Output = Result<T, Status>>>(
 }
 
 impl Api {
-    /// Lists the selected records from local, possibly stale state. Fails outside a cluster, where they are unknown.
+    /// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
     pub(crate) async fn select_volumes(
         &self,
         is_selected: fn(&state::Volume) -> bool,
     ) -> Result<Vec<Volume>, Status> {
         let state = self.plane.read_local(State::clone).await?;
-        let selected = state.known_records().filter(|(_, volume)| is_selected(volume));
+        let selected = state.known_volumes().filter(|(_, volume)| is_selected(volume));
         Ok(selected.map(|(id, volume)| to_proto(&state, id, volume)).collect())
     }
 
-    /// Like [`resolve_in`], but also accepts the display name of a hidden record, so that operators can maintain it.
+    /// Like [`resolve_in`], but also accepts the display name of a hidden volume, so that operators can maintain it.
     pub(crate) async fn resolve(&self, name_or_id: &str) -> Result<VolumeId, Status> {
         if self.plane.is_unjoined() {
             return Err(volume_not_found(name_or_id));
@@ -118,12 +118,12 @@ fn describe_security(required: &BTreeSet<Mechanism>) -> Option<RequiredSecurity>
 }
 
 pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
-    state.known_record(id).map(|volume| to_proto(state, id, volume))
+    state.known_volume(id).map(|volume| to_proto(state, id, volume))
 }
 
-/// Returns the resource name that resolves to the record `id`.
+/// Returns the resource name that resolves to the volume `id`.
 pub(crate) fn resource_name(id: VolumeId, volume: &state::Volume) -> String {
-    let key = if volume.is_hidden() { volume.display_name(id) } else { volume.identity(id).to_string() };
+    let key = if volume.is_hidden() { volume.display_name(id) } else { id.to_string() };
     format!("volumes/{key}")
 }
 
@@ -149,13 +149,13 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     let placement = volume.requested_placement();
     Volume {
         name: resource_name(id, volume),
-        uid: volume.identity(id).to_string(),
+        uid: id.to_string(),
         display_name: volume.display_name(id),
         size_bytes: volume.bytes,
         health: VolumeHealth::Unknown.into(),
         primary_epoch: volume.primary_epoch.0,
         replicas: replicas.into_values().collect(),
-        subsystem_nqn: if volume.is_hidden() { String::new() } else { subsystem(volume.identity(id)) },
+        subsystem_nqn: if volume.is_hidden() { String::new() } else { subsystem(id) },
         primary_node: primary.map(|node| node.name.clone()).unwrap_or_default(),
         addresses: addresses.into_iter().collect(),
         host_nqns: volume.hosts.iter().filter(|host| *host != ANY_HOST).cloned().collect(),
@@ -179,7 +179,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         read_only: volume.history.access == Access::ReadOnly,
         origin: snapshot_catalog::origin(state, volume),
         snapshot_schedules: snapshot_catalog::schedules(volume),
-        thick_snapshots: state.provisioning(id, volume) != Some(state::Provisioning::Thin),
+        thick_snapshots: volume.history.next_provisioning() == state::Provisioning::Thick,
         reverting_to: volume
             .history
             .reverting

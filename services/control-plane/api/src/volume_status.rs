@@ -17,7 +17,7 @@ use crate::context::Api;
 use crate::convert::to_status;
 use crate::health::set_conditions;
 use crate::volume_report::with_usage;
-use crate::volume_requests::{find, resource_name};
+use crate::volume_requests::find;
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,14 +42,8 @@ impl Api {
         let Ok(mut observation) = self.plane.observe().await else { return };
         let state = &observation.state.clone();
         let id_of = |uid: &str| VolumeId(Uuid::parse_str(uid).unwrap_or_default());
-        // Primaries know only the IDs of records, which a revert separates from the UID.
-        let renamed =
-            state.known_records().filter(|(_, volume)| volume.is_hidden() || volume.generation() > 0);
-        let renamed = BTreeMap::from_iter(renamed.map(|(id, volume)| (resource_name(id, volume), id)));
-        let record_of =
-            |volume: &Volume| renamed.get(&volume.name).copied().unwrap_or_else(|| id_of(&volume.uid));
         let mut by_primary = BTreeMap::<Primary, Vec<_>>::new();
-        for id in volumes.iter().map(record_of) {
+        for id in volumes.iter().map(|volume| id_of(&volume.uid)) {
             if let Some(primary) = state.volumes.get(&id).and_then(|volume| volume.primary) {
                 by_primary.entry(primary).or_default().push(id.to_string());
             }
@@ -71,7 +65,7 @@ impl Api {
         let conditions = observation.volume_checker();
         for volume in volumes {
             // All fields must describe the same revision.
-            let id = record_of(volume);
+            let id = id_of(&volume.uid);
             let Some(current) = find(state, id).filter(|current| current.name == volume.name) else {
                 continue;
             };
@@ -97,8 +91,8 @@ impl Api {
         let state = &self.plane.read_local(State::clone).await.ok()?;
         let key = volume.name.strip_prefix("volumes/")?;
         let id = state.find_volume(key).or_else(|| state.find_hidden(key))?;
-        let record = state.volumes.get(&id)?;
-        let nodes = BTreeSet::from_iter(record.pools().into_iter().filter_map(|pool| state.node_of(pool)));
+        let stored = state.volumes.get(&id)?;
+        let nodes = BTreeSet::from_iter(stored.pools().into_iter().filter_map(|pool| state.node_of(pool)));
         let measure = |node| async move {
             let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
             let request = self.plane.peer_request(MeasureReplicasRequest { volume: id.to_string() });
@@ -114,7 +108,7 @@ impl Api {
             });
             sizes.max()
         };
-        record
+        stored
             .segments
             .iter()
             .try_fold(0_u64, |sum, segment| Some(sum.saturating_add(segment_bytes(segment)?)))

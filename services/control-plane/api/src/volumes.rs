@@ -159,8 +159,8 @@ impl VolumeService for Api {
         let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
         self.workflows().change_snapshots(SnapshotChange::Flatten { volume }).await?;
         // Operations are listed from local state, which this read brings up to date.
-        let identity = self.plane.read(move |state| state.identity_of(volume)).await?;
-        Ok(Response::new(FlattenVolumeResponse { operation: flatten_operation_name(&identity.to_string()) }))
+        self.plane.read(|_| ()).await?;
+        Ok(Response::new(FlattenVolumeResponse { operation: flatten_operation_name(&volume.to_string()) }))
     }
 
     async fn revert_volume(
@@ -168,8 +168,8 @@ impl VolumeService for Api {
         request: Request<RevertVolumeRequest>,
     ) -> Result<Response<RevertVolumeResponse>, Status> {
         let RevertVolumeRequest { name, snapshot } = request.get_ref();
-        let record = self.workflows().revert(resource_id("volumes", name)?, snapshot).await?;
-        let volume = self.get(record).await?;
+        let id = self.workflows().revert(resource_id("volumes", name)?, snapshot).await?;
+        let volume = self.get(id).await?;
         Ok(Response::new(RevertVolumeResponse {
             operation: revert_operation_name(&volume.name),
             volume: Some(volume),

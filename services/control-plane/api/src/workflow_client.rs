@@ -44,18 +44,18 @@ impl Client for Api {
     async fn layer_changes(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         query: ChangeQuery,
     ) -> Result<ChangedRanges, Status> {
         let failed = |cause: &str| {
-            let name = state.volume_name(record);
+            let name = state.volume_name(volume);
             Reason::NotReady
                 .status(format!("failed to list the changes of volume {name}: {cause}; try again"))
         };
         let mut client =
-            self.primary_client(state, record).ok_or_else(|| failed("it has no reachable primary"))?;
+            self.primary_client(state, volume).ok_or_else(|| failed("it has no reachable primary"))?;
         let request = self.plane.peer_request(ListLayerChangesRequest {
-            volume: record.to_string(),
+            volume: volume.to_string(),
             after_layer: query.from.map(|layer| layer.0),
             last_layer: query.to.0,
             start_offset: query.window.start,

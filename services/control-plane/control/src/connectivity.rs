@@ -211,8 +211,7 @@ impl<'a> Connectivity<'a> {
         let state = self.view.state;
         let volume = self.volume.name.clone();
         let portal = state.nodes.get(&node).and_then(|node| node.addresses.first());
-        let command =
-            portal.and_then(|portal| connect_command(portal, &subsystem(self.volume.identity(self.id))));
+        let command = portal.and_then(|portal| connect_command(portal, &subsystem(self.id)));
         let command = command.unwrap_or_else(|| format!("ashlar volume connect {volume} | sh"));
         MissingPath { host: redact_host_nqn(host.nqn), volume, node: state.node_name(node), command }
     }

@@ -23,8 +23,7 @@ impl ClusterView<'_> {
     /// Fails if one of the volume's pools has too little room.
     pub fn check_headroom(&self, id: VolumeId) -> Result<(), SnapshotError> {
         let Some(volume) = self.state.volumes.get(&id).filter(|volume| {
-            volume.history.snapshots.is_empty()
-                && self.state.provisioning(id, volume) == Some(Provisioning::Thin)
+            volume.history.snapshots.is_empty() && volume.history.next_provisioning() == Provisioning::Thin
         }) else {
             return Ok(());
         };

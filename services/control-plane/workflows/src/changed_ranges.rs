@@ -1,8 +1,8 @@
 //! The ranges in which two snapshots may differ.
 //!
-//! In each segment, a snapshot sees the layers of its own record and of its ancestors, each up to some layer. Two
+//! In each segment, a snapshot sees the layers of its own volume and of its ancestors, each up to some layer. Two
 //! snapshots can differ only in blocks that were changed in a layer that just one of them sees. The result is the union
-//! of these changes over all records, which covers reverts and clones alike. Without a base, all layers count.
+//! of these changes over all volumes. Without a base, all layers count.
 //!
 //! A page does not cross a segment boundary, because ancestors differ between segments.
 
@@ -25,12 +25,12 @@ use crate::snapshot_catalog::{Entry, Selector};
 /// Maximum number of ranges in a response, which keeps it below the 4 MiB gRPC message limit.
 pub const RANGES_MAX: usize = 1 << 16;
 
-/// How long a page is retried. A record has no primary for a moment after a failover, a revert or a deletion.
+/// How long a page is retried. A volume has no primary for a moment after a failover, a revert or a deletion.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The last layer of each record that a snapshot sees.
+/// The last layer of each volume that a snapshot sees.
 type Lineage = BTreeMap<VolumeId, Layer>;
 
 /// Returns a snapshot's lineage at the start of `window`, and ends the window with that segment.
@@ -38,16 +38,16 @@ fn lineage(entry: Entry<'_>, window: &mut Range<u64>) -> Lineage {
     let segment_bytes = entry.volume.segment_bytes.max(1);
     let index = window.start / segment_bytes;
     window.end = window.end.min((index + 1) * segment_bytes);
-    let ancestors = entry.volume.ancestors_for_clone(entry.record, entry.layer, index as usize);
+    let ancestors = entry.volume.ancestors_for_clone(entry.volume_id, entry.layer, index as usize);
     ancestors.into_iter().map(|ancestor| (ancestor.volume, ancestor.layer)).collect()
 }
 
-/// Returns the layers that only one lineage has: for each record, those after one layer up to another.
+/// Returns the layers that only one lineage has: for each volume, those after one layer up to another.
 fn difference(a: &Lineage, b: &Lineage) -> Vec<(VolumeId, Option<Layer>, Layer)> {
-    let differing = |record: &VolumeId| {
-        let a = a.get(record).copied();
-        let b = b.get(record).copied();
-        (a != b).then_some((*record, a.min(b), a.max(b)?))
+    let differing = |volume: &VolumeId| {
+        let a = a.get(volume).copied();
+        let b = b.get(volume).copied();
+        (a != b).then_some((*volume, a.min(b), a.max(b)?))
     };
     BTreeSet::from_iter(a.keys().chain(b.keys())).into_iter().filter_map(differing).collect()
 }
@@ -98,12 +98,12 @@ impl<C: Client> Workflows<'_, C> {
         let mut window = start - start % ashlar_io::BLOCK_BYTES as u64..size_bytes;
         let base = base.map(|base| lineage(base, &mut window)).unwrap_or_default();
         let mut ranges = Vec::new();
-        for (record, from, to) in difference(&lineage(snapshot, &mut window), &base) {
+        for (volume, from, to) in difference(&lineage(snapshot, &mut window), &base) {
             // An ancestor may be smaller than its clone.
-            let end = state.known_record(record).map_or(window.end, |volume| volume.bytes.min(window.end));
+            let end = state.known_volume(volume).map_or(window.end, |owner| owner.bytes.min(window.end));
             if window.start < end {
                 let query = ChangeQuery { from, to, window: window.start..end };
-                let changes = self.0.layer_changes(&state, record, query).await?;
+                let changes = self.0.layer_changes(&state, volume, query).await?;
                 if changes.end < end {
                     window.end = changes.end;
                 }
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn difference_across_a_revert_includes_the_abandoned_layers() {
+    fn difference_between_a_clone_and_a_later_snapshot_of_its_source_has_layers_of_both() {
         let [source, old, new] = [1, 2, 3].map(|number| VolumeId(Uuid::from_u128(number)));
         let before = Lineage::from([(source, Layer(7)), (old, Layer(5))]);
         let after = Lineage::from([(source, Layer(7)), (old, Layer(2)), (new, Layer(0))]);

@@ -33,11 +33,11 @@ pub trait Client {
     /// Returns the latest report of each node.
     fn reports(&self) -> impl Future<Output = Reports>;
 
-    /// Runs a query on the primary of `record`. All failures are `NotReady`.
+    /// Runs a query on the primary of `volume`. All failures are `NotReady`.
     fn layer_changes(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         query: ChangeQuery,
     ) -> impl Future<Output = Result<ChangedRanges, Status>>;
 
@@ -68,12 +68,12 @@ pub trait DataClient: Client {
     /// Returns this node's copy of the state, which may be stale. Needs no quorum.
     fn read_local(&self) -> impl Future<Output = Result<State, Status>>;
 
-    /// Runs a request on the primary of `record`, with the errors of [`crate::transfer::transfer_status`]. If that is
+    /// Runs a request on the primary of `volume`, with the errors of [`crate::transfer::transfer_status`]. If that is
     /// this node, requests must reach it in the order of the calls.
     fn transfer(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         request: DataRequest,
     ) -> impl Future<Output = Result<Vec<DataRange>, Status>>;
 

@@ -1,6 +1,5 @@
 //! Clones and reverts (CONTROL C34, C36, C49).
 
-use ashlar_control::FeatureLevel;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
@@ -65,14 +64,14 @@ impl<'a> CloneSpec<'a> {
             let is_snapshot = |key: &str| key == origin.snapshot_uid || key == origin.snapshot;
             match self.source {
                 Source::Snapshot(source) => {
-                    // The source's record is gone if it was deleted and the clone inherits nothing from it.
+                    // The source is gone if it was deleted and the clone inherits nothing from it.
                     (origin.volume_uid.is_empty() || source.volume.is_none_or(is_volume))
                         && source.snapshot.is_some_and(is_snapshot)
                 }
                 Source::Volume(key) => is_volume(key) && origin.snapshot.is_empty(),
             }
         });
-        if has_source && clone.history.access == self.access && clone.history.revert.is_none() {
+        if has_source && clone.history.access == self.access {
             return Ok(Some(id));
         }
         Err(Reason::NameTaken.status(format!("volume {} already exists", clone.name)))
@@ -168,13 +167,13 @@ impl<C: Client> Workflows<'_, C> {
         match spec.source {
             Source::Snapshot(selector) => {
                 let entry = selector.one(state)?;
-                let spec = spec.inherit(check_adopted(state, entry.record)?)?;
+                let spec = spec.inherit(check_adopted(state, entry.volume_id)?)?;
                 self.execute(spec.to_request(new, entry.reference())).await
             }
             Source::Volume(name) => {
                 let id = resolve_in(state, name)?;
                 let spec = spec.inherit(check_adopted(state, id)?)?;
-                self.clone_head(state.identity_of(id), &spec, new).await
+                self.clone_head(id, &spec, new).await
             }
         }
     }
@@ -197,14 +196,13 @@ impl<C: Client> Workflows<'_, C> {
         result
     }
 
-    /// Starts reverting a volume, and returns the record that will have the contents of the snapshot.
+    /// Starts reverting a volume, and returns its ID.
     pub async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
         let volume = resolve_in(&state, name_or_id)?;
-        let identity = check_adopted(&state, volume)?.identity(volume);
+        check_adopted(&state, volume)?;
         // A deleted volume may have had the same name.
-        let own =
-            Selector::group(snapshot).all(&state).into_iter().find(|entry| entry.identity() == identity);
+        let own = Selector::group(snapshot).all(&state).into_iter().find(|entry| entry.volume_id == volume);
         let wanted = Selector { volume: Some(name_or_id), snapshot: Some(snapshot) };
         let source = match own {
             Some(entry) => entry.reference(),
@@ -216,12 +214,7 @@ impl<C: Client> Workflows<'_, C> {
                 )));
             }
         };
-        check_adopted(&state, source.volume)?;
-        if source.volume == volume && state.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
-            return self.change_snapshots(SnapshotChange::RevertInPlace { source }).await.map(|()| volume);
-        }
-        let replacement = VolumeId(self.0.new_id());
-        self.execute(Request::RevertVolume { volume, replacement, source }).await?;
-        Ok(replacement)
+        self.change_snapshots(SnapshotChange::RevertInPlace { source }).await?;
+        Ok(volume)
     }
 }

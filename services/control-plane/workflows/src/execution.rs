@@ -19,7 +19,7 @@ const ATTEMPTS_MAX: u32 = 10;
 /// How long a resize waits for space that is being freed. Shorter than the default timeout of the CLI.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long a clone or revert waits for the flatten of its source, which the leader may have started.
+/// How long a clone waits for the flatten of its source, which the leader may have started.
 const FLATTEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -103,36 +103,18 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
     pub async fn execute(&self, request: Request) -> Result<(), Status> {
-        let result = self.plan_and_propose(&request).await;
-        if result.as_ref().is_err_and(|status| Reason::from_status(status) == Some(Reason::NoSuchResource))
-            && let Some(record) = request.volume()
-        {
-            // A revert has replaced the record since the caller looked it up. "Not found" would tell a caller that
-            // deletes the volume that it is gone.
-            let state = self.0.read().await?;
-            if state
-                .find_volume(&state.identity_of(record).to_string())
-                .is_some_and(|current| current != record)
-            {
-                return Err(Reason::Changed.status("the volume was reverted concurrently; try again"));
-            }
-        }
-        result
-    }
-
-    async fn plan_and_propose(&self, request: &Request) -> Result<(), Status> {
         let mut attempt = 0;
         let started = self.0.now();
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
             let state = self.0.read().await?;
-            let command = match self.plan(&state, &live_nodes, request).await {
+            let command = match self.plan(&state, &live_nodes, &request).await {
                 Err(error) if self.0.now().since(started) < patience(&error) => {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                planned => self.add_data_key(&state, request, planned.map_err(plan_status)?)?,
+                planned => self.add_data_key(&state, &request, planned.map_err(plan_status)?)?,
             };
             attempt += 1;
             match self.0.propose(command).await? {

@@ -90,12 +90,12 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         self.verify_writes(volume, unverified).await?;
         let finish = async |state: &State| {
-            let record = state.known_record(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
+            let current = state.known_volume(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
             // Otherwise the response to an earlier attempt was lost.
-            if record.history.population.is_none() {
+            if current.history.population.is_none() {
                 return Ok(());
             }
-            let change = BackupChange::FinishPopulation { volume: id, epoch: record.primary_epoch };
+            let change = BackupChange::FinishPopulation { volume: id, epoch: current.primary_epoch };
             self.change_backups(change).await.map_err(|status| Reason::NotReady.status(status.message()))
         };
         self.with_retries(volume.0, finish).await
@@ -135,10 +135,10 @@ impl<C: DataClient> Workflows<'_, C> {
         if source.contains("/snapshots/") {
             return self.send_snapshot(&state, Selector::parse(source)?, send).await;
         }
-        let identity = state.identity_of(resolve_in(&state, resource_id("volumes", source)?)?);
+        let id = resolve_in(&state, resource_id("volumes", source)?)?;
         let name = format!("export-{:08x}", self.0.new_id().as_fields().0);
-        let state = self.take_snapshot(&name, &BTreeSet::from([identity])).await?;
-        let volume = identity.to_string();
+        let state = self.take_snapshot(&name, &BTreeSet::from([id])).await?;
+        let volume = id.to_string();
         let selector = Selector { volume: Some(&volume), snapshot: Some(&name) };
         let result = self.send_snapshot(&state, selector, send).await;
         let deletion = SnapshotChange::Delete { snapshot: selector.one(&state)?.snapshot.id, volume: None };

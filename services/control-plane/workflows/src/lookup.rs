@@ -6,7 +6,7 @@ use ashlar_control::state::{self, State};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
-/// Returns the current record of the volume with this name or UID.
+/// Returns the ID of the volume with this name or UID.
 pub fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
     if let Some(id) = state.find_volume(name_or_id) {
         return Ok(id);
@@ -29,7 +29,7 @@ pub fn check_all_reported(state: &State, object: &str) -> Result<(), Status> {
     )))
 }
 
-/// Returns a record, unless it is pending control plane recovery.
+/// Returns a volume, unless it is pending control plane recovery.
 pub fn check_adopted(state: &State, id: VolumeId) -> Result<&state::Volume, Status> {
     if let Some(Condition { cause, remedy, .. }) = adoption_condition(state, id) {
         let name = state.volume_name(id);

@@ -1,6 +1,4 @@
 //! Finds snapshots in the cluster state and converts them to their API form.
-//!
-//! Clients know a volume by its identity, while its snapshots may be in several records (CONTROL C36).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,11 +19,11 @@ const CLONES_MAX: usize = 32;
 /// Maximum number of snapshots that an error lists.
 const LISTED_MAX: usize = 8;
 
-/// One volume's part of a snapshot, and the record that holds it.
+/// One volume's part of a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry<'a> {
-    pub record: VolumeId,
-    /// The record.
+    pub volume_id: VolumeId,
+    /// The volume, which may be hidden or awaiting adoption.
     pub volume: &'a Volume,
     /// The layer that the snapshot ended.
     pub layer: Layer,
@@ -33,14 +31,9 @@ pub struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Returns the ID by which clients know the volume.
-    pub fn identity(&self) -> VolumeId {
-        self.volume.identity(self.record)
-    }
-
     /// Returns the form in which commands name the snapshot.
     pub fn reference(&self) -> SnapshotRef {
-        SnapshotRef { volume: self.record, snapshot: self.snapshot.id }
+        SnapshotRef { volume: self.volume_id, snapshot: self.snapshot.id }
     }
 
     fn qualified_name(&self) -> String {
@@ -49,7 +42,7 @@ impl Entry<'_> {
 
     /// Returns the position in listings, which never changes.
     pub fn sort_key(&self) -> (u64, SnapshotId, VolumeId) {
-        (self.snapshot.created_ms, self.snapshot.id, self.identity())
+        (self.snapshot.created_ms, self.snapshot.id, self.volume_id)
     }
 }
 
@@ -98,22 +91,22 @@ impl<'a> Selector<'a> {
         }
     }
 
-    /// Returns the records that may have a match.
+    /// Returns the volumes that may have a match.
     fn candidates(self, state: &State) -> BTreeSet<VolumeId> {
-        let Some(name) = self.snapshot else { return state.known_records().map(|(id, _)| id).collect() };
+        let Some(name) = self.snapshot else { return state.known_volumes().map(|(id, _)| id).collect() };
         let id = Uuid::parse_str(name).ok().map(|id| SnapshotKey::Id(SnapshotId(id)));
         let found = id.into_iter().chain([SnapshotKey::Name(name)]).flat_map(|key| state.find_snapshots(key));
-        found.map(|(record, ..)| record).chain(state.adoptions.keys().copied()).collect()
+        found.map(|(id, ..)| id).chain(state.adoptions.keys().copied()).collect()
     }
 
     /// Returns the matches in listing order, including those that await adoption.
     pub fn all(self, state: &State) -> Vec<Entry<'_>> {
         let is_volume = matcher(self.volume);
         let is_snapshot = matcher(self.snapshot);
-        let records = self.candidates(state).into_iter().filter_map(|id| Some((id, state.known_record(id)?)));
-        let records = records.filter(|(id, volume)| is_volume(volume.identity(*id).0, &volume.name));
-        let entries = records.flat_map(|(record, volume)| {
-            volume.history.listed().map(move |(layer, snapshot)| Entry { record, volume, layer, snapshot })
+        let volumes = self.candidates(state).into_iter().filter_map(|id| Some((id, state.known_volume(id)?)));
+        let volumes = volumes.filter(|(id, volume)| is_volume(id.0, &volume.name));
+        let entries = volumes.flat_map(|(volume_id, volume)| {
+            volume.history.listed().map(move |(layer, snapshot)| Entry { volume_id, volume, layer, snapshot })
         });
         let mut found =
             Vec::from_iter(entries.filter(|entry| is_snapshot(entry.snapshot.id.0, &entry.snapshot.name)));
@@ -154,31 +147,27 @@ impl<'a> Selector<'a> {
 
 /// Converts snapshots to their API form, without their space.
 pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
-    let mut current_names = BTreeMap::new();
     let mut clones = BTreeMap::<Ancestor, Vec<String>>::new();
-    for (id, volume) in state.known_records().filter(|(_, volume)| !volume.history.is_plain()) {
-        current_names.extend((!volume.is_hidden()).then_some((volume.identity(id), &volume.name)));
+    for (id, volume) in state.known_volumes().filter(|(_, volume)| !volume.history.is_plain()) {
         for ancestor in volume.ancestors() {
             clones.entry(ancestor).or_default().push(volume.display_name(id));
         }
     }
     clones.values_mut().for_each(|names| names.sort());
     let convert = |entry: &Entry<'_>| {
-        let Entry { record, volume, layer, snapshot } = *entry;
-        let identity = entry.identity();
-        let current_name = current_names.get(&identity).copied();
+        let Entry { volume_id, volume, layer, snapshot } = *entry;
         let state = match snapshot.state {
             SnapshotState::Pending => v1::SnapshotState::Pending,
             SnapshotState::Ready | SnapshotState::Hidden => v1::SnapshotState::Ready,
         };
-        let clones = clones.get(&Ancestor { volume: record, layer }).into_iter().flatten();
+        let clones = clones.get(&Ancestor { volume: volume_id, layer }).into_iter().flatten();
         v1::Snapshot {
-            name: format!("volumes/{identity}/snapshots/{}", snapshot.id),
+            name: format!("volumes/{volume_id}/snapshots/{}", snapshot.id),
             uid: snapshot.id.to_string(),
             display_name: snapshot.name.clone(),
-            volume: current_name.unwrap_or(&volume.name).clone(),
-            volume_uid: identity.to_string(),
-            volume_deleted: current_name.is_none(),
+            volume: volume.name.clone(),
+            volume_uid: volume_id.to_string(),
+            volume_deleted: volume.is_hidden(),
             state: state.into(),
             create_time: UNIX_EPOCH.checked_add(Duration::from_millis(snapshot.created_ms)).map(Into::into),
             size_bytes: snapshot.bytes,
@@ -192,17 +181,17 @@ pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
     entries.iter().map(convert).collect()
 }
 
-/// Describes the source of a clone or revert.
+/// Describes the source of a clone.
 pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
     let source = volume.history.origin?;
-    let record = state.known_record(source.volume);
-    let snapshot = record.and_then(|record| record.history.find(source.snapshot));
+    let parent = state.known_volume(source.volume);
+    let snapshot = parent.and_then(|parent| parent.history.find(source.snapshot));
     let snapshot = snapshot.map(|(_, snapshot)| snapshot).filter(|snapshot| !snapshot.is_temporary());
     Some(v1::VolumeOrigin {
         snapshot_uid: source.snapshot.to_string(),
         snapshot: snapshot.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
-        volume_uid: record.map(|record| record.identity(source.volume).to_string()).unwrap_or_default(),
-        volume: record.map(|record| record.name.clone()).unwrap_or_default(),
+        volume_uid: parent.map(|_| source.volume.to_string()).unwrap_or_default(),
+        volume: parent.map(|parent| parent.name.clone()).unwrap_or_default(),
         dependent: volume.segments.iter().any(|segment| segment.parent().is_some()),
         flattening: volume.history.flatten.is_some(),
     })

@@ -36,24 +36,24 @@ enum Step {
     Done,
     /// The state must change first. Contains the error to return on timeout.
     Wait(Status),
-    /// The snapshot can be requested for these records.
-    Request(BTreeSet<VolumeId>),
+    /// The snapshot can be requested.
+    Request,
 }
 
 /// Returns the members of a snapshot that has taken `name` for these volumes, if there is one.
-fn find<'a>(state: &'a State, name: &str, identities: &BTreeSet<VolumeId>) -> Vec<Entry<'a>> {
+fn find<'a>(state: &'a State, name: &str, volumes: &BTreeSet<VolumeId>) -> Vec<Entry<'a>> {
     let named = Selector::group(name).all(state);
     let mut groups = named.chunk_by(|a, b| a.snapshot.id == b.snapshot.id);
-    let conflicts = |group: &&[Entry<'_>]| {
-        state.shares_snapshot_names(&group.iter().map(Entry::identity).collect(), identities)
-    };
-    groups.find(conflicts).unwrap_or_default().to_vec()
+    groups
+        .find(|group| group.iter().any(|entry| volumes.contains(&entry.volume_id)))
+        .unwrap_or_default()
+        .to_vec()
 }
 
-fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Result<Step, Status> {
-    let existing = find(state, name, identities);
+fn next_step(state: &State, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<Step, Status> {
+    let existing = find(state, name, volumes);
     if let Some(first) = existing.first() {
-        if !existing.iter().map(Entry::identity).eq(identities.iter().copied()) {
+        if !existing.iter().map(|entry| entry.volume_id).eq(volumes.iter().copied()) {
             return Err(Reason::NameTaken.status(format!(
                 "snapshot {name} already exists for a different set of volumes; choose another name"
             )));
@@ -62,9 +62,8 @@ fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Resu
             return Ok(Step::Done);
         }
     }
-    let mut records = BTreeSet::new();
-    for identity in identities {
-        let id = resolve_in(state, &identity.to_string())?;
+    for id in volumes {
+        let id = resolve_in(state, &id.to_string())?;
         let volume = check_adopted(state, id)?;
         let history = &volume.history;
         if let Some(pending) = history.cut.as_ref().and_then(|cut| history.snapshots.get(&cut.layer)) {
@@ -82,9 +81,8 @@ fn next_step(state: &State, name: &str, identities: &BTreeSet<VolumeId>) -> Resu
             let error = SnapshotError::NoPrimary(volume.name.clone());
             return Ok(Step::Wait(Reason::NotInSync.status(error.to_string())));
         }
-        records.insert(id);
     }
-    Ok(Step::Request(records))
+    Ok(Step::Request)
 }
 
 /// Returns the delay before the next attempt, after attempt number `attempts` has ended for `cause`.
@@ -111,13 +109,13 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn create_snapshot(
         &self,
         name: &str,
-        volumes: &[String],
+        names: &[String],
     ) -> Result<CreateSnapshotResponse, Status> {
         let before = self.0.read().await?;
-        let identities = resolve_group(&before, volumes)?;
-        let state = self.take_snapshot(name, &identities).await?;
-        let entries = find(&state, name, &identities);
-        let already_existed = find(&before, name, &identities).first().map(Entry::reference)
+        let volumes = resolve_group(&before, names)?;
+        let state = self.take_snapshot(name, &volumes).await?;
+        let entries = find(&state, name, &volumes);
+        let already_existed = find(&before, name, &volumes).first().map(Entry::reference)
             == entries.first().map(Entry::reference);
         Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
     }
@@ -126,7 +124,7 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
         let entries = selector.members(&state)?;
-        entries.iter().try_for_each(|entry| check_adopted(&state, entry.record).map(drop))?;
+        entries.iter().try_for_each(|entry| check_adopted(&state, entry.volume_id).map(drop))?;
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
         if first.volume.history.restore().is_some() {
             return Err(Reason::VolumeIncomplete.status(format!(
@@ -134,22 +132,22 @@ impl<C: Client> Workflows<'_, C> {
                 first.snapshot.name, first.volume.name
             )));
         }
-        let volume = selector.volume.map(|_| first.record);
+        let volume = selector.volume.map(|_| first.volume_id);
         self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
     }
 
-    /// Takes a snapshot of the volumes with these identities, unless it exists. Returns a state in which it is ready.
+    /// Takes a snapshot of these volumes, unless it exists. Returns a state in which it is ready.
     pub(crate) async fn take_snapshot(
         &self,
         name: &str,
-        identities: &BTreeSet<VolumeId>,
+        volumes: &BTreeSet<VolumeId>,
     ) -> Result<State, Status> {
         let deadline = self.0.now() + READY_TIMEOUT;
         let mut attempts = 0;
         let mut awaited = None;
         loop {
             let state = self.0.read().await?;
-            let listed = find(&state, name, identities).first().map(|entry| entry.snapshot.id);
+            let listed = find(&state, name, volumes).first().map(|entry| entry.snapshot.id);
             if let Some(ended) = std::mem::replace(&mut awaited, listed).filter(|id| listed != Some(*id)) {
                 attempts += 1;
                 self.0
@@ -157,12 +155,12 @@ impl<C: Client> Workflows<'_, C> {
                     .await;
                 continue;
             }
-            let blocker = match next_step(&state, name, identities)? {
+            let blocker = match next_step(&state, name, volumes)? {
                 Step::Done => return Ok(state),
                 Step::Wait(blocker) => blocker,
-                Step::Request(records) => {
+                Step::Request => {
                     let id = SnapshotId(self.0.new_id());
-                    let Some(blocker) = self.request_snapshot(&state, (id, name), records).await? else {
+                    let Some(blocker) = self.request_snapshot(&state, id, name, volumes).await? else {
                         awaited = Some(id);
                         continue;
                     };
@@ -180,8 +178,9 @@ impl<C: Client> Workflows<'_, C> {
     async fn request_snapshot(
         &self,
         before: &State,
-        (snapshot, name): (SnapshotId, &str),
-        records: BTreeSet<VolumeId>,
+        snapshot: SnapshotId,
+        name: &str,
+        volumes: &BTreeSet<VolumeId>,
     ) -> Result<Option<Status>, Status> {
         let name = name.to_owned();
         let reports = self.0.reports().await;
@@ -191,12 +190,12 @@ impl<C: Client> Workflows<'_, C> {
             reports: &reports,
             now_ms: self.0.now_ms(),
         };
-        let admitted = records.iter().try_for_each(|id| view.check_headroom(*id));
+        let admitted = volumes.iter().try_for_each(|id| view.check_headroom(*id));
         admitted.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-        let create = SnapshotChange::Create { snapshot, name, volumes: records.clone(), schedule: None };
+        let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(None) };
         let awaits_seal = |state: &State| {
-            records.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))
+            volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))
         };
         let is_temporary = match Reason::from_status(&refusal) {
             Some(Reason::SnapshotBusy | Reason::NotInSync) => true,
@@ -207,13 +206,12 @@ impl<C: Client> Workflows<'_, C> {
     }
 }
 
-/// Returns the identities of the volumes of a new snapshot.
+/// Returns the volumes of a new snapshot.
 pub(crate) fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
     if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
         return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
     }
-    let identity = |name: &String| Ok(state.identity_of(resolve_in(state, resource_id("volumes", name)?)?));
-    names.iter().map(identity).collect()
+    names.iter().map(|name| resolve_in(state, resource_id("volumes", name)?)).collect()
 }
 
 #[cfg(test)]

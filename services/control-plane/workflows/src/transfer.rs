@@ -109,8 +109,8 @@ pub(crate) fn check_level(state: &State) -> Result<(), Status> {
     ))
 }
 
-fn resource_name(state: &State, snapshot: SnapshotRef) -> String {
-    format!("volumes/{}/snapshots/{}", state.identity_of(snapshot.volume), snapshot.snapshot)
+fn resource_name(snapshot: SnapshotRef) -> String {
+    format!("volumes/{}/snapshots/{}", snapshot.volume, snapshot.snapshot)
 }
 
 /// Ranges of a snapshot, and the offset up to which they and the earlier ones are complete.
@@ -152,7 +152,7 @@ impl<C: DataClient> Workflows<'_, C> {
         request: impl Fn(PrimaryEpoch) -> DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let call = async |state: &State| {
-            let volume = state.known_record(id).filter(|volume| volume.history.is_populating());
+            let volume = state.known_volume(id).filter(|volume| volume.history.is_populating());
             let volume =
                 volume.ok_or_else(|| Reason::NoSuchResource.status("the volume was deleted or promoted"))?;
             self.0.transfer(state, id, request(volume.primary_epoch)).await
@@ -168,8 +168,8 @@ impl<C: DataClient> Workflows<'_, C> {
         (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
         start: u64,
     ) -> impl Stream<Item = Result<(Vec<Range<u64>>, u64), Status>> {
-        let name = resource_name(state, snapshot);
-        let base = base.map(|base| resource_name(state, base));
+        let name = resource_name(snapshot);
+        let base = base.map(|base| resource_name(base));
         let request = ListChangedRangesRequest {
             name,
             base: base.unwrap_or_default(),
@@ -195,7 +195,7 @@ impl<C: DataClient> Workflows<'_, C> {
         (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
         start: u64,
     ) -> impl Stream<Item = Result<Batch, Status>> {
-        let source = Rc::new((RefCell::new(state.clone()), resource_name(state, snapshot)));
+        let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
         let requests = self.list_ranges(state, (snapshot, base), start).map_ok(|(ranges, end)| {
             let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
                 .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
@@ -210,7 +210,11 @@ impl<C: DataClient> Workflows<'_, C> {
                 let read = async |state: &State| {
                     let entry = Selector::parse(name)?.one(state)?;
                     self.0
-                        .transfer(state, entry.record, DataRequest::ReadSnapshot(entry.layer, ranges.clone()))
+                        .transfer(
+                            state,
+                            entry.volume_id,
+                            DataRequest::ReadSnapshot(entry.layer, ranges.clone()),
+                        )
                         .await
                 };
                 let ranges =

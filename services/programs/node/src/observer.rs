@@ -1,5 +1,6 @@
 //! Collects metrics snapshots from a running node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,7 +14,6 @@ use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
 use crate::cluster::status::{ClusterStatus, cluster_status};
-use crate::cluster::volume_labels::VolumeLabels;
 use crate::core_monitor::CoreMonitor;
 use crate::health_check::{HealthCheck, Phase};
 use crate::metrics::server::Source;
@@ -34,8 +34,9 @@ pub struct Observer {
     calls: RequestMetrics,
     counts: Mutex<NodeCounts>,
     events: Mutex<EventCounts>,
-    /// From the last observation of the cluster, so that series keep their labels while the member is down.
-    labels: Mutex<VolumeLabels>,
+    /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
+    /// labels while the member is down.
+    hidden_names: Mutex<BTreeMap<String, String>>,
 }
 
 /// Events of the cluster since the first scrape.
@@ -64,7 +65,7 @@ impl Observer {
             calls,
             counts: Mutex::new(NodeCounts { start_s, ..NodeCounts::default() }),
             events: Mutex::default(),
-            labels: Mutex::default(),
+            hidden_names: Mutex::default(),
         }
     }
 
@@ -99,7 +100,8 @@ impl Observer {
         let after = self.events.lock().last_event;
         let observed = self.plane.observe().await;
         let status = observed.as_ref().ok().map(|observation| {
-            *self.labels.lock() = VolumeLabels::new(&observation.state);
+            let hidden = observation.state.volumes.iter().filter(|(_, volume)| volume.is_hidden());
+            *self.hidden_names.lock() = hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
             let mut reported = self.events.lock();
             let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
             // A concurrent scrape may already have counted these events.
@@ -126,16 +128,20 @@ impl Source for Observer {
         }
         let node = *self.counts.lock();
         // Unresponsive cores are reported by /healthz.
-        let (volumes, devices) = self.volumes().await.unwrap_or_default();
+        let (mut volumes, devices) = self.volumes().await.unwrap_or_default();
         let (health, cluster) = self.cluster().await;
         // The Raft thread may be blocked on disk I/O.
         let member = tokio::time::timeout(STATUS_TIMEOUT, self.plane.metrics()).await.ok().flatten();
         let target = self.target.metrics();
         let calls = self.calls.snapshot();
         let stages = self.cores.cores().stages();
-        let labels = self.labels.lock();
-        let volumes = labels.apply(volumes);
-        let exemplars = traces::exemplars().into_iter().map(|(id, slow)| (labels.get(id), slow)).collect();
+        let hidden_names = self.hidden_names.lock();
+        for volume in &mut volumes {
+            if let Some(name) = hidden_names.get(&volume.id) {
+                volume.name.clone_from(name);
+            }
+        }
+        let exemplars = traces::exemplars();
         Snapshot { cores, stages, node, target, volumes, devices, cluster, health, member, calls, exemplars }
     }
 

@@ -44,11 +44,11 @@ impl NodeClient {
     async fn on_primary<T: 'static>(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         call: impl AsyncFnOnce(Rc<Agent<SimEnvironment>>) -> Result<T, AgentError> + 'static,
     ) -> Result<T, Status> {
         let result = async {
-            let node = state.known_record(record)?.primary?.node;
+            let node = state.known_volume(volume)?.primary?.node;
             let to =
                 self.cluster.machines().into_iter().find(|machine| machine.node(state) == Some(node))?.index;
             let handler = async |process: Rc<Process>| Some(call(Rc::clone(process.agent.get()?)).await);
@@ -94,11 +94,11 @@ impl Client for NodeClient {
     async fn layer_changes(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         query: ChangeQuery,
     ) -> Result<ChangedRanges, Status> {
         let changes =
-            self.on_primary(state, record, async move |agent| agent.changed_ranges(record, query).await);
+            self.on_primary(state, volume, async move |agent| agent.changed_ranges(volume, query).await);
         changes.await.map_err(|status| Reason::NotReady.status(status.message()))
     }
 
@@ -137,10 +137,10 @@ impl DataClient for NodeClient {
     async fn transfer(
         &self,
         state: &State,
-        record: VolumeId,
+        volume: VolumeId,
         request: DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
-        self.on_primary(state, record, async move |agent| agent.transfer(record, request).await).await
+        self.on_primary(state, volume, async move |agent| agent.transfer(volume, request).await).await
     }
 
     async fn open_bucket(&self, _: Location) -> Result<SimBucket, BackupError> {

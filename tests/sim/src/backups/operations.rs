@@ -104,7 +104,7 @@ impl Operator {
         let state = self.cluster.state();
         let target = format!("backupTargets/{TARGET}");
         let visible = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
-        let volumes = Vec::from_iter(visible.map(|(id, volume)| format!("volumes/{}", volume.identity(*id))));
+        let volumes = Vec::from_iter(visible.map(|(id, _)| format!("volumes/{id}")));
         let own = state.backups.series.values().flat_map(|series| {
             state.backups.all_of(series).map(|(number, _)| format!("{}.{number}", series.id))
         });

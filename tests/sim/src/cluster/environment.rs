@@ -205,10 +205,6 @@ impl Environment for SimEnvironment {
     fn set_controller_ids(&self, _ids: Range<u16>) {}
 
     async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {
-        if self.exports.borrow().iter().any(|(id, other)| *id != volume && other.identity == export.identity)
-        {
-            self.cluster().simulation.fail(format!("two subsystems have the NQN of {} (A6)", export.name));
-        }
         let previous = self.exports.borrow_mut().insert(volume, export.clone());
         if export.is_primary && previous.is_none_or(|previous| !previous.is_primary) {
             self.cluster().host_log.new_paths.borrow_mut().insert(volume);

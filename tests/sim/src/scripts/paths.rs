@@ -209,6 +209,6 @@ pub(super) async fn path_survives_restore(h: &Harness) {
     h.cluster.bootstrap(&h.cluster.machine(drained), Some(backup));
     h.wait("the first report", || h.cluster.state().unreported_nodes().len() == 2).await;
     h.sleep_ms(3_000).await;
-    h.ensure(h.cluster.state().known_records().next().is_none(), "the volume is already known").await;
+    h.ensure(h.cluster.state().known_volumes().next().is_none(), "the volume is already known").await;
     h.ensure(exports(h, drained), "the host has lost its path (C17)").await;
 }

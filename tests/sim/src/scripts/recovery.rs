@@ -100,7 +100,7 @@ pub(super) async fn deletion_before_last_report(h: &Harness) {
     h.sleep_ms(10_000).await;
     h.start(stale);
     h.wait("the last report", || h.cluster.state().unreported_nodes().is_empty()).await;
-    h.ensure(h.cluster.state().known_records().next().is_none(), "a deleted volume was revived (R10)").await;
+    h.ensure(h.cluster.state().known_volumes().next().is_none(), "a deleted volume was revived (R10)").await;
 }
 
 /// A node is still recording a new replica when the control plane is restored. Unless its report waits for that, no

@@ -1,11 +1,10 @@
-//! In-place reverts (SNAPSHOTS H10, A7, CONTROL C49).
+//! Reverts (SNAPSHOTS H10, A7, CONTROL C49).
 
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::SnapshotRef;
 
 use crate::harness::Harness;
-use crate::snapshot_operations::RevertMethod;
 
 impl Harness {
     async fn start_revert(&self, source: SnapshotRef) {
@@ -22,7 +21,7 @@ impl Harness {
     }
 }
 
-/// A volume is reverted back and forth. It stays one record, and all snapshots keep their contents.
+/// A volume is reverted back and forth. All snapshots keep their contents.
 pub(super) async fn reverts_add_no_ancestors(h: &Harness) {
     let mut snapshots = vec![h.snapshot().await];
     for _ in 0..2 {
@@ -31,7 +30,7 @@ pub(super) async fn reverts_add_no_ancestors(h: &Harness) {
     }
     for position in [1, 2, 0] {
         h.overwrite().await;
-        h.revert(snapshots[position], RevertMethod::Default).await;
+        h.revert(snapshots[position]).await;
         h.verify().await;
     }
     h.ensure(h.cluster.state().volumes.len() == 1, "a revert has left a hidden volume").await;

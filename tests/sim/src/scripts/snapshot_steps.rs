@@ -9,7 +9,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use crate::harness::Harness;
 use crate::history::BLOCKS;
 use crate::host;
-use crate::snapshot_operations::{RACING_WRITES, RevertMethod};
+use crate::snapshot_operations::RACING_WRITES;
 
 /// Attempts at an operation that a latency spike or a change of the primary can abort.
 const ATTEMPTS_MAX: usize = 20;
@@ -76,12 +76,11 @@ impl Harness {
         .await;
     }
 
-    /// Reverts the snapshot's volume, and selects its record.
-    pub(super) async fn revert(&self, source: SnapshotRef, method: RevertMethod) {
-        self.select(
-            self.retry("revert the volume", async || self.operator.revert(source, method).await).await,
-        );
-        self.wait_for_path(self.volume_id()).await;
+    /// Reverts the snapshot's volume, and selects it.
+    pub(super) async fn revert(&self, source: SnapshotRef) {
+        self.retry("revert the volume", async || self.operator.revert(source).await.then_some(())).await;
+        self.select(source.volume);
+        self.wait_for_path(source.volume).await;
     }
 
     pub(super) async fn start_flatten(&self) {

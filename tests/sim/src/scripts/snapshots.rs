@@ -16,7 +16,6 @@ use futures_util::future::join;
 use super::recovery::reinstall_and_recover;
 use crate::harness::Harness;
 use crate::rpc::new_id;
-use crate::snapshot_operations::RevertMethod;
 
 /// Each snapshot of a group with two primaries respects the order of dependent writes (SNAPSHOTS H1).
 pub(super) async fn group_snapshot_orders_writes(h: &Harness) {
@@ -191,25 +190,6 @@ pub(super) async fn deleted_clone_is_still_read(h: &Harness) {
     h.cluster.is_unexport_delayed.take();
 }
 
-/// The targets are slow to remove the export of a record that a revert has replaced (SNAPSHOTS A6).
-pub(super) async fn revert_waits_for_old_export(h: &Harness) {
-    h.overwrite().await;
-    let source = h.snapshot().await;
-    h.overwrite().await;
-    h.cluster.is_unexport_delayed.set(true);
-    let release = async {
-        h.wait("the revert", || h.cluster.state().volumes[&source.volume].is_hidden()).await;
-        // Before or after the first attempt to export the new record times out.
-        h.sleep_ms(h.random().between(100, 2_000)).await;
-        h.cluster.is_unexport_delayed.take();
-    };
-    join(h.revert(source, RevertMethod::Clone), release).await;
-    let late = Workflows(&*h.operator).execute(Request::DeleteVolume { volume: source.volume }).await;
-    let reason = late.err().as_ref().and_then(Reason::from_status);
-    h.ensure(reason == Some(Reason::Changed), "a deletion that raced with the revert reports no conflict")
-        .await;
-}
-
 /// The last clone of a deleted snapshot is deleted, and the source reuses the snapshot's blocks. The clone's primary
 /// lags. Its read may fail, but must not return the source's newer data (SNAPSHOTS L13).
 pub(super) async fn source_overwrites_deleted_clone(h: &Harness) {
@@ -279,33 +259,11 @@ pub(super) async fn restore_after_reverts(h: &Harness) {
     let older = h.snapshot().await;
     h.overwrite().await;
     for source in [older, h.snapshot().await] {
-        h.revert(source, RevertMethod::Clone).await;
+        h.revert(source).await;
         h.verify().await;
         h.overwrite().await;
     }
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
-}
-
-/// The backup lists a record that later reverts have replaced and removed. Recovery needs no operator (CONTROL C37).
-pub(super) async fn restore_lists_replaced_record(h: &Harness) {
-    h.overwrite().await;
-    let first = h.snapshot().await;
-    h.revert(first, RevertMethod::Clone).await;
-    let backup = h.cluster.versioned_state();
-    let replaced = h.volume_id();
-    for _ in 0..2 {
-        h.overwrite().await;
-        h.revert(first, RevertMethod::Clone).await;
-    }
-    if h.random().coin() {
-        h.settle().await;
-    }
-    h.ensure(!h.cluster.state().volumes.contains_key(&replaced), "the replaced record still exists").await;
-    h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
-    h.wait("the reports", || h.cluster.state().unreported_nodes().is_empty()).await;
-    h.ensure(h.cluster.state().adoptions.is_empty(), "a replaced record stays pending (C37)").await;
-    h.settle().await;
-    h.verify().await;
 }
 
 /// The control plane and all state directories are lost at the moment when a snapshot becomes ready (CONTROL C39).

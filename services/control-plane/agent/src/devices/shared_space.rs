@@ -47,7 +47,7 @@ pub(crate) async fn limit_shared_space<E: Environment>(
     let pools = node.pools()?;
     let mut policies = BTreeMap::<Uuid, SharingPolicy>::new();
     for id in local.replicas.keys() {
-        let volume = state.known_record(VolumeId(*id));
+        let volume = state.known_volume(VolumeId(*id));
         let Some(volume) = volume.filter(|volume| volume.history.uses_shared_space()) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! Carries out an in-place revert (SNAPSHOTS A7).
+//! Carries out a revert (SNAPSHOTS A7).
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::CopyStage;

@@ -114,8 +114,6 @@ impl VolumeSlot {
 #[derive(Debug, Default)]
 pub(crate) struct VolumeTable {
     slots: RefCell<BTreeMap<VolumeId, Rc<VolumeSlot>>>,
-    /// The record that is exported under each volume identity.
-    exported: RefCell<BTreeMap<VolumeId, VolumeId>>,
     changed: Notify,
 }
 
@@ -175,16 +173,6 @@ impl VolumeTable {
             matches!(phase, Phase::Open(_)),
             "only an open volume has a history"
         );
-        self.changed.notify_all();
-    }
-
-    /// Reserves `identity` for the record `id`. Returns false while another record has it.
-    pub(crate) fn claim_identity(&self, identity: VolumeId, id: VolumeId) -> bool {
-        *self.exported.borrow_mut().entry(identity).or_insert(id) == id
-    }
-
-    pub(crate) fn release_identity(&self, identity: VolumeId) {
-        self.exported.borrow_mut().remove(&identity);
         self.changed.notify_all();
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{Rejection, clones, encryption, host_keys, snapshot_adoption};
+use super::{Rejection, encryption, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
@@ -96,35 +96,6 @@ fn discard_pending(state: &mut State, id: VolumeId) {
     discard_unlisted(state, id, &stored_replicas);
 }
 
-/// Deals with the records that a revert has replaced, and that cannot be adopted although all nodes have reported. Such
-/// a record was removed after the backup, together with its last snapshot (CONTROL C37).
-fn retire_replaced(state: &mut State) {
-    // Older members must reach the same decision.
-    if state.feature_level < FeatureLevel::INTEGRITY || !state.unreported_nodes().is_empty() {
-        return;
-    }
-    let mut newest = BTreeMap::new();
-    for (id, volume) in state.known_records().filter(|(_, volume)| volume.generation() > 0) {
-        let generation = newest.entry(volume.identity(id)).or_insert(0);
-        *generation = volume.generation().max(*generation);
-    }
-    let replaced = state.adoptions.iter().filter(|(id, adoption)| {
-        let volume = &adoption.newest.volume;
-        newest.get(&volume.identity(**id)) > Some(&volume.generation())
-            && state.awaited_nodes(adoption).is_empty()
-    });
-    for id in Vec::from_iter(replaced.map(|(id, _)| *id)) {
-        let Some(Adoption { newest, stored_replicas, .. }) = state.adoptions.get_mut(&id) else { continue };
-        if stored_replicas.is_empty() || newest.volume.history.snapshots.is_empty() {
-            discard_pending(state, id);
-        } else if !newest.volume.is_hidden() {
-            // Only an operator frees what is left of its snapshots. The record needs a name of its own for that,
-            // because its ID may be the identity of the current one.
-            clones::drop_head(&mut newest.volume);
-        }
-    }
-}
-
 /// Recreates the tombstones of `stored` replicas that were removed from their volume after the backup. Without them,
 /// deleting the volume would leak these replicas. They are no longer counted as provisioned.
 fn discard_unlisted(state: &mut State, id: VolumeId, stored: &BTreeMap<ReplicaId, PoolId>) {
@@ -189,7 +160,6 @@ pub(super) fn adopt_ready(state: &mut State) {
             }
         }
     }
-    retire_replaced(state);
     snapshot_adoption::collect(state);
 }
 
@@ -260,14 +230,13 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
 
 fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     let ResolvedVolume { mut volume, discarded } = resolved;
-    let is_other = |(other, known): (VolumeId, &Volume)| known.identity(other) != volume.identity(id);
-    if !volume.is_hidden() && state.volume(&volume.name).is_some_and(is_other) {
+    if !volume.is_hidden() && state.volume(&volume.name).is_some_and(|(other, _)| other != id) {
         // The name has been taken by another volume.
         volume.name = format!("{}-{id}", volume.name);
     }
     if !volume.is_hidden() && state.feature_level >= FeatureLevel::MAINTENANCE {
         // The schedules come from a backup of the control plane, which may predate a rename.
-        state.backups.rename(volume.identity(id), &volume.name);
+        state.backups.rename(id, &volume.name);
     }
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);

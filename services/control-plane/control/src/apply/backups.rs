@@ -53,7 +53,7 @@ pub(super) fn find_target<'a>(state: &'a State, name: &str) -> Result<&'a Backup
 }
 
 fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
-    let mut volumes = state.known_records().map(|(_, volume)| volume);
+    let mut volumes = state.known_volumes().map(|(_, volume)| volume);
     Some(&volumes.find(|volume| volume.history.restore().is_some_and(|it| it.target == target))?.name)
 }
 
@@ -122,13 +122,11 @@ fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<S
     if find_target(state, &key.target)?.is_read_only {
         return invalid(format!("backup target {} is read-only; choose another", key.target));
     }
-    state
-        .records_of(key.volume)
-        .try_for_each(|(_, volume)| state.check_backup_encryption(volume, &key.target))?;
-    let new = || {
-        let (_, volume) = state.records_of(key.volume).next()?;
-        Some(Series::new(new_id, volume.name.clone(), state.now_ms))
-    };
+    let volume = state.volumes.get(&key.volume);
+    if let Some(volume) = volume {
+        state.check_backup_encryption(volume, &key.target)?;
+    }
+    let new = || Some(Series::new(new_id, volume?.name.clone(), state.now_ms));
     let series = state.backups.series.get(key).cloned().or_else(new);
     series.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))
 }
@@ -142,7 +140,7 @@ fn start(
     snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
     let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
     volume.check_complete()?;
-    let key = SeriesKey { volume: volume.identity(snapshot.volume), target: target.clone() };
+    let key = SeriesKey { volume: snapshot.volume, target: target.clone() };
     let mut series = writable_series(state, &key, new_series)?;
     if state.backups.all_of(&series).any(|(_, backup)| backup.name == *name) {
         return Err(Rejection::AlreadyExists(format!("backup {}@{name}", volume.name)));
@@ -204,8 +202,7 @@ fn set_schedule(
 ) -> Result<(), Rejection> {
     let mut series = writable_series(state, key, new_series)?;
     if policy.is_some() {
-        let record = state.current_record(key.volume).unwrap_or(key.volume);
-        records::writable(state, record)?.check_complete()?;
+        records::writable(state, key.volume)?.check_complete()?;
     } else if !series.schedules.contains_key(name) {
         return Err(Rejection::NotFound(format!(
             "backup schedule {name} of volume {}",
@@ -222,8 +219,8 @@ fn set_schedule(
 }
 
 /// Ends the schedules of a volume that has been deleted, and releases the snapshots that its next backups would need.
-pub(super) fn on_volume_deleted(state: &mut State, identity: VolumeId) {
-    let all = state.backups.series_of(identity).map(|(key, series)| (key.clone(), series.clone()));
+pub(super) fn on_volume_deleted(state: &mut State, volume: VolumeId) {
+    let all = state.backups.series_of(volume).map(|(key, series)| (key.clone(), series.clone()));
     for (key, mut series) in Vec::from_iter(all) {
         let held = held_snapshots(&series);
         series.schedules.clear();

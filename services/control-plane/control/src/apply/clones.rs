@@ -1,4 +1,4 @@
-//! Clones, reverts, flattening and hidden volumes (CONTROL C34–C36).
+//! Clones, flattening and hidden volumes (CONTROL C34–C36).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,25 +7,25 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, family_limits, hosts, reverts, snapshot_space as space, snapshots};
+use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
-    AbortCause, Access, BLOCK_BYTES, CopyStage, History, KeyVersion, List, Provisioning, Replica, Revert,
-    SEGMENTS_MAX, Segment, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, State, Volume,
-    VolumeChange, round_up_to_extents,
+    AbortCause, Access, BLOCK_BYTES, CopyStage, History, List, Provisioning, Replica, SEGMENTS_MAX, Segment,
+    SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, State, Volume, VolumeChange,
+    round_up_to_extents,
 };
 
-/// Returns the record and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
+/// Returns the volume and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
 fn find_copy(state: &State, source: SnapshotRef, id: VolumeId) -> Result<(&Volume, Layer), Rejection> {
     let copy = state.copies_of(source).find(|(other, copy)| *other == id && copy.history.flatten.is_none());
     // The leader may have released the copy since the command was planned.
     copy.map(|(_, copy)| (copy, Layer::default())).ok_or(Rejection::StaleEpoch { epoch: 0 })
 }
 
-/// Returns the record of a clone of `source`, with default settings. Its segments have ancestors, in `copy` if that is
+/// Returns a clone of `source`, with default settings. Its segments have ancestors, in `copy` if that is
 /// given, but no replicas.
 pub(crate) fn draft(
     state: &State,
@@ -108,7 +108,7 @@ pub(crate) fn draft(
 /// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync.
 fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result<(), Rejection> {
     let id = layout.volume;
-    if state.known_records().any(|(other, known)| other == id || known.identity(other) == id) {
+    if state.known_volume(id).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
     if layout.segments.len() != volume.segments.len() {
@@ -164,7 +164,7 @@ pub(super) fn create(
     Ok(())
 }
 
-/// Returns the record of a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C50).
+/// Returns a new copy of a snapshot: a hidden clone that is being flattened (CONTROL C50).
 ///
 /// A flatten writes to the oldest layer, so the clone's own snapshot can exist from the start.
 pub(crate) fn draft_copy(
@@ -205,62 +205,7 @@ pub(super) fn release_copy(state: &mut State, id: VolumeId) -> Result<(), Reject
     Ok(())
 }
 
-/// Returns the record that replaces volume `id` in a revert to `source`. Its segments have no replicas.
-pub(crate) fn draft_revert(state: &State, id: VolumeId, source: SnapshotRef) -> Result<Volume, Rejection> {
-    let old = records::writable(state, id)?;
-    reverts::check_detached(state, old)?;
-    let identity = old.identity(id);
-    let parent =
-        state.volumes.get(&source.volume).filter(|parent| parent.identity(source.volume) == identity);
-    let parent = parent
-        .ok_or_else(|| Rejection::NotFound(format!("snapshot {} of volume {}", source.snapshot, old.name)))?;
-    let replica_count = old.replica_count.min(parent.replica_count);
-    let new =
-        draft(state, (source, None), (&old.name, Access::ReadWrite), (Some(old.bytes), Some(replica_count)))?;
-    let revert = Some(Revert { identity, generation: old.generation() + 1 });
-    Ok(Volume {
-        labels: old.labels.clone(),
-        preferred_topology: old.preferred_topology.clone(),
-        resync_limit: old.resync_limit,
-        io_limits: old.io_limits,
-        required_security: old.required_security.clone(),
-        reservations: old.reservations.clone(),
-        history: History {
-            revert,
-            schedules: old.history.schedules.clone(),
-            provisioning: state.provisioning(id, old),
-            ..new.history
-        },
-        ..new
-    })
-}
-
-pub(super) fn revert(state: &mut State, id: VolumeId, layout: &CloneLayout) -> Result<(), Rejection> {
-    let volume = draft_revert(state, id, layout.source)?;
-    if (volume.bytes, volume.replica_count) != (layout.bytes, layout.replica_count) {
-        return Err(Rejection::StaleEpoch { epoch: records::visible(state, id)?.primary_epoch.0.into() });
-    }
-    insert(state, layout, volume)?;
-    hide(state, id);
-    state.record_volume_event(layout.volume, VolumeChange::Reverted);
-    Ok(())
-}
-
-/// Marks a record as hidden, and returns the hosts whose keys it no longer needs.
-pub(super) fn drop_head(volume: &mut Volume) -> BTreeMap<String, KeyVersion> {
-    volume.history.access = Access::Hidden;
-    volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
-    volume.history.reverting = None;
-    volume.history.next_placement = None;
-    volume.history.population = None;
-    volume.history.schedules.clear();
-    (volume.hosts, volume.read_only_hosts, volume.revoking_hosts) = Default::default();
-    volume.primary = None;
-    volume.primary_epoch.advance();
-    std::mem::take(&mut volume.keyed_hosts)
-}
-
-/// Drops a volume's head. The record remains while it has snapshots, and gets a new primary for them (CONTROL C35).
+/// Drops a volume's head. The volume remains while it has snapshots, and gets a new primary for them (CONTROL C35).
 pub(super) fn hide(state: &mut State, id: VolumeId) {
     snapshots::abort(state, id, AbortCause::Deleted);
     state.paths.remove(&id);
@@ -272,7 +217,18 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
                 volume.segments.get(index as usize).map_or(0, |segment| segment.history.usage.held_bytes);
             volume.segment_space(index).saturating_sub(round_up_to_extents(held))
         });
-        keyed_hosts = drop_head(volume);
+        volume.history.access = Access::Hidden;
+        volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
+        volume.history.reverting = None;
+        volume.history.next_placement = None;
+        volume.history.population = None;
+        volume.history.schedules.clear();
+        volume.hosts.clear();
+        volume.read_only_hosts.clear();
+        volume.revoking_hosts.clear();
+        volume.primary = None;
+        volume.primary_epoch = volume.primary_epoch.next();
+        keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
     });
     hosts::release(state, keyed_hosts.keys());
     snapshots::collect(state, [id]);
@@ -288,7 +244,7 @@ pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         return Err(SnapshotError::HasClones {
             volume: volume.name.clone(),
             clone: state.volume_name(clone),
-            access: state.known_record(clone).map(|record| record.history.access).unwrap_or_default(),
+            access: state.known_volume(clone).map(|clone| clone.history.access).unwrap_or_default(),
         }
         .into());
     }

@@ -141,7 +141,7 @@ pub(super) fn set_placement(
     Ok(())
 }
 
-/// Returns the new settings of all records that change with those of a volume.
+/// Returns the new settings of all volumes that change with those of a volume.
 fn linked_changes(
     state: &State,
     (id, volume): (VolumeId, &Volume),
@@ -149,15 +149,13 @@ fn linked_changes(
 ) -> Result<BTreeMap<VolumeId, PlacementSettings>, Rejection> {
     let mut changed = BTreeMap::from([(id, wanted.clone())]);
     if !volume.history.is_plain() {
-        let records = Vec::from_iter(state.records_of(volume.identity(id)));
         // No client knows a hidden source, so it gets as many replicas as its clones need.
-        for ancestor in records.iter().flat_map(|(_, record)| record.ancestors()) {
+        for ancestor in volume.ancestors() {
             if let Some(source) = state.volumes.get(&ancestor.volume).filter(|source| source.is_hidden()) {
                 let replica_count = source.replica_count.max(wanted.replica_count);
                 changed.insert(ancestor.volume, PlacementSettings { replica_count, ..source.placement() });
             }
         }
-        changed.extend(records.into_iter().map(|(id, _)| (id, wanted.clone())));
         check_links(state, &changed)?;
     }
     Ok(changed)

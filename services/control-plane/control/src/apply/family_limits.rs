@@ -26,9 +26,9 @@ pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rej
 /// Returns the other volumes that may be in a family with volume `id`.
 fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(VolumeId, &'a Volume)> {
     let roots = BTreeSet::from_iter(volume.segments.iter().map(|segment| segment.root(id)));
-    let descendants = state.records_with(roots.iter().copied().map(VolumeKey::Ancestor));
+    let descendants = state.known_volumes_with(roots.iter().copied().map(VolumeKey::Ancestor));
     let members = BTreeMap::from_iter(
-        descendants.chain(roots.iter().filter_map(|id| Some((*id, state.known_record(*id)?)))),
+        descendants.chain(roots.iter().filter_map(|id| Some((*id, state.known_volume(*id)?)))),
     );
     let others = members.into_iter().filter(|(other, record)| *other != id && !record.history.is_plain());
     others

@@ -1,4 +1,4 @@
-//! Lookups, checks and capacity accounting that all commands on volume records share.
+//! Lookups, checks and capacity accounting that all commands on volumes share.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,10 +4,10 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError, population, records, snapshots};
 use crate::command::Proposer;
-use crate::state::{AbortCause, CopyStage, InPlaceRevert, SnapshotRef, State, Volume, VolumeChange};
+use crate::state::{AbortCause, CopyStage, Revert, SnapshotRef, State, Volume, VolumeChange};
 
 /// Fails if a host has access to the volume, or may still have I/O in flight.
-pub(super) fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
+fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
     match volume.hosts.iter().chain(&volume.revoking_hosts).next() {
         Some(host) if !state.has_bug(Bug::RevertAttachedVolume) => {
             Err(SnapshotError::Attached { volume: volume.name.clone(), host: host.clone() }.into())
@@ -36,7 +36,7 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
     snapshots::abort(state, id, AbortCause::Deleted);
     let volume = records::find(state, id)?;
     volume.format = format;
-    volume.history.reverting = Some(InPlaceRevert { layer, stage: CopyStage::Copying });
+    volume.history.reverting = Some(Revert { layer, stage: CopyStage::Copying });
     volume.history.revision += 1;
     // The takeover fences the last writes of hosts, and the copy of a revert that this one replaces.
     volume.primary_epoch.advance();
@@ -52,7 +52,7 @@ pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStag
     let history = &mut records::find(state, id)?.history;
     history.revision += 1;
     match completed {
-        CopyStage::Copying => history.reverting = Some(InPlaceRevert { stage: CopyStage::Copied, ..revert }),
+        CopyStage::Copying => history.reverting = Some(Revert { stage: CopyStage::Copied, ..revert }),
         CopyStage::Copied => {
             history.reverting = None;
             state.record_volume_event(id, VolumeChange::Reverted);

@@ -73,20 +73,11 @@ pub(super) fn align(
 /// Completes the adoption of a volume.
 pub(super) fn finish(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id).filter(|volume| !volume.history.is_plain()) else { return };
-    let identity = volume.identity(id);
     // The other members of the group may be older or newer, or already taking another snapshot.
     if volume.history.cut.as_ref().is_some_and(|cut| cut.is_recorded) {
         snapshots::make_ready(state, id);
     } else if !state.has_bug(Bug::AdoptPendingSnapshot) {
         snapshots::abort_member(state, id, AbortCause::Recovery);
-    }
-    // The record that a revert has replaced may predate the revert.
-    let records = || state.known_records().filter(|(id, volume)| volume.identity(*id) == identity);
-    let newest = records().map(|(id, volume)| (volume.generation(), id)).max();
-    let replaced =
-        records().filter(|(id, item)| !item.is_hidden() && Some((item.generation(), *id)) != newest);
-    for id in Vec::from_iter(replaced.map(|(id, _)| id).filter(|id| state.volumes.contains_key(id))) {
-        clones::hide(state, id);
     }
 }
 

@@ -32,7 +32,6 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         }
         SnapshotChange::CreateCopy { layout, leaving } => clones::create_copy(state, layout, leaving),
         SnapshotChange::ReleaseCopy { volume } => clones::release_copy(state, *volume),
-        SnapshotChange::Revert { volume, layout } => clones::revert(state, *volume, layout),
         SnapshotChange::RevertInPlace { source } => reverts::start(state, *source),
         SnapshotChange::AdvanceRevert { proposer, completed } => {
             reverts::advance(state, *proposer, *completed)

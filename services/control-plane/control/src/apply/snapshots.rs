@@ -38,7 +38,7 @@ pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Re
     Ok(volume)
 }
 
-/// Returns the record, layer and properties of a snapshot. Fails unless it is ready.
+/// Returns the volume, layer and properties of a snapshot. Fails unless it is ready.
 pub(crate) fn find_ready(
     state: &State,
     source: SnapshotRef,
@@ -79,14 +79,12 @@ pub(super) fn check_name(kind: &str, name: &str, max: usize) -> Result<(), Rejec
 
 /// Returns whether the volumes already have a snapshot of this name, and fails if another snapshot has taken it.
 fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool, Rejection> {
-    // A revert does not make it the snapshot of another volume.
-    let group = BTreeSet::from_iter(group.iter().map(|id| state.identity_of(*id)));
     let mut owners = BTreeMap::<SnapshotId, BTreeSet<_>>::new();
     for (id, _, snapshot) in state.find_snapshots(SnapshotKey::Name(name)) {
-        owners.entry(snapshot.id).or_default().insert(state.identity_of(id));
+        owners.entry(snapshot.id).or_default().insert(id);
     }
-    owners.retain(|_, owners| state.shares_snapshot_names(owners, &group));
-    if owners.is_empty() || owners.values().any(|owners| *owners == group) {
+    owners.retain(|_, owners| !owners.is_disjoint(group));
+    if owners.is_empty() || owners.values().any(|owners| owners == group) {
         return Ok(!owners.is_empty());
     }
     Err(Rejection::AlreadyExists(format!("snapshot {name}")))
@@ -146,9 +144,8 @@ pub(super) fn create(
             format: volume.format.clone(),
             schedule: schedule.cloned(),
         };
-        let provisioning = state.provisioning(id, volume);
         space::try_update(state, id, |volume| {
-            volume.history.provisioning = provisioning;
+            volume.history.provisioning = Some(volume.history.next_provisioning());
             // The head may have been written in full since the last snapshot.
             space::hold(volume, |volume, index| match volume.history.is_thin() {
                 true => 0,

@@ -89,20 +89,15 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     Ok(())
 }
 
-/// Renames all records and backup series of a volume, because snapshots and backups are looked up by their names.
+/// Renames a volume and its backup series, because backups are looked up by the name of their volume.
 pub(super) fn rename(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection> {
     let volume = visible(state, id)?;
     if volume.name == name {
         return Ok(());
     }
     check_name(state, name)?;
-    let identity = volume.identity(id);
-    state.backups.rename(identity, name);
-    for record in Vec::from_iter(state.records_of(identity).map(|(record, _)| record)) {
-        if let Some(volume) = state.volumes.get_mut(&record) {
-            name.clone_into(&mut volume.name);
-        }
-    }
+    state.backups.rename(id, name);
+    name.clone_into(&mut find(state, id)?.name);
     state.record_volume_event(id, VolumeChange::Renamed);
     Ok(())
 }
@@ -230,14 +225,13 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
-    let identity = volume.identity(id);
     let standby = volume.history.restore().and_then(|it| it.reached.clone());
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
     standby
         .into_iter()
         .for_each(|(_, snapshot)| backups::release(state, SnapshotRef { volume: id, snapshot }));
-    backups::on_volume_deleted(state, identity);
+    backups::on_volume_deleted(state, id);
     Ok(())
 }
 

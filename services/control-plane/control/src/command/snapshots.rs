@@ -127,20 +127,13 @@ pub enum SnapshotChange {
         /// The copy.
         volume: VolumeId,
     },
-    /// Replaces a detached volume with a clone of one of its snapshots.
-    Revert {
-        /// The volume's current record.
-        volume: VolumeId,
-        /// The new record, which must have the current size.
-        layout: CloneLayout,
-    },
     /// Starts copying the blocks that have changed since a snapshot back into a detached volume. Replaces a revert that
     /// is in progress.
     RevertInPlace {
-        /// A ready snapshot of the volume's current record.
+        /// A ready snapshot.
         source: SnapshotRef,
     },
-    /// Reports that the primary has completed a stage of an in-place revert.
+    /// Reports that the primary has completed a stage of a revert.
     AdvanceRevert {
         /// The primary.
         proposer: Proposer,
@@ -187,7 +180,6 @@ impl SnapshotChange {
                 | Self::Delete { .. }
                 | Self::Clone { .. }
                 | Self::CreateCopy { .. }
-                | Self::Revert { .. }
                 | Self::RevertInPlace { .. }
         )
     }

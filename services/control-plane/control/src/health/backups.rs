@@ -16,7 +16,8 @@ fn describe_age(age_s: u64) -> String {
 }
 
 fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: &mut Vec<Condition>) {
-    let object = || view.state.current_record(key.volume).map_or(Object::Cluster, Object::Volume);
+    let object =
+        || view.state.visible_volume(key.volume).map_or(Object::Cluster, |_| Object::Volume(key.volume));
     let target = &key.target;
     let volume = series.display_name();
     if let Some((job, failure)) = series.failures.first_key_value() {

@@ -136,7 +136,7 @@ kinds! {
     SnapshotSpaceLow: Warning,
     /// The snapshot index on a node needs at least 80% of its memory limit.
     SnapshotIndexLarge: Warning,
-    /// The clones in a pool have at least 80% of the shards at which new clones and reverts are refused.
+    /// The clones in a pool have at least 80% of the shards at which new clones are refused.
     CloneCountHigh: Warning,
     /// A backup cannot be started or uploaded, has failed, or is damaged. Or deleted ones cannot be removed.
     BackupFailing: Warning,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::PoolId;
 use crate::report::SharedSpace;
 use crate::size::Size;
 use crate::state::{
@@ -25,9 +25,9 @@ struct PoolSnapshots {
     pending_bytes: u64,
 }
 
-fn uses_thick_snapshots(state: &State, id: VolumeId, volume: &Volume) -> bool {
+fn uses_thick_snapshots(volume: &Volume) -> bool {
     (!volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty())
-        && state.provisioning(id, volume) != Some(Provisioning::Thin)
+        && volume.history.next_provisioning() == Provisioning::Thick
 }
 
 /// Reports the pools whose volumes with thin snapshots are running out of space.
@@ -67,7 +67,7 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
             for replica in segment.replicas.values() {
                 let key = (replica.pool, segment.root(*id), index);
                 sizes.entry(key).or_default().add(volume, index, bytes);
-                if volume.history.access == Access::ReadWrite && uses_thick_snapshots(state, *id, volume) {
+                if volume.history.access == Access::ReadWrite && uses_thick_snapshots(volume) {
                     growing.push((key, volume, next));
                 }
             }
@@ -85,7 +85,7 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let state = view.state;
     let mut pools = BTreeMap::<PoolId, PoolSnapshots>::new();
     check_shared_space(view, found);
-    for (_, volume) in state.volumes.iter().filter(|(id, volume)| uses_thick_snapshots(state, **id, volume)) {
+    for volume in state.volumes.values().filter(|volume| uses_thick_snapshots(volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
         let next = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
         for ((pool, held_bytes), next_bytes) in held.into_iter().zip(next.into_values()) {
@@ -136,7 +136,7 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push(Kind::CloneCountHigh.on(
                 Object::Pool(id),
                 format!("clones have {shards} shards, and the limit for the pool's capacity is {max}"),
-                "delete clones, or flatten writable clones or reverted volumes",
+                "delete clones, or flatten writable clones",
             ));
         }
     }

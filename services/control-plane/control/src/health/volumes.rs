@@ -51,7 +51,7 @@ impl VolumeHealth {
 pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
     let adoption = state.adoptions.get(&id)?;
     let names = Vec::from_iter(state.awaited_nodes(adoption));
-    // Another volume may have taken the name, and a revert passes the ID on to the next record.
+    // Another volume may have taken the name, and a hidden one is not found by its ID.
     let key = if adoption.newest.volume.is_hidden() { state.volume_name(id) } else { id.to_string() };
     let (cause, remedy) = match names.is_empty() {
         true => (

@@ -1,4 +1,4 @@
-//! Plans clones, reverts and copies of snapshots (CONTROL C34, C36, C50).
+//! Plans clones and copies of snapshots (CONTROL C34, C50).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ fn plan_placement(
     update::commands(ClusterView { state: &state, ..view }, (id, clone), &update, ids)
 }
 
-/// Returns the records from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
+/// Returns the volumes from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
 /// pools come first (CONTROL C50).
 fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) -> Vec<Option<VolumeId>> {
     let state = view.state;
@@ -144,17 +144,6 @@ pub fn layout_copy(
     with_best_parent(view, (source, original), |copy| {
         layout(view, (volume, &clones::draft_copy(view.state, (source, copy))?), (source, copy), ids)
     })
-}
-
-pub(super) fn plan_revert(
-    view: ClusterView<'_>,
-    (volume, replacement): (VolumeId, VolumeId),
-    source: SnapshotRef,
-    ids: &mut IdGenerator,
-) -> Result<Command, PlanError> {
-    let draft = clones::draft_revert(view.state, volume, source)?;
-    let layout = layout(view, (replacement, &draft), (source, None), ids)?;
-    Ok(Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, layout } })
 }
 
 /// Places the segments that have ancestors first, because they have the fewest choices.

@@ -15,7 +15,7 @@ use crate::command::PrimaryChange;
 use crate::connectivity::Connectivity;
 use crate::ids::{DeviceId, IdGenerator, NodeId, ReplicaId, VolumeId};
 use crate::reconcile::drain::{self, DrainSet};
-use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, SnapshotRef, Volume};
+use crate::state::{PathPolicy, Primary, PrimaryChangeCause, SchedulingState, Volume};
 use crate::{ClusterView, Command, Rejection};
 
 pub use clone::{NewClone, layout_copy};
@@ -38,16 +38,6 @@ pub enum Request {
         volume: VolumeId,
         /// The clone's source and properties.
         spec: NewClone,
-    },
-    /// Replaces a detached volume with a clone of one of its snapshots. It keeps its size, its settings and all its
-    /// snapshots.
-    RevertVolume {
-        /// The volume's current record.
-        volume: VolumeId,
-        /// A newly generated ID for the record that replaces it.
-        replacement: VolumeId,
-        /// The snapshot.
-        source: SnapshotRef,
     },
     /// Resizes or reconfigures a volume.
     UpdateVolume {
@@ -86,22 +76,10 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns the existing volume that the request changes.
-    pub fn volume(&self) -> Option<VolumeId> {
-        match self {
-            Self::RevertVolume { volume, .. }
-            | Self::UpdateVolume { volume, .. }
-            | Self::MoveVolume { volume, .. }
-            | Self::RecoverVolume { volume, .. }
-            | Self::DeleteVolume { volume } => Some(*volume),
-            _ => None,
-        }
-    }
-
     /// Returns whether [`plan`] reads the view's live nodes, which only the leader knows.
     pub fn needs_liveness(&self) -> bool {
         match self {
-            Self::CreateVolume { .. } | Self::RevertVolume { .. } | Self::DeleteVolume { .. } => false,
+            Self::CreateVolume { .. } | Self::DeleteVolume { .. } => false,
             Self::CloneSnapshot { spec, .. } => {
                 spec.replica_count.is_some() || spec.domain.is_some() || spec.class.is_some()
             }
@@ -124,9 +102,6 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     Ok(match *request {
         Request::CreateVolume { volume, ref spec } => create::plan(view, volume, spec, ids)?,
         Request::CloneSnapshot { volume, ref spec } => clone::plan(view, volume, spec, ids)?,
-        Request::RevertVolume { volume, replacement, source } => {
-            clone::plan_revert(view, (volume, replacement), source, ids)?
-        }
         Request::UpdateVolume { volume, ref update } => {
             Command::Batch { commands: update::commands(view, (volume, find(volume)?), update, ids)? }
         }

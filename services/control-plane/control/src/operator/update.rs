@@ -113,7 +113,7 @@ pub(super) fn commands(
         create::check_pool_count(&state, &volume.domain, volume.replica_count)?;
         let classifier = Classifier::new(ClusterView { state: &state, ..view });
         let mut capacity = classifier.capacity();
-        // The volume's hidden records and sources may have changed with it (CONTROL C34).
+        // The volume's hidden sources may have changed with it (CONTROL C34).
         let has_changed = |other: &VolumeId, after: &Volume| {
             view.state.volumes.get(other).is_some_and(|before| {
                 (before.replica_count, &before.domain, &before.class)

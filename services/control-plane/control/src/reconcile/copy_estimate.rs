@@ -49,7 +49,7 @@ pub fn estimate(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resyncs) ->
         Some((*id, (view.pool_usage(*id)?.used_bytes as f64 / pool.provisioned_bytes.max(1) as f64).min(1.0)))
     });
     let fill: BTreeMap<PoolId, f64> = fill.collect();
-    for (&record, volume) in &state.volumes {
+    for (&volume_id, volume) in &state.volumes {
         for (index, segment) in (0..).zip(&volume.segments) {
             if !segment.replicas.iter().any(|(id, replica)| leaving.contains(state, *id, replica)) {
                 continue;
@@ -64,7 +64,7 @@ pub fn estimate(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resyncs) ->
             let share = sources.filter_map(|(_, replica)| fill.get(&replica.pool)).copied().next();
             let bytes = (volume.segment_space(index) as f64 * share.unwrap_or(1.0)).round() as u64;
             let mut running = staying.iter().filter(|(_, new)| !is_in_sync(new)).filter_map(|(_, new)| {
-                take_share(resyncs.get_mut(&(volume.display_name(record), state.pool_name(new.pool)))?)
+                take_share(resyncs.get_mut(&(volume.display_name(volume_id), state.pool_name(new.pool)))?)
             });
             for number in 0..old.len() {
                 let remaining_bytes = if number < needed { bytes } else { 0 };

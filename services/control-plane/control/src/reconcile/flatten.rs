@@ -99,7 +99,7 @@ fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> 
     };
     sources.iter().all(|source| state.volumes.get(source).is_some_and(is_deleted))
         && sources.iter().all(|source| {
-            let mut dependents = state.records_with([VolumeKey::Ancestor(*source)]);
+            let mut dependents = state.known_volumes_with([VolumeKey::Ancestor(*source)]);
             dependents.all(|(other, _)| other == id || sources.contains(&other))
         })
 }

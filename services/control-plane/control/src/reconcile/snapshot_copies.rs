@@ -49,7 +49,7 @@ struct Image<'a> {
     clones: u64,
     bytes: u64,
     copies: Vec<(VolumeId, &'a Volume)>,
-    /// The records from which the clones inherit.
+    /// The volumes from which the clones inherit.
     parents: BTreeSet<VolumeId>,
 }
 

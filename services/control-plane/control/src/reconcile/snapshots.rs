@@ -1,7 +1,7 @@
 //! Takes scheduled snapshots, deletes expired ones, aborts those that stay pending, and starts flattens and copies
 //! (CONTROL C32, C35, C38, C48, C50).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_io::Bug;
@@ -126,7 +126,7 @@ impl Snapshots {
                 {
                     let change = SnapshotChange::Create {
                         snapshot: SnapshotId(ids.generate()),
-                        name: scheduled_name(name, volume.identity(id), due_s),
+                        name: scheduled_name(name, id, due_s),
                         volumes: [id].into(),
                         schedule: Some(name.clone()),
                     };
@@ -174,9 +174,9 @@ fn backup_snapshots(view: ClusterView<'_>) -> (Vec<SnapshotRef>, Vec<SnapshotRef
 }
 
 /// Names a scheduled snapshot. Every leader derives the same name, so a repeated proposal takes no second snapshot.
-fn scheduled_name(schedule: &str, identity: VolumeId, due_s: u64) -> String {
+fn scheduled_name(schedule: &str, volume: VolumeId, due_s: u64) -> String {
     // The last group of a UUID has 48 random bits. Among 10,000 volumes, a collision has a probability of 2e-7.
-    format!("{schedule}-{:012x}-{due_s}", identity.0.as_u128() & 0xffff_ffff_ffff)
+    format!("{schedule}-{:012x}-{due_s}", volume.0.as_u128() & 0xffff_ffff_ffff)
 }
 
 /// Returns the start of the current interval, in seconds since the Unix epoch, unless it has a snapshot.
@@ -185,40 +185,27 @@ fn due_since_s(schedule: &Schedule, now_ms: u64) -> Option<u64> {
     (schedule.due_ms() <= now_ms).then_some(now_ms / 1000 / interval_s * interval_s)
 }
 
-/// Returns the deletions that leave each schedule with its newest ready snapshots, also across reverts. Skips the
-/// volumes that have not changed since `settled`.
+/// Returns the deletions that leave each schedule with its newest ready snapshots. Skips the volumes that have not
+/// changed since `settled`.
 fn expired(state: &State, settled: Option<&State>) -> Vec<SnapshotChange> {
     let changed = settled.map(|settled| state.changed_volumes(settled));
-    let changed = changed.map(|ids| BTreeSet::from_iter(ids.into_iter().map(|id| state.identity_of(id))));
     let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
-    let mut policies = BTreeMap::new();
-    let mut taken = BTreeMap::<_, Vec<_>>::new();
+    let mut deletions = Vec::new();
     for (&id, volume) in &state.volumes {
-        let identity = volume.identity(id);
-        if changed.as_ref().is_some_and(|changed| !changed.contains(&identity)) {
+        if changed.as_ref().is_some_and(|changed| !changed.contains(&id)) {
             continue;
         }
-        policies.extend(volume.history.schedules.iter().map(|(name, item)| ((identity, name), item.policy)));
-        for (layer, snapshot) in
-            volume.history.listed().filter(|(_, item)| item.state == SnapshotState::Ready || counts_pending)
-        {
-            if let Some(name) = &snapshot.schedule {
-                taken.entry((identity, name)).or_default().push((
-                    volume.generation(),
-                    layer,
-                    id,
-                    snapshot.id,
-                ));
+        for (name, schedule) in &volume.history.schedules {
+            let listed = volume.history.listed().map(|(_, snapshot)| snapshot);
+            let mut taken = Vec::from_iter(listed.filter(|snapshot| {
+                snapshot.schedule.as_ref() == Some(name)
+                    && (snapshot.state == SnapshotState::Ready || counts_pending)
+            }));
+            taken.truncate(taken.len().saturating_sub(schedule.policy.keep as usize));
+            for snapshot in taken {
+                deletions.push(SnapshotChange::Delete { snapshot: snapshot.id, volume: Some(id) });
             }
         }
-    }
-    let mut deletions = Vec::new();
-    for (key, policy) in policies {
-        let mut snapshots = taken.remove(&key).unwrap_or_default();
-        snapshots.sort();
-        snapshots.truncate(snapshots.len().saturating_sub(policy.keep as usize));
-        let delete = |(_, _, volume, snapshot)| SnapshotChange::Delete { snapshot, volume: Some(volume) };
-        deletions.extend(snapshots.into_iter().map(delete));
     }
     deletions
 }

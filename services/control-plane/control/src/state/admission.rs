@@ -35,7 +35,7 @@ impl State {
 
     /// Returns a volume that lists the host, including volumes awaiting adoption.
     pub(crate) fn volume_listing(&self, nqn: &str) -> Option<&Volume> {
-        self.known_volumes().find(|volume| volume.hosts.contains(nqn))
+        self.known_volumes().map(|(_, volume)| volume).find(|volume| volume.hosts.contains(nqn))
     }
 
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is

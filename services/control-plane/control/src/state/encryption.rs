@@ -61,7 +61,7 @@ impl State {
     pub fn master_keys_in_use(&self) -> BTreeMap<KeyId, KeyUsage> {
         let Some(settings) = self.encryption else { return BTreeMap::new() };
         let mut usage = BTreeMap::from([(settings.current, KeyUsage::default())]);
-        for encryption in self.known_volumes().filter_map(|volume| volume.encryption.as_ref()) {
+        for encryption in self.known_volumes().filter_map(|(_, volume)| volume.encryption.as_ref()) {
             usage.entry(encryption.data_key.master_key).or_default().volumes += 1;
         }
         for wrapped in self.backups.targets.values().filter_map(|target| target.wrapped_secrets.as_ref()) {

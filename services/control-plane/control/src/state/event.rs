@@ -27,14 +27,13 @@ pub struct Event {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeRef {
-    /// The volume's identity, which a revert does not change.
     pub id: VolumeId,
     pub name: String,
 }
 
 impl VolumeRef {
     pub(crate) fn new(id: VolumeId, volume: &Volume) -> Self {
-        Self { id: volume.identity(id), name: volume.display_name(id) }
+        Self { id, name: volume.display_name(id) }
     }
 }
 

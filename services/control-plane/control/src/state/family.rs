@@ -1,6 +1,6 @@
 //! The dependencies between clones and their ancestors (CONTROL C34), and the invariants of snapshots.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{
     Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
@@ -46,7 +46,7 @@ impl State {
 
     /// Returns all clones, including those awaiting adoption.
     pub fn clones(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        self.records_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
+        self.known_volumes_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
     }
 
     /// Returns whether a volume may be flattened without an operator: it is a writable clone, has no
@@ -74,7 +74,7 @@ impl State {
             return Vec::new();
         }
         let segments = self
-            .records_with([VolumeKey::Ancestor(id.volume)])
+            .known_volumes_with([VolumeKey::Ancestor(id.volume)])
             .filter(|(_, volume)| volume.history.origin.is_some())
             .filter_map(|(clone, volume)| Some((clone, volume, volume.segments.get(id.index as usize)?)));
         let is_ancestor = |ancestor: &Ancestor| ancestor.volume == id.volume;
@@ -83,7 +83,7 @@ impl State {
 
     /// Returns the layers of a volume's snapshots that are ancestors, each with one of its clones.
     pub(crate) fn cloned_layers(&self, id: VolumeId) -> BTreeMap<Layer, VolumeId> {
-        let links = self.records_with([VolumeKey::Ancestor(id)]).flat_map(|(clone, volume)| {
+        let links = self.known_volumes_with([VolumeKey::Ancestor(id)]).flat_map(|(clone, volume)| {
             volume
                 .ancestors()
                 .into_iter()
@@ -95,11 +95,7 @@ impl State {
 
     /// The part of [`Self::check_invariants`] that concerns snapshots and clones.
     pub(super) fn check_histories(&self) -> Result<(), String> {
-        let mut identities = BTreeSet::new();
         for (id, volume) in &self.volumes {
-            if !volume.is_hidden() && !identities.insert(volume.identity(*id)) {
-                return Err(format!("volume {id} has the identity of another volume (C36)"));
-            }
             if !volume.history.is_plain() {
                 let checked = self.check_snapshots(*id, volume).and_then(|()| self.check_ancestors(volume));
                 checked.map_err(|problem| format!("volume {id} {problem}"))?;

@@ -6,7 +6,7 @@ use super::integrity::LostRange;
 use super::{Integrity, Replica, Snapshot, State, Volume};
 use crate::ids::{Layer, VolumeId};
 
-/// A lost range that affects a volume, with the record that holds the blocks.
+/// A lost range that affects a volume, with the volume that holds the blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LostData<'a> {
     /// The volume itself, or an ancestor.
@@ -25,25 +25,19 @@ impl State {
             Some((ancestor.volume, self.volumes.get(&ancestor.volume)?, ancestor.layer))
         });
         let mut found = Vec::new();
-        for (owner, record, newest) in [(id, volume, Layer(u32::MAX))].into_iter().chain(inherited) {
-            for &range in record.integrity.lost.iter().filter(|range| range.layer <= newest) {
-                let snapshot = record.history.snapshots.range(range.layer..).next().map(|(_, item)| item);
+        for (owner, holder, newest) in [(id, volume, Layer(u32::MAX))].into_iter().chain(inherited) {
+            for &range in holder.integrity.lost.iter().filter(|range| range.layer <= newest) {
+                let snapshot = holder.history.snapshots.range(range.layer..).next().map(|(_, item)| item);
                 found.push(LostData { owner, snapshot, range });
             }
         }
         found
     }
 
-    /// Returns the records that hold the data of a volume and of its snapshots: its own, those that its reverts have
-    /// left behind, and the ancestors of all these.
+    /// Returns the volumes that hold the data of a volume and of its snapshots: itself and its ancestors.
     pub fn data_holders(&self, id: VolumeId) -> BTreeSet<VolumeId> {
-        let is_hidden = self.volumes.get(&id).is_some_and(Volume::is_hidden);
-        let records = self.records_of(self.identity_of(id)).filter(|(other, _)| !is_hidden || *other == id);
-        records
-            .flat_map(|(id, volume)| {
-                volume.ancestors().into_iter().map(|ancestor| ancestor.volume).chain([id])
-            })
-            .collect()
+        let Some(volume) = self.volumes.get(&id) else { return BTreeSet::new() };
+        volume.ancestors().into_iter().map(|ancestor| ancestor.volume).chain([id]).collect()
     }
 }
 

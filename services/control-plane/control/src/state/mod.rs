@@ -85,9 +85,9 @@ pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, Row, RowError};
 pub use snapshot::{
-    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, InPlaceRevert,
-    NODE_CELLS_MAX, Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot,
-    SnapshotCopy, SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX,
+    Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotCopy,
+    SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
@@ -236,23 +236,15 @@ impl State {
             .find(|(_, volume)| volume.name == name && !volume.is_hidden())
     }
 
-    /// Looks up a volume by name or ID, including volumes awaiting adoption, but not hidden ones. The ID that a volume
-    /// had before a revert yields its current record (CONTROL C36).
+    /// Looks up a volume by name or ID, including volumes awaiting adoption, but not hidden ones.
     pub fn find_volume(&self, name_or_id: &str) -> Option<VolumeId> {
-        let visible = |key| self.records_with([key]).filter(|(_, volume)| !volume.is_hidden());
-        let by_id = Uuid::parse_str(name_or_id).ok().map(VolumeId).and_then(|wanted| {
-            if self.volumes.get(&wanted).is_some_and(|volume| !volume.is_hidden()) {
-                return Some(wanted);
-            }
-            visible(VolumeKey::Identity(wanted))
-                .find(|(id, volume)| *id == wanted || volume.identity(*id) == wanted)
-                .map(|(id, _)| id)
-        });
-        by_id.or_else(|| {
-            visible(VolumeKey::Name(name_or_id))
-                .find(|(_, volume)| volume.name == name_or_id)
-                .map(|(id, _)| id)
-        })
+        if let Ok(id) = Uuid::parse_str(name_or_id).map(VolumeId)
+            && self.visible_volume(id).is_some()
+        {
+            return Some(id);
+        }
+        let mut candidates = self.known_volumes_with([VolumeKey::Name(name_or_id)]);
+        candidates.find(|(_, volume)| volume.name == name_or_id && !volume.is_hidden()).map(|(id, _)| id)
     }
 
     /// Looks up a node by name or ID.
@@ -291,9 +283,9 @@ impl State {
 
     /// Returns the first of `ids` that a segment or tombstone already uses. Replica IDs must be unique (PROTOCOL R15).
     pub(crate) fn known_replica(&self, ids: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
-        let records = self.records_with(ids.iter().copied().map(VolumeKey::Replica));
+        let volumes = self.known_volumes_with(ids.iter().copied().map(VolumeKey::Replica));
         let placed =
-            records.flat_map(|(_, volume)| &volume.segments).flat_map(|segment| segment.replicas.keys());
+            volumes.flat_map(|(_, volume)| &volume.segments).flat_map(|segment| segment.replicas.keys());
         let unfreed = self.tombstones.values().flat_map(BTreeMap::keys);
         placed.chain(unfreed).find(|id| ids.contains(id)).copied()
     }
@@ -355,23 +347,23 @@ impl State {
         counts
     }
 
-    /// Returns all volumes, including those awaiting adoption.
-    fn known_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.known_records().map(|(_, volume)| volume)
-    }
-
-    /// Looks up a record, which may be hidden or awaiting adoption.
-    pub fn known_record(&self, id: VolumeId) -> Option<&Volume> {
+    /// Looks up a volume, which may be hidden or awaiting adoption.
+    pub fn known_volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).or_else(|| Some(&self.adoptions.get(&id)?.newest.volume))
     }
 
-    /// Returns a record's [`Volume::display_name`], or its ID if it is unknown.
+    /// Looks up a volume that is not hidden. It may be awaiting adoption.
+    pub fn visible_volume(&self, id: VolumeId) -> Option<&Volume> {
+        self.known_volume(id).filter(|volume| !volume.is_hidden())
+    }
+
+    /// Returns a volume's [`Volume::display_name`], or its ID if it is unknown.
     pub fn volume_name(&self, id: VolumeId) -> String {
-        self.known_record(id).map_or_else(|| id.to_string(), |volume| volume.display_name(id))
+        self.known_volume(id).map_or_else(|| id.to_string(), |volume| volume.display_name(id))
     }
 
     /// Returns all volumes with their IDs, those awaiting adoption last.
-    pub fn known_records(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
+    pub fn known_volumes(&self) -> impl Iterator<Item = (VolumeId, &Volume)> {
         let pending = self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume));
         self.volumes.iter().map(|(id, volume)| (*id, volume)).chain(pending)
     }
@@ -472,7 +464,7 @@ impl State {
 
     /// Computes a pool's provisioned bytes from its replicas and tombstones.
     pub(crate) fn provisioned(&self, pool: PoolId) -> u64 {
-        let segments = self.known_volumes().flat_map(|volume| {
+        let segments = self.known_volumes().flat_map(|(_, volume)| {
             (0..).zip(&volume.segments).map(|(index, segment)| (volume.segment_space(index), segment))
         });
         let in_pool = segments.filter(|(_, segment)| segment.replicas.values().any(|item| item.pool == pool));

@@ -12,7 +12,7 @@ use super::{Format, PlacementSettings, Population};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
-/// Maximum number of snapshots per volume record, including hidden ones. Bounds the size of the record.
+/// Maximum number of snapshots per volume, including hidden ones. Bounds the size of its record.
 pub const SNAPSHOTS_MAX: usize = 1024;
 
 /// Maximum number of volumes in a group. All of them pause their writes until the slowest has.
@@ -61,7 +61,7 @@ pub struct History {
     pub revision: u64,
     /// The revision of the last usage report. While it differs, the primary must reclaim and report (CONTROL C33).
     pub reported_revision: u64,
-    /// The snapshot from which the volume was cloned or reverted. It may no longer exist.
+    /// The snapshot from which the volume was cloned. It may no longer exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<SnapshotRef>,
     /// The progress of a flatten.
@@ -76,17 +76,14 @@ pub struct History {
     pub snapshot_copy: Option<SnapshotCopy>,
     /// The revert that is in progress. Since feature level 10.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub reverting: Option<InPlaceRevert>,
+    pub reverting: Option<Revert>,
     /// Set until the volume has its initial contents. Since feature level 11.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub population: Option<Population>,
-    /// Set if a revert created this record.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub revert: Option<Revert>,
     /// The snapshot schedules by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, Schedule>,
-    /// How snapshots are provisioned. Until it is set, which needs feature level 10, they are thick.
+    /// How snapshots are provisioned. The first snapshot sets it, if nothing else has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provisioning: Option<Provisioning>,
 }
@@ -118,7 +115,7 @@ pub enum Access {
     ReadWrite,
     /// Only read. The volume is a clone that exposes its source snapshot.
     ReadOnly,
-    /// Nothing. The volume was deleted or reverted, has no head, and remains only for its snapshots.
+    /// Nothing. The volume was deleted, has no head, and remains only for its snapshots.
     Hidden,
 }
 
@@ -163,7 +160,7 @@ pub enum SnapshotState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SnapshotRef {
-    /// The record that holds the snapshot, which may be hidden.
+    /// The volume, which may be hidden.
     pub volume: VolumeId,
     /// The snapshot or group.
     pub snapshot: SnapshotId,
@@ -184,7 +181,7 @@ pub struct Cut {
     pub is_recorded: bool,
 }
 
-/// The progress of a flatten or an in-place revert (CONTROL C36, C49).
+/// The progress of a flatten or a revert (CONTROL C36, C49).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopyStage {
@@ -198,21 +195,11 @@ pub enum CopyStage {
 /// A revert that copies the changed blocks back into the head (CONTROL C49).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct InPlaceRevert {
+pub struct Revert {
     /// The snapshot's layer.
     pub layer: Layer,
     /// The progress.
     pub stage: CopyStage,
-}
-
-/// The place of a record in the sequence of reverts of one volume (CONTROL C36).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Revert {
-    /// The ID of the first record, by which hosts and clients know the volume.
-    pub identity: VolumeId,
-    /// Number of reverts up to and including the one that created this record.
-    pub generation: u64,
 }
 
 /// How often snapshots are taken, and how many are kept (CONTROL C38).
@@ -296,6 +283,11 @@ impl History {
     /// Returns whether the volume is not a clone and never had a snapshot, so that its shards have only homes.
     pub fn is_plain(&self) -> bool {
         self.head == Layer::default() && self.origin.is_none()
+    }
+
+    /// Returns how the next snapshot is provisioned.
+    pub fn next_provisioning(&self) -> Provisioning {
+        self.provisioning.unwrap_or(Provisioning::Thin)
     }
 
     /// Returns whether snapshots are charged only for what they hold.

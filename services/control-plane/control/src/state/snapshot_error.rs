@@ -11,8 +11,8 @@ fn unlink_remedy(access: Access) -> &'static str {
         Access::ReadWrite => "flatten or delete the clone",
         Access::ReadOnly => "delete the clone",
         Access::Hidden => {
-            "delete the snapshots from before the clone was reverted or deleted, and their clones; if `ashlar \
-             operation list` shows that a snapshot is being copied, wait for that instead"
+            "delete the snapshots from before the clone was deleted, and their clones; if `ashlar operation list` \
+             shows that a snapshot is being copied, wait for that instead"
         }
     }
 }
@@ -32,7 +32,7 @@ pub enum SnapshotError {
     GroupSize(usize),
     /// A clone of the snapshot would exceed [`ANCESTORS_MAX`].
     #[error(
-        "cannot snapshot volume {0}: it is the result of {ANCESTORS_MAX} nested clones or reverts, which is the limit; \
+        "cannot snapshot volume {0}: it is the result of {ANCESTORS_MAX} nested clones, which is the limit; \
          run `ashlar volume flatten {0}`, which waits until that is resolved"
     )]
     TooManyAncestors(String),
@@ -87,12 +87,11 @@ pub enum SnapshotError {
     },
     /// A pool would exceed [`crate::state::clone_shards_max`].
     #[error(
-        "cannot create or revert volume {volume}: the clones in pool {pool} would have {shards} shards (normally 32 \
-         per segment), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones \
-         or reverted volumes"
+        "cannot create volume {volume}: the clones in pool {pool} would have {shards} shards (normally 32 \
+         per segment), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones"
     )]
     TooManyClones {
-        /// The new clone, or the volume to revert.
+        /// The new clone.
         volume: String,
         pool: String,
         /// The number of shards with ancestors, including the new ones.
@@ -121,7 +120,7 @@ pub enum SnapshotError {
     },
     /// The source of a clone is being flattened.
     #[error(
-        "cannot clone or revert to a snapshot of volume {0} while it is being flattened; try again after \
+        "cannot clone a snapshot of volume {0} while it is being flattened; try again after \
          `ashlar volume flatten {0}` has returned"
     )]
     Flattening(String),

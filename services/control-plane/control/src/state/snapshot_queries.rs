@@ -1,8 +1,8 @@
-//! Queries about the snapshots, ancestors and identities of volume records.
+//! Queries about the snapshots and ancestors of volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::snapshot::{Access, Ancestor, CopyStage, Provisioning, Snapshot};
+use super::snapshot::{Access, Ancestor, CopyStage, Snapshot};
 use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
@@ -15,25 +15,15 @@ impl Segment {
 }
 
 impl Volume {
-    /// Returns whether the volume was deleted or reverted, and remains only for its snapshots.
+    /// Returns whether the volume was deleted, and remains only for its snapshots.
     pub fn is_hidden(&self) -> bool {
         self.history.access == Access::Hidden
     }
 
-    /// Returns the ID by which hosts and clients know the record `id`. Its NQN, NGUID and UID derive from it.
-    pub fn identity(&self, id: VolumeId) -> VolumeId {
-        self.history.revert.map_or(id, |revert| revert.identity)
-    }
-
-    /// Returns the name under which operators see the record `id`. That of a hidden one ends with the start of its ID,
-    /// because its name and its ID may both refer to another record.
+    /// Returns the name under which operators see the volume `id`. That of a hidden one ends with the start of its ID,
+    /// because another volume may have taken its name.
     pub fn display_name(&self, id: VolumeId) -> String {
         if self.is_hidden() { format!("{}~{:08x}", self.name, id.0.as_fields().0) } else { self.name.clone() }
-    }
-
-    /// Returns the number of reverts that led to this record.
-    pub fn generation(&self) -> u64 {
-        self.history.revert.map_or(0, |revert| revert.generation)
     }
 
     /// Returns the ancestors of all segments.
@@ -112,7 +102,7 @@ impl State {
         removals.find(|(id, _)| *id == snapshot).map(|(_, cause)| cause)
     }
 
-    /// Returns all snapshots that are pending or ready, with their volume records.
+    /// Returns all snapshots that are pending or ready, with their volumes.
     pub fn snapshots(&self) -> impl Iterator<Item = (VolumeId, Layer, &Snapshot)> {
         self.volumes.iter().flat_map(|(id, volume)| {
             volume.history.listed().map(move |(layer, snapshot)| (*id, layer, snapshot))
@@ -128,39 +118,9 @@ impl State {
         })
     }
 
-    /// Returns whether snapshots of these two groups of identities need different names (CONTROL C31).
-    pub fn shares_snapshot_names(&self, one: &BTreeSet<VolumeId>, other: &BTreeSet<VolumeId>) -> bool {
-        self.feature_level < FeatureLevel::THIN_SNAPSHOTS || !one.is_disjoint(other)
-    }
-
-    /// Returns the records of the volume known as `identity`: the current one, and hidden ones from before its reverts.
-    pub fn records_of(&self, identity: VolumeId) -> impl Iterator<Item = (VolumeId, &Volume)> {
-        let all = self.volumes_with([VolumeKey::Identity(identity)]);
-        all.filter(move |(id, volume)| volume.identity(*id) == identity)
-    }
-
-    /// Returns how the next snapshot of the record `id` is provisioned, or `None` below feature level 10. The default
-    /// is thin, except for a volume that has had snapshots since before the upgrade.
-    pub fn provisioning(&self, id: VolumeId, volume: &Volume) -> Option<Provisioning> {
-        let default = || {
-            let mut records = self.records_of(volume.identity(id));
-            match records.any(|(_, record)| !record.history.snapshots.is_empty()) {
-                true => Provisioning::Thick,
-                false => Provisioning::Thin,
-            }
-        };
-        (self.feature_level >= FeatureLevel::THIN_SNAPSHOTS)
-            .then(|| volume.history.provisioning.unwrap_or_else(default))
-    }
-
-    /// Returns the [`Volume::identity`] of a record, or `id` if it is unknown.
-    pub fn identity_of(&self, id: VolumeId) -> VolumeId {
-        self.known_record(id).map_or(id, |volume| volume.identity(id))
-    }
-
-    /// Looks up a hidden record by its [`Volume::display_name`].
+    /// Looks up a hidden volume by its [`Volume::display_name`].
     pub fn find_hidden(&self, name: &str) -> Option<VolumeId> {
-        let mut hidden = self.known_records().filter(|(_, volume)| volume.is_hidden());
+        let mut hidden = self.known_volumes().filter(|(_, volume)| volume.is_hidden());
         hidden.find(|(id, volume)| volume.display_name(*id) == name).map(|(id, _)| id)
     }
 

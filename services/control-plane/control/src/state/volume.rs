@@ -21,7 +21,7 @@ pub const SEGMENTS_MAX: u64 = 16_384;
 /// The wildcard that allows any host to connect.
 pub const ANY_HOST: &str = "*";
 
-/// Returns a volume's subsystem NQN, which is the same on every node. Pass its [`Volume::identity`].
+/// Returns a volume's subsystem NQN, which is the same on every node.
 pub fn subsystem(volume: VolumeId) -> String {
     format!("nqn.2026-01.io.ashlar:volume.{volume}")
 }

@@ -67,7 +67,7 @@ impl TargetSecrets {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SeriesKey {
-    /// The identity of the volume, which may no longer exist.
+    /// The volume, which may no longer exist.
     pub volume: VolumeId,
     /// The name of the target.
     pub target: String,
@@ -277,7 +277,7 @@ impl Backups {
         self.of(series.id).chain(series.pending.iter().map(|pending| (pending.number, &pending.backup)))
     }
 
-    /// Returns the series of the volume with an identity.
+    /// Returns the series of a volume.
     pub fn series_of(&self, volume: VolumeId) -> impl Iterator<Item = (&SeriesKey, &Series)> {
         let first = SeriesKey { volume, target: String::new() };
         self.series.range(first..).take_while(move |(key, _)| key.volume == volume)
@@ -318,17 +318,12 @@ impl Backups {
 }
 
 impl State {
-    /// Returns the record that hosts use for the volume with an identity, even if it awaits adoption.
-    pub fn current_record(&self, identity: VolumeId) -> Option<VolumeId> {
-        self.find_volume(&identity.to_string())
-    }
-
     /// Returns whether a pending backup or a standby needs a snapshot.
     pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
         let standby =
             self.volumes.get(&snapshot.volume).and_then(|volume| volume.history.restore()?.reached.as_ref());
         standby.is_some_and(|(_, kept)| *kept == snapshot.snapshot)
-            || self.backups.series_of(self.identity_of(snapshot.volume)).any(|(_, series)| {
+            || self.backups.series_of(snapshot.volume).any(|(_, series)| {
                 series.pending.iter().any(|PendingBackup { backup, .. }| {
                     backup.snapshot == snapshot
                         || backup.upload.as_ref().is_some_and(|it| it.base == Some(snapshot))
@@ -338,9 +333,8 @@ impl State {
 
     /// Returns whether the next backup of a volume would be relative to a snapshot.
     pub(crate) fn is_backup_base(&self, snapshot: SnapshotRef) -> bool {
-        let identity = self.identity_of(snapshot.volume);
-        let mut series = self.backups.series_of(identity);
+        let mut series = self.backups.series_of(snapshot.volume);
         series.any(|(_, series)| series.parent.as_ref().is_some_and(|parent| parent.snapshot == snapshot))
-            && self.current_record(identity).is_some()
+            && self.visible_volume(snapshot.volume).is_some()
     }
 }

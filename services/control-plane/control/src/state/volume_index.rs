@@ -40,8 +40,6 @@ impl<'a> SnapshotKey<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum VolumeKey<'a> {
     Name(&'a str),
-    /// See [`Volume::identity`].
-    Identity(VolumeId),
     Clone,
     /// A segment inherits from this volume.
     Ancestor(VolumeId),
@@ -53,26 +51,20 @@ impl VolumeKey<'_> {
     fn hash(self) -> u32 {
         let (kind, bytes): (u32, &[u8]) = match &self {
             Self::Name(name) => (0, name.as_bytes()),
-            Self::Identity(id) => (1, id.0.as_bytes()),
-            Self::Clone => (2, &[]),
-            Self::Ancestor(id) => (3, id.0.as_bytes()),
-            Self::Replica(id) => (4, id.0.as_bytes()),
-            Self::Snapshot(SnapshotKey::Id(id)) => (5, id.0.as_bytes()),
-            Self::Snapshot(SnapshotKey::Name(name)) => (6, name.as_bytes()),
-            Self::Snapshot(SnapshotKey::Temporary) => (7, &[]),
-            Self::Snapshot(SnapshotKey::Backup) => (8, &[]),
+            Self::Clone => (1, &[]),
+            Self::Ancestor(id) => (2, id.0.as_bytes()),
+            Self::Replica(id) => (3, id.0.as_bytes()),
+            Self::Snapshot(SnapshotKey::Id(id)) => (4, id.0.as_bytes()),
+            Self::Snapshot(SnapshotKey::Name(name)) => (5, name.as_bytes()),
+            Self::Snapshot(SnapshotKey::Temporary) => (6, &[]),
+            Self::Snapshot(SnapshotKey::Backup) => (7, &[]),
         };
         crc32c::crc32c_append(kind, bytes)
     }
 }
 
 /// Returns the keys of a volume, except those of the parts that are the same in `other`.
-fn keys<'a>(
-    id: VolumeId,
-    volume: &'a Volume,
-    other: Option<&'a Volume>,
-) -> impl Iterator<Item = VolumeKey<'a>> {
-    let own = [VolumeKey::Name(&volume.name), VolumeKey::Identity(volume.identity(id))];
+fn keys<'a>(volume: &'a Volume, other: Option<&'a Volume>) -> impl Iterator<Item = VolumeKey<'a>> {
     let snapshots = Some(&volume.history.snapshots)
         .filter(|own| other.is_none_or(|other| !Arc::ptr_eq(own, &other.history.snapshots)));
     let snapshots = snapshots.into_iter().flat_map(|all| all.values()).flat_map(SnapshotKey::of);
@@ -84,7 +76,11 @@ fn keys<'a>(
         ancestors.chain(segment.replicas.keys().copied().map(VolumeKey::Replica))
     });
     let clone = volume.history.origin.is_some().then_some(VolumeKey::Clone);
-    own.into_iter().chain(clone).chain(segments).chain(snapshots.map(VolumeKey::Snapshot))
+    [VolumeKey::Name(&volume.name)]
+        .into_iter()
+        .chain(clone)
+        .chain(segments)
+        .chain(snapshots.map(VolumeKey::Snapshot))
 }
 
 /// Returns the old and the new record of each volume that differs.
@@ -138,7 +134,7 @@ impl State {
         for (id, [old, new]) in changes(volumes, &self.volumes) {
             let mut differences = BTreeMap::<u32, i32>::new();
             for (sign, volume, other) in [(-1, old, new), (1, new, old)] {
-                let keys = volume.into_iter().flat_map(|volume| keys(id, volume, other));
+                let keys = volume.into_iter().flat_map(|volume| keys(volume, other));
                 keys.for_each(|key| *differences.entry(key.hash()).or_default() += sign);
             }
             for (hash, difference) in differences.into_iter().filter(|(_, difference)| *difference != 0) {
@@ -167,7 +163,7 @@ impl State {
     }
 
     /// Like [`Self::volumes_with`], followed by all volumes that await adoption.
-    pub(crate) fn records_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
+    pub(crate) fn known_volumes_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
         &self,
         keys: K,
     ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {

@@ -84,8 +84,7 @@ impl Permits {
 
 /// Returns the node of the primary of a volume, or of the hidden volume that has its snapshots.
 fn primary_node(state: &State, key: &SeriesKey) -> Option<Option<NodeId>> {
-    let (_, newest) = state.records_of(key.volume).max_by_key(|(_, volume)| volume.generation())?;
-    Some(newest.primary.map(|primary| primary.node))
+    Some(state.volumes.get(&key.volume)?.primary.map(|primary| primary.node))
 }
 
 fn live_objects(state: &State, series: &Series) -> LiveObjects {

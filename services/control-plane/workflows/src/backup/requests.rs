@@ -47,7 +47,7 @@ fn parse_token(token: &str) -> Option<Link> {
 /// Fails if a volume of this cluster is restoring a backup of a series for which `is_affected` returns true.
 fn check_unused(state: &State, series: Uuid, is_affected: impl Fn(&Restore) -> bool) -> Result<(), Status> {
     let needs = |restore: &Restore| restore.series.0 == series && is_affected(restore);
-    let Some((_, volume)) = state.known_records().find(|(_, it)| it.history.restore().is_some_and(needs))
+    let Some((_, volume)) = state.known_volumes().find(|(_, it)| it.history.restore().is_some_and(needs))
     else {
         return Ok(());
     };
@@ -60,13 +60,13 @@ impl<C: DataClient> Workflows<'_, C> {
     pub(super) async fn take_backup_snapshot(
         &self,
         target: &str,
-        identities: &BTreeSet<VolumeId>,
+        volumes: &BTreeSet<VolumeId>,
     ) -> Result<Vec<SnapshotRef>, Status> {
         let name = format!("{BACKUP_PREFIX}{target}:{:08x}", self.0.new_id().as_fields().0);
-        let state = self.take_snapshot(&name, identities).await?;
+        let state = self.take_snapshot(&name, volumes).await?;
         let entries = Selector::group(&name).all(&state).into_iter();
         Ok(entries
-            .filter(|entry| identities.contains(&entry.identity()))
+            .filter(|entry| volumes.contains(&entry.volume_id))
             .map(|entry| entry.reference())
             .collect())
     }
@@ -101,12 +101,12 @@ impl<C: DataClient> Workflows<'_, C> {
             (snapshot, true) => Selector::parse(snapshot)?.members(&state)?,
             _ => return Err(Reason::InvalidField.status("specify either volumes or a snapshot")),
         };
-        let identities = match entries.is_empty() {
+        let volumes = match entries.is_empty() {
             true => resolve_group(&state, &request.volumes)?,
-            false => entries.iter().map(Entry::identity).collect(),
+            false => entries.iter().map(|entry| entry.volume_id).collect(),
         };
         let find = |state: &State| {
-            let series = identities.iter().flat_map(|volume| state.backups.series_of(*volume));
+            let series = volumes.iter().flat_map(|volume| state.backups.series_of(*volume));
             let all = series
                 .filter(|(key, _)| key.target == target)
                 .flat_map(|(key, it)| own_backups(state, key, it));
@@ -116,7 +116,7 @@ impl<C: DataClient> Workflows<'_, C> {
             )
         };
         match find(&state) {
-            backups if backups.len() == identities.len() => {
+            backups if backups.len() == volumes.len() => {
                 return Ok(CreateBackupResponse { backups, already_existed: true });
             }
             backups if !backups.is_empty() => {
@@ -126,13 +126,13 @@ impl<C: DataClient> Workflows<'_, C> {
             _ => {}
         }
         // The control plane would refuse only the backup, after the snapshot has been taken.
-        for (_, volume) in identities.iter().flat_map(|identity| state.records_of(*identity)) {
+        for volume in volumes.iter().filter_map(|id| state.volumes.get(id)) {
             let checked = volume.check_complete().and(state.check_backup_encryption(volume, &target));
             checked.map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
         let snapshots = match entries.is_empty() {
-            true => self.take_backup_snapshot(&target, &identities).await?,
+            true => self.take_backup_snapshot(&target, &volumes).await?,
             false => entries.iter().map(Entry::reference).collect(),
         };
         self.start_backups((&target, name), snapshots, None).await?;
@@ -304,7 +304,7 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<(), Status> {
         check_name(&name)?;
         let state = self.0.read().await?;
-        let volume = state.identity_of(resolve_in(&state, resource_id("volumes", volume)?)?);
+        let volume = resolve_in(&state, resource_id("volumes", volume)?)?;
         let key = SeriesKey { volume, target: select_writable(&state, target)? };
         self.change_backups(BackupChange::SetSchedule {
             key,

@@ -42,7 +42,7 @@ struct Attempt<'a, B> {
 
 /// Returns the size of a snapshot, unless it has been deleted.
 fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
-    Some(state.known_record(snapshot.volume)?.history.find(snapshot.snapshot)?.1.bytes)
+    Some(state.known_volume(snapshot.volume)?.history.find(snapshot.snapshot)?.1.bytes)
 }
 
 /// Groups batches into the contents of chunks, and adds the part of the volume that each covers.

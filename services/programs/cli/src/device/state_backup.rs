@@ -155,7 +155,7 @@ impl Backups {
             Some((Layer(*layer), snapshot.bytes))
         };
         let wanted = Uuid::parse_str(selection.volume).ok();
-        // A deleted or reverted volume stays hidden while it has snapshots (CONTROL C35).
+        // A deleted volume stays hidden while it has snapshots (CONTROL C35).
         let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
             let has_name = volume.name == selection.volume;
             match selection.snapshot {

@@ -158,7 +158,7 @@ pub(super) fn revert(args: &RevertArgs) -> Outcome {
     output::print_updated(&volume, &summary)
 }
 
-/// Returns a line about the source of a clone or a reverted volume.
+/// Returns a line about the source of a clone, or a revert in progress.
 pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
     if !volume.reverting_to.is_empty() {
         return Some(format!(
@@ -172,11 +172,7 @@ pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
         (volume, "") => format!("an earlier state of {volume}"),
         (volume, snapshot) => format!("{volume}@{snapshot}"),
     };
-    let relation = match volume.read_only {
-        true => "read-only clone of",
-        false if origin.volume_uid == volume.uid => "reverted to",
-        false => "clone of",
-    };
+    let relation = if volume.read_only { "read-only clone of" } else { "clone of" };
     let dependency = match origin.dependent {
         true if origin.flattening => "being flattened",
         true => "shares its data",

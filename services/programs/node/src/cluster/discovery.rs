@@ -73,8 +73,6 @@ impl DiscoveryView {
             |state: &State| state.pools.iter().map(|(id, pool)| (*id, pool.node)).collect::<Vec<_>>();
         let is_reusable = |published: &&DiscoveryView| {
             published.local == local
-                // Until they are adopted, the records from before and after a revert can both claim an NQN.
-                && published.state.adoptions.is_empty()
                 && published.state.nodes == state.nodes
                 && owners(&published.state) == owners(&state)
         };
@@ -82,7 +80,6 @@ impl DiscoveryView {
             Some(published) => (state.changed_volumes(&published.state), published.remote.clone()),
             None => (state.volumes.keys().chain(state.adoptions.keys()).copied().collect(), OrdMap::new()),
         };
-        // A revert passes the NQN from one record to another, so all removals precede the insertions.
         for (nqn, _) in changed.iter().filter_map(|id| visible_volume(&before?.state, *id)) {
             remote.remove(&nqn);
         }
@@ -97,11 +94,9 @@ impl DiscoveryView {
     }
 }
 
-/// Returns a record and its NQN, unless it is hidden (CONTROL C35). It may be awaiting adoption.
+/// Returns a volume and its NQN, unless it is hidden (CONTROL C35). It may be awaiting adoption.
 fn visible_volume(state: &State, id: VolumeId) -> Option<(Nqn, &Volume)> {
-    let pending = || state.adoptions.get(&id).map(|adoption| &adoption.newest.volume);
-    let volume = state.volumes.get(&id).or_else(pending).filter(|volume| !volume.is_hidden())?;
-    Some((Nqn::parse(&subsystem(volume.identity(id))).ok()?, volume))
+    Some((Nqn::parse(&subsystem(id)).ok()?, state.visible_volume(id)?))
 }
 
 /// Returns a volume's allowed hosts and its portals on nodes other than `local`.

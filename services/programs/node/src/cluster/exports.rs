@@ -1,8 +1,7 @@
 //! NVMe-oF exports of volumes.
 //!
 //! All nodes export a volume with the same NQN and namespace identity. The primary is the ANA optimized path
-//! (design §9, NVME N12). Both identifiers derive from the volume's identity, which a revert passes on to a new record
-//! (CONTROL C36). All other IDs here are those of records.
+//! (design §9, NVME N12). Both identifiers derive from the volume's ID.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,15 +32,13 @@ pub(super) struct Exports {
     pub(super) target: Target<VolumeOpener>,
     pub(super) reservations: ReservationClient,
     pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, VolumeOpener, Export)>>,
-    /// The key in `exported` of each record.
-    pub(super) nqns: RefCell<BTreeMap<VolumeId, Nqn>>,
     /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
     pub(super) connected: RefCell<(Option<u64>, ConnectedHosts)>,
 }
 
-fn nqn(identity: VolumeId) -> Result<Nqn, ChangeError> {
+fn nqn(id: VolumeId) -> Result<Nqn, ChangeError> {
     // Cannot fail: the generated NQN contains only valid characters.
-    Nqn::parse(&subsystem(identity)).map_err(|_| ChangeError::Stopped)
+    Nqn::parse(&subsystem(id)).map_err(|_| ChangeError::Stopped)
 }
 
 fn ana_state(export: &Export) -> AnaState {
@@ -57,16 +54,13 @@ fn lba(size: BlockSize) -> LbaSize {
 
 impl Exports {
     fn exported_nqn(&self, id: VolumeId) -> Option<Nqn> {
-        self.nqns.borrow().get(&id).cloned()
+        nqn(id).ok().filter(|nqn| self.exported.borrow().contains_key(nqn))
     }
 
     pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
-        let nqn = nqn(export.identity)?;
+        let nqn = nqn(id)?;
         let current = self.exported.borrow().get(&nqn).cloned();
-        let Some((owner, opener, current)) = current else { return self.create(id, nqn, export).await };
-        if owner != id {
-            return Err(ChangeError::SubsystemExists(nqn));
-        }
+        let Some((_, opener, current)) = current else { return self.create(id, nqn, export).await };
         if current.admission != export.admission || current.read_only_hosts != export.read_only_hosts {
             let (hosts, security) = volume_access(export);
             self.target.set_access(&nqn, hosts, security).await?;
@@ -93,7 +87,7 @@ impl Exports {
         let model = MODEL.to_owned();
         let (hosts, security) = volume_access(export);
         self.target.add_subsystem(NewSubsystem { nqn: nqn.clone(), serial, model, hosts, security }).await?;
-        let uuid = export.identity.0;
+        let uuid = id.0;
         let nguid = identity::nguid(uuid);
         let lba = lba(export.block_size);
         let ana_state = ana_state(export);
@@ -107,7 +101,6 @@ impl Exports {
             self.target.remove_subsystem(&nqn).await?;
             return Err(error);
         }
-        self.nqns.borrow_mut().insert(id, nqn.clone());
         self.exported.borrow_mut().insert(nqn, (id, opener, export.clone()));
         // A host may have connected before the subsystem was listed here.
         self.connected.borrow_mut().0 = None;
@@ -118,7 +111,6 @@ impl Exports {
         if let Some(nqn) = self.exported_nqn(id) {
             self.target.remove_subsystem(&nqn).await?;
             self.exported.borrow_mut().remove(&nqn);
-            self.nqns.borrow_mut().remove(&id);
         }
         Ok(())
     }

@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `environment` | the agent's access to the control plane, peers and the target |
 //! | `status` | cluster-wide summary for metrics |
-//! | `volume_labels` | the IDs under which volume records appear in metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
 //! | `identity` | serial numbers and NGUIDs of volumes |
@@ -18,7 +17,6 @@ mod identity;
 mod keyring;
 mod security;
 pub mod status;
-pub(crate) mod volume_labels;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -229,7 +227,6 @@ impl Cluster {
             target: target.clone(),
             reservations,
             exported: Default::default(),
-            nqns: Default::default(),
             connected: Default::default(),
         };
         let state_directory = config.state_directory.clone();

@@ -11,8 +11,6 @@ use ashlar_control::state::{
 use ashlar_proto::volume_claim;
 use uuid::Uuid;
 
-use super::volume_labels::label;
-
 /// Summary of the cluster as seen by this node. Volumes are keyed by their metric label.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterStatus {
@@ -42,7 +40,7 @@ pub struct ClusterStatus {
     pub credentials: BTreeMap<String, u64>,
 }
 
-/// The snapshots of one volume, including those from before its reverts.
+/// The snapshots of one volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct SnapshotSummary {
     /// Number of ready snapshots.
@@ -84,12 +82,12 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
     let mut hidden_volumes = BTreeMap::new();
     for (id, volume) in adoptions.chain(&state.volumes) {
         let healths = if volume.is_hidden() { &mut hidden_volumes } else { &mut volumes };
-        healths.insert(label(*id, volume), VolumeHealth::from_conditions(&conditions(*id)));
+        healths.insert(id.to_string(), VolumeHealth::from_conditions(&conditions(*id)));
     }
     let claims = state.volumes.iter().filter_map(|(id, volume)| {
         volume.primary.filter(|primary| primary.node == local && !volume.is_hidden())?;
         let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
-        Some((label(*id, volume), claim))
+        Some((id.to_string(), claim))
     });
     let new = || state.events.iter().rev().take_while(|(number, _)| **number > after);
     let failovers = new().filter(|(_, event)| {
@@ -119,36 +117,34 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
     }
 }
 
-/// Sums the snapshots over the records of each volume. The primary of the newest record reports them.
+/// Summarizes the snapshots of each volume whose primary is on this node.
 fn snapshots(state: &State, local: NodeId) -> BTreeMap<String, SnapshotSummary> {
-    let mut by_identity = BTreeMap::<VolumeId, Vec<(VolumeId, &Volume)>>::new();
-    for (id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.history.is_plain()) {
-        by_identity.entry(volume.identity(*id)).or_default().push((*id, volume));
-    }
-    let summaries = by_identity.values().filter_map(|records| {
-        let (id, newest) = records.iter().max_by_key(|(_, volume)| volume.generation())?;
-        newest.primary.filter(|primary| primary.node == local)?;
-        let all = records.iter().flat_map(|(_, volume)| volume.history.snapshots.values());
-        all.clone().next()?;
-        let ready = all.filter(|snapshot| snapshot.state == SnapshotState::Ready);
-        let segments = records.iter().flat_map(|(_, volume)| &volume.segments);
+    let mut summaries = BTreeMap::new();
+    for (id, volume) in &state.volumes {
+        if volume.history.snapshots.is_empty() || volume.primary.is_none_or(|primary| primary.node != local) {
+            continue;
+        }
+        let ready =
+            volume.history.snapshots.values().filter(|snapshot| snapshot.state == SnapshotState::Ready);
+        let held = volume.segments.iter().map(|segment| segment.history.usage.held_bytes);
         let summary = SnapshotSummary {
             count: ready.clone().count() as u64,
-            held_bytes: segments.map(|segment| segment.history.usage.held_bytes).fold(0, u64::saturating_add),
+            held_bytes: held.fold(0, u64::saturating_add),
             newest_s: ready.map(|snapshot| snapshot.created_ms / 1000).max().unwrap_or(0),
         };
-        Some((label(*id, newest), summary))
-    });
-    summaries.collect()
+        summaries.insert(id.to_string(), summary);
+    }
+    summaries
 }
 
 fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), u64> {
     let all = state.backups.series.iter().filter_map(|(key, series)| {
-        let id = state.current_record(key.volume)?;
-        let volume =
-            state.volumes.get(&id).filter(|it| it.primary.is_some_and(|primary| primary.node == local))?;
+        let volume = state.volumes.get(&key.volume)?;
+        if volume.is_hidden() || volume.primary?.node != local {
+            return None;
+        }
         let newest_ms = state.backups.of(series.id).map(|(_, backup)| backup.created_ms).max();
-        Some(((label(id, volume), key.target.clone()), newest_ms.unwrap_or(0) / 1000))
+        Some(((key.volume.to_string(), key.target.clone()), newest_ms.unwrap_or(0) / 1000))
     });
     all.collect()
 }
@@ -157,7 +153,7 @@ fn standbys(state: &State, local: NodeId) -> BTreeMap<String, u64> {
     let all = state.volumes.iter().filter_map(|(id, volume)| {
         let standby = volume.history.restore().filter(|restore| restore.poll_s.is_some())?;
         volume.primary.filter(|primary| primary.node == local)?;
-        Some((label(*id, volume), standby.reached.as_ref().map_or(0, |(backup, _)| backup.created_ms / 1000)))
+        Some((id.to_string(), standby.reached.as_ref().map_or(0, |(backup, _)| backup.created_ms / 1000)))
     });
     all.collect()
 }

@@ -167,7 +167,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         volumes: [(VOLUME.to_string(), VolumeHealth::Resyncing), ("other".to_owned(), VolumeHealth::Unknown)]
             .into(),
         claims: [(VOLUME.to_string(), ("shop".to_owned(), "data".to_owned()))].into(),
-        hidden_volumes: [(format!("{VOLUME}/0"), VolumeHealth::Unavailable)].into(),
+        hidden_volumes: [("hidden".to_owned(), VolumeHealth::Unavailable)].into(),
         snapshots: [(VOLUME.to_string(), SNAPSHOTS)].into(),
         backups: [((VOLUME.to_string(), "s3".to_owned()), 1_740_000_000)].into(),
         standbys: [(VOLUME.to_string(), 1_730_000_000)].into(),

@@ -97,9 +97,8 @@ pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
             _ => {}
         }
     }
-    let was_tried = |volume, to: Primary| {
-        tried.contains(&(state.identity_of(volume), state.volume_name(volume), state.node_name(to.node)))
-    };
+    let was_tried =
+        |volume, to: Primary| tried.contains(&(volume, state.volume_name(volume), state.node_name(to.node)));
     let switchovers = plan_moves(view, &nodes, load, was_tried).count();
     let passes = u32::try_from(switchovers.div_ceil(SWITCHOVERS_MAX)).unwrap_or(u32::MAX);
     let remaining = match state.rebalance.is_paused {

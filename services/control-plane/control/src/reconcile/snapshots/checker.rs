@@ -40,8 +40,7 @@ pub(super) fn check_retention(before: &State, after: &State) -> Result<(), Strin
     for (&id, volume) in &before.volumes {
         for (name, schedule) in &volume.history.schedules {
             let ready = |state: &State| {
-                let all =
-                    state.records_of(volume.identity(id)).flat_map(|(_, record)| record.history.listed());
+                let all = state.volumes.get(&id).into_iter().flat_map(|volume| volume.history.listed());
                 let own = all.filter(|(_, item)| item.schedule.as_ref() == Some(name));
                 own.filter(|(_, item)| item.state == SnapshotState::Ready).count()
             };
@@ -60,10 +59,11 @@ impl Checker {
         self.record_data(before, command);
         self.check_snapshots(after)?;
         self.check_data(after)?;
-        if let Command::ChangeSnapshots { change: SnapshotChange::Revert { volume, .. } } = command
-            && !(before.volumes[volume].hosts.is_empty() && before.volumes[volume].revoking_hosts.is_empty())
-        {
-            return Err(format!("volume {volume} was reverted while a host could use it (C36)"));
+        if let Command::ChangeSnapshots { change: SnapshotChange::RevertInPlace { source } } = command {
+            let volume = &before.volumes[&source.volume];
+            if !volume.hosts.is_empty() || !volume.revoking_hosts.is_empty() {
+                return Err(format!("volume {} was reverted while a host could use it (C36)", source.volume));
+            }
         }
         let is_request =
             matches!(command, Command::ChangeSnapshots { change: SnapshotChange::Create { .. } });

@@ -16,7 +16,7 @@ use crate::reconcile::runner::Reconciler;
 use crate::state::{
     Access, ClusterChange, ControlMember, CopyStage, Revision, SnapshotRef, SnapshotUsage, VolumeRecord,
 };
-use crate::{ClusterView, Command, Entry, FeatureLevel, Outcome, Rejection, State, apply};
+use crate::{ClusterView, Command, Entry, Outcome, Rejection, State, apply};
 
 /// What a primary reports for each segment that has shards, while the volume has snapshots.
 pub(super) const HELD_BYTES: u64 = 8 << 20;
@@ -26,6 +26,8 @@ pub(super) struct Model {
     pub(super) state: State,
     pub(super) live_nodes: BTreeSet<NodeId>,
     pub(super) elapsed: Duration,
+    /// The setting of new volumes and clones.
+    pub(super) has_thick_snapshots: bool,
     /// The segments without shards.
     pub(super) unwritten: BTreeSet<SegmentId>,
     /// The first violation of a rule.
@@ -46,17 +48,18 @@ impl Drop for Model {
 }
 
 impl Model {
-    /// Takes the capacity of each pool, in segments. The feature level is the last before thin snapshots.
+    /// Takes the capacity of each pool, in segments. New volumes have thick snapshots.
     pub(super) fn new(capacities: &[u64]) -> Self {
         let (live_nodes, elapsed, unwritten, violation, blocked, checker, balancer, snapshots) =
             Default::default();
-        let state = State { feature_level: FeatureLevel::HARDENING, ..State::new(id(0)) };
+        let state = State::new(id(0));
         let ids = IdGenerator::new(1);
         let rebuild = Rebuild::new(Some(Duration::from_secs(30)));
         let mut model = Self {
             state,
             live_nodes,
             elapsed,
+            has_thick_snapshots: true,
             unwritten,
             violation,
             blocked,
@@ -70,9 +73,11 @@ impl Model {
         model
     }
 
-    /// Raises the feature level to the newest.
-    pub(super) fn upgrade(&mut self) {
-        self.apply(Command::SetFeatureLevel { level: FeatureLevel::NEWEST }).expect("raise feature level");
+    /// Like [`Self::new`], but new volumes have thin snapshots.
+    pub(super) fn thin(capacities: &[u64]) -> Self {
+        let mut model = Self::new(capacities);
+        model.has_thick_snapshots = false;
+        model
     }
 
     /// Resizes a node's pool, or adds the node.
@@ -125,8 +130,12 @@ impl Model {
 
     pub(super) fn create(&mut self, segments: u64, replica_count: u32) -> Result<VolumeId, PlanError> {
         let volume = VolumeId(self.ids.generate());
-        let spec =
-            NewVolume { name: volume.to_string(), replica_count, ..new_volume(0, segments * SEGMENT_BYTES) };
+        let spec = NewVolume {
+            name: volume.to_string(),
+            replica_count,
+            has_thick_snapshots: self.has_thick_snapshots,
+            ..new_volume(0, segments * SEGMENT_BYTES)
+        };
         self.execute(&Request::CreateVolume { volume, spec }).map(|()| volume)
     }
 
@@ -149,15 +158,15 @@ impl Model {
             io_limits: Default::default(),
             hosts: BTreeSet::new(),
             required_security: BTreeSet::new(),
-            has_thick_snapshots: false,
+            has_thick_snapshots: self.has_thick_snapshots,
         };
         edit(&mut spec);
         self.execute(&Request::CloneSnapshot { volume, spec }).map(|()| volume)
     }
 
-    pub(super) fn revert(&mut self, volume: VolumeId, source: SnapshotRef) -> Result<VolumeId, PlanError> {
-        let replacement = VolumeId(self.ids.generate());
-        self.execute(&Request::RevertVolume { volume, replacement, source }).map(|()| replacement)
+    /// Starts a revert, which [`Self::serve`] carries out.
+    pub(super) fn revert(&mut self, source: SnapshotRef) -> Result<(), Rejection> {
+        self.change(SnapshotChange::RevertInPlace { source })
     }
 
     /// Requests a snapshot, which is named after its ID.
@@ -243,6 +252,10 @@ impl Model {
             }
         }
         self.seal(id);
+        if let Some(revert) = volume.history.reverting {
+            self.change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
+                .expect("advance revert");
+        }
         let history = &self.state.volumes[&id].history;
         let segments = self.usage(id);
         let is_due = history.revision != history.reported_revision && history.cut.is_none();

@@ -91,11 +91,9 @@ impl Run {
                 });
                 clone.ok().map(|clone| self.add(clone))
             }
-            8 if has_room => {
+            8 => {
                 let source = self.snapshot()?;
-                let identity = self.model.state.volumes[&source.volume].identity(source.volume);
-                let current = self.model.state.find_volume(&identity.to_string())?;
-                self.model.revert(current, source).ok().map(|volume| self.add(volume))
+                self.model.revert(source).ok()
             }
             9 => self.model.change(SnapshotChange::Flatten { volume }).ok(),
             10 | 11 => self.delete(),
@@ -115,12 +113,10 @@ impl Run {
             15 => self.set_schedule(volume, Some(SchedulePolicy { interval_s: 60, keep: 1 + count % 2 })),
             16 => self.advance_host(volume),
             17 => {
-                self.model.upgrade();
                 let provisioning = if segments == 1 { Provisioning::Thin } else { Provisioning::Thick };
                 self.model.change(SnapshotChange::SetProvisioning { volume, provisioning }).ok()
             }
             18 | 19 if has_room => {
-                self.model.upgrade();
                 let source = self.snapshot()?;
                 let mut ids = IdGenerator::new(self.rng.next_u64());
                 let layout =
@@ -225,10 +221,6 @@ impl Run {
             assert!(!last.volumes.contains_key(&volume), "only deleted volumes cannot be adopted");
             self.model.apply(Command::DeleteVolume { volume }).expect("delete volume");
         }
-        // The operator repeats an upgrade that the backup predates.
-        if self.model.state.feature_level < last.feature_level {
-            self.model.upgrade();
-        }
         self.model.state.take_changes().expect("serialize rows");
         let rows = self.model.state.rows().expect("serialize rows");
         self.rows = rows.into_iter().map(|row| (row.key.clone(), row)).collect();
@@ -278,6 +270,7 @@ impl Run {
                 || empty.iter().any(|node| volume.pools().contains(&PoolId(node.0)))
                 || volume.history.cut.is_some()
                 || volume.history.flatten.is_some()
+                || volume.history.reverting.is_some()
         });
         match unsettled {
             None if has_settled => Ok(()),
@@ -337,6 +330,7 @@ fn variable<T: FromStr<Err: Debug>>(name: &str) -> Option<T> {
 
 fn start(seed: u64) -> Run {
     let mut model = Model::new(&[[8, 16, 60][seed as usize % 3]; NODES as usize]);
+    model.has_thick_snapshots = seed % 4 < 2;
     model.state.bugs = variable("ASHLAR_BUGS").unwrap_or(Bugs::NONE);
     let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let backup = model.state.clone();
@@ -356,7 +350,7 @@ fn random_operations_keep_the_rules_and_converge() {
             seen.extend((depth > 1).then_some("nested"));
             seen.extend(volume.history.snapshot_copy.as_ref().map(|_| "copied"));
             seen.extend(volume.is_hidden().then_some("hidden"));
-            seen.extend(volume.history.revert.map(|_| "reverted"));
+            seen.extend(volume.history.reverting.map(|_| "reverting"));
             seen.extend(volume.history.origin.filter(|_| depth == 0).map(|_| "flattened"));
         }
         let result = run.wind_down();

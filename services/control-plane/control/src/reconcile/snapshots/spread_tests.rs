@@ -13,10 +13,9 @@ use crate::reconcile::runner::Reconciler;
 use crate::scheduler::pending_segments;
 use crate::state::{Access, PathPolicy, SnapshotRef};
 
-/// Returns an upgraded cluster with a snapshot of a volume with one segment and two replicas, in the first pools.
+/// Returns a cluster with a snapshot of a volume with one segment and two replicas, in the first pools.
 fn cluster(capacities: &[u64]) -> (Model, SnapshotRef) {
-    let mut model = Model::new(capacities);
-    model.upgrade();
+    let mut model = Model::thin(capacities);
     let image = model.create(1, 2).expect("create volume");
     let source = model.snapshot(image);
     (model, source)

@@ -12,9 +12,9 @@ use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::state::{
-    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Impairment, NODE_CELLS_MAX,
-    PathPolicy, PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef,
-    SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
+    ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Impairment, PathPolicy,
+    PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage,
+    TEMPORARY_PREFIX, VolumeRecord,
 };
 use crate::{Entry, apply};
 
@@ -108,14 +108,11 @@ fn creation_is_idempotent_by_name() {
         model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })
     };
     assert_eq!((again(&mut model, volume), states(&model, volume).len()), (Ok(()), 1));
-    assert!(matches!(again(&mut model, other), Err(Rejection::AlreadyExists(_))));
-    let reverted = model.revert(volume, source).expect("revert volume");
-    assert_eq!((again(&mut model, reverted), states(&model, reverted).len()), (Ok(()), 0));
-    model.upgrade();
+    model.fail_over();
     assert_eq!((again(&mut model, other), states(&model, other).len()), (Ok(()), 1));
     let snapshot = SnapshotId(id(10));
     let name = source.snapshot.to_string();
-    let volumes = [reverted, other].into();
+    let volumes = [volume, other].into();
     let group = model.change(SnapshotChange::Create { snapshot, name, volumes, schedule: None });
     assert!(matches!(group, Err(Rejection::AlreadyExists(_))), "two snapshots do not make a group");
 }
@@ -136,8 +133,6 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     };
     assert!(matches!(model.change(report(revision - 1, 0, 0)), Err(Rejection::StaleEpoch { .. })));
     assert!(matches!(model.change(report(revision, u64::MAX, 0)), Err(Rejection::Invalid(_))));
-    model.change(report(revision, 0, NODE_CELLS_MAX)).expect("report usage");
-    assert!(matches!(refusal(model.request(&[volume])), SnapshotError::IndexFull { .. }));
     model.change(report(revision, SEGMENT_BYTES, 0)).expect("report usage");
     let text = refusal(model.request(&[volume])).to_string();
     assert!(
@@ -177,8 +172,13 @@ fn limits_are_enforced() {
 /// Creates a volume with one replica, and 32 shards per segment of 1 GiB.
 fn create_sharded(model: &mut Model, number: u128, bytes: u64) -> VolumeId {
     let volume = VolumeId(id(number));
-    let spec =
-        NewVolume { segment_bytes: 1 << 30, shards: 32, replica_count: 1, ..new_volume(number, bytes) };
+    let spec = NewVolume {
+        segment_bytes: 1 << 30,
+        shards: 32,
+        replica_count: 1,
+        has_thick_snapshots: true,
+        ..new_volume(number, bytes)
+    };
     model.execute(&Request::CreateVolume { volume, spec }).expect("create volume");
     volume
 }
@@ -210,7 +210,6 @@ fn families_must_fit_the_devices_of_their_pool() {
     model.snapshot(unrelated);
     for error in [
         refusal(model.clone_snapshot(source, |_| {})),
-        refusal(model.revert(root, source)),
         refusal(model.request(&[root])),
         refusal(model.request(&[clone])),
     ] {
@@ -242,9 +241,10 @@ fn capacity_of_a_pool_limits_the_shards_of_its_clones() {
         assert_eq!(found.iter().any(|condition| condition.kind == Kind::CloneCountHigh), count >= 13);
         attach(&mut model).expect("clone snapshot")
     });
-    for result in [attach(&mut model), model.revert(root, source)] {
-        assert!(matches!(refusal(result), SnapshotError::TooManyClones { shards: 8704, max: 8192, .. }));
-    }
+    assert!(matches!(
+        refusal(attach(&mut model)),
+        SnapshotError::TooManyClones { shards: 8704, max: 8192, .. }
+    ));
     model.execute(&Request::DeleteVolume { volume: clones[0] }).expect("delete clone");
     attach(&mut model).expect("clone snapshot");
 }
@@ -335,37 +335,29 @@ fn flatten_releases_a_deleted_source() {
 }
 
 #[test]
-fn revert_keeps_identity_size_settings_and_snapshots() {
+fn revert_needs_a_detached_volume_and_keeps_its_size_and_snapshots() {
     let (mut model, volume) = cluster(&[20, 20, 20], 2);
     let older = model.snapshot(volume);
     let newer = model.snapshot(volume);
     update(&mut model, volume, |update| {
         update.bytes = Some(2 * SEGMENT_BYTES);
         update.hosts = Some(["h".to_owned()].into());
-        update.io_limits.iops = Some(5);
     })
     .expect("update volume");
     let host = "h".to_owned();
     for command in
         [Command::RevokeHost { volume, host: host.clone() }, Command::CompleteRevocation { volume, host }]
     {
-        assert!(matches!(refusal(model.revert(volume, older)), SnapshotError::Attached { .. }));
+        assert!(matches!(refusal(model.revert(older)), SnapshotError::Attached { .. }));
         model.apply(command).expect("revoke host");
     }
-    let other = model.create(2, 2).expect("create volume");
-    assert!(model.revert(other, older).is_err(), "the snapshot belongs to another volume");
-    let first = model.revert(volume, older).expect("revert volume");
-    let second = model.revert(first, newer).expect("revert to a newer snapshot");
-    let record = &model.state.volumes[&second];
-    assert_eq!(
-        (record.identity(second), record.bytes, record.io_limits.iops),
-        (volume, 2 * SEGMENT_BYTES, 5)
-    );
-    assert_eq!(model.state.find_volume(&volume.to_string()), Some(second));
-    assert!(!model.state.volumes.contains_key(&first), "it had no snapshots");
-    update(&mut model, second, |update| update.replica_count = Some(3)).expect("add replica");
-    assert!(model.settle());
-    assert_eq!([volume, second].map(|volume| model.pools(volume).len()), [3, 3]);
+    for source in [older, newer] {
+        model.revert(source).expect("start revert");
+        assert!(model.settle());
+        assert_eq!(model.state.volumes[&volume].history.reverting, None);
+    }
+    assert_eq!(model.state.volumes[&volume].bytes, 2 * SEGMENT_BYTES);
+    assert_eq!(states(&model, volume), [(0, SnapshotState::Ready), (1, SnapshotState::Ready)]);
 }
 
 #[test]
@@ -616,28 +608,28 @@ fn adoption_reconciles_records_of_different_ages() {
     let (mut model, root) = cluster(&[20, 20], 2);
     let backup = model.state.clone();
     let source = model.snapshot(root);
-    let before_revert = model.state.clone();
-    let reverted = model.revert(root, source).expect("revert volume");
+    let before_clone = model.state.clone();
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
     model.fail_over();
-    model.request(&[reverted]).expect("request snapshot");
+    model.request(&[clone]).expect("request snapshot");
     let last = model.state.clone();
-    model.restore(&backup, |id| if id == root { before_revert.clone() } else { last.clone() });
-    let record = &model.state.volumes[&reverted];
-    assert_eq!((&record.name, record.history.head), (&backup.volumes[&root].name, Layer(1)));
-    assert!(model.state.volumes[&root].is_hidden() && record.history.snapshots.is_empty());
+    model.restore(&backup, |id| if id == root { before_clone.clone() } else { last.clone() });
+    assert_eq!(model.state.volumes[&clone].history.head, Layer(1));
+    assert_eq!(states(&model, clone), [], "the pending snapshot is aborted");
+    assert_eq!(states(&model, root), [(0, SnapshotState::Ready)]);
 
     // The source may be gone as soon as the copy is on record, but not earlier.
     delete(&mut model, source);
-    model.change(SnapshotChange::Flatten { volume: reverted }).expect("start flatten");
+    model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
     let copying = model.state.clone();
-    model.serve(reverted);
+    model.serve(clone);
     let copied = model.state.clone();
-    model.serve(reverted);
+    model.serve(clone);
     let done = model.state.clone();
     for (records, is_adopted) in [(copied, true), (copying, false)] {
         model.state = done.clone();
         model.restore(&State { volumes: Default::default(), ..done.clone() }, |_| records.clone());
-        assert_eq!(model.state.volumes.contains_key(&reverted), is_adopted);
+        assert_eq!(model.state.volumes.contains_key(&clone), is_adopted);
     }
 }
 
@@ -719,11 +711,11 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
         BTreeSet::from_iter(model.state.snapshots().map(|(.., snapshot)| snapshot.created_ms / 1000))
     };
     assert_eq!(times(&mut model, 19), [0, 120, 180].into());
-    let reverted = model.revert(volume, manual).expect("revert volume");
+    model.revert(manual).expect("start revert");
     assert_eq!(times(&mut model, 6), [0, 180, 240].into());
     model.set_capacity(1, 2);
     assert_eq!(times(&mut model, 12), [0, 180, 240].into(), "nothing expires without a successor");
-    assert!(model.blocked[&reverted].starts_with("schedule often cannot take a snapshot: volume"));
+    assert!(model.blocked[&volume].starts_with("schedule often cannot take a snapshot: volume"));
     model.set_capacity(1, 20);
     assert_eq!((times(&mut model, 4), model.blocked.len()), ([0, 240, 390].into(), 0));
 }
@@ -744,10 +736,12 @@ fn leader_deletes_an_abandoned_temporary_snapshot() {
 }
 
 #[test]
-fn remedy_for_a_lost_hidden_record_does_not_name_the_current_volume() {
+fn remedy_for_a_lost_hidden_volume_does_not_name_its_namesake() {
     let (mut model, root) = cluster(&[20], 1);
     let source = model.snapshot(root);
-    model.revert(root, source).expect("revert volume");
+    let name = model.state.volumes[&root].name.clone();
+    model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
+    model.clone_snapshot(source, |spec| spec.name = name).expect("reuse the name");
     let mut state = model.state.clone();
     let volume = state.volumes[&root].clone();
     state.volumes.remove(&root);
@@ -756,7 +750,7 @@ fn remedy_for_a_lost_hidden_record_does_not_name_the_current_volume() {
         root,
         Adoption { newest, epoch: PrimaryEpoch::ZERO, fence: None, stored_replicas: BTreeMap::new() },
     );
-    let remedy = adoption_condition(&state, root).expect("record awaits adoption").remedy;
+    let remedy = adoption_condition(&state, root).expect("volume awaits adoption").remedy;
     let name = remedy.trim_end_matches('`').rsplit(' ').next().expect("remedy ends with a name");
     assert_eq!((state.find_volume(name), state.find_hidden(name)), (None, Some(root)));
 }

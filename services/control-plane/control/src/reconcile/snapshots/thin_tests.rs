@@ -1,4 +1,4 @@
-//! Tests of thin snapshots, automatic flattening and in-place reverts (CONTROL C47–C49).
+//! Tests of thin snapshots, automatic flattening and reverts (CONTROL C47–C49).
 
 use super::model::{HELD_BYTES, Model};
 use crate::apply::SnapshotError;
@@ -15,10 +15,9 @@ fn pool() -> PoolId {
     PoolId(id(1))
 }
 
-/// Returns an upgraded cluster with one pool and one volume. Sizes are in segments.
+/// Returns a cluster with one pool and one volume. Sizes are in segments.
 fn cluster(capacity: u64, size: u64) -> (Model, VolumeId) {
-    let mut model = Model::new(&[capacity]);
-    model.upgrade();
+    let mut model = Model::thin(&[capacity]);
     let volume = model.create(size, 1).expect("create volume");
     model.fail_over();
     (model, volume)
@@ -51,20 +50,6 @@ fn thin_snapshot_is_charged_for_what_it_holds_until_it_becomes_thick() {
     let thick = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
     model.change(thick).expect("reserve a rewrite");
     assert!(model.request(&[volume]).is_err(), "a thick snapshot needs the size once more");
-}
-
-#[test]
-fn snapshots_from_before_the_upgrade_stay_thick_across_a_revert() {
-    let mut model = Model::new(&[20]);
-    let [old, new] = [(); 2].map(|()| model.create(1, 1).expect("create volume"));
-    let source = model.snapshot(old);
-    model.upgrade();
-    let old = model.revert(old, source).expect("revert volume");
-    let provisioning = [old, new].map(|volume| {
-        model.snapshot(volume);
-        model.state.volumes[&volume].history.provisioning
-    });
-    assert_eq!(provisioning, [Some(Provisioning::Thick), Some(Provisioning::Thin)]);
 }
 
 #[test]
@@ -117,8 +102,7 @@ fn clone_is_flattened_once_it_is_the_last_reader_of_its_source() {
 #[test]
 fn clones_become_copies_on_other_nodes_only_when_their_pools_fill() {
     for (nodes, clones) in [(2, 15), (4, 26)] {
-        let mut model = Model::new(&vec![20; nodes]);
-        model.upgrade();
+        let mut model = Model::thin(&vec![20; nodes]);
         let image = model.create(1, 2).expect("create volume");
         let source = model.snapshot(image);
         for count in 1..=clones {
@@ -134,23 +118,12 @@ fn clones_become_copies_on_other_nodes_only_when_their_pools_fill() {
 }
 
 #[test]
-fn reverts_are_not_limited_by_depth_although_their_snapshots_are_kept() {
-    let (mut model, mut volume) = cluster(100, 1);
-    for _ in 0..40 {
-        let source = model.snapshot(volume);
-        volume = model.revert(volume, source).expect("revert volume");
-        (0..3).for_each(|_| model.step());
-    }
-    assert!(model.state.volumes.values().all(|volume| volume.depth() <= 8));
-}
-
-#[test]
-fn revert_in_place_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
+fn revert_needs_no_capacity_and_keeps_hosts_out_until_it_has_finished() {
     let (mut model, volume) = cluster(4, 3);
     let source = model.snapshot(volume);
     let before = provisioned(&model);
     let old_primary = model.proposer(volume).expect("primary");
-    model.change(SnapshotChange::RevertInPlace { source }).expect("start revert");
+    model.revert(source).expect("start revert");
     assert_eq!(provisioned(&model), before);
     model
         .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
