@@ -60,7 +60,7 @@ pub struct Reservations {
     ptpl: bool,
     registrants: BTreeMap<HostId, Key>,
     reservation: Option<Reservation>,
-    /// The hash of each registrant's NQN, unless it registered with an earlier version and has changed nothing since.
+    /// The hash of each registrant's NQN; see [`Self::bind`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     nqns: BTreeMap<HostId, Uuid>,
 }

@@ -219,9 +219,7 @@ impl<E: Environment> Dispatcher<E> {
                 .map(|(id, _)| *id)
                 .collect(),
         };
-        let is_upgraded =
-            previous.as_ref().is_some_and(|previous| previous.feature_level != state.feature_level);
-        if is_upgraded || self.availability != availability {
+        if self.availability != availability {
             self.availability = availability;
             self.volumes.wake_all();
         }

@@ -58,8 +58,6 @@ pub struct Export {
     pub read_only_hosts: BTreeSet<String>,
     /// Whether no host can write. Never changes.
     pub is_read_only: bool,
-    /// Whether the feature level allows reservations. Never reverts to false.
-    pub supports_reservations: bool,
     /// Whether this node is the ANA optimized path. Otherwise the path is inaccessible.
     pub is_primary: bool,
 }
@@ -69,8 +67,8 @@ pub struct Export {
 pub struct RemoteReplicas {
     /// The resolved address that was called.
     pub address: SocketAddr,
-    /// The node that responded. Version 0.3 does not report it.
-    pub node: Option<NodeId>,
+    /// The node that responded.
+    pub node: NodeId,
     /// The process instance that responded.
     pub instance: Instance,
     /// The node's available replicas.

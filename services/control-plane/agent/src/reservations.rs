@@ -16,10 +16,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::apply::Rejection;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{ReservationRecord, Revision, Volume};
-use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Effects, Issuer, Reservations};
@@ -140,9 +140,7 @@ impl<E: Environment> ReservationExecutor<E> {
                 Ok(outcome) => outcome,
                 Err(status) => return Ok(Err(status)),
             };
-            if versioned.state.feature_level >= FeatureLevel::HARDENING {
-                state.bind(&host);
-            }
+            state.bind(&host);
             let primary = self.node.as_primary();
             let primary_epoch = session.epoch;
             let record = before.next(state);

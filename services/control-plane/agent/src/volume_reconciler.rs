@@ -19,12 +19,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::command::EncryptionChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
 use ashlar_control::state::{Access, Volume};
-use ashlar_control::{Command, FeatureLevel};
-use ashlar_io::{Bug, PrimaryEpoch};
+use ashlar_io::PrimaryEpoch;
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
 use futures_util::future::join;
@@ -33,7 +33,7 @@ use crate::calls::agent_calls::AgentCalls;
 use crate::calls::history_store::HistoryStore;
 use crate::conversions::layout;
 use crate::encryption::unlock::Unlocker;
-use crate::environment::{ControlError, Environment, Export, ExportError};
+use crate::environment::{ControlError, Environment, Export};
 use crate::error::AgentError;
 use crate::monitors::isolation::IsolationMonitor;
 use crate::node::failures::{FailureLog, Task};
@@ -268,8 +268,8 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn unexport(&mut self) -> Result<(), AgentError> {
         self.export = None;
         if self.may_be_exported {
- self.node.env().unexport(self.id).await?;
- self.may_be_exported = false;
+            self.node.env().unexport(self.id).await?;
+            self.may_be_exported = false;
         }
         Ok(())
     }
@@ -282,8 +282,6 @@ impl<E: Environment> Reconciler<'_, E> {
         let state = self.parts.dispatched.get().ok_or(ControlError::NotInCluster)?;
         let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
         let read_only_hosts = volume.read_only_hosts.clone();
-        let supports_reservations = state.feature_level >= FeatureLevel::SECURITY
-            || self.export.as_ref().is_some_and(|export| export.supports_reservations);
         self.apply(Export {
             name: volume.name.to_string(),
             bytes,
@@ -291,7 +289,6 @@ impl<E: Environment> Reconciler<'_, E> {
             admission,
             read_only_hosts,
             is_read_only: volume.history.access == Access::ReadOnly,
-            supports_reservations,
             is_primary,
         })
         .await?;

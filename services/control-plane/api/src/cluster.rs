@@ -336,7 +336,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         lag_entries: followers.get(id).map(|follower| follower.lag_entries),
         unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),
         diverged: followers.get(id).is_some_and(|follower| follower.diverged),
-        ca_key_holder: state.ca().is_some_and(|(_, ca)| ca.key.is_some() || ca.holders.contains(&known.disk)),
+        ca_key_holder: state.ca().is_some_and(|(_, ca)| ca.holders.contains(&known.disk)),
         node: state.node_of_member(*id).map_or_else(String::new, |(_, node)| node.name.clone()),
     };
     let describe_problem = |id: &VolumeId| {
@@ -454,9 +454,7 @@ async fn run_to_completion<T: Send + 'static>(
 ) -> Result<T, Status> {
     ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| match error {
         ControlPlaneError::AlreadyInCluster(_) => Reason::AlreadyInCluster.status(error.to_string()),
-        ControlPlaneError::InvalidToken | ControlPlaneError::OldToken => {
-            Reason::InvalidField.status(error.to_string())
-        }
+        ControlPlaneError::InvalidToken => Reason::InvalidField.status(error.to_string()),
         ControlPlaneError::Unreachable { .. } => Reason::NotReady.status(error.to_string()),
         ControlPlaneError::Rejected { ref status, .. } => Reason::from_status(status)
             .map_or_else(|| Status::internal(error.to_string()), |reason| reason.status(error.to_string())),

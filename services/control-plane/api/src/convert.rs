@@ -56,7 +56,7 @@ pub(crate) fn call_status(error: &AgentError) -> Status {
     status
 }
 
-/// Converts the status of a failed call to another agent. An older version sends no cause.
+/// Converts the status of a failed call to another agent. It has no cause if the call did not reach the agent.
 pub fn call_error(status: &Status) -> CallError {
     let sent = status
         .metadata()
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn abort_cause_survives_a_call_between_agents() {
         assert_eq!(call_error(&call_status(&AgentError::NotPrimary)).cause, AbortCause::PrimaryChanged);
-        assert_eq!(call_error(&Reason::NotReady.status("old")).cause, AbortCause::Failed);
+        assert_eq!(call_error(&Reason::NotReady.status("stopping")).cause, AbortCause::Failed);
         assert_eq!(call_error(&Status::unavailable("refused")).cause, AbortCause::Unreachable);
     }
 }

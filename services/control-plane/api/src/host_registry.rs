@@ -1,8 +1,8 @@
 //! Registers and looks up the hosts that run a CSI node plugin.
 
+use ashlar_control::Command;
 use ashlar_control::apply::HOST_RENEWAL_MS;
 use ashlar_control::state::Registration;
-use ashlar_control::{Command, FeatureLevel};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, check_label};
 use ashlar_proto::reason::Reason;
@@ -28,16 +28,14 @@ impl Api {
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
         let key = name.clone();
-        let found = self.plane.read(move |state| {
-            (state.feature_level, matches!(state.registered_hosts.get(&key), Some(Registration::CsiNode(_))))
-        });
-        match found.await? {
-            (_, true) => Ok(()),
-            (level, false) if level < FeatureLevel::CSI_METADATA => Err(Reason::NotUpgraded
-                .status("hosts cannot register during an upgrade; run `ashlar cluster finalize-upgrade`")),
-            (_, false) => Err(Reason::NoSuchResource.status(format!(
-                "host {name} is not registered; check that the CSI node plugin runs there and can reach the cluster"
-            ))),
+        let is_registered = self
+            .plane
+            .read(move |state| matches!(state.registered_hosts.get(&key), Some(Registration::CsiNode(_))));
+        if is_registered.await? {
+            return Ok(());
         }
+        Err(Reason::NoSuchResource.status(format!(
+            "host {name} is not registered; check that the CSI node plugin runs there and can reach the cluster"
+        )))
     }
 }

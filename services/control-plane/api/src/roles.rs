@@ -27,7 +27,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("BackupService/VerifyBackup", &[Admin]),
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
-    // Below feature level 5, backups contain the CA key.
+    // A backup lists the NQNs of hosts, which are enough to gain access.
     ("ClusterService/BackupCluster", &[Admin]),
     ("ClusterService/CheckMembers", &[Admin, Viewer]),
     ("ClusterService/CreateJoinToken", &[Admin]),

@@ -193,7 +193,6 @@ impl ControlPlane {
     /// # Errors
     /// Fails if the node is not in a cluster or there is no leader.
     pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
-        self.check_feature_level(&command).await?;
         let request = (!command.is_idempotent()).then(|| Uuid::new_v4().to_string());
         let entry = Entry { now_ms: now_ms(), request, command };
         self.call_leader(false, |leader| {

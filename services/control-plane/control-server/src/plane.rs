@@ -10,7 +10,7 @@ use ashlar_control::FeatureLevel;
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::raft::{FatalError, Identity, Member, Storage, StorageFailure, bootstrap};
-use ashlar_control::state::{CaGeneration, CertificateAuthority, ControlMember, Secret};
+use ashlar_control::state::{CaGeneration, ControlMember};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -100,12 +100,6 @@ pub enum ControlPlaneError {
         "invalid join token: expected HOST:PORT/SECRET.FINGERPRINT, as printed by `ashlar cluster token` on a member"
     )]
     InvalidToken,
-    /// The token does not contain a CA fingerprint in the current format.
-    #[error(
-        "the join token is truncated or was issued by Ashlar 0.2 or earlier; create one with `ashlar \
-         cluster token` on a member that runs version 0.3 or later"
-    )]
-    OldToken,
     /// The directory has databases but no member record.
     #[error("{} contains databases but no member record; delete the directory first", .0.display())]
     OrphanedDatabases(PathBuf),
@@ -407,7 +401,7 @@ impl ControlPlane {
         };
         let unreachable =
             |reason: String| ControlPlaneError::Unreachable { address: address.to_owned(), reason };
-        let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::OldToken)?;
+        let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::InvalidToken)?;
         let channel =
             connect_to_join(address, fingerprint).await.map_err(|error| unreachable(root_cause(&*error)))?;
         // Until the node has left its current cluster, the control directory belongs to that one.
@@ -439,7 +433,12 @@ impl ControlPlane {
         let membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
         let Identity { id, cluster, disk, .. } = membership.identity;
-        let keyring = enroll(Keyring::new(cluster, disk, node_key), response)?;
+        let mut keyring = Keyring::new(cluster, disk, node_key);
+        keyring.enroll(
+            &response.ca_certificate,
+            CaGeneration(response.ca_generation),
+            response.certificate_chain,
+        );
         if previous_disk.is_some() {
             self.archive_membership().await?;
             record.save(&self.settings.directory)?;
@@ -585,22 +584,12 @@ fn open_member(
     Ok(member)
 }
 
-/// Adds the certificate from a join response to a keyring.
-fn enroll(mut keyring: Keyring, response: AddMemberResponse) -> Result<Keyring, PkiError> {
-    let AddMemberResponse { ca_certificate: certificate, ca_key, certificate_chain, ca_generation, .. } =
-        response;
-    if ca_key.is_empty() {
-        keyring.enroll(&certificate, CaGeneration(ca_generation), certificate_chain);
-    } else {
-        let ca = CertificateAuthority { certificate, key: Some(Secret(ca_key)), ..Default::default() };
-        keyring.use_shared_ca(&ca)?;
-    }
-    Ok(keyring)
-}
-
 /// Parses the membership from a join response.
 fn parse_membership(disk: DiskId, response: &AddMemberResponse) -> Option<ClusterMembership> {
-    let AddMemberResponse { cluster, incarnation, member_id, members, .. } = response;
+    let AddMemberResponse { cluster, incarnation, member_id, members, certificate_chain, .. } = response;
+    if certificate_chain.is_empty() {
+        return None;
+    }
     let identity = Identity {
         cluster: Uuid::parse_str(cluster).ok()?,
         incarnation: *incarnation,

@@ -140,25 +140,14 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
     Ok(old)
 }
 
-/// Returns a dialer with a temporary certificate, if the CA of `state` has a shared key.
-fn shared_ca_dialer(state: &State, disk: DiskId) -> Result<Option<Dialer>, PkiError> {
-    let Some((_, ca)) = state.ca().filter(|(_, ca)| ca.key.is_some()) else { return Ok(None) };
-    let mut keyring = Keyring::generate(state.cluster, disk)?;
-    keyring.use_shared_ca(ca)?;
-    Ok(Some(Dialer::Member(Arc::new(Pki::from_keyring(keyring)?))))
-}
-
 /// Checks that the cluster of the member that was salvaged from `directory` is not still running.
 ///
 /// # Errors
 /// Fails if a reachable member shows that it is.
 pub async fn check_cluster_down(directory: &Path, salvage: &SalvagedState) -> Result<(), ControlPlaneError> {
     let SalvagedState { identity, state, .. } = salvage;
-    let dialer = match Keyring::load(directory) {
-        Ok(Some(keyring)) => Some(Dialer::Member(Arc::new(Pki::from_keyring(keyring)?))),
-        _ => shared_ca_dialer(state, identity.disk)?,
-    };
-    let Some(dialer) = dialer else { return check_no_leader(state).await };
+    let Ok(Some(keyring)) = Keyring::load(directory) else { return check_no_leader(state).await };
+    let dialer = Dialer::Member(Arc::new(Pki::from_keyring(keyring)?));
     split_brain::find_active_member(&dialer, *identity, split_brain::peer_addresses(*identity, state))
         .await
         .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
@@ -202,7 +191,7 @@ impl ControlPlane {
     /// # Errors
     /// Fails if a reachable member shows that it is.
     pub async fn check_backup_cluster_down(&self, backup: &Backup) -> Result<(), ControlPlaneError> {
-        let Backup { incarnation, state } = backup;
+        let state = &backup.state;
         if state.ca().is_none() {
             // A roster from the devices has no CA with which to authenticate the members.
             let addresses = state.members.values().map(|member| member.address.clone());
@@ -213,16 +202,7 @@ impl ControlPlane {
             }
             return Ok(());
         }
-        let cluster = state.cluster;
-        let incarnation = *incarnation;
-        // Use a member's identity, because peers reject requests from non-members.
-        let Some((id, member)) = state.members.iter().next() else { return Ok(()) };
-        let local = Identity { cluster, incarnation, id: *id, disk: member.disk };
-        let Some(dialer) = shared_ca_dialer(state, local.disk)? else { return check_no_leader(state).await };
-        let all = state.members.values().map(|member| member.address.clone()).collect();
-        split_brain::find_active_member(&dialer, local, all)
-            .await
-            .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
+        check_no_leader(state).await
     }
 
     /// Creates a backup for [`ControlPlane::restore`].

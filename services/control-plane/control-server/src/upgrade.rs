@@ -68,21 +68,6 @@ impl ControlPlane {
         );
         Err(Reason::NotUpgraded.status(text))
     }
-
-    /// Rejects a command that requires a higher feature level than the cluster has.
-    pub(crate) async fn check_feature_level(&self, command: &Command) -> Result<(), Status> {
-        let needed = command.required_level();
-        if needed == FeatureLevel::FIRST {
-            return Ok(());
-        }
-        let level = self.read(|state| state.feature_level).await?;
-        if needed <= level {
-            return Ok(());
-        }
-        let text = "this feature is unavailable during an upgrade; upgrade all nodes, then run `ashlar cluster \
-             finalize-upgrade`";
-        Err(Reason::NotUpgraded.status(text))
-    }
 }
 
 #[cfg(test)]
@@ -95,7 +80,7 @@ mod tests {
 
     #[test]
     fn finalization_requires_all_members_upgraded() {
-        let previous = FeatureLevel(1);
+        let previous = FeatureLevel::OLDEST;
         let mut state = State { feature_level: previous, ..State::new(Uuid::nil()) };
         for id in [1, 2] {
             let member = ControlMember { disk: DiskId(Uuid::from_u128(id.into())), address: String::new() };
@@ -113,7 +98,7 @@ mod tests {
         let unreachable = rejection(&[check(1, FeatureLevel::NEWEST)]);
         assert!(unreachable.contains("member 2 is unreachable"), "{unreachable}");
         let old = rejection(&[check(1, previous), check(2, FeatureLevel::NEWEST)]);
-        assert!(old.contains("member 1 runs version 0.1."), "{old}");
+        assert!(old.contains("member 1 runs version 0.13."), "{old}");
         let all = [check(1, FeatureLevel::NEWEST), check(2, FeatureLevel::NEWEST)];
         assert_eq!(next_level(&state, &all).expect("all members are upgraded"), Some(FeatureLevel::NEWEST));
         state.feature_level = FeatureLevel::NEWEST;

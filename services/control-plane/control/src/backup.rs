@@ -1,7 +1,6 @@
 //! Control plane backup format: the full state as text that can be diffed and searched (CONTROL C13).
 //!
-//! Below feature level 5, a backup contains the cluster CA's private key, which is enough to impersonate a member. From
-//! then on, it has only the CA's certificate. Join tokens and credentials appear only as hashes.
+//! A backup has the certificate of the cluster CA, but not its key. Join tokens and credentials appear only as hashes.
 //! Host keys and the secrets of backup targets are omitted (CONTROL C25).
 //!
 //! The first line is a JSON header with a checksum of the remaining lines. Each remaining line is one row: key, tab,
@@ -47,11 +46,6 @@ pub enum BackupError {
     /// The header is missing or has a different format name.
     #[error("not a control plane backup")]
     Format,
-    /// The backup predates version 0.3.
-    #[error(
-        "the backup was created by Ashlar 0.2 or earlier (format version 1); restore it with that version"
-    )]
-    Obsolete,
     /// The format version is not supported.
     #[error(
         "unsupported backup format version {0} (expected {VERSION}); use the Ashlar release that created the backup"
@@ -60,8 +54,8 @@ pub enum BackupError {
     /// The rows do not match the header.
     #[error("backup is corrupt (checksum mismatch); use another copy")]
     Corrupt,
-    /// The checksum matches, but a row is invalid.
-    #[error("backup contains invalid state: {0}")]
+    /// The checksum matches, but a row is invalid or the feature level is not supported.
+    #[error("failed to load the state in the backup: {0}")]
     State(#[from] RowError),
 }
 
@@ -112,7 +106,6 @@ impl Backup {
         let version = json["version"].as_u64().and_then(|version| u32::try_from(version).ok());
         match version {
             Some(VERSION) => {}
-            Some(..VERSION) => return Err(BackupError::Obsolete),
             Some(version) => return Err(BackupError::Version(version)),
             None => return Err(BackupError::Format),
         }

@@ -1,22 +1,15 @@
 //! Feature levels: the commands and stored formats that every member supports (CONTROL C8).
 //!
-//! A member proposes only commands of the cluster's current level. Two consecutive versions can therefore run side by
+//! A member uses nothing that is newer than the cluster's level. Two consecutive versions can therefore run side by
 //! side, and an upgrade can be rolled back, until `ashlar cluster finalize-upgrade` raises the level. After that,
 //! members of the older version stop with an error.
 //!
-//! | level | version | adds |
-//! |---|---|---|
-//! | 3 | 0.3 | baseline; lower levels are not supported |
-//! | 4 | 0.3 | volume labels, read-only hosts and host registration |
-//! | 5 | 0.4 | host keys, CA rotation and persistent reservations |
-//! | 6 | 0.4 | snapshots and clones |
-//! | 7 | 0.4 | lost blocks, damaged metadata and replicas that never return |
-//! | 8 | 0.4 | change tracking for resyncs, and priorities of background I/O |
-//! | 9 | 0.4 | clock corrections, request cache eviction, duplicate nodes, reservations by NQN, incremental backups |
-//! | 10 | 0.4 | snapshot names per volume, thin snapshots, automatic flattening and in-place reverts |
-//! | 11 | 0.4 | imports, exports, backups and standbys |
-//! | 12 | 0.4 | encrypted volumes |
-//! | 13 | 0.4 | node maintenance and the renaming of volumes |
+//! Each version adds at most one level.
+//!
+//! | level | version |
+//! |---|---|
+//! | 13 | 0.4 |
+//! | 14 | 0.5 |
 
 use serde::{Deserialize, Serialize};
 
@@ -26,42 +19,25 @@ use serde::{Deserialize, Serialize};
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// Lowest level that this version supports.
-    pub const FIRST: Self = Self(3);
+    /// The lowest level that this version supports.
+    pub const OLDEST: Self = Self(13);
 
-    /// The level that adds volume labels, read-only hosts and host registration.
-    pub const CSI_METADATA: Self = Self(4);
+    /// The highest level that this version supports, and that of a new cluster.
+    pub const NEWEST: Self = Self(14);
 
-    /// The level that adds host keys, CA rotation and persistent reservations.
-    pub const SECURITY: Self = Self(5);
-
-    /// The level that adds snapshots and clones.
-    pub const SNAPSHOTS: Self = Self(6);
-
-    /// The level that adds the handling of lost blocks, damaged metadata and replicas that never return.
-    pub const INTEGRITY: Self = Self(7);
-
-    /// The level that adds change tracking for resyncs, and priorities of background I/O.
-    pub const RESYNC: Self = Self(8);
-
-    /// The level that adds clock corrections, request cache eviction, the refusal of duplicate nodes, reservations
-    /// that are bound to host NQNs, the evacuation of failing drives and incremental state backups.
-    pub const HARDENING: Self = Self(9);
-
-    /// The level that adds snapshot names per volume, thin snapshots, automatic flattening and in-place reverts.
-    pub const THIN_SNAPSHOTS: Self = Self(10);
-
-    /// The level that adds imports, exports, backups and standbys.
-    pub const BACKUPS: Self = Self(11);
-
-    /// The level that adds encrypted volumes.
-    pub const ENCRYPTION: Self = Self(12);
-
-    /// The level that adds node maintenance, the renaming of volumes, and equalization beyond the shared limit.
-    pub const MAINTENANCE: Self = Self(13);
-
-    /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::MAINTENANCE;
+    /// Checks that this version supports the level.
+    ///
+    /// # Errors
+    /// Fails if the level is below [`Self::OLDEST`] or above [`Self::NEWEST`].
+    pub fn check(self) -> Result<(), UnsupportedFeatureLevel> {
+        if self < Self::OLDEST {
+            return Err(UnsupportedFeatureLevel::TooOld(self));
+        }
+        if self > Self::NEWEST {
+            return Err(UnsupportedFeatureLevel::TooNew(self));
+        }
+        Ok(())
+    }
 }
 
 impl std::fmt::Display for FeatureLevel {
@@ -70,21 +46,22 @@ impl std::fmt::Display for FeatureLevel {
     }
 }
 
-/// The cluster's feature level is higher than this version supports.
+/// A cluster or a backup has a feature level that this version cannot read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the cluster was upgraded to a newer version of Ashlar (feature level {0}; this binary supports up to \
-     {newest}); install that version on this node",
-    newest = FeatureLevel::NEWEST
-)]
-pub struct UnsupportedFeatureLevel(pub FeatureLevel);
-
-impl FeatureLevel {
-    /// Checks that this version supports the level.
-    ///
-    /// # Errors
-    /// Fails if the level is above [`Self::NEWEST`].
-    pub fn check(self) -> Result<(), UnsupportedFeatureLevel> {
-        if self <= Self::NEWEST { Ok(()) } else { Err(UnsupportedFeatureLevel(self)) }
-    }
+pub enum UnsupportedFeatureLevel {
+    /// The level is below [`FeatureLevel::OLDEST`].
+    #[error(
+        "the cluster predates Ashlar 0.4 (feature level {0}; this binary needs at least {oldest}); run it with \
+         version 0.4, finalize that upgrade, and copy its volumes to a new cluster with `ashlar volume export` \
+         and `import`",
+        oldest = FeatureLevel::OLDEST
+    )]
+    TooOld(FeatureLevel),
+    /// The level is above [`FeatureLevel::NEWEST`].
+    #[error(
+        "the cluster was upgraded to a newer version of Ashlar (feature level {0}; this binary supports up to \
+         {newest}); install that version on this node",
+        newest = FeatureLevel::NEWEST
+    )]
+    TooNew(FeatureLevel),
 }

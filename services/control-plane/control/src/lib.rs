@@ -11,7 +11,7 @@
 //! | [`command`] | commands stored in the Raft log |
 //! | [`apply`](mod@apply) | command validation and execution |
 //! | [`backup`] | backup file format |
-//! | [`feature_level`] | feature gating for rolling upgrades |
+//! | [`feature_level`] | the versions that can share a cluster |
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
 //! | [`leader`] | runs the reconcilers and records health events |

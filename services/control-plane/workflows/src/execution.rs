@@ -62,8 +62,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
             SnapshotError::GroupSize(_) => Reason::InvalidField,
             SnapshotError::TooManySnapshots(_)
             | SnapshotError::TooManyAncestors(_)
-            | SnapshotError::TooManyClones { .. }
-            | SnapshotError::IndexFull { .. } => Reason::SnapshotLimit,
+            | SnapshotError::TooManyClones { .. } => Reason::SnapshotLimit,
             SnapshotError::NoSpace { .. }
             | SnapshotError::NoHeadroom { .. }
             | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
@@ -79,7 +78,6 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::StaleEpoch { .. } => {
             return Reason::Changed.status("the volume was modified concurrently; try again");
         }
-        Rejection::TooManyRequests => return Status::resource_exhausted(rejection.to_string()),
         _ => Reason::InvalidField,
     };
     reason.status(rejection.to_string())

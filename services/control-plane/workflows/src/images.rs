@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{resolve_in, resource_id, volume_not_found};
 use crate::snapshot_catalog::Selector;
-use crate::transfer::{Batch, REQUESTS_MAX, blocks, check_level, offsets};
+use crate::transfer::{Batch, REQUESTS_MAX, blocks, offsets};
 use crate::volume_spec::validate_create;
 
 /// Number of requests after which an import flushes and verifies them: up to 1 GiB.
@@ -40,7 +40,6 @@ impl<C: DataClient> Workflows<'_, C> {
         request: CreateVolumeRequest,
         batches: impl Stream<Item = Result<Vec<DataRange>, Status>>,
     ) -> Result<VolumeId, Status> {
-        check_level(&self.0.read().await?)?;
         let spec = NewVolume { population: Some(Population::Import), ..validate_create(request)? };
         let volume = VolumeId(self.0.new_id());
         let bytes = spec.bytes;
@@ -131,7 +130,6 @@ impl<C: DataClient> Workflows<'_, C> {
         send: impl AsyncFnMut(u64, Batch) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let state = self.0.read().await?;
-        check_level(&state)?;
         if source.contains("/snapshots/") {
             return self.send_snapshot(&state, Selector::parse(source)?, send).await;
         }

@@ -12,7 +12,7 @@ use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{
     ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
 };
-use ashlar_control::{ClusterView, Command, FeatureLevel};
+use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateSnapshotResponse;
 use ashlar_volume::task::until;
@@ -72,7 +72,7 @@ fn next_step(state: &State, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<
             return Ok(Step::Wait(Reason::SnapshotBusy.status(error.to_string())));
         }
         // The leader starts a flatten (CONTROL C48).
-        if volume.depth() >= ANCESTORS_MAX && state.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
+        if volume.depth() >= ANCESTORS_MAX {
             let error = SnapshotError::TooManyAncestors(volume.name.clone());
             let reason = history.flatten.map_or(Reason::SnapshotLimit, |_| Reason::VolumeFlattening);
             return Ok(Step::Wait(reason.status(error.to_string())));

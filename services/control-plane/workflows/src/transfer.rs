@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{AgentError, DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX};
+use ashlar_control::State;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::SnapshotRef;
-use ashlar_control::{FeatureLevel, State};
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, ListChangedRangesRequest};
@@ -97,16 +97,6 @@ pub(crate) fn blocks(ranges: &[DataRange]) -> impl Iterator<Item = (u64, &[u8])>
         let contents = part.data.chunks(BLOCK_BYTES).chain(std::iter::repeat(&ZEROES[..]));
         part.range.clone().step_by(BLOCK_BYTES).zip(contents)
     })
-}
-
-/// Fails while a node may be too old to serve or make transfers.
-pub(crate) fn check_level(state: &State) -> Result<(), Status> {
-    if state.feature_level >= FeatureLevel::BACKUPS {
-        return Ok(());
-    }
-    Err(Reason::NotUpgraded.status(
-        "imports, exports and backups need feature level 11; upgrade all nodes and run `ashlar cluster finalize-upgrade`",
-    ))
 }
 
 fn resource_name(snapshot: SnapshotRef) -> String {

@@ -1,6 +1,5 @@
 //! The plugin's client for the cluster management API.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -74,9 +73,6 @@ fn is_request_error(status: &Status) -> bool {
 
 /// Converts an API error to a CSI error, keeping the message and dropping the details that the plugin does not need.
 fn to_csi_status(status: &Status) -> Status {
-    if is_not_upgraded(status) {
-        return Reason::NotUpgraded.status(status.message());
-    }
     let code = match (status.code(), Reason::from_status(status)) {
         // The connection failed, so the outcome is unknown and the caller should retry.
         (Code::Unknown | Code::Cancelled, _) => Code::Unavailable,
@@ -100,11 +96,6 @@ pub(crate) fn optional<T>(result: Result<T, Status>) -> Result<Option<T>, Status
         Err(status) if is_not_found(&status) => Ok(None),
         result => result.map(Some),
     }
-}
-
-/// Returns whether a request failed because an upgrade of the cluster has not been finalized.
-pub(crate) fn is_not_upgraded(status: &Status) -> bool {
-    Reason::from_status(status) == Some(Reason::NotUpgraded)
 }
 
 impl Cluster {
@@ -192,17 +183,7 @@ impl Cluster {
 
     /// Creates a volume. Returns `None` if the name is taken.
     pub(crate) async fn create(&self, request: CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let labeled = request.clone();
-        let mut created = self.volumes(async |mut client| client.create_volume(labeled).await).await;
-        if created.as_ref().is_err_and(is_not_upgraded) {
-            tracing::warn!(
-                volume = request.display_name,
-                "upgrade is not finalized; omitting the volume's labels"
-            );
-            let request = CreateVolumeRequest { labels: HashMap::new(), ..request };
-            created = self.volumes(async |mut client| client.create_volume(request).await).await;
-        }
-        match created {
+        match self.volumes(async |mut client| client.create_volume(request).await).await {
             Err(status) if status.code() == Code::AlreadyExists => Ok(None),
             created => Ok(Some(created?.volume.unwrap_or_default())),
         }
@@ -228,14 +209,10 @@ impl Cluster {
         Ok(response.volume.unwrap_or_default())
     }
 
-    /// Fails with `NOT_FOUND` unless a node plugin has registered this node ID. Until an upgrade is finalized, none
-    /// can, and every ID is accepted.
+    /// Fails with `NOT_FOUND` unless a node plugin has registered this node ID.
     pub(crate) async fn check_node(&self, node: &str) -> Result<(), Status> {
         let request = CheckHostRequest { host: node.to_owned() };
-        match self.volumes(async |mut client| client.check_host(request).await).await {
-            Err(status) if is_not_upgraded(&status) => Ok(()),
-            result => result.map(drop),
-        }
+        self.volumes(async |mut client| client.check_host(request).await).await.map(drop)
     }
 
     /// Grants a host access, and returns the updated volume.

@@ -265,7 +265,7 @@ impl VolumeParameters {
         (is_default || *failure_domain == volume.failure_domain)
             && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
             && *security == volume.required_security.unwrap_or_default()
-            // Before an upgrade, all snapshots are thick.
+            // An operator may have made the snapshots thick since.
             && (volume.thick_snapshots || !thick_snapshots)
             && *io_limits == volume.io_limits.unwrap_or_default()
             && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)

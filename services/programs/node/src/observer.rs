@@ -101,7 +101,8 @@ impl Observer {
         let observed = self.plane.observe().await;
         let status = observed.as_ref().ok().map(|observation| {
             let hidden = observation.state.volumes.iter().filter(|(_, volume)| volume.is_hidden());
-            *self.hidden_names.lock() = hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
+            *self.hidden_names.lock() =
+                hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
             let mut reported = self.events.lock();
             let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
             // A concurrent scrape may already have counted these events.

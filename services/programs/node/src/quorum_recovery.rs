@@ -8,9 +8,9 @@ use ashlar_control_server::ControlPlaneError;
 use ashlar_control_server::recovery;
 use clap::Args;
 
-use crate::cluster::{CONTROL_DIRECTORY, open_disk};
+use crate::cluster::open_disk;
 use crate::config::{ConfigArgs, ConfigError};
-use crate::state_directory::{DirectoryError, StateDirectory};
+use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
 
 /// Recover from a permanent loss of quorum by making this node the only control plane member
 ///

@@ -6,12 +6,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ashlar_control_store::RocksKeyValue;
+use ashlar_control::FeatureLevel;
+use ashlar_control::feature_level::UnsupportedFeatureLevel;
+use ashlar_control_store::{RocksKeyValue, RocksStorage};
 use ashlar_volume::state::{Batch, KeyValueStore, Row, StateError};
 use parking_lot::Mutex;
 
 /// Subdirectory with the metadata database.
 const METADATA_DIRECTORY: &str = "metadata";
+
+/// Subdirectory with the files of the control plane member.
+pub(crate) const CONTROL_DIRECTORY: &str = "control";
 
 /// The file in which Ashlar 0.2 and earlier kept the node metadata.
 const OBSOLETE_FILE: &str = "state";
@@ -34,6 +39,14 @@ pub enum DirectoryError {
         "{} was written by Ashlar 0.2 or earlier (format version 1) and was left unchanged; use that \
          version to copy the volumes, as described in CHANGELOG.md", .0.display())]
     Obsolete(PathBuf),
+    /// The node belongs to a cluster that this version cannot read.
+    #[error("state directory {} was left unchanged: {cause}", path.display())]
+    OldCluster {
+        /// The state directory.
+        path: PathBuf,
+        /// The cluster's feature level, and the remedy.
+        cause: UnsupportedFeatureLevel,
+    },
     /// Running as root would create files that the directory's owner cannot read.
     #[error(
         "{} is owned by user {owner}, and running as root would create files that user cannot read; run \
@@ -77,6 +90,13 @@ impl StateDirectory {
         if path.join(OBSOLETE_FILE).is_file() {
             return Err(DirectoryError::Obsolete(path.join(OBSOLETE_FILE)));
         }
+        // The member would notice that only after the node has written to its databases and devices.
+        if let Some(level) = RocksStorage::stored_feature_level(&path.join(CONTROL_DIRECTORY))
+            && level < FeatureLevel::OLDEST
+        {
+            let cause = UnsupportedFeatureLevel::TooOld(level);
+            return Err(DirectoryError::OldCluster { path: path.to_owned(), cause });
+        }
         Ok(StateDirectory { path: path.to_owned(), _lock: handle })
     }
 
@@ -117,6 +137,12 @@ impl KeyValueStore for MetadataDatabase {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use ashlar_control::State;
+    use ashlar_control::raft::Storage as _;
+    use uuid::Uuid;
+
     use super::*;
 
     fn open(path: &Path) -> Result<MetadataDatabase, StateError> {
@@ -143,6 +169,37 @@ mod tests {
         let error = StateDirectory::lock(temp.path()).expect_err("directory is obsolete");
         assert!(error.to_string().contains("Ashlar 0.2"), "{error}");
         assert_eq!(fs::read_dir(temp.path()).expect("list directory").count(), 1);
+    }
+
+    /// Returns the contents of all files below `directory`.
+    fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+        let mut found = BTreeMap::new();
+        for entry in fs::read_dir(directory).expect("list directory") {
+            let path = entry.expect("read directory entry").path();
+            if path.is_dir() {
+                found.extend(files(&path));
+            } else {
+                found.insert(path.clone(), fs::read(&path).expect("read file"));
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn member_below_the_oldest_feature_level_is_refused_untouched() {
+        let temp = tempfile::tempdir().expect("create temp directory");
+        let store = |feature_level| {
+            let rows = State { feature_level, ..State::new(Uuid::nil()) }.rows().expect("serialize rows");
+            let mut storage = RocksStorage::open(&temp.path().join(CONTROL_DIRECTORY)).expect("open storage");
+            storage.replace_state(&rows).expect("write state");
+        };
+        store(FeatureLevel(FeatureLevel::OLDEST.0 - 1));
+        let before = files(temp.path());
+        let error = StateDirectory::lock(temp.path()).expect_err("the cluster is too old").to_string();
+        assert!(error.contains("run it with version 0.4"), "{error}");
+        assert!(files(temp.path()) == before, "the directory was modified");
+        store(FeatureLevel::OLDEST);
+        StateDirectory::lock(temp.path()).expect("the oldest level is supported");
     }
 
     #[tokio::test]

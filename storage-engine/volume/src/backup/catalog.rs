@@ -9,7 +9,7 @@ use ashlar_store::format::CatalogHeader;
 use crate::data_core::CorePlatform as _;
 use crate::devices::Device;
 use crate::platform::Platform;
-use crate::state::backup_format::{capacity, with_mark};
+use crate::state::backup_format::with_mark;
 use crate::task::until;
 
 /// Timeout for writing a backup. A slower device will also fail its health probe.
@@ -53,7 +53,7 @@ pub(super) async fn write_update<P: Platform>(
             },
             (Update::Mark(revision), _) => {
                 let (generation, previous) = read().await?;
-                (generation, with_mark(&previous, revision, capacity(&superblock)))
+                (generation, with_mark(&previous, revision))
             }
         };
         Ok(write_catalog(world, &disk, &superblock, generation, &bytes).await?)

@@ -37,10 +37,8 @@ pub fn split_mark(catalog: &[u8]) -> (Option<u64>, &[u8]) {
 }
 
 /// Returns `catalog` with a mark for `revision`.
-pub(crate) fn with_mark(catalog: &[u8], revision: u64, capacity: u64) -> Vec<u8> {
+pub(crate) fn with_mark(catalog: &[u8], revision: u64) -> Vec<u8> {
     let (_, backup) = split_mark(catalog);
-    // Version 0.3 left no space for the mark, but did not compress.
-    let backup = if backup.len() as u64 > capacity { &compress(backup) } else { backup };
     [&[MARK_TAG][..], &revision.to_le_bytes(), backup].concat()
 }
 
@@ -92,12 +90,10 @@ mod tests {
         let state = State::new(Uuid::nil());
         let json = serde_json::to_vec(&state).expect("encode state");
         assert_eq!(split_mark(&json), (None, &json[..]));
-        for capacity in [json.len(), json.len() - MARK_BYTES] {
-            let catalog = with_mark(&with_mark(&json, 7, capacity as u64), 8, capacity as u64);
-            assert!(catalog.starts_with(b"!\x08\0") && catalog.len() <= capacity + MARK_BYTES);
-            let (revision, backup) = split_mark(&catalog);
-            assert_eq!((revision, decode::<State>(backup).as_ref()), (Some(8), Some(&state)));
-        }
+        let catalog = with_mark(&with_mark(&json, 7), 8);
+        assert!(catalog.starts_with(b"!\x08\0") && catalog.len() == json.len() + MARK_BYTES);
+        let (revision, backup) = split_mark(&catalog);
+        assert_eq!((revision, decode::<State>(backup).as_ref()), (Some(8), Some(&state)));
     }
 
     #[test]

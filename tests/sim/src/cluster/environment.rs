@@ -169,7 +169,7 @@ impl Environment for SimEnvironment {
             let agent = process.agent.get()?;
             let local = agent.local();
             let opened = agent.open_replicas(volume, scope).await.ok()?;
-            Some(RemoteReplicas { address, node: Some(local.node), instance: local.instance, opened })
+            Some(RemoteReplicas { address, node: local.node, instance: local.instance, opened })
         };
         let to = self.cluster().network.resolve(address.port().into())?;
         let response = self.cluster().call(self.machine, to, handler).await;

@@ -5,12 +5,9 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::SnapshotId;
-use ashlar_control::operator::Request;
 use ashlar_control::state::Access;
-use ashlar_proto::reason::Reason;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::task::until;
-use ashlar_workflows::Workflows;
 use futures_util::future::join;
 
 use super::recovery::reinstall_and_recover;

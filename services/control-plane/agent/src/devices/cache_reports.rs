@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, PoolId};
 use ashlar_control::state::CacheReport;
-use ashlar_control::{Command, FeatureLevel};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
 
@@ -32,7 +32,7 @@ impl<E: Environment> CacheReporter<E> {
     /// Brings the cache records of this node's volatile pools up to date. The node must be registered.
     pub(crate) async fn report(&self) -> Result<(), AgentError> {
         let state = self.node.env().read_local().await?.state;
-        if state.feature_level < FeatureLevel::INTEGRITY || self.node.bug(Bug::WaitForAllReplicas) {
+        if self.node.bug(Bug::WaitForAllReplicas) {
             return Ok(());
         }
         let pools = self.node.pools()?;

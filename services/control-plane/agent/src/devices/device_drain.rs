@@ -9,7 +9,6 @@ use std::path::Path;
 use std::rc::Rc;
 
 use ashlar_control::command::ITEMS_MAX;
-use ashlar_control::feature_level::FeatureLevel;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
@@ -331,10 +330,8 @@ impl<E: Environment> DeviceAdmin<E> {
         }
         let state = self.node.env().read_local().await?.state;
         let pools = self.node.pools()?;
-        if state.feature_level >= FeatureLevel::HARDENING {
-            for device in self.node.engine().devices().failing_devices() {
-                outcome = outcome.and(self.evacuate_failing(device).await);
-            }
+        for device in self.node.engine().devices().failing_devices() {
+            outcome = outcome.and(self.evacuate_failing(device).await);
         }
         for (id, device) in state.devices.iter().filter(|(_, device)| pools.contains(&device.pool)) {
             if let Some(reported) = &device.draining {

@@ -1,9 +1,9 @@
 //! Derives the engine's policy for shard moves and other background I/O from the cluster state (PROTOCOL V5–V7, Q3).
 
+use ashlar_control::Command;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
-use ashlar_control::{Command, FeatureLevel};
 use ashlar_store::SegmentId;
 use ashlar_store::qos::BackgroundShare;
 use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
@@ -74,7 +74,7 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
 /// Has the volumes scrubbed whose damage stops a move (PROTOCOL V1).
 async fn start_due_scrubs<E: Environment>(node: &LocalNode<E>, state: &State) -> Result<(), AgentError> {
     for volume in node.engine().move_tracker().due_scrubs().into_iter().map(VolumeId) {
-        if state.feature_level >= FeatureLevel::INTEGRITY && state.volumes.contains_key(&volume) {
+        if state.volumes.contains_key(&volume) {
             node.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } }).await?;
         }
         node.engine().move_tracker().forget_due_scrub(volume.0);

@@ -11,10 +11,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::FeatureLevel;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
-use ashlar_control::state::{AbortCause, Cut, SnapshotUsage, Volume};
+use ashlar_control::state::{Cut, SnapshotUsage, Volume};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
 use ashlar_volume::task::until;
@@ -79,13 +78,7 @@ impl<E: Environment> Activity for Cuts<'_, E> {
             }
             Err(error) => {
                 tracing::warn!(volume = %self.session.history().committed().name, %error, "failed to take snapshot; aborting it");
-                let level = self.session.node().env().read_local().await?.state.feature_level;
-                let cause = Some(error.abort_cause()).filter(|cause| cause.required_level() <= level);
-                SnapshotChange::Abort {
-                    volume: self.session.id(),
-                    layer,
-                    cause: cause.unwrap_or(AbortCause::Failed),
-                }
+                SnapshotChange::Abort { volume: self.session.id(), layer, cause: error.abort_cause() }
             }
         };
         if !is_over(self.session.history()) {
@@ -108,8 +101,7 @@ impl<'a, E: Environment> Cuts<'a, E> {
         layer: Layer,
         segments: &BTreeMap<u32, SnapshotUsage>,
     ) -> Result<(), AgentError> {
-        let level = self.session.node().env().read_local().await?.state.feature_level;
-        if level < FeatureLevel::INTEGRITY || self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
+        if self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
             return Ok(());
         }
         self.session

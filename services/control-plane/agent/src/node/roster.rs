@@ -50,7 +50,8 @@ pub(crate) async fn save_roster<E: Environment>(
 ) -> Result<(), AgentError> {
     let settings = |(id, pool): (&PoolId, &Pool)| (*id, pool.overcommit_percent);
     let is_saved = saved.is_some_and(|saved| {
-        saved.members == state.members
+        saved.feature_level == state.feature_level
+            && saved.members == state.members
             && saved.nodes == state.nodes
             && saved.encryption == state.encryption
             && saved.pools.iter().map(settings).eq(state.pools.iter().map(settings))

@@ -85,10 +85,8 @@ impl<E: Environment> ReplicaLocator<E> {
     ) -> Option<RemoteReplicas> {
         let address = state.address(node)?;
         // Another node may have taken over the registered address (CONTROL C7).
-        let is_expected = |response: &RemoteReplicas| {
-            response.node.is_none_or(|responder| responder == node)
-                || self.node.bug(Bug::TrustRegisteredAddress)
-        };
+        let is_expected =
+            |response: &RemoteReplicas| response.node == node || self.node.bug(Bug::TrustRegisteredAddress);
         let call = async { self.node.env().open_replicas(&address, id, scope).await.filter(is_expected) };
         if !state.is_down(node) {
             self.unreachable.borrow_mut().remove(&node);

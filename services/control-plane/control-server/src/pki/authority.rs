@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
-use ashlar_control::state::{CaGeneration, CertificateAuthority, Secret};
+use ashlar_control::state::{CaGeneration, Secret};
 use ashlar_proto::SERVER_NAME;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -96,11 +96,6 @@ pub(crate) struct CaKey {
     pub(super) key: Secret,
 }
 
-/// Returns the name that version 0.3 expects a cluster's CA to have.
-pub(super) fn shared_name(cluster: Uuid) -> String {
-    format!("Ashlar cluster {cluster}")
-}
-
 fn ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -115,20 +110,10 @@ fn ca_params(name: &str) -> CertificateParams {
 impl CaKey {
     /// Generates a CA that has no generation yet.
     pub(super) fn generate() -> Result<Self, PkiError> {
-        Self::generate_named(format!("Ashlar CA {}", Uuid::new_v4()))
-    }
-
-    pub(super) fn generate_named(name: String) -> Result<Self, PkiError> {
+        let name = format!("Ashlar CA {}", Uuid::new_v4());
         let key = generate_key()?;
         let certificate = ca_params(&name).self_signed(&KeyPair::from_pem(&key.0)?)?.pem();
         Ok(Self { generation: CaGeneration::NONE, name, certificate, key })
-    }
-
-    /// Returns the key of a CA that was created below feature level 5, or `None` for a later one.
-    pub(super) fn from_shared(cluster: Uuid, ca: &CertificateAuthority) -> Option<Self> {
-        let name = shared_name(cluster);
-        let certificate = ca.certificate.clone();
-        Some(Self { generation: CaGeneration::FIRST, name, certificate, key: ca.key.clone()? })
     }
 
     pub(super) fn with_generation(self, generation: CaGeneration) -> Self {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::pki::{PkiChange, PkiView};
 use ashlar_control::state::CaGeneration;
-use ashlar_control::{Command, FeatureLevel, State};
+use ashlar_control::{Command, State};
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::control::v1::{FetchCaKeysRequest, IssueCertificateRequest};
 use ashlar_proto::reason::Reason;
@@ -107,8 +107,7 @@ impl ControlPlane {
         Ok(format!("{}{}.{ca}", Uuid::new_v4().simple(), Uuid::new_v4().simple()))
     }
 
-    /// Registers the key of a member that has just been added, and puts its certificate in `response`. Below feature
-    /// level 5, the member receives the CA key instead.
+    /// Registers the key of a member that has just been added, and puts its certificate in `response`.
     ///
     /// # Errors
     /// Fails if the member has another key, there is no quorum, or no holder of a CA key is reachable.
@@ -120,11 +119,6 @@ impl ControlPlane {
     ) -> Result<(), Status> {
         let (state, voters) = self.member()?.read(state_and_voters).await.map_err(raft_error_status)?;
         response.ca_certificate = state.ca_bundle();
-        if state.feature_level < FeatureLevel::SECURITY {
-            response.ca_key =
-                state.ca().and_then(|(_, ca)| ca.key.clone()).map(|key| key.0).unwrap_or_default();
-            return Ok(());
-        }
         let key =
             key.ok_or_else(|| Reason::InvalidField.status("public_key: expected an ECDSA P-256 key"))?;
         self.change_pki(PkiChange::RegisterKey { disk, fingerprint: key.fingerprint() }).await?;
@@ -144,7 +138,7 @@ impl ControlPlane {
     /// Asks for the newest CA to be replaced, and returns its generation.
     ///
     /// # Errors
-    /// Fails if there is no quorum or the upgrade to feature level 5 has not been finalized.
+    /// Fails if there is no quorum.
     pub async fn request_ca_rotation(&self) -> Result<CaGeneration, Status> {
         let generation = self.read(|state| state.ca().map(|(newest, _)| newest)).await?.unwrap_or_default();
         self.change_pki(PkiChange::RequestRotation { generation }).await.map(|()| generation)

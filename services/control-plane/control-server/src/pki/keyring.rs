@@ -8,19 +8,16 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
-use ashlar_control::state::{CaGeneration, CertificateAuthority, Holdings, Secret};
+use ashlar_control::state::{CaGeneration, Holdings, Secret};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::PkiError;
-use super::authority::{CaKey, EARLIER_CAS_MAX, PublicKey, generate_key};
+use super::authority::{CaKey, EARLIER_CAS_MAX, generate_key};
 use super::trust::Trust;
 
 const FILE: &str = "keyring.json";
-
-/// The file in which version 0.3 keeps the CA and its key.
-pub(super) const SHARED_CA_FILE: &str = "authority.json";
 
 /// Age at which a node certificate is renewed. It stays valid much longer, in case no holder of the CA key is up.
 const RENEW_AFTER: Duration = Duration::from_hours(24);
@@ -33,7 +30,6 @@ pub(super) struct NodeCertificate {
     /// See [`CaKey::sign`].
     pub(super) chain: String,
     /// The names for which it was requested.
-    #[serde(default)]
     pub(super) names: Vec<String>,
 }
 
@@ -53,11 +49,6 @@ pub(crate) struct Keyring {
     pub(super) ca_keys: Vec<CaKey>,
     /// A CA that this member has proposed, and has not seen committed.
     pub(super) candidate: Option<CaKey>,
-}
-
-#[derive(Deserialize)]
-struct SharedCaFile {
-    ca: CertificateAuthority,
 }
 
 /// Reads a JSON file, or returns `None` if it does not exist.
@@ -127,18 +118,14 @@ impl Keyring {
         write(&directory.join(FILE), self)
     }
 
-    /// Reads a member's keyring. Creates it for a cluster's first member, and for one that last ran version 0.3.
+    /// Reads a member's keyring. Creates it for a cluster's first member.
     pub(super) fn open(directory: &Path, cluster: Uuid, disk: DiskId) -> Result<Self, PkiError> {
         if let Some(keyring) =
             Self::load(directory)?.filter(|keyring| (keyring.cluster, keyring.disk) == (cluster, disk))
         {
             return Ok(keyring);
         }
-        let mut keyring = Self::generate(cluster, disk)?;
-        // Without this file, the CA is taken from the state.
-        if let Ok(Some(SharedCaFile { ca })) = read(&directory.join(SHARED_CA_FILE)) {
-            keyring.use_shared_ca(&ca)?;
-        }
+        let keyring = Self::generate(cluster, disk)?;
         keyring.save(directory).map(|()| keyring)
     }
 
@@ -149,15 +136,6 @@ impl Keyring {
         {
             self.add_ca_keys(previous.ca_keys);
         }
-    }
-
-    /// Trusts a CA with a shared key, and signs the node's certificate with it. Has no effect for any other CA.
-    pub(crate) fn use_shared_ca(&mut self, ca: &CertificateAuthority) -> Result<(), PkiError> {
-        let Some(key) = CaKey::from_shared(self.cluster, ca) else { return Ok(()) };
-        let chain = key.sign((&PublicKey::of(&self.node_key)?, &[]), &[], SystemTime::now())?;
-        self.enroll(&ca.certificate, key.generation, chain);
-        self.add_ca_keys([key]);
-        Ok(())
     }
 
     /// Sets the first certificate, and the CAs to trust until the state arrives.
@@ -185,7 +163,7 @@ impl Keyring {
         self.ca_keys.iter().find(|key| key.certificate == certificate)
     }
 
-    /// Takes over whom the state trusts, a shared CA key, and the candidate if it has been committed.
+    /// Takes over whom the state trusts, and the candidate if it has been committed.
     pub(super) fn follow(&mut self, state: &State) {
         let trust = Trust::from_state(state);
         // After a crash, the member replays states that are older than the keyring.
@@ -193,7 +171,6 @@ impl Keyring {
             self.trust = trust;
             self.trust_revision = state.revision;
         }
-        self.add_ca_keys(state.ca().and_then(|(_, ca)| CaKey::from_shared(self.cluster, ca)));
         for (generation, ca) in &state.certificate_authorities {
             let committed = self.candidate.take_if(|candidate| candidate.certificate == ca.certificate);
             self.add_ca_keys(committed.map(|key| key.with_generation(*generation)));

@@ -5,16 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime};
 
+use ashlar_control::State;
 use ashlar_control::ids::MemberId;
 use ashlar_control::pki::{LocalStatus, PkiChange, PkiView, Step};
 use ashlar_control::raft::{Identity, Role};
-use ashlar_control::state::{CaGeneration, CertificateAuthority};
-use ashlar_control::{Command, State};
+use ashlar_control::state::CaGeneration;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::authority::{CaKey, member_names, shared_name};
-use super::keyring::SHARED_CA_FILE;
+use super::authority::{CaKey, member_names};
 use super::{PkiError, PublicKey};
 use crate::leader::raft_error_status;
 use crate::plane::ControlPlane;
@@ -136,23 +135,14 @@ impl ControlPlane {
         &self,
         step: Step,
         view: PkiView<'_>,
-        (Identity { cluster, disk, id, .. }, local): (Identity, LocalStatus),
+        (Identity { disk, id, .. }, local): (Identity, LocalStatus),
     ) -> Result<(), Status> {
         let keyring = &self.active_pki()?.keyring;
         let newest = view.state.ca().map_or(CaGeneration::NONE, |(newest, _)| newest);
         match step {
-            Step::CreateSharedCa => {
-                let CaKey { certificate, key, .. } = CaKey::generate_named(shared_name(cluster))?;
-                let ca = CertificateAuthority { certificate, key: Some(key), ..Default::default() };
-                // A rejection means that another member was faster.
-                self.propose(Command::SetCa { ca }).await.map(drop)
-            }
             Step::RegisterKey => {
                 let fingerprint = PublicKey::of(&keyring.node_key)?.fingerprint();
-                self.change_pki(PkiChange::RegisterKey { disk, fingerprint }).await?;
-                // Version 0.3 needs this file, but a rollback is no longer possible. Usually it does not exist.
-                let _ = std::fs::remove_file(self.settings.directory.join(SHARED_CA_FILE));
-                Ok(())
+                self.change_pki(PkiChange::RegisterKey { disk, fingerprint }).await
             }
             Step::FetchCaKeys(sources) => {
                 let keys = self.fetch_ca_keys(view.state, &sources).await?;

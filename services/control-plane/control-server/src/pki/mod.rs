@@ -76,8 +76,7 @@ pub fn fingerprint(data: &[u8]) -> String {
     blake3::hash(data).to_hex().to_string()
 }
 
-/// Returns the CA fingerprint in a join secret. Secrets issued before version 0.3 use another separator, which keeps
-/// this version from joining such a cluster.
+/// Returns the CA fingerprint in a join secret.
 pub(crate) fn ca_fingerprint_in(secret: &str) -> Option<&str> {
     secret.split_once('.').map(|(_, ca)| ca)
 }

@@ -175,7 +175,7 @@ impl ControlPlane {
         let trust = &active.keyring.trust;
         let mut reports = Reports::new();
         let others = trust.member_count().saturating_sub(1);
-        // A pair has no third member to ask, and no keys are registered below feature level 5.
+        // A pair has no third member to ask.
         if others < 2 {
             return Some(reports);
         }

@@ -14,8 +14,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use uuid::Uuid;
 
-use super::authority::{CaKey, EARLIER_CAS_MAX, shared_name};
-use super::keyring::SHARED_CA_FILE;
+use super::authority::{CaKey, EARLIER_CAS_MAX};
 use super::removals::TrustReport;
 use super::trust::Trust;
 use super::*;
@@ -227,18 +226,18 @@ fn false_report_admits_no_removed_node_and_is_outvoted() {
     assert_eq!(verdicts(), [Ok(()), Ok(()), disputed], "two reports against one");
 }
 
-#[tokio::test]
-async fn directory_of_version_0_3_yields_a_lasting_key_and_a_certificate() {
+#[test]
+fn keyring_is_created_once_and_never_prints_its_keys() {
     let directory = tempfile::tempdir().expect("create temp directory");
-    let cluster = Uuid::from_u128(7);
-    let ca = CaKey::generate_named(shared_name(cluster)).expect("generate CA");
-    let file =
-        serde_json::json!({ "cluster": cluster, "ca": { "certificate": ca.certificate, "key": ca.key } });
-    std::fs::write(directory.path().join(SHARED_CA_FILE), file.to_string()).expect("write file");
-    let open = || Keyring::open(directory.path(), cluster, disk(1)).expect("open keyring");
+    let open = || Keyring::open(directory.path(), Uuid::from_u128(7), disk(1)).expect("open keyring");
     let keyring = open();
-    assert!(keyring == open() && accepts(api_client(&ca), &keyring).await);
+    assert_eq!(open(), keyring);
     assert!(!format!("{keyring:?}").contains("PRIVATE KEY"));
+}
+
+#[test]
+fn certificate_is_renewed_after_a_day_a_clock_jump_or_a_change_of_names() {
+    let keyring = node(1, &generate_cas(1)[0], &[]);
     let now = SystemTime::now();
     let day = Duration::from_hours(24);
     assert_eq!(

@@ -2,8 +2,8 @@
 //!
 //! A registered key decides by itself: it is accepted if its member exists and refused if the member was removed,
 //! whatever CA has signed it. Any other key needs a certificate from a trusted CA. That covers the members that this
-//! node has not heard of yet, and all of them below feature level 5. Validity periods are ignored, so that neither a
-//! wrong clock nor a long downtime locks a member out.
+//! node has not heard of yet. Validity periods are ignored, so that neither a wrong clock nor a long downtime locks a
+//! member out.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,6 @@ pub(super) struct Trust {
     /// The registered keys by fingerprint.
     keys: BTreeMap<String, KeyOwner>,
     /// The generation of the first of `authorities`, if known.
-    #[serde(default)]
     oldest_ca: CaGeneration,
 }
 

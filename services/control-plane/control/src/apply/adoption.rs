@@ -7,7 +7,6 @@ use ashlar_io::PrimaryEpoch;
 use super::records::add_tombstone;
 use super::{Rejection, encryption, host_keys, snapshot_adoption};
 use crate::command::VolumeReport;
-use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
     Adoption, EventKind, List, ReplicaChange, ReportStatus, Segment, State, Volume, VolumeChange,
@@ -234,7 +233,7 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         // The name has been taken by another volume.
         volume.name = format!("{}-{id}", volume.name);
     }
-    if !volume.is_hidden() && state.feature_level >= FeatureLevel::MAINTENANCE {
+    if !volume.is_hidden() {
         // The schedules come from a backup of the control plane, which may predate a rename.
         state.backups.rename(id, &volume.name);
     }

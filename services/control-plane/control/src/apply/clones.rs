@@ -9,7 +9,6 @@ use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
@@ -64,7 +63,7 @@ pub(crate) fn draft(
             snapshot.name, BLOCK_BYTES, snapshot.bytes
         )));
     }
-    let provisioning = (state.feature_level >= FeatureLevel::THIN_SNAPSHOTS).then_some(Provisioning::Thin);
+    let provisioning = Some(Provisioning::Thin);
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
         let ancestors = parent.ancestors_for_clone(copy.unwrap_or(source.volume), layer, index as usize);
@@ -227,7 +226,7 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         volume.read_only_hosts.clear();
         volume.revoking_hosts.clear();
         volume.primary = None;
-        volume.primary_epoch = volume.primary_epoch.next();
+        volume.primary_epoch.advance();
         keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
     });
     hosts::release(state, keyed_hosts.keys());

@@ -16,7 +16,6 @@ use ashlar_io::PrimaryEpoch;
 
 use super::records::{self, add_tombstone};
 use super::{Rejection, family, snapshots};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
 use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
 
@@ -26,17 +25,7 @@ enum Recovery {
     UseStaleReplica,
 }
 
-fn select_recovery(
-    state: &State,
-    segment: &Segment,
-    lost: &BTreeSet<NodeId>,
-    is_usable: impl Fn(&Replica) -> bool,
-) -> Recovery {
-    // Older members must reach the same decision.
-    if state.feature_level < FeatureLevel::INTEGRITY {
-        let is_available = state.latest_data(segment).is_available(|node| !lost.contains(&node));
-        return if is_available { Recovery::Unneeded } else { Recovery::UseStaleReplica };
-    }
+fn select_recovery(state: &State, segment: &Segment, is_usable: impl Fn(&Replica) -> bool) -> Recovery {
     let members = || segment.replicas.values().filter(|replica| replica.in_sync.is_some());
     let usable = members().filter(|replica| is_usable(replica));
     match usable.filter_map(|replica| state.standing(segment, replica)).max() {
@@ -82,7 +71,7 @@ pub(super) fn accept(
         let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
             Recovery::UseStaleReplica
         } else {
-            select_recovery(state, segment, lost, is_usable)
+            select_recovery(state, segment, is_usable)
         };
         match recovery {
             Recovery::Unneeded => continue,
@@ -134,9 +123,7 @@ pub(super) fn accept(
     }
     volume.primary = None;
     volume.primary_epoch.advance();
-    if state.feature_level >= FeatureLevel::INTEGRITY {
-        volume.blocked_nodes.clear();
-    }
+    volume.blocked_nodes.clear();
     state.volumes.insert(id, volume);
     evicted.sort();
     for pool in evicted {

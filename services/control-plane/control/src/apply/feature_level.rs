@@ -26,8 +26,8 @@ mod tests {
 
     #[test]
     fn feature_level_never_decreases() {
-        let mut state = State { feature_level: FeatureLevel::FIRST, ..State::new(Uuid::nil()) };
-        let next = FeatureLevel(FeatureLevel::FIRST.0 + 1);
+        let mut state = State { feature_level: FeatureLevel::OLDEST, ..State::new(Uuid::nil()) };
+        let next = FeatureLevel::NEWEST;
         let mut set = |level| {
             let entry = Entry { now_ms: 1, request: None, command: Command::SetFeatureLevel { level } };
             let is_done = apply(&mut state, &entry).is_ok();
@@ -35,6 +35,6 @@ mod tests {
         };
         assert_eq!(set(next), (true, next, 1));
         assert_eq!(set(next), (true, next, 1), "repeating the command records no second event");
-        assert_eq!(set(FeatureLevel::FIRST), (false, next, 1));
+        assert_eq!(set(FeatureLevel::OLDEST), (false, next, 1));
     }
 }

@@ -4,7 +4,6 @@ use ashlar_nvme::redact_host_nqn;
 
 use super::hosts::{self, update_volume};
 use super::{Rejection, host_registry};
-use crate::feature_level::FeatureLevel;
 use crate::ids::VolumeId;
 use crate::state::{
     EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys, Registration, Secret,
@@ -55,7 +54,7 @@ fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(),
         HostChange::Rotate(new) => {
             let host = existing?;
             check_not_revoked(state, new)?;
-            replace_keys(state, nqn, host.version, rotated((&name, host), new, state.feature_level)?);
+            replace_keys(state, nqn, host.version, rotated(&name, host, new)?);
             Ok(())
         }
         HostChange::FinishRotation => {
@@ -139,7 +138,7 @@ fn host_with(version: KeyVersion, keys: Keys) -> Host {
     Host { version: KeyVersion { uses_tls, ..version }, keys }
 }
 
-fn rotated((name, host): (&str, Host), new: &KeySet, level: FeatureLevel) -> Result<Keys, Rejection> {
+fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
     match host.keys {
         _ if host.version.is_ephemeral => Err(Rejection::InUse(format!(
             "{name} belongs to one attachment; detach and attach the volume to replace its keys"
@@ -149,16 +148,6 @@ fn rotated((name, host): (&str, Host), new: &KeySet, level: FeatureLevel) -> Res
         ))),
         Keys::Active(previous) => {
             let current: KeySet = previous.clone().into_iter().chain(new.clone()).collect();
-            // A node selects the controller key by the host key that the host has used, so one that is replaced alone
-            // takes effect at once.
-            let is_replaced =
-                |key_type| previous.get(&key_type).is_some_and(|old| current.get(&key_type) != Some(old));
-            if is_replaced(KeyType::Controller)
-                && !is_replaced(KeyType::Host)
-                && level < FeatureLevel::HARDENING
-            {
-                return Err(Rejection::Invalid("a new controller key requires a new host key".to_owned()));
-            }
             check(&current).map(|()| Keys::Rotating { current, previous })
         }
         Keys::Revoked | Keys::Lost if host.version.uses_tls && !new.contains_key(&KeyType::Tls) => {
@@ -319,10 +308,7 @@ mod tests {
         for step in [HostChange::Rotate(controller("old")), HostChange::FinishRotation] {
             change(&mut state, NQN, &step).expect("add controller key");
         }
-        let mut older = state.clone();
         let rotate = HostChange::Rotate(controller("new"));
-        older.feature_level = FeatureLevel::RESYNC;
-        assert!(change(&mut older, NQN, &rotate).is_err());
         for step in [rotate, HostChange::FinishRotation] {
             change(&mut state, NQN, &step).expect("replace controller key");
         }

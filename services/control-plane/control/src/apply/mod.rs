@@ -38,7 +38,6 @@ mod volumes;
 
 use self::records::find;
 use crate::command::{Command, Entry};
-use crate::feature_level::FeatureLevel;
 use crate::state::State;
 
 pub use self::host_registry::HOST_RENEWAL_MS;
@@ -58,9 +57,6 @@ pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
             return result;
         }
         if state.requests.is_full() {
-            if state.feature_level < FeatureLevel::HARDENING {
-                return Err(Rejection::TooManyRequests);
-            }
             state.requests.evict_oldest();
         }
     }
@@ -86,7 +82,6 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RecordConditions { raised, cleared } => conditions::record(state, raised, cleared),
         Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
-        Command::SetCa { ca } => pki::set_shared_ca(state, ca)?,
         Command::ChangePki { change } => pki::change(state, change)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,

@@ -7,7 +7,6 @@ use ashlar_io::Bug;
 use super::replicas::check_instance;
 use super::{Rejection, adoption, paths, records};
 use crate::command::MaintenanceStart;
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::size::Size;
 use crate::state::{
@@ -29,8 +28,7 @@ pub(super) fn register(
         return Err(Rejection::AlreadyExists(format!("node {name}")));
     }
     let before = state.nodes.get(&id);
-    if state.feature_level >= FeatureLevel::HARDENING
-        && let Some(newer) = before.filter(|node| node.member > member)
+    if let Some(newer) = before.filter(|node| node.member > member)
         && let Some(other) = state.members.get(&newer.member)
     {
         return Err(Rejection::InUse(format!(

@@ -7,15 +7,6 @@ use crate::state::{
     CaGeneration, CertificateAuthority, ClusterChange, EventKind, Holdings, MemberKey, State,
 };
 
-/// Stores a first CA with a shared key. Several members may propose one concurrently; the first wins.
-pub(super) fn set_shared_ca(state: &mut State, ca: &CertificateAuthority) -> Result<(), Rejection> {
-    if !state.certificate_authorities.is_empty() {
-        return Err(Rejection::AlreadyExists("the cluster's certificate authority".to_owned()));
-    }
-    state.certificate_authorities.insert(CaGeneration::FIRST, ca.clone());
-    Ok(())
-}
-
 pub(super) fn change(state: &mut State, change: &PkiChange) -> Result<(), Rejection> {
     match change {
         PkiChange::RegisterKey { disk, fingerprint } => register_key(state, *disk, fingerprint)?,
@@ -94,8 +85,8 @@ fn add_ca(
     let ca = CertificateAuthority {
         certificate: certificate.to_owned(),
         holders: [creator].into(),
-        created_ms: Some(state.now_ms),
-        ..CertificateAuthority::default()
+        is_obsolete: false,
+        created_ms: state.now_ms,
     };
     state.certificate_authorities.insert(generation, ca);
     if previous != CaGeneration::NONE {

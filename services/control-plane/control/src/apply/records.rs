@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{Access, State, Tombstone, Volume};
 
@@ -34,8 +33,7 @@ pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection
 /// Checks the name of a new volume.
 pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
     // A name that is the ID of another volume would select that one.
-    let is_id = state.feature_level >= FeatureLevel::MAINTENANCE && state.find_volume(name).is_some();
-    if is_id || state.volume(name).is_some() {
+    if state.find_volume(name).is_some() {
         return Err(Rejection::AlreadyExists(format!("volume {name}")));
     }
     if name.is_empty() {

@@ -7,7 +7,6 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 use super::records::{self, CapacityDemand, add_tombstone};
 use super::{Outcome, Rejection, apply_batch, family, paths, snapshots};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
     EventKind, Primary, PrimaryChangeCause, Replica, ReplicaChange, Segment, Standing, State, Volume,
@@ -98,9 +97,7 @@ fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
 
 /// Returns whether all members but `replica` may have lost unflushed writes in a restart (PROTOCOL R3).
 fn may_have_only_copy(state: &State, id: SegmentId, replica: ReplicaId) -> bool {
-    // Older members must reach the same decision.
-    state.feature_level >= FeatureLevel::INTEGRITY
-        && best_standing_without(state, id, replica) < Some(Standing::Intact)
+    best_standing_without(state, id, replica) < Some(Standing::Intact)
 }
 
 /// Returns the best standing among the other members of an in-sync set.
@@ -119,10 +116,6 @@ enum Removal {
 
 /// Checks that the remaining members have all acknowledged writes, or need not wait for them (PROTOCOL R3, R31).
 fn check_removal(state: &State, request: &InSyncChange) -> Result<Removal, Rejection> {
-    if state.feature_level < FeatureLevel::INTEGRITY {
-        let is_needed = !request.is_incomplete && needs_all_replicas(state, request.segment);
-        return if is_needed { Err(Rejection::LastInSyncReplica) } else { Ok(Removal::Lossless) };
-    }
     let segment = state.segment(request.segment).ok_or(Rejection::LastInSyncReplica)?;
     let leaving = segment.replicas.get(&request.replica).and_then(|replica| state.standing(segment, replica));
     match best_standing_without(state, request.segment, request.replica) {

@@ -6,7 +6,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError, family_limits};
 use crate::ids::VolumeId;
-use crate::state::{NODE_CELLS_MAX, SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
+use crate::state::{SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
 
 /// Changes a volume, but not its replicas, and provisions or releases the difference even if a pool is too full.
 pub(super) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Volume)) {
@@ -85,23 +85,4 @@ pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUs
             segment.history.usage = usage.unwrap_or_default();
         }
     }
-}
-
-/// Checks that no node with a replica of one of the volumes has reached the limit for index memory.
-pub(super) fn check_index<'a>(
-    state: &State,
-    volumes: impl Iterator<Item = &'a Volume>,
-) -> Result<(), Rejection> {
-    let cells = state.limited_cells();
-    for volume in volumes {
-        let mut nodes = volume.pools().into_iter().filter_map(|pool| state.node_of(pool));
-        if let Some(node) = nodes.find(|node| cells.get(node).is_some_and(|cells| *cells >= NODE_CELLS_MAX)) {
-            return Err(SnapshotError::IndexFull {
-                volume: volume.name.clone(),
-                node: state.node_name(node),
-            }
-            .into());
-        }
-    }
-    Ok(())
 }

@@ -8,7 +8,6 @@ use ashlar_io::Bug;
 use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, records, reverts, snapshot_space as space};
 use crate::command::Proposer;
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
     ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX,
@@ -115,7 +114,6 @@ pub(super) fn create(
     if state.find_snapshots(SnapshotKey::Id(snapshot)).next().is_some() {
         return Err(Rejection::AlreadyExists(format!("snapshot {snapshot}")));
     }
-    space::check_index(state, group.iter().filter_map(|id| state.volumes.get(id)))?;
     for &id in group {
         let volume = records::writable(state, id)?;
         check_idle(volume)?;
@@ -244,8 +242,7 @@ fn hide(state: &mut State, id: VolumeId, layer: Layer, cause: AbortCause) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let Some(snapshot) = snapshot_mut(volume, layer) else { return };
     snapshot.state = SnapshotState::Hidden;
-    volume.history.last_removal =
-        (state.feature_level >= FeatureLevel::INTEGRITY).then_some((snapshot.id, cause));
+    volume.history.last_removal = Some((snapshot.id, cause));
 }
 
 pub(super) fn delete(

@@ -30,7 +30,7 @@ pub struct CloneLayout {
     pub volume: VolumeId,
     /// A ready snapshot.
     pub source: SnapshotRef,
-    /// The copy of that snapshot from which the clone inherits, if any. Since feature level 10.
+    /// The copy of that snapshot from which the clone inherits, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<VolumeId>,
     /// Size in bytes, at least that of the snapshot.

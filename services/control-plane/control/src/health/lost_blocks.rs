@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{Condition, Kind, Object};
+use crate::State;
 use crate::ids::{PoolId, VolumeId};
 use crate::report::VolumeSymptoms;
 use crate::state::{LostData, Volume};
-use crate::{FeatureLevel, State};
 
 /// Number of ranges that a condition names. It is also recorded as an event, and the API has the full list.
 const NAMED_RANGES_MAX: usize = 4;
@@ -20,16 +20,13 @@ pub(super) fn check(
 ) -> Option<Condition> {
     let lost = state.lost_data(id, volume);
     if lost.is_empty() {
-        // The ranges cannot be recorded without a quorum, or during an upgrade.
-        let step = match state.feature_level < FeatureLevel::INTEGRITY {
-            true => "run `ashlar cluster finalize-upgrade` to list or accept them",
-            false => "they are listed once the primary has reached the control plane leader",
-        };
+        // The ranges cannot be recorded without a quorum.
         return symptoms.filter(|symptoms| symptoms.has_lost_blocks).map(|_| {
             Kind::VolumeDataLost.on(
                 Object::Volume(id),
                 "some blocks have no valid data on any in-sync replica, so reads of them fail",
-                format!("bring back any absent replica, or overwrite the blocks; {step}"),
+                "bring back any absent replica, or overwrite the blocks; they are listed once the primary has \
+                 reached the control plane leader",
             )
         });
     }

@@ -17,8 +17,10 @@ pub(crate) fn check(view: PkiView<'_>, now_ms: u64, found: &mut Vec<Condition>) 
              refresh` for all clients",
         ));
     }
-    let started_ms = view.state.ca().and_then(|(_, ca)| ca.created_ms).filter(|_| view.is_reissuing());
-    if started_ms.is_some_and(|started_ms| now_ms.saturating_sub(started_ms) >= STALLED_AFTER_MS) {
+    let started_ms = view.state.ca().map(|(_, ca)| ca.created_ms);
+    if view.is_reissuing()
+        && started_ms.is_some_and(|started_ms| now_ms.saturating_sub(started_ms) >= STALLED_AFTER_MS)
+    {
         let (cause, remedy) = view.blocker().map_or_else(
             || ("the leader has not taken the next step".to_owned(), "see the leader's log"),
             |blocker| blocker.explain(view.state),

@@ -8,9 +8,7 @@ use crate::ClusterView;
 use crate::ids::PoolId;
 use crate::report::SharedSpace;
 use crate::size::Size;
-use crate::state::{
-    Access, EXTENT_BYTES, FamilySize, NODE_CELLS_MAX, Provisioning, State, Volume, clone_shards_max,
-};
+use crate::state::{Access, EXTENT_BYTES, FamilySize, Provisioning, State, Volume, clone_shards_max};
 
 /// Share of a limit at which a warning is raised. Leaves time to delete snapshots or add a device.
 const WARNING_PERCENT: u64 = 80;
@@ -145,17 +143,9 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
 
 /// Reports the nodes whose snapshot index is outgrowing its memory.
 fn check_index(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    let cells = view.state.limited_cells();
     for &node in view.state.nodes.keys() {
-        let refusal_percent = cells.get(&node).map_or(0, |cells| cells.saturating_mul(100) / NODE_CELLS_MAX);
         let percent = view.reports.latest(node).map_or(0, |(report, _)| report.summary.index_percent);
-        if refusal_percent >= WARNING_PERCENT {
-            found.push(Kind::SnapshotIndexLarge.on(
-                Object::Node(node),
-                format!("the snapshot index uses {refusal_percent}% of the size at which snapshots are refused"),
-                "run `ashlar cluster finalize-upgrade`, or delete the oldest snapshots of the volumes on this node",
-            ));
-        } else if percent >= WARNING_PERCENT {
+        if percent >= WARNING_PERCENT {
             found.push(Kind::SnapshotIndexLarge.on(
                 Object::Node(node),
                 format!(

@@ -292,7 +292,7 @@ fn thick_snapshots_warn_before_they_are_refused() {
     use crate::command::{Command, Proposer, SnapshotChange};
     use crate::fixture::{SEGMENT_BYTES, apply_ok};
     use crate::ids::{Layer, SnapshotId};
-    use crate::state::{NODE_CELLS_MAX, Provisioning, SnapshotUsage};
+    use crate::state::{Provisioning, SnapshotUsage};
 
     let mut seen = healthy();
     let primary = volume(&mut seen).primary.expect("volume has a primary");
@@ -306,13 +306,13 @@ fn thick_snapshots_warn_before_they_are_refused() {
     expect(&seen, VolumeHealth::Healthy, &[]);
     change(&mut seen, SnapshotChange::Seal { proposer, layer: Layer(0), segments: BTreeMap::new() });
     // Of 100 segments, 2.25 are needed for the head and the next snapshot.
-    for (segments, cells, expected) in [
-        (78, NODE_CELLS_MAX / 4 * 3, &[][..]),
-        (79, 0, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
-        (1, NODE_CELLS_MAX, &[]),
+    for (segments, expected) in [
+        (78, &[][..]),
+        (79, &["SnapshotSpaceLow pool n1/p1: snapshots hold 4.9 GiB", "SnapshotSpaceLow pool n2/p2"]),
+        (1, &[]),
     ] {
         let segments =
-            [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, cells, allocated_bytes: 0 })].into();
+            [(0, SnapshotUsage { held_bytes: segments * SEGMENT_BYTES, ..Default::default() })].into();
         let revision = volume(&mut seen).history.revision;
         change(&mut seen, SnapshotChange::ReportUsage { proposer, revision, segments });
         expect(&seen, VolumeHealth::Healthy, expected);

@@ -10,7 +10,7 @@ use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
 use crate::state::{Replica, Segment, Standing, Volume};
-use crate::{ClusterView, FeatureLevel, State};
+use crate::{ClusterView, State};
 
 /// A one-word summary of a volume's conditions, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -247,9 +247,6 @@ impl<'a> VolumeCheck<'a> {
     fn replica_wait(&self) -> Option<(String, String)> {
         let state = self.view.state;
         let now_ms = self.view.now_ms;
-        if state.feature_level < FeatureLevel::INTEGRITY {
-            return None;
-        }
         let faulty =
             BTreeSet::from_iter(self.volume.pools().into_iter().filter(|pool| self.fault(*pool).is_some()));
         let is_failing = faulty.is_empty() && state.is_takeover_failing(self.id);

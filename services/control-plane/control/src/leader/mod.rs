@@ -122,8 +122,8 @@ impl Reconcilers {
 
 /// Makes the state follow clocks that were ahead and have been corrected (CONTROL C8).
 fn rewind_time<S: Storage>(member: &mut Member<S>, now_ms: u64) {
-    let command = Command::RewindTime { to_ms: now_ms };
-    if member.state().is_ahead_of(now_ms) && member.state().feature_level >= command.required_level() {
+    if member.state().is_ahead_of(now_ms) {
+        let command = Command::RewindTime { to_ms: now_ms };
         // The next tick repeats a proposal that has not been applied.
         drop(member.propose(&Entry { now_ms, request: None, command }));
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::feature_level::FeatureLevel;
 use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::state::Volume;
 use crate::{ClusterView, Command};
@@ -12,10 +11,7 @@ pub(super) fn plan(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), fro
     let is_served = report.is_some_and(|report| {
         report.open_epoch == Some(volume.primary_epoch) && !report.symptoms.is_suspended
     });
-    let failed_pools = match is_served || view.state.feature_level < FeatureLevel::INTEGRITY {
-        true => BTreeSet::new(),
-        false => failed_pools(view, (id, volume), from),
-    };
+    let failed_pools = if is_served { BTreeSet::new() } else { failed_pools(view, (id, volume), from) };
     Command::AcceptDataLoss {
         volume: id,
         epoch: volume.primary_epoch,

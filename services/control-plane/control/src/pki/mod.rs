@@ -18,9 +18,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::State;
 use crate::ids::{DiskId, MemberId};
 use crate::state::{CaGeneration, Holdings};
-use crate::{FeatureLevel, State};
 
 /// Maximum number of CAs that are trusted at once. More than two means that rotations have overtaken each other.
 pub const TRUSTED_CAS_MAX: usize = 8;
@@ -74,8 +74,6 @@ pub enum PkiChange {
 /// The reason that the newest CA must be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RotationCause {
-    /// Its key is in the replicated state, as it was before feature level 5.
-    SharedKey,
     /// A member that may have its key was removed, or was left behind by a recovery.
     HolderRemoved,
     /// An operator asked for it.
@@ -87,7 +85,6 @@ pub enum RotationCause {
 impl fmt::Display for RotationCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::SharedKey => "all nodes had its key before the upgrade",
             Self::HolderRemoved => "a holder of its key is no longer a member",
             Self::Requested => "an operator requested it",
             Self::KeyLost => "no reachable member has its key",
@@ -156,8 +153,6 @@ pub struct LocalStatus {
 /// An action of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Commit a first CA with its key, as feature levels below 5 expect.
-    CreateSharedCa,
     /// Commit [`PkiChange::RegisterKey`].
     RegisterKey,
     /// Copy the CA keys from the first of these members that responds.
@@ -214,12 +209,10 @@ impl PkiView<'_> {
 
     /// Returns why the newest CA must be replaced, if it must.
     pub fn rotation_cause(self) -> Option<RotationCause> {
-        let (newest, ca) = self.state.ca().filter(|_| self.state.feature_level >= FeatureLevel::SECURITY)?;
+        let (newest, ca) = self.state.ca()?;
         // Outside a rotation, wait for a holder that is down: a CA made without its key would cut off all clients.
         let can_provide = |holder: &MemberId| !self.is_reissuing() || !self.is_down(*holder);
-        if ca.key.is_some() {
-            Some(RotationCause::SharedKey)
-        } else if ca.holders.iter().any(|disk| self.state.member_of_disk(*disk).is_none()) {
+        if ca.holders.iter().any(|disk| self.state.member_of_disk(*disk).is_none()) {
             Some(RotationCause::HolderRemoved)
         } else if ca.is_obsolete {
             Some(RotationCause::Requested)
@@ -262,10 +255,6 @@ impl PkiView<'_> {
         let renews = holdings.certificate < newest
             || (local.is_renewal_due && holdings.certificate == newest && newest != CaGeneration::NONE);
         let renewal = renews.then_some(Step::RenewCertificate);
-        if self.state.feature_level < FeatureLevel::SECURITY {
-            let creation = (local.is_leader && newest == CaGeneration::NONE).then_some(Step::CreateSharedCa);
-            return creation.into_iter().chain(renewal).collect();
-        }
         let Some(reported) = self.state.holdings(id) else {
             return [Step::RegisterKey].into_iter().chain(renewal).collect();
         };
@@ -274,11 +263,10 @@ impl PkiView<'_> {
         let leading = local.is_leader.then(|| self.leader_step(holdings, &sources)).flatten();
         // With fewer than three voters, the second node of a former pair is about to vote, or is the only other copy.
         let is_surplus = !self.may_hold_key(id) && self.voters.len() >= 3;
-        let is_shared = self.state.ca().is_some_and(|(_, ca)| ca.key.is_some());
         let steps = [
             (!sources.is_empty()).then_some(Step::FetchCaKeys(sources)),
             renewal,
-            (local.has_ca_keys && is_surplus && !is_shared).then_some(Step::DropCaKeys),
+            (local.has_ca_keys && is_surplus).then_some(Step::DropCaKeys),
             (reported != holdings).then_some(Step::ReportHoldings),
             leading,
         ];

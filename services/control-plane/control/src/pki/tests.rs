@@ -9,7 +9,7 @@ use crate::apply::execute;
 use crate::fixture::{apply_ok, id, start};
 use crate::health::pki::check;
 use crate::ids::{IdGenerator, NodeId};
-use crate::state::{CertificateAuthority, ClusterChange, ControlMember, Secret};
+use crate::state::{ClusterChange, ControlMember};
 use crate::{Command, Rejection};
 
 #[derive(Debug, Default)]
@@ -127,7 +127,6 @@ impl Model {
         let disk = disk(member);
         let newest = self.newest();
         let change = match step {
-            Step::CreateSharedCa => unreachable!("the model creates the shared CA itself"),
             Step::RegisterKey => PkiChange::RegisterKey { disk, fingerprint: member.to_string() },
             Step::ReportHoldings => PkiChange::ReportHoldings { disk, holdings },
             Step::RetireCas(keep) => PkiChange::RetireCas { keep },
@@ -245,27 +244,17 @@ fn rotation_waits_for_the_only_holder_unless_it_is_removed() {
 }
 
 #[test]
-fn finalized_upgrade_takes_the_key_out_of_the_state() {
-    let mut model = Model::new(4, 3);
-    model.state.feature_level = FeatureLevel::CSI_METADATA;
-    let ca = CertificateAuthority { key: Some(Secret("private".to_owned())), ..Default::default() };
-    assert_eq!(serde_json::to_string(&ca).expect("serialize CA"), r#"{"certificate":"","key":"private"}"#);
-    assert!(!format!("{ca:?}").contains("private"));
-    apply_ok(&mut model.state, Command::SetCa { ca: ca.clone() });
-    assert!(execute(&mut model.state, &Command::SetCa { ca }).is_err(), "the first CA wins");
-    model.files.values_mut().for_each(|files| files.keys = [CaGeneration::FIRST].into());
-    let before = model.state.clone();
-    model.settle();
-    assert_eq!(model.state, before, "a rollback must remain possible");
-    model.state.feature_level = FeatureLevel::SECURITY;
+fn rotation_waits_for_a_member_that_has_not_registered_its_key() {
+    let mut model = Model::settled(3, 3);
+    model.add(4);
     model.set_down(4, true);
+    model.request_rotation();
     model.settle();
-    assert_eq!(model.trusted(), [1, 2], "a member without a registered key would be locked out");
+    assert_eq!(model.trusted(), [1, 2], "the member would be locked out");
     model.set_down(4, false);
     model.settle();
     assert_eq!((model.trusted(), model.holders()), (vec![2], vec![1, 2, 3]));
     assert!(model.files[&MemberId(4)].keys.is_empty() && model.clients_can_follow);
-    assert!(model.state.certificate_authorities.values().all(|ca| ca.key.is_none()));
 }
 
 #[test]

@@ -9,7 +9,6 @@ use super::error::FatalError;
 use super::member::{Member, leader_name};
 use super::pending::{Completion, Ticket};
 use super::storage::Storage;
-use crate::feature_level::FeatureLevel;
 use crate::ids::MemberId;
 use crate::state::ControlMember;
 
@@ -227,7 +226,7 @@ impl<S: Storage> Member<S> {
         // Outgoing voters of a joint configuration remain members, so their messages are still accepted.
         let before = self.state.members.len();
         self.state.members.retain(|id, _| present.contains(id));
-        if self.state.members.len() < before && self.state.feature_level >= FeatureLevel::SECURITY {
+        if self.state.members.len() < before {
             // The removed node could have created a token with which to join again (CONTROL C28).
             self.state.tokens.retain(|_, token| token.disk.is_some());
         }

@@ -7,7 +7,7 @@ use crate::apply::execute;
 use crate::command::SnapshotChange;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::state::{ANCESTORS_MAX, Access, History, Pool, State, Volume, VolumeKey};
-use crate::{ClusterView, Command, FeatureLevel};
+use crate::{ClusterView, Command};
 
 /// The number of ancestors from which a volume is flattened.
 const DEPTH_MIN: usize = ANCESTORS_MAX / 2;
@@ -107,8 +107,7 @@ fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> 
 /// Returns whether clones may be flattened and snapshots copied without an operator.
 pub(super) fn is_allowed(state: &State) -> bool {
     // During a recovery, a node may have yet to report a clone.
-    let is_recovering = !state.adoptions.is_empty() || !state.unreported_nodes().is_empty();
-    state.feature_level >= FeatureLevel::THIN_SNAPSHOTS && !is_recovering
+    state.adoptions.is_empty() && state.unreported_nodes().is_empty()
 }
 
 /// Returns whether a volume or one of its ancestors has lost blocks. A flatten cannot copy them, and would block clones

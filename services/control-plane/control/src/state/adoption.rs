@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{ClusterChange, ControlMember, EventKind, Node, State, Volume};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// A state revision that is ordered across cluster incarnations.
@@ -173,8 +172,7 @@ impl State {
                     .extend(self.adoptions.get(&ancestor.volume).filter(|_| visited.insert(ancestor.volume)));
             }
         }
-        // Older members must reach the same decision.
-        if names.is_empty() && self.feature_level >= FeatureLevel::SNAPSHOTS {
+        if names.is_empty() {
             return self.unreported_nodes();
         }
         names

@@ -16,7 +16,6 @@ pub enum BackgroundPriority {
 }
 
 impl BackgroundPriority {
-    /// The default is not stored, because versions below feature level 8 reject the field.
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
     }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use super::{
     Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
 };
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
 
 impl Segment {
@@ -49,14 +48,10 @@ impl State {
         self.known_volumes_with([VolumeKey::Clone]).filter(|(_, volume)| volume.history.origin.is_some())
     }
 
-    /// Returns whether a volume may be flattened without an operator: it is a writable clone, has no
-    /// clones, and the feature level is at least 10 (CONTROL C48).
+    /// Returns whether a volume may be flattened without an operator: it is a writable clone without clones of its
+    /// own (CONTROL C48).
     pub(crate) fn can_flatten(&self, id: VolumeId) -> bool {
-        self.feature_level >= FeatureLevel::THIN_SNAPSHOTS
-            && self
-                .volumes
-                .get(&id)
-                .is_some_and(|item| item.history.access == Access::ReadWrite && item.depth() > 0)
+        self.volumes.get(&id).is_some_and(|item| item.history.access == Access::ReadWrite && item.depth() > 0)
             && self.cloned_layers(id).is_empty()
     }
 

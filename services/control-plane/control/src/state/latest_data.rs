@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::{Replica, Segment, State, Volume, WaitStage};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, NodeId};
 
 /// Whether an in-sync replica can be served without the other members of its set. Ordered from worst to best.
@@ -106,8 +105,6 @@ impl State {
         let stage = cache.map_or(WaitStage::Returned, |cache| cache.report.stage);
         Some(match stage {
             _ if member == instance => Standing::Running,
-            // Older members must reach the same decisions.
-            _ if self.feature_level < FeatureLevel::INTEGRITY => Standing::Waiting,
             _ if !pool.is_volatile || !self.may_diverge_on_restart(segment) => Standing::Intact,
             WaitStage::Returned => Standing::Waiting,
             _ if cache.is_some_and(|cache| cache.kept.contains(&member)) => Standing::Intact,

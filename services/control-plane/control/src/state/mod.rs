@@ -83,11 +83,11 @@ pub use rebalance::{
 };
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
-pub use rows::{Changes, Row, RowError};
+pub use rows::{Changes, HEADER_KEY, Row, RowError, feature_level_in};
 pub use snapshot::{
-    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, NODE_CELLS_MAX,
-    Provisioning, Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotCopy,
-    SnapshotRef, SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, Provisioning,
+    Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef,
+    SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;

@@ -60,11 +60,6 @@ pub enum Rejection {
     /// The join token is unknown, expired or already used.
     #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
     InvalidToken,
-    /// The request cache is full (CONTROL C9).
-    #[error(
-        "too many requests in the last 24 hours; run `ashlar cluster finalize-upgrade` to lift this limit"
-    )]
-    TooManyRequests,
     /// The volume is being imported or restored, or is a standby.
     #[error("{0}")]
     Incomplete(String),

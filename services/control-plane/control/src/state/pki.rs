@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Secret, State};
+use super::State;
 use crate::ids::{DiskId, MemberId};
 
 /// The sequence number of a CA. The first is 1, and 0 stands for none.
@@ -38,18 +38,14 @@ impl std::fmt::Display for CaGeneration {
 pub struct CertificateAuthority {
     /// The CA certificate in PEM format.
     pub certificate: String,
-    /// The private key, as PKCS #8 in PEM format. Only a CA that was created below feature level 5 shares it here.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<Secret>,
     /// Every member that may ever have received the key, including removed ones.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub holders: BTreeSet<DiskId>,
     /// An operator has asked for this CA to be replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_obsolete: bool,
-    /// Creation time in milliseconds since the Unix epoch. Unknown for a CA with a shared key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub created_ms: Option<u64>,
+    /// Creation time in milliseconds since the Unix epoch.
+    pub created_ms: u64,
 }
 
 /// What a member has stored durably.

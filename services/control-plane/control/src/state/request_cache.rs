@@ -79,15 +79,13 @@ impl RequestCache {
 #[test]
 fn full_cache_evicts_its_oldest_result_instead_of_refusing_requests() {
     use crate::ids::VolumeId;
-    use crate::{Command, Entry, FeatureLevel, apply, fixture};
+    use crate::{Command, Entry, apply, fixture};
 
     let mut state = fixture::cluster(1);
     (0..RESULTS_MAX)
         .for_each(|number| state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done)));
     let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
     let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
-    let mut old = crate::State { feature_level: FeatureLevel::RESYNC, ..state.clone() };
-    assert_eq!(apply(&mut old, &entry), Err(Rejection::TooManyRequests), "older members must agree");
     assert_eq!(
         [apply(&mut state, &entry), apply(&mut state, &entry)],
         [Ok(Outcome::Done), Ok(Outcome::Done)]

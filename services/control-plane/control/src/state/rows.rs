@@ -50,7 +50,7 @@ pub enum RowError {
     /// A volume is missing a segment, or a segment has no volume.
     #[error("segment {0} is out of sequence or has no volume")]
     Segment(SegmentId),
-    /// The state requires a newer feature level.
+    /// The state is too old or too new for this version.
     #[error(transparent)]
     Level(#[from] UnsupportedFeatureLevel),
     #[error("header row {HEADER_KEY:?} is missing")]
@@ -58,7 +58,7 @@ pub enum RowError {
 }
 
 /// Key of the header row.
-const HEADER_KEY: &str = "state";
+pub const HEADER_KEY: &str = "state";
 
 /// The state fields that belong to no table. Rewritten with every batch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,11 +85,15 @@ struct HeaderLevel {
     level: FeatureLevel,
 }
 
-/// Reads the feature level. Check it first, because rows from a newer version may not parse.
-fn read_feature_level<'a>(mut rows: impl Iterator<Item = &'a Row>) -> Result<FeatureLevel, RowError> {
-    let header = rows.find(|row| row.key == HEADER_KEY.as_bytes()).ok_or(RowError::MissingHeader)?;
-    let header: Result<HeaderLevel, _> = serde_json::from_slice(&header.value);
-    Ok(header.map_err(|source| RowError::Decode { key: HEADER_KEY.to_owned(), source })?.level)
+/// Reads the feature level from the value of the header row. Check it first, because the rows of another version may
+/// not parse.
+///
+/// # Errors
+/// Fails if the value is not a header.
+pub fn feature_level_in(header: &[u8]) -> Result<FeatureLevel, RowError> {
+    let header: HeaderLevel = serde_json::from_slice(header)
+        .map_err(|source| RowError::Decode { key: HEADER_KEY.to_owned(), source })?;
+    Ok(header.level)
 }
 
 impl State {
@@ -212,7 +216,8 @@ impl State {
     /// Fails if a row is corrupt or from an unsupported version.
     pub fn from_rows<'a>(rows: impl IntoIterator<Item = &'a Row, IntoIter: Clone>) -> Result<Self, RowError> {
         let rows = rows.into_iter();
-        read_feature_level(rows.clone())?.check()?;
+        let header = rows.clone().find(|row| row.key == HEADER_KEY.as_bytes());
+        feature_level_in(&header.ok_or(RowError::MissingHeader)?.value)?.check()?;
         let mut state = Self::new(Uuid::nil());
         let mut segments = BTreeMap::new();
         for row in rows {
@@ -418,11 +423,15 @@ mod tests {
 
     #[test]
     fn unsupported_feature_level_is_reported_first() {
-        let mut state = State::new(Uuid::nil());
-        state.feature_level = FeatureLevel(FeatureLevel::NEWEST.0 + 1);
-        let mut rows = state.rows().expect("serialize rows");
-        rows.insert(0, Row { key: b"quota/1".to_vec(), value: b"1".to_vec() });
-        let rejected = State::from_rows(&rows).expect_err("feature level is unsupported").to_string();
-        assert!(rejected.contains("install that version"), "{rejected}");
+        for (level, remedy) in [
+            (FeatureLevel::OLDEST.0 - 1, "run it with version 0.4"),
+            (FeatureLevel::NEWEST.0 + 1, "install that version"),
+        ] {
+            let state = State { feature_level: FeatureLevel(level), ..State::new(Uuid::nil()) };
+            let mut rows = state.rows().expect("serialize rows");
+            rows.insert(0, Row { key: b"quota/1".to_vec(), value: b"1".to_vec() });
+            let rejected = State::from_rows(&rows).expect_err("feature level is unsupported").to_string();
+            assert!(rejected.contains(remedy), "{rejected}");
+        }
     }
 }

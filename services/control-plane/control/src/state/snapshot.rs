@@ -9,7 +9,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Format, PlacementSettings, Population};
-use crate::feature_level::FeatureLevel;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 
 /// Maximum number of snapshots per volume, including hidden ones. Bounds the size of its record.
@@ -20,9 +19,6 @@ pub const GROUP_VOLUMES_MAX: usize = 64;
 
 /// Maximum number of ancestors of a segment. A read searches each in turn.
 pub const ANCESTORS_MAX: usize = 16;
-
-/// Number of cells on a node from which new snapshots are refused below feature level 10: 1 TiB in packs.
-pub const NODE_CELLS_MAX: u64 = 1 << 28;
 
 /// Starts the name of a snapshot that exists only to clone a volume (CONTROL C35). Clients cannot choose such a name.
 pub const TEMPORARY_PREFIX: &str = "clone:";
@@ -54,7 +50,7 @@ pub struct History {
     /// The progress of the pending snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut: Option<Cut>,
-    /// The snapshot that was last aborted or deleted, for those who were waiting for it. Since feature level 7.
+    /// The snapshot that was last aborted or deleted, for those who were waiting for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_removal: Option<(SnapshotId, AbortCause)>,
     /// Incremented by every change that can affect the set of views or the space that they hold.
@@ -67,17 +63,16 @@ pub struct History {
     /// The progress of a flatten.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flatten: Option<CopyStage>,
-    /// The settings that take effect when the flatten ends, because the ancestors do not allow them. Since feature
-    /// level 10.
+    /// The settings that take effect when the flatten ends, because the ancestors do not allow them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_placement: Option<PlacementSettings>,
-    /// Set while this is a copy of `origin` from which new clones can inherit instead. Since feature level 10.
+    /// Set while this is a copy of `origin` from which new clones can inherit instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_copy: Option<SnapshotCopy>,
-    /// The revert that is in progress. Since feature level 10.
+    /// The revert that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverting: Option<Revert>,
-    /// Set until the volume has its initial contents. Since feature level 11.
+    /// Set until the volume has its initial contents.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub population: Option<Population>,
     /// The snapshot schedules by name.
@@ -125,8 +120,7 @@ pub enum Access {
 pub struct Snapshot {
     /// The snapshot or group.
     pub id: SnapshotId,
-    /// The name, unique among the volume's snapshots that are not hidden. Below feature level 10, unique in the
-    /// cluster.
+    /// The name, unique among the volume's snapshots that are not hidden.
     pub name: String,
     /// Whether the snapshot can be used.
     pub state: SnapshotState,
@@ -355,14 +349,4 @@ pub enum AbortCause {
     Unreachable,
     /// The replicas could not be flushed or verified.
     IoError,
-}
-
-impl AbortCause {
-    /// Returns the lowest feature level at which the cause may be proposed.
-    pub fn required_level(self) -> FeatureLevel {
-        match self {
-            Self::PauseExpired | Self::Unreachable | Self::IoError => FeatureLevel::INTEGRITY,
-            _ => FeatureLevel::SNAPSHOTS,
-        }
-    }
 }

@@ -99,16 +99,6 @@ pub enum SnapshotError {
         /// The pool's limit.
         max: u64,
     },
-    /// A node has reached [`crate::state::NODE_CELLS_MAX`].
-    #[error(
-        "cannot snapshot volume {volume}: the snapshot index on node {node} has reached its memory limit; delete the \
-         oldest snapshots of the volumes on that node"
-    )]
-    IndexFull {
-        volume: String,
-        /// A node with one of its replicas.
-        node: String,
-    },
     /// The volume has no primary to make the cut.
     #[error("cannot snapshot volume {0}: it has no primary; try again when it is available")]
     NoPrimary(String),

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::snapshot::{Access, Ancestor, CopyStage, Snapshot};
 use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
-use crate::feature_level::FeatureLevel;
-use crate::ids::{Layer, NodeId, PoolId, SnapshotId, VolumeId};
+use crate::ids::{Layer, PoolId, SnapshotId, VolumeId};
 
 impl Segment {
     /// Returns the volume in whose pools the replicas must be.
@@ -129,21 +128,5 @@ impl State {
         let pools = volume.pools();
         let mut others = self.volumes.values();
         others.any(|other| other.history.reserves_for_seal() && !other.pools().is_disjoint(&pools))
-    }
-
-    /// Returns the reported cells of each node that count toward [`super::NODE_CELLS_MAX`]. From feature level 10 none
-    /// do, because all nodes limit the memory of their index.
-    pub fn limited_cells(&self) -> BTreeMap<NodeId, u64> {
-        let mut sums = BTreeMap::<NodeId, u64>::new();
-        if self.feature_level >= FeatureLevel::THIN_SNAPSHOTS {
-            return sums;
-        }
-        for (node, cells) in
-            self.cells_by_pool().filter_map(|(pool, cells)| Some((self.node_of(pool)?, cells)))
-        {
-            let sum = sums.entry(node).or_default();
-            *sum = sum.saturating_add(cells);
-        }
-        sums
     }
 }

@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
 use super::{BACKUP_PREFIX, Snapshot, State, Volume};
-use crate::ids::{PoolId, ReplicaId, SnapshotId, VolumeId};
+use crate::ids::{ReplicaId, SnapshotId, VolumeId};
 
 type Volumes = OrdMap<VolumeId, Volume>;
 
@@ -95,27 +95,12 @@ fn changes<'a>(
     })
 }
 
-/// Changes `cells` from those of the first record to those of the second.
-fn add_cells(cells: &mut OrdMap<PoolId, i128>, records: [Option<&Volume>; 2]) {
-    for (sign, volume) in [-1, 1].into_iter().zip(records).filter_map(|(sign, volume)| Some((sign, volume?)))
-    {
-        let segments = volume.segments.iter().filter(|segment| segment.history.usage.cells > 0);
-        for (segment, replica) in
-            segments.flat_map(|segment| segment.replicas.values().map(move |it| (segment, it)))
-        {
-            *cells.entry(replica.pool).or_default() += sign * i128::from(segment.history.usage.cells);
-        }
-    }
-}
-
 /// See the [module documentation](self).
 #[derive(Debug, Clone, Default)]
 pub struct VolumeIndex {
     volumes: Volumes,
     /// The number of keys with each hash in each volume.
     counts: OrdMap<(u32, VolumeId), i32>,
-    /// The reported number of cells in each pool.
-    cells: OrdMap<PoolId, i128>,
 }
 
 /// Derived data does not distinguish states.
@@ -130,7 +115,7 @@ impl Eq for VolumeIndex {}
 impl State {
     /// Makes the index catch up with the volumes, which keeps lookups cheap.
     pub(crate) fn update_index(&mut self) {
-        let VolumeIndex { volumes, counts, cells } = &mut self.volume_index;
+        let VolumeIndex { volumes, counts } = &mut self.volume_index;
         for (id, [old, new]) in changes(volumes, &self.volumes) {
             let mut differences = BTreeMap::<u32, i32>::new();
             for (sign, volume, other) in [(-1, old, new), (1, new, old)] {
@@ -143,7 +128,6 @@ impl State {
                     count => counts.insert((hash, id), count),
                 };
             }
-            add_cells(cells, [old, new]);
         }
         volumes.clone_from(&self.volumes);
     }
@@ -153,7 +137,7 @@ impl State {
         &self,
         keys: K,
     ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {
-        let VolumeIndex { volumes, counts, .. } = &self.volume_index;
+        let VolumeIndex { volumes, counts } = &self.volume_index;
         let mut ids = BTreeSet::from_iter(changes(volumes, &self.volumes).map(|(id, _)| id));
         for hash in keys.into_iter().map(VolumeKey::hash) {
             let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (hash, VolumeId(id)));
@@ -170,21 +154,12 @@ impl State {
         self.volumes_with(keys).chain(self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume)))
     }
 
-    /// Returns the reported number of cells in each pool that has any.
-    pub(super) fn cells_by_pool(&self) -> impl Iterator<Item = (PoolId, u64)> {
-        let mut cells = self.volume_index.cells.clone();
-        changes(&self.volume_index.volumes, &self.volumes)
-            .for_each(|(_, records)| add_cells(&mut cells, records));
-        let used = cells.into_iter().filter(|(_, cells)| *cells > 0);
-        used.map(|(pool, cells)| (pool, u64::try_from(cells).unwrap_or(u64::MAX)))
-    }
-
     /// Checks that the index has what a new one would.
     pub(super) fn check_volume_index(&self) -> Result<(), String> {
         let [updated, rebuilt] = [self.volume_index.clone(), VolumeIndex::default()].map(|volume_index| {
             let mut state = Self { volume_index, ..self.clone() };
             state.update_index();
-            (Vec::from_iter(state.cells_by_pool()), state.volume_index.counts)
+            state.volume_index.counts
         });
         if updated == rebuilt { Ok(()) } else { Err("the index does not match the volumes (C10)".to_owned()) }
     }

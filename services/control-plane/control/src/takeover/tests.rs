@@ -10,7 +10,7 @@ use crate::operator::{self, Request};
 use crate::state::{
     CacheReport, EventKind, FailureKey, Primary, PrimaryChangeCause, VOLUME_TASK, VolumeChange, WaitStage,
 };
-use crate::{Command, Entry, FeatureLevel, Outcome, Rejection, apply};
+use crate::{Command, Entry, Outcome, Rejection, apply};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
@@ -106,15 +106,6 @@ fn damaged_member_is_not_awaited_once_it_has_restarted() {
     start(&mut state, 2, 102);
     assert!(remove(&mut state, true));
     assert_eq!(loss_events(&state), 1);
-}
-
-#[test]
-fn older_feature_level_waits_for_an_unrestarted_member() {
-    let mut state = State { feature_level: FeatureLevel::SNAPSHOTS, ..cluster(1) };
-    start(&mut state, 1, 101);
-    assert!(
-        !state.latest_data(&state.volumes[&VOLUME].segments[0]).is_available(|node| node == NodeId(id(1)))
-    );
 }
 
 #[test]

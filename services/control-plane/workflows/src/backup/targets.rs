@@ -16,7 +16,6 @@ use super::target_status;
 use crate::client::{DataClient, Workflows};
 use crate::encryption::cipher_status;
 use crate::lookup::resource_id;
-use crate::transfer::check_level;
 
 /// Maximum size of all settings of a target, which are in the cluster state.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
@@ -151,7 +150,6 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn set_target(&self, request: SetBackupTargetRequest) -> Result<v1::BackupTarget, Status> {
         let state = self.0.read().await?;
         let target = request.target.unwrap_or_default();
-        check_level(&state)?;
         let name = target.display_name.clone();
         let target = parse(target, request.secrets.unwrap_or_default())?;
         if !request.replace && state.backups.targets.contains_key(&name) {

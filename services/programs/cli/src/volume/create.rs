@@ -146,7 +146,6 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         block_size: args.block_size,
         ..args.placement.apply(args.new.request()?)
     };
-    let required_security = request.required_security;
     let replica_count = request.replica_count;
     let explain = |status: Status| {
         match Reason::from_status(&status) {
@@ -168,12 +167,6 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         Ok(client.create_volume(request).await.map_err(explain)?.into_inner().volume)
     })?;
     let volume = created.unwrap_or_default();
-    // An older node ignores these fields.
-    if volume.required_security != required_security || args.new.encrypted == Some(true) && !volume.encrypted
-    {
-        return Err(Failure::new(Exit::Precondition, action, "the node ignored --require or --encrypted")
-            .hint("run `ashlar volume delete`, and upgrade the cluster"));
-    }
     if args.dry_run {
         let summary =
             format!("volume {} would be created: {} (dry run)", volume.display_name, placement(&volume));

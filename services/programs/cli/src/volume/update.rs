@@ -264,11 +264,6 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
             .volume
             .unwrap_or_default())
     })?;
-    // An older node ignores the field.
-    if *read_only && !volume.read_only_host_nqns.contains(host) {
-        return Err(Failure::new(Exit::Precondition, action, "the node granted read-write access instead")
-            .hint("run `ashlar volume revoke`, and upgrade the cluster"));
-    }
     print_allowed_hosts(name, &volume)
 }
 

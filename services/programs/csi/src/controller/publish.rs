@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 use super::Controller;
 use crate::access::{self, Sharing};
 use crate::attachment::{self, Attachment, active_attachments, attached_nodes, revoking_attachments};
-use crate::cluster::{is_not_found, is_not_upgraded};
+use crate::cluster::is_not_found;
 use crate::fields::required;
 use ashlar_csi::v1::{ControllerPublishVolumeRequest, ControllerPublishVolumeResponse, VolumeCapability};
 
@@ -139,13 +139,12 @@ impl Controller {
         });
         let updated = match granted.await {
             // Drop the cluster's message: it contains a host NQN, which is enough to gain access.
-            Err(status) if status.code() == Code::FailedPrecondition && !is_not_upgraded(&status) => {
+            Err(status) if status.code() == Code::FailedPrecondition => {
                 return Ok(None);
             }
             other => other?,
         };
-        // Of two conflicting grants, at least the later one sees the other here. This also detects an older storage
-        // node, which ignores `read_only`.
+        // Of two conflicting grants, at least the later one sees the other here.
         let found = requested.find_attachment(&updated, node);
         if found.is_err() {
             self.cluster.revoke(id, host_nqn).await?;

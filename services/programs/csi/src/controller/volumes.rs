@@ -76,7 +76,7 @@ impl Controller {
             let clone = self.create_clone(source, create_request, request.capacity_range, min_bytes).await?;
             let is_compatible = settings.matches_clone(&clone);
             (clone, is_compatible)
-        } else if let Some(created) = self.create_empty(create_request).await? {
+        } else if let Some(created) = self.cluster.create(create_request).await? {
             (created, true)
         } else {
             let existing = self.cluster.volume_by_name(&display_name).await?;
@@ -98,27 +98,6 @@ impl Controller {
         let content_source = request.volume_content_source;
         let volume = csi::Volume { volume_context, content_source, ..to_csi_volume(&volume) };
         Ok(CreateVolumeResponse { volume: Some(volume) })
-    }
-
-    /// Creates a volume without a content source. Returns `None` if the name is taken.
-    async fn create_empty(&self, request: v1::CreateVolumeRequest) -> Result<Option<Volume>, Status> {
-        let security = request.required_security.unwrap_or_default();
-        let is_encrypted = request.encrypted == Some(true);
-        match self.cluster.create(request).await? {
-            // An older storage node ignores the fields.
-            Some(volume)
-                if volume.required_security.unwrap_or_default() != security
-                    || is_encrypted && !volume.encrypted =>
-            {
-                self.cluster.delete(&volume.uid).await?;
-                Err(Status::failed_precondition(format!(
-                    "cannot create volume {} with the required security; upgrade all storage nodes and run \
-                     `ashlar cluster finalize-upgrade`",
-                    volume.display_name
-                )))
-            }
-            created => Ok(created),
-        }
     }
 
     /// Returns once the volume's condition is normal or cannot be read.

@@ -126,7 +126,7 @@ impl Environment for NodeEnvironment {
         let shards = response.shards.into_iter().filter_map(decode).collect();
         Some(RemoteReplicas {
             address: resolved,
-            node: response.node.parse().ok().map(NodeId),
+            node: NodeId(response.node.parse().ok()?),
             instance: Instance(response.instance.parse().ok()?),
             opened: OpenedReplicas { shards, unwritten },
         })

@@ -72,9 +72,6 @@ impl Exports {
         if current.name != export.name {
             self.target.rename_namespace(&nqn, NSID, &export.name).await?;
         }
-        if export.supports_reservations && !current.supports_reservations {
-            self.target.enable_reservations(&nqn, NSID).await?;
-        }
         if current.is_primary != export.is_primary {
             self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
         }
@@ -94,7 +91,7 @@ impl Exports {
         let namespace = NewNamespace { nsid: NSID, uuid, nguid, lba, blocks: None, ana_state };
         let opener = VolumeOpener::new(id.0, &export.name, export.bytes, self.reservations.clone());
         let mut added = self.target.add_namespace(&nqn, namespace, opener.clone()).await;
-        if added.is_ok() && export.supports_reservations {
+        if added.is_ok() {
             added = self.target.enable_reservations(&nqn, NSID).await;
         }
         if let Err(error) = added {

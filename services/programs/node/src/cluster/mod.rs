@@ -52,10 +52,7 @@ use self::exports::Exports;
 use self::security::DiscoveryKeys;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
 use crate::platform::{NodePlatform, devices};
-use crate::state_directory::{DirectoryError, StateDirectory};
-
-/// Subdirectory of the state directory that holds control plane data.
-pub(crate) const CONTROL_DIRECTORY: &str = "control";
+use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
 
 /// Maximum number of replication connections waiting to be handed to a data core.
 const LINK_BACKLOG: usize = 64;

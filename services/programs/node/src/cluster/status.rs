@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::health::{Observation, VolumeHealth};
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::state::{
     AbortCause, EventKind, Pool, PrimaryChangeCause, SchedulingState, SnapshotEvent, SnapshotState, State,
-    Volume,
 };
 use ashlar_proto::volume_claim;
 use uuid::Uuid;

@@ -1,9 +1,9 @@
 //! Golden samples of the Raft log and the resulting state. Members of different versions must encode and apply the
 //! same log identically (CONTROL C8).
 //!
-//! `golden/level-N.log` contains every command that feature level N adds, and continues the log of the level before.
-//! `level-N.rows` is the resulting state.
-//! `ASHLAR_WRITE_GOLDEN=1` regenerates the rows, which is allowed only while the level is unreleased.
+//! `golden/level-13.log` contains every command of the oldest feature level. Each later `level-N.log` continues it with
+//! what that level adds. `level-N.rows` is the resulting state. `ASHLAR_WRITE_GOLDEN=1` regenerates the rows of the
+//! newest level, which is allowed only while it is unreleased.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -20,13 +20,17 @@ fn path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/tests/state_machine/golden").join(name)
 }
 
-/// Returns the entries of all levels up to `last`, each with the level of its file.
-fn log(last: FeatureLevel) -> Vec<(FeatureLevel, String)> {
-    let lines = |level| {
-        let text = fs::read_to_string(path(&format!("level-{level}.log"))).expect("read golden file");
-        Vec::from_iter(text.lines().map(|line| (FeatureLevel(level), line.to_owned())))
-    };
-    (FeatureLevel::FIRST.0..=last.0).flat_map(lines).collect()
+fn read(name: &str) -> String {
+    fs::read_to_string(path(name)).expect("read golden file")
+}
+
+/// Returns the entries of all levels up to `last`.
+fn log(last: FeatureLevel) -> Vec<String> {
+    let mut lines = Vec::new();
+    for level in FeatureLevel::OLDEST.0..=last.0 {
+        lines.extend(read(&format!("level-{level}.log")).lines().map(str::to_owned));
+    }
+    lines
 }
 
 /// Returns all command names, extracted from serde's unknown-variant error.
@@ -39,16 +43,13 @@ fn commands() -> BTreeSet<String> {
 #[test]
 fn golden_log_covers_all_commands_and_round_trips() {
     let mut seen = BTreeSet::new();
-    for (level, line) in log(FeatureLevel::NEWEST) {
+    for line in log(FeatureLevel::NEWEST) {
         let entry =
             Entry::decode(line.as_bytes()).unwrap_or_else(|error: UnknownCommand| panic!("{line}: {error}"));
         let text = String::from_utf8(entry.encode().expect("serialize value")).expect("valid UTF-8");
         assert_eq!(text, line);
         let name = text.split("\"command\":{\"").nth(1).and_then(|rest| rest.split('"').next());
-        if name.is_some_and(|name| seen.insert(name.to_owned())) {
-            assert_eq!(entry.command.required_level(), level, "{line}");
-        }
-        assert!(entry.command.required_level() <= level, "{line}");
+        seen.extend(name.map(str::to_owned));
     }
     let all = commands();
     assert!(all.len() > 30, "{all:?}");
@@ -57,15 +58,15 @@ fn golden_log_covers_all_commands_and_round_trips() {
 
 #[test]
 fn golden_log_produces_golden_state() {
-    (FeatureLevel::FIRST.0..=FeatureLevel::NEWEST.0).map(FeatureLevel).for_each(check_state);
+    (FeatureLevel::OLDEST.0..=FeatureLevel::NEWEST.0).map(FeatureLevel).for_each(check_state);
 }
 
 fn check_state(level: FeatureLevel) {
-    let mut state = State { feature_level: FeatureLevel::FIRST, ..State::new(Uuid::from_u128(1)) };
+    let mut state = State { feature_level: FeatureLevel::OLDEST, ..State::new(Uuid::from_u128(1)) };
     let member = ControlMember { disk: DiskId(Uuid::from_u128(0x701)), address: "10.0.0.1:1".to_owned() };
     state.members.insert(MemberId(1), member);
     let mut text = String::new();
-    for (_, line) in log(level) {
+    for line in log(level) {
         let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
         if let Err(rejection) = apply(&mut state, &entry) {
             writeln!(text, "# {rejection}").expect("write to string");
@@ -77,7 +78,7 @@ fn check_state(level: FeatureLevel) {
         writeln!(text, "{key}\t{value}").expect("write to string");
     }
     let path = path(&format!("level-{level}.rows"));
-    if std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
+    if level == FeatureLevel::NEWEST && std::env::var_os("ASHLAR_WRITE_GOLDEN").is_some() {
         fs::write(&path, &text).expect("write golden file");
     }
     let golden = fs::read_to_string(&path).expect("read golden file");

@@ -241,7 +241,6 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
 fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
     let (mut state, last, nodes, volume) = stale_backup();
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.feature_level = FeatureLevel::MAINTENANCE;
     state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Recovered);
     let key = SeriesKey { volume, target: "offsite".to_owned() };
     state.backups.series.insert(key.clone(), Series::new(SeriesId(uuid(7, 0)), "former".to_owned(), 0));
@@ -257,7 +256,7 @@ fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
 #[test]
 fn stale_replica_is_not_adopted_while_reports_are_pending() {
     let (old, volume, [first, second], _) = fixture();
-    let mut state = State { feature_level: FeatureLevel::NEWEST, ..State::new(Uuid::nil()) };
+    let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
     state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
     let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
@@ -326,7 +325,6 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
 fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let (_, last, nodes, volume) = stale_backup();
     let mut state = State::new(Uuid::nil());
-    state.feature_level = FeatureLevel::NEWEST;
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
     state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
     let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
@@ -389,5 +387,13 @@ fn corrupt_backup_is_rejected() {
     let decode =
         |version| Backup::decode(text.replace("\"version\":2", &format!("\"version\":{version}")).as_bytes());
     assert!(matches!(decode(3), Err(BackupError::Version(3))));
-    assert!(matches!(decode(1), Err(BackupError::Obsolete)));
+    assert!(matches!(decode(1), Err(BackupError::Version(1))));
+}
+
+#[test]
+fn backup_below_the_oldest_feature_level_is_refused_with_the_remedy() {
+    let state = State { feature_level: FeatureLevel(FeatureLevel::OLDEST.0 - 1), ..State::new(Uuid::nil()) };
+    let bytes = Backup { incarnation: 1, state }.encode().expect("encode backup");
+    let error = Backup::decode(&bytes).expect_err("the backup is too old").to_string();
+    assert!(error.contains("run it with version 0.4"), "{error}");
 }
