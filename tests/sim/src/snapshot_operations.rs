@@ -236,7 +236,7 @@ impl Operator {
     pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
         let request =
             CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
-        Some(self.outcome(Workflows(self).create_clone(&request, SourcePolicy::Replace).await)?.0)
+        Some(self.outcome(Workflows(self).create_clone(&request, SourcePolicy::Replace).await)?.id)
     }
 
     /// Starts a copy of a snapshot, as the leader does when it has many clones. `leaving` replicas of each segment are

@@ -115,7 +115,7 @@ impl BackupService for Api {
         let v1::SnapshotSchedule { display_name, interval_seconds, keep } = policy.unwrap_or_default();
         let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
         self.transfers
-            .call(async move |it| it.set_backup_schedule((&volume, &target), display_name, policy).await)
+            .call(async move |it| it.set_backup_schedule(&volume, &target, display_name, policy).await)
             .await?;
         Ok(Response::new(v1::SetBackupScheduleResponse {}))
     }
@@ -134,7 +134,7 @@ impl BackupService for Api {
     ) -> Reply<v1::DeleteBackupScheduleResponse> {
         let v1::DeleteBackupScheduleRequest { volume, target, display_name } = request.into_inner();
         self.transfers
-            .call(async move |it| it.set_backup_schedule((&volume, &target), display_name, None).await)
+            .call(async move |it| it.set_backup_schedule(&volume, &target, display_name, None).await)
             .await?;
         Ok(Response::new(v1::DeleteBackupScheduleResponse {}))
     }

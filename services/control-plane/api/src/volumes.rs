@@ -19,9 +19,9 @@ use ashlar_proto::v1::{
     RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse,
     UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
-use ashlar_workflows::SourcePolicy;
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
 use ashlar_workflows::volume_spec::validate_create;
+use ashlar_workflows::{CreatedClone, SourcePolicy};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -148,7 +148,7 @@ impl VolumeService for Api {
         let created = ashlar_telemetry::grpc::run_to_completion(async move {
             api.workflows().create_clone(&request, policy).await
         });
-        let (id, already_existed) = created.await??;
+        let CreatedClone { id, already_existed } = created.await??;
         Ok(Response::new(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed }))
     }
 

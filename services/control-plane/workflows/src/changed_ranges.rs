@@ -42,14 +42,27 @@ fn lineage(entry: Entry<'_>, window: &mut Range<u64>) -> Lineage {
     ancestors.into_iter().map(|ancestor| (ancestor.volume, ancestor.layer)).collect()
 }
 
-/// Returns the layers that only one lineage has: for each volume, those after one layer up to another.
-fn difference(a: &Lineage, b: &Lineage) -> Vec<(VolumeId, Option<Layer>, Layer)> {
-    let differing = |volume: &VolumeId| {
-        let a = a.get(volume).copied();
-        let b = b.get(volume).copied();
-        (a != b).then_some((*volume, a.min(b), a.max(b)?))
-    };
-    BTreeSet::from_iter(a.keys().chain(b.keys())).into_iter().filter_map(differing).collect()
+/// The layers of a volume after `from`, or from its first, up to and including `to`.
+#[derive(Debug, PartialEq, Eq)]
+struct LayerSpan {
+    volume: VolumeId,
+    from: Option<Layer>,
+    to: Layer,
+}
+
+/// Returns the layers that only one of two lineages has.
+fn difference(a: &Lineage, b: &Lineage) -> Vec<LayerSpan> {
+    let mut spans = Vec::new();
+    for &volume in BTreeSet::from_iter(a.keys().chain(b.keys())) {
+        let in_a = a.get(&volume).copied();
+        let in_b = b.get(&volume).copied();
+        if in_a != in_b
+            && let Some(to) = in_a.max(in_b)
+        {
+            spans.push(LayerSpan { volume, from: in_a.min(in_b), to });
+        }
+    }
+    spans
 }
 
 fn find_ready<'a>(state: &'a State, name: &str) -> Result<Entry<'a>, Status> {
@@ -98,7 +111,7 @@ impl<C: Client> Workflows<'_, C> {
         let mut window = start - start % ashlar_io::BLOCK_BYTES as u64..size_bytes;
         let base = base.map(|base| lineage(base, &mut window)).unwrap_or_default();
         let mut ranges = Vec::new();
-        for (volume, from, to) in difference(&lineage(snapshot, &mut window), &base) {
+        for LayerSpan { volume, from, to } in difference(&lineage(snapshot, &mut window), &base) {
             // An ancestor may be smaller than its clone.
             let end = state.known_volume(volume).map_or(window.end, |owner| owner.bytes.min(window.end));
             if window.start < end {
@@ -131,14 +144,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn difference_between_a_clone_and_a_later_snapshot_of_its_source_has_layers_of_both() {
-        let [source, old, new] = [1, 2, 3].map(|number| VolumeId(Uuid::from_u128(number)));
-        let before = Lineage::from([(source, Layer(7)), (old, Layer(5))]);
-        let after = Lineage::from([(source, Layer(7)), (old, Layer(2)), (new, Layer(0))]);
-        let expected = [(old, Some(Layer(2)), Layer(5)), (new, None, Layer(0))];
-        assert_eq!(difference(&before, &after), expected);
-        assert_eq!(difference(&after, &before), expected);
-        assert_eq!(difference(&before, &Lineage::new()), [(source, None, Layer(7)), (old, None, Layer(5))]);
+    fn difference_has_the_layers_that_only_one_lineage_sees() {
+        let [root, parent, clone] = [1, 2, 3].map(|number| VolumeId(Uuid::from_u128(number)));
+        let span = |volume, from: Option<u32>, to| LayerSpan { volume, from: from.map(Layer), to: Layer(to) };
+        let of_parent = Lineage::from([(root, Layer(7)), (parent, Layer(5))]);
+        let of_clone = Lineage::from([(root, Layer(7)), (parent, Layer(2)), (clone, Layer(0))]);
+        let expected = [span(parent, Some(2), 5), span(clone, None, 0)];
+        assert_eq!(difference(&of_parent, &of_clone), expected);
+        assert_eq!(difference(&of_clone, &of_parent), expected);
+        assert_eq!(difference(&of_parent, &Lineage::new()), [span(root, None, 7), span(parent, None, 5)]);
     }
 
     #[test]

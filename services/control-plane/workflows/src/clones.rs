@@ -29,6 +29,14 @@ pub enum SourcePolicy {
     Replace,
 }
 
+/// The result of a request for a clone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CreatedClone {
+    pub id: VolumeId,
+    /// Whether an earlier or concurrent call has created it.
+    pub already_existed: bool,
+}
+
 /// A validated request. Settings that it omits are those of the source.
 #[derive(Debug, Clone)]
 struct CloneSpec<'a> {
@@ -141,12 +149,12 @@ impl<'a> CloneSpec<'a> {
 }
 
 impl<C: Client> Workflows<'_, C> {
-    /// Creates a clone, unless an earlier call has. Returns its ID, and whether it already existed.
+    /// Creates a clone, unless an earlier call has.
     pub async fn create_clone(
         &self,
         request: &CloneVolumeRequest,
         policy: SourcePolicy,
-    ) -> Result<(VolumeId, bool), Status> {
+    ) -> Result<CreatedClone, Status> {
         let spec = CloneSpec::parse(request, policy)?;
         let new = VolumeId(self.0.new_id());
         let state = self.0.read().await?;
@@ -160,7 +168,7 @@ impl<C: Client> Workflows<'_, C> {
                 result => result.map(|()| new)?,
             },
         };
-        Ok((id, id != new))
+        Ok(CreatedClone { id, already_existed: id != new })
     }
 
     async fn clone_source(&self, state: &State, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use ashlar_cipher::{CipherError, DataKey, KeyId};
 use ashlar_control::command::EncryptionChange;
-use ashlar_control::ids::NodeId;
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
 use ashlar_control::{ClusterView, Command, State};
@@ -24,21 +23,28 @@ pub(crate) fn cipher_status(error: CipherError) -> Status {
     }
 }
 
-/// The name of each node, and its keys if it is reporting.
-type Keyrings = Vec<(String, Option<KeyringReport>)>;
+/// What a node has reported about its keyring.
+struct NodeKeyring {
+    node: String,
+    /// `None` if the node is not reporting.
+    report: Option<KeyringReport>,
+}
 
-fn describe(state: &State, keyrings: &Keyrings) -> ListMasterKeysResponse {
+fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
     let in_use = state.master_keys_in_use();
     let settings = state.encryption;
     let names = |select: &dyn Fn(Option<&KeyringReport>) -> bool| {
         Vec::from_iter(
-            keyrings.iter().filter(|(_, keyring)| select(keyring.as_ref())).map(|(name, _)| name.clone()),
+            keyrings
+                .iter()
+                .filter(|keyring| select(keyring.report.as_ref()))
+                .map(|keyring| keyring.node.clone()),
         )
     };
     let rewrap_revision = settings.map(|settings| settings.rewrap_revision);
     let unconfirmed =
         names(&|keyring| keyring.is_none_or(|keyring| keyring.stored_rewrap != rewrap_revision));
-    let known = keyrings.iter().flat_map(|(_, keyring)| keyring).flat_map(|keyring| &keyring.in_file);
+    let known = keyrings.iter().flat_map(|keyring| &keyring.report).flat_map(|report| &report.in_file);
     let mut keys = Vec::from_iter(BTreeSet::from_iter(known.chain(in_use.keys())).into_iter().map(|id| {
         let state = match in_use.get(id) {
             _ if settings.is_some_and(|settings| settings.current == *id) => MasterKeyState::Current,
@@ -60,8 +66,9 @@ fn describe(state: &State, keyrings: &Keyrings) -> ListMasterKeysResponse {
         }
     }));
     keys.sort_by_key(|key| key.state);
-    let errors =
-        keyrings.iter().filter_map(|(name, keyring)| Some((name.clone(), keyring.as_ref()?.error.clone()?)));
+    let errors = keyrings
+        .iter()
+        .filter_map(|NodeKeyring { node, report }| Some((node.clone(), report.as_ref()?.error.clone()?)));
     ListMasterKeysResponse {
         keys,
         encrypt_by_default: settings.is_some_and(|settings| settings.is_default),
@@ -98,14 +105,15 @@ impl<C: Client> Workflows<'_, C> {
         Ok(Command::Batch { commands })
     }
 
-    async fn keyrings(&self, state: &State) -> Keyrings {
+    async fn keyrings(&self, state: &State) -> Vec<NodeKeyring> {
         let reports = &self.0.reports().await;
         let live_nodes = &BTreeSet::new();
         let view = ClusterView { state, live_nodes, reports, now_ms: self.0.now_ms() };
-        let keyring = |id: &NodeId| view.report(*id).map(|report| report.summary.keyring.clone());
-        let mut keyrings =
-            Vec::from_iter(state.nodes.iter().map(|(id, node)| (node.name.clone(), keyring(id))));
-        keyrings.sort_by(|(left, _), (right, _)| left.cmp(right));
+        let mut keyrings = Vec::from_iter(state.nodes.iter().map(|(id, node)| NodeKeyring {
+            node: node.name.clone(),
+            report: view.report(*id).map(|report| report.summary.keyring.clone()),
+        }));
+        keyrings.sort_by(|left, right| left.node.cmp(&right.node));
         keyrings
     }
 
@@ -125,10 +133,11 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn activate_master_key(&self, key: KeyId) -> Result<(), Status> {
         let state = self.0.read().await?;
         let keyrings = self.keyrings(&state).await;
-        let problems = Vec::from_iter(keyrings.iter().filter_map(|(name, keyring)| match keyring {
-            Some(keyring) => Some(format!("node {name}: {}", keyring.problem(key)?)),
-            None => Some(format!("node {name} is not reporting, so start or remove it")),
-        }));
+        let problems =
+            Vec::from_iter(keyrings.iter().filter_map(|NodeKeyring { node, report }| match report {
+                Some(report) => Some(format!("node {node}: {}", report.problem(key)?)),
+                None => Some(format!("node {node} is not reporting, so start or remove it")),
+            }));
         if !problems.is_empty() {
             let problems = problems.join("; ");
             return Err(

@@ -44,7 +44,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let volume = VolumeId(self.0.new_id());
         let bytes = spec.bytes;
         self.execute(Request::CreateVolume { volume, spec }).await?;
-        let result = self.write_image((volume, bytes), batches).await;
+        let result = self.write_image(volume, bytes, batches).await;
         let is_incomplete =
             |state: State| state.volumes.get(&volume).is_some_and(|it| it.history.is_populating());
         if result.is_err()
@@ -58,24 +58,26 @@ impl<C: DataClient> Workflows<'_, C> {
 
     async fn write_image(
         &self,
-        (id, bytes): (VolumeId, u64),
+        id: VolumeId,
+        bytes: u64,
         batches: impl Stream<Item = Result<Vec<DataRange>, Status>>,
     ) -> Result<(), Status> {
-        let volume = (&RefCell::new(self.0.read().await?), id);
+        let cached = &RefCell::new(self.0.read().await?);
         let mut end = 0;
         let writes = batches.map(|batch| {
             let mut batch = batch?;
             // A retried write can take effect late, which is harmless only if no other one overlaps it.
             for DataRange { range, .. } in &batch {
-                if range.start < std::mem::replace(&mut end, range.end) || range.end > bytes {
+                if range.start < end || range.end > bytes {
                     return Err(Reason::InvalidField.status(format!(
                         "invalid range {range:?}: ranges must ascend within the volume's {bytes} bytes"
                     )));
                 }
+                end = range.end;
             }
             batch.retain(|part| !part.data.is_empty());
             Ok(async move {
-                self.populate(volume, |epoch| DataRequest::Write(epoch, batch.clone())).await?;
+                self.populate(cached, id, |epoch| DataRequest::Write(epoch, batch.clone())).await?;
                 Ok::<_, Status>((offsets(&batch), checksum(&batch)))
             })
         });
@@ -84,10 +86,10 @@ impl<C: DataClient> Workflows<'_, C> {
         while let Some(written) = writes.try_next().await? {
             unverified.push(written);
             if unverified.len() == UNVERIFIED_MAX {
-                self.verify_writes(volume, std::mem::take(&mut unverified)).await?;
+                self.verify_writes(cached, id, std::mem::take(&mut unverified)).await?;
             }
         }
-        self.verify_writes(volume, unverified).await?;
+        self.verify_writes(cached, id, unverified).await?;
         let finish = async |state: &State| {
             let current = state.known_volume(id).ok_or_else(|| volume_not_found(&id.to_string()))?;
             // Otherwise the response to an earlier attempt was lost.
@@ -97,19 +99,21 @@ impl<C: DataClient> Workflows<'_, C> {
             let change = BackupChange::FinishPopulation { volume: id, epoch: current.primary_epoch };
             self.change_backups(change).await.map_err(|status| Reason::NotReady.status(status.message()))
         };
-        self.with_retries(volume.0, finish).await
+        self.with_retries(cached, finish).await
     }
 
     /// Flushes a volume and reads back the ranges that were written with these checksums. Unlike the flush alone, that
     /// also covers the writes of earlier primary epochs.
     async fn verify_writes(
         &self,
-        volume: (&RefCell<State>, VolumeId),
+        cached: &RefCell<State>,
+        id: VolumeId,
         writes: Vec<(Vec<Range<u64>>, u32)>,
     ) -> Result<(), Status> {
-        self.populate(volume, DataRequest::Flush).await?;
+        self.populate(cached, id, DataRequest::Flush).await?;
         let reads = stream::iter(writes).map(|(ranges, expected)| async move {
-            if checksum(&self.populate(volume, |epoch| DataRequest::Read(epoch, ranges.clone())).await?) == expected {
+            let read = self.populate(cached, id, |epoch| DataRequest::Read(epoch, ranges.clone())).await?;
+            if checksum(&read) == expected {
                 return Ok(());
             }
             Err(Reason::DataLost.status(format!(
@@ -153,7 +157,7 @@ impl<C: DataClient> Workflows<'_, C> {
         mut send: impl AsyncFnMut(u64, Batch) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let entry = selector.one(state)?;
-        let mut batches = pin!(self.read_ranges(state, (entry.reference(), None), 0));
+        let mut batches = pin!(self.read_ranges(state, entry.reference(), None, 0));
         while let Some(mut batch) = batches.try_next().await? {
             batch.ranges.retain(|part| !part.data.is_empty());
             send(entry.snapshot.bytes, batch).await?;

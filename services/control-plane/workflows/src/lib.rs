@@ -33,4 +33,4 @@ pub mod transfer;
 pub mod volume_spec;
 
 pub use client::{Client, DataClient, Workflows};
-pub use clones::SourcePolicy;
+pub use clones::{CreatedClone, SourcePolicy};

@@ -57,8 +57,13 @@ pub struct Selector<'a> {
 impl fmt::Display for Selector<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("snapshot")?;
-        self.snapshot.map_or(Ok(()), |snapshot| write!(f, " {snapshot}"))?;
-        self.volume.map_or(Ok(()), |volume| write!(f, " of volume {volume}"))
+        if let Some(snapshot) = self.snapshot {
+            write!(f, " {snapshot}")?;
+        }
+        if let Some(volume) = self.volume {
+            write!(f, " of volume {volume}")?;
+        }
+        Ok(())
     }
 }
 
@@ -140,8 +145,10 @@ impl<'a> Selector<'a> {
 
     /// Returns the error for a selector without a match.
     pub fn not_found(self, state: &State) -> Status {
-        let not_found = || Reason::NoSuchResource.status(format!("{self} not found"));
-        check_all_reported(state, &self.to_string()).err().unwrap_or_else(not_found)
+        match check_all_reported(state, &self.to_string()) {
+            Ok(()) => Reason::NoSuchResource.status(format!("{self} not found")),
+            Err(not_ready) => not_ready,
+        }
     }
 }
 

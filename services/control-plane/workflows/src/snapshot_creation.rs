@@ -40,6 +40,13 @@ enum Step {
     Request,
 }
 
+/// The response to a proposed snapshot, unless that is a permanent refusal.
+enum Proposal {
+    Committed,
+    /// It may succeed once the state has changed. Contains the error to return on timeout.
+    Deferred(Status),
+}
+
 /// Returns the members of a snapshot that has taken `name` for these volumes, if there is one.
 fn find<'a>(state: &'a State, name: &str, volumes: &BTreeSet<VolumeId>) -> Vec<Entry<'a>> {
     let named = Selector::group(name).all(state);
@@ -148,11 +155,13 @@ impl<C: Client> Workflows<'_, C> {
         loop {
             let state = self.0.read().await?;
             let listed = find(&state, name, volumes).first().map(|entry| entry.snapshot.id);
-            if let Some(ended) = std::mem::replace(&mut awaited, listed).filter(|id| listed != Some(*id)) {
+            let previous = std::mem::replace(&mut awaited, listed);
+            if let Some(ended) = previous
+                && listed != previous
+            {
                 attempts += 1;
-                self.0
-                    .sleep(backoff(name, state.removal_cause(ended).unwrap_or(AbortCause::Failed), attempts)?)
-                    .await;
+                let cause = state.removal_cause(ended).unwrap_or(AbortCause::Failed);
+                self.0.sleep(backoff(name, cause, attempts)?).await;
                 continue;
             }
             let blocker = match next_step(&state, name, volumes)? {
@@ -160,11 +169,13 @@ impl<C: Client> Workflows<'_, C> {
                 Step::Wait(blocker) => blocker,
                 Step::Request => {
                     let id = SnapshotId(self.0.new_id());
-                    let Some(blocker) = self.request_snapshot(&state, id, name, volumes).await? else {
-                        awaited = Some(id);
-                        continue;
-                    };
-                    blocker
+                    match self.request_snapshot(&state, id, name, volumes).await? {
+                        Proposal::Committed => {
+                            awaited = Some(id);
+                            continue;
+                        }
+                        Proposal::Deferred(blocker) => blocker,
+                    }
                 }
             };
             until(self.0.sleep(deadline.since(self.0.now())), self.0.wait_for_change(state.revision)).await;
@@ -174,14 +185,13 @@ impl<C: Client> Workflows<'_, C> {
         }
     }
 
-    /// Proposes a snapshot. Returns the refusal if it is temporary, and fails otherwise.
     async fn request_snapshot(
         &self,
         before: &State,
         snapshot: SnapshotId,
         name: &str,
         volumes: &BTreeSet<VolumeId>,
-    ) -> Result<Option<Status>, Status> {
+    ) -> Result<Proposal, Status> {
         let name = name.to_owned();
         let reports = self.0.reports().await;
         let view = ClusterView {
@@ -193,7 +203,7 @@ impl<C: Client> Workflows<'_, C> {
         let admitted = volumes.iter().try_for_each(|id| view.check_headroom(*id));
         admitted.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
         let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
-        let Err(refusal) = self.change_snapshots(create).await else { return Ok(None) };
+        let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
         let awaits_seal = |state: &State| {
             volumes.iter().filter_map(|id| state.volumes.get(id)).any(|volume| state.awaits_seal(volume))
         };
@@ -202,7 +212,7 @@ impl<C: Client> Workflows<'_, C> {
             Some(Reason::NoSpace) => awaits_seal(before) || awaits_seal(&self.0.read().await?),
             _ => false,
         };
-        if is_temporary { Ok(Some(refusal)) } else { Err(refusal) }
+        if is_temporary { Ok(Proposal::Deferred(refusal)) } else { Err(refusal) }
     }
 }
 

@@ -32,7 +32,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 pub fn transfer_status(error: &AgentError) -> Status {
     match error {
         AgentError::InvalidRanges => Reason::InvalidField.status(error.to_string()),
-AgentError::Locked(_) => Reason::MasterKeyMissing.status(error.to_string()),
+        AgentError::Locked(_) => Reason::MasterKeyMissing.status(error.to_string()),
         AgentError::Io(IoError::NoSpace) => {
             Reason::NoSpace.status("failed to write to the volume: a pool is full; see `ashlar pool list`")
         }
@@ -77,10 +77,12 @@ pub(crate) fn split_requests(
             let limit = if part.data.is_empty() { span_left } else { span_left.min(data_left) };
             let length = limit.min(part.range.end - part.range.start);
             let head = part.split_to(length);
-            span_left = span_left - length;
-            data_left = data_left - head.data.len() as u64;
+            span_left -= length;
+            data_left -= head.data.len() as u64;
             request.push(head);
-            rest = Some(part).filter(|part| !part.range.is_empty());
+            if !part.range.is_empty() {
+                rest = Some(part);
+            }
         }
         (!request.is_empty()).then_some(request)
     })
@@ -103,12 +105,12 @@ fn resource_name(snapshot: SnapshotRef) -> String {
     format!("volumes/{}/snapshots/{}", snapshot.volume, snapshot.snapshot)
 }
 
-/// Ranges of a snapshot, and the offset up to which they and the earlier ones are complete.
+/// A part of the contents of a snapshot.
 #[derive(Debug)]
 pub struct Batch {
     /// Ascending ranges. Blocks of zeroes may have data.
     pub ranges: Vec<DataRange>,
-    /// That offset.
+    /// The offset up to which this batch and the earlier ones are complete.
     pub end: u64,
 }
 
@@ -138,7 +140,8 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Executes the request that `request` makes for the current primary epoch of a volume that is being populated.
     pub(crate) async fn populate(
         &self,
-        (cached, id): (&RefCell<State>, VolumeId),
+        cached: &RefCell<State>,
+        id: VolumeId,
         request: impl Fn(PrimaryEpoch) -> DataRequest,
     ) -> Result<Vec<DataRange>, Status> {
         let call = async |state: &State| {
@@ -155,11 +158,12 @@ impl<C: DataClient> Workflows<'_, C> {
     pub(crate) fn list_ranges(
         &self,
         state: &State,
-        (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
+        snapshot: SnapshotRef,
+        base: Option<SnapshotRef>,
         start: u64,
     ) -> impl Stream<Item = Result<(Vec<Range<u64>>, u64), Status>> {
         let name = resource_name(snapshot);
-        let base = base.map(|base| resource_name(base));
+        let base = base.map(resource_name);
         let request = ListChangedRangesRequest {
             name,
             base: base.unwrap_or_default(),
@@ -182,11 +186,12 @@ impl<C: DataClient> Workflows<'_, C> {
     pub(crate) fn read_ranges(
         &self,
         state: &State,
-        (snapshot, base): (SnapshotRef, Option<SnapshotRef>),
+        snapshot: SnapshotRef,
+        base: Option<SnapshotRef>,
         start: u64,
     ) -> impl Stream<Item = Result<Batch, Status>> {
         let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
-        let requests = self.list_ranges(state, (snapshot, base), start).map_ok(|(ranges, end)| {
+        let requests = self.list_ranges(state, snapshot, base, start).map_ok(|(ranges, end)| {
             let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
                 .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
                 .collect::<Vec<_>>();

@@ -141,7 +141,7 @@ impl Operator {
             9 => {
                 let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
                 self.spawn_on_node(format!("schedule backups of {volume}"), async move |it| {
-                    it.set_backup_schedule((&volume, &target), "minutely".to_owned(), policy).await
+                    it.set_backup_schedule(&volume, &target, "minutely".to_owned(), policy).await
                 });
             }
             10 if may_add => self.import_image(random),

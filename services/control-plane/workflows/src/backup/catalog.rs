@@ -88,6 +88,7 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     })
 }
 
+/// Returns the fields that own and foreign backups have in common.
 fn identify(target: &str, name: &BackupName, failure: Option<&JobFailure>) -> v1::Backup {
     v1::Backup {
         name: format!("backupTargets/{target}/backups/{}", name.uid()),
@@ -107,13 +108,24 @@ pub struct OwnBackup<'a> {
     key: &'a SeriesKey,
     /// Its name in the target.
     pub name: BackupName,
-    /// Its record.
+    /// What the cluster state has about it.
     pub backup: &'a VolumeBackup,
     pub(super) state: BackupState,
     failure: Option<&'a JobFailure>,
 }
 
-impl OwnBackup<'_> {
+impl<'a> OwnBackup<'a> {
+    fn new(
+        key: &'a SeriesKey,
+        series: &Series,
+        number: u64,
+        backup: &'a VolumeBackup,
+        state: BackupState,
+    ) -> Self {
+        let name = BackupName { series: series_name(series), number, name: backup.name.clone() };
+        Self { key, name, backup, state, failure: None }
+    }
+
     pub(super) fn series(&self) -> SeriesRef {
         SeriesRef { key: self.key.clone(), id: SeriesId(self.name.series.id) }
     }
@@ -143,19 +155,12 @@ impl OwnBackup<'_> {
     }
 }
 
-fn own<'a>(
-    (key, series): (&'a SeriesKey, &'a Series),
-    (number, backup): (u64, &'a VolumeBackup),
-    (state, failure): (BackupState, Option<&'a JobFailure>),
-) -> OwnBackup<'a> {
-    let name = BackupName { series: series_name(series), number, name: backup.name.clone() };
-    OwnBackup { key, name, backup, state, failure }
-}
-
 /// Returns the pending backups of a series.
 pub fn pending_backups<'a>(key: &'a SeriesKey, series: &'a Series) -> impl Iterator<Item = OwnBackup<'a>> {
-    let state = (BackupState::Pending, series.failures.get(&SeriesJob::Upload));
-    series.pending.iter().map(move |pending| own((key, series), (pending.number, &pending.backup), state))
+    series.pending.iter().map(move |pending| OwnBackup {
+        failure: series.failures.get(&SeriesJob::Upload),
+        ..OwnBackup::new(key, series, pending.number, &pending.backup, BackupState::Pending)
+    })
 }
 
 /// Returns all backups of a series, oldest first.
@@ -167,10 +172,11 @@ pub(super) fn own_backups<'a>(
     let complete = state.backups.of(series.id).map(|(number, backup)| {
         let state =
             if series.damaged.contains(&number) { BackupState::Damaged } else { BackupState::Complete };
-        own((key, series), (number, backup), (state, None))
+        OwnBackup::new(key, series, number, backup, state)
     });
-    let failed = series.failed.iter().map(|(number, backup, failure)| {
-        own((key, series), (*number, backup), (BackupState::Failed, Some(failure)))
+    let failed = series.failed.iter().map(|(number, backup, failure)| OwnBackup {
+        failure: Some(failure),
+        ..OwnBackup::new(key, series, *number, backup, BackupState::Failed)
     });
     let mut all = Vec::from_iter(complete.chain(pending_backups(key, series)).chain(failed));
     all.sort_by_key(|backup| backup.name.number);
@@ -190,7 +196,8 @@ fn own_series_ids(state: &State, target: &str) -> BTreeSet<Uuid> {
 /// Returns the newest backup that `is_match` in each own series of a target, or of all for `-`.
 fn newest_own<'a>(
     state: &'a State,
-    (target, selector): (&str, &str),
+    target: &str,
+    selector: &str,
     is_match: impl Fn(&OwnBackup) -> bool,
 ) -> Vec<OwnBackup<'a>> {
     let series = state.backups.series.iter().filter(|(key, series)| {
@@ -226,7 +233,7 @@ fn unique<T>(
 pub(super) fn find_own<'a>(state: &'a State, name: &str) -> Result<Option<OwnBackup<'a>>, Status> {
     let (target, selector) = parse_name("backups", name)?;
     // A backup can reuse the name of one that has failed.
-    unique(newest_own(state, (target, selector), |it| it.name.matches(selector)), selector, |it| {
+    unique(newest_own(state, target, selector, |it| it.name.matches(selector)), selector, |it| {
         format!("{} (target {})", it.name.uid(), it.key.target)
     })
 }
@@ -240,7 +247,8 @@ pub(super) struct StoredBackup<B> {
 }
 
 pub(super) fn stored_to_proto(
-    (state, target): (&State, &str),
+    state: &State,
+    target: &str,
     name: &BackupName,
     manifest: Result<&Manifest, BackupError>,
 ) -> v1::Backup {
@@ -264,12 +272,19 @@ pub(super) fn stored_to_proto(
     }
 }
 
-/// The position of a backup in listings: its target, the volume name and ID of its series, and its number.
-type Position<'a> = (&'a str, &'a str, Uuid, u64);
+/// The position of a backup in listings, which are sorted by these fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position<'a> {
+    target: &'a str,
+    /// The display name of the series.
+    volume: &'a str,
+    series: Uuid,
+    number: u64,
+}
 
 fn parse_token(token: &str) -> Option<Position<'_>> {
-    let [target, volume, id, number] = Vec::from_iter(token.splitn(4, '/'))[..] else { return None };
-    Some((target, volume, id.parse().ok()?, number.parse().ok()?))
+    let [target, volume, series, number] = Vec::from_iter(token.splitn(4, '/'))[..] else { return None };
+    Some(Position { target, volume, series: series.parse().ok()?, number: number.parse().ok()? })
 }
 
 impl<C: DataClient> Workflows<'_, C> {
@@ -288,7 +303,7 @@ impl<C: DataClient> Workflows<'_, C> {
             let own_ids = own_series_ids(state, target);
             let foreign = repository.find(selector, |series| !own_ids.contains(&series.id)).await;
             let own =
-                newest_own(state, (target, selector), |it| it.is_stored() && it.name.is_candidate(selector));
+                newest_own(state, target, selector, |it| it.is_stored() && it.name.is_candidate(selector));
             let names = own.into_iter().map(|it| it.name).chain(foreign.map_err(target_status(target))?);
             found.extend(names.map(|name| (target.clone(), name)));
         }
@@ -320,7 +335,7 @@ impl<C: DataClient> Workflows<'_, C> {
             return Ok(own.to_proto());
         }
         let stored = self.find_stored(&state, name).await?;
-        Ok(stored_to_proto((&state, &stored.target), &stored.name, Ok(&stored.manifest)))
+        Ok(stored_to_proto(&state, &stored.target, &stored.name, Ok(&stored.manifest)))
     }
 
     /// Returns one page of backups.
@@ -330,23 +345,27 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn list_backups(&self, request: &ListBackupsRequest) -> Result<ListBackupsResponse, Status> {
         let state = self.0.read().await?;
         let invalid = || Reason::InvalidField.status("invalid page_token");
-        let token = Some(&*request.page_token).filter(|token| !token.is_empty());
-        let after = token.map(|token| parse_token(token).ok_or_else(invalid)).transpose()?;
+        let after = match request.page_token.as_str() {
+            "" => None,
+            token => Some(parse_token(token).ok_or_else(invalid)?),
+        };
         let only =
             if request.target.is_empty() { "-" } else { resource_id("backupTargets", &request.target)? };
         let size = page_size(request.page_size, PAGE_MAX);
         let mut response = ListBackupsResponse::default();
         let targets =
             if only == "-" { select(&state, only).unwrap_or_default() } else { select(&state, only)? };
-        for (target, _) in
-            targets.into_iter().filter(|(name, _)| after.is_none_or(|it| name.as_str() >= it.0))
-        {
+        for (target, _) in targets {
+            if after.is_some_and(|after| target.as_str() < after.target) {
+                continue;
+            }
             let is_wanted = |series: &SeriesName, number| {
                 let volume = series.display_name();
                 (request.volume.is_empty() || request.volume == volume)
-                    && after.is_none_or(|it| (target.as_str(), volume, series.id, number) > it)
+                    && after
+                        .is_none_or(|after| Position { target, volume, series: series.id, number } > after)
             };
-            self.list_target((&state, target), is_wanted, size, &mut response).await;
+            self.list_target(&state, target, is_wanted, size, &mut response).await;
             if let Some(last) = response.backups.get(size - 1) {
                 let number = last.uid.rsplit('.').next().unwrap_or_default();
                 response.next_page_token = format!("{target}/{}/{}/{number}", last.volume, last.series_uid);
@@ -359,7 +378,8 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Adds the wanted backups of a target to a page, until that has `size` of them.
     async fn list_target(
         &self,
-        (state, target): (&State, &str),
+        state: &State,
+        target: &str,
         is_wanted: impl Fn(&SeriesName, u64) -> bool,
         size: usize,
         page: &mut ListBackupsResponse,
@@ -368,31 +388,42 @@ impl<C: DataClient> Workflows<'_, C> {
             let repository = self.open_target(state, target).await?;
             Ok::<_, Status>((repository.series().await.map_err(target_status(target))?, repository))
         };
-        let opened = opened.await.map_err(|status| page.target_errors.push(status.message().to_owned()));
-        let (stored, repository) = opened.ok().unzip();
+        let (stored, repository) = match opened.await {
+            Ok((stored, repository)) => (stored, Some(repository)),
+            Err(status) => {
+                page.target_errors.push(status.message().to_owned());
+                (Vec::new(), None)
+            }
+        };
         let own_ids = own_series_ids(state, target);
-        let foreign = stored.into_iter().flatten().filter(|name| !own_ids.contains(&name.id));
+        let foreign = stored.into_iter().filter(|name| !own_ids.contains(&name.id));
         let mut all = Vec::from_iter(foreign.map(|name| (name, None)));
         let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
         all.extend(own.map(|(key, series)| (series_name(series), Some((key, series)))));
         all.sort_by_cached_key(|(series, _)| (series.display_name().to_owned(), series.id));
         for (series, own) in all.into_iter().filter(|(series, _)| is_wanted(series, u64::MAX)) {
             let left = size - page.backups.len();
+            if left == 0 {
+                return;
+            }
             match (own, &repository) {
-                _ if left == 0 => return,
                 (Some((key, own)), _) => {
                     let backups = own_backups(state, key, own).into_iter();
                     let wanted = backups.filter(|backup| is_wanted(&series, backup.name.number));
                     page.backups.extend(wanted.take(left).map(|backup| backup.to_proto()));
                 }
                 (None, Some(repository)) => {
-                    let names = repository.backups(&series).await;
-                    let names =
-                        names.map_err(|error| page.target_errors.push(format!("target {target}: {error}")));
-                    let wanted = names.into_iter().flatten().filter(|name| is_wanted(&series, name.number));
+                    let names = match repository.backups(&series).await {
+                        Ok(names) => names,
+                        Err(error) => {
+                            page.target_errors.push(format!("target {target}: {error}"));
+                            continue;
+                        }
+                    };
+                    let wanted = names.into_iter().filter(|name| is_wanted(&series, name.number));
                     let reads = stream::iter(wanted.take(left)).map(|name| async move {
                         let manifest = repository.manifest(&name).await;
-                        stored_to_proto((state, target), &name, manifest.as_ref().map_err(Clone::clone))
+                        stored_to_proto(state, target, &name, manifest.as_ref().map_err(Clone::clone))
                     });
                     page.backups.extend(reads.buffered(READS_MAX).collect::<Vec<_>>().await);
                 }

@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use ashlar_backup::LiveObjects;
 use ashlar_control::command::SeriesChange;
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{Series, SeriesJob, SeriesKey, State};
+use ashlar_control::state::{Series, SeriesJob, State};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Instant, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
@@ -45,13 +45,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
-    /// Uploads the backup with a number.
-    Upload(SeriesRef, u64),
-    Schedule(SeriesRef),
+    /// Uploads the first pending backup.
+    Upload { series: SeriesRef, number: u64 },
+    /// Starts the backup of a schedule that is due.
+    Schedule { series: SeriesRef },
     /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
-    Collect(SeriesRef, Option<u64>),
+    Collect { series: SeriesRef, abandoned_attempt: Option<u64> },
     /// Populates a volume in a primary epoch.
-    Restore(VolumeId, PrimaryEpoch),
+    Restore { volume: VolumeId, epoch: PrimaryEpoch },
 }
 
 /// A job that is due on this node.
@@ -80,11 +81,6 @@ impl Permits {
         };
         semaphore.acquire_owned().await.ok()
     }
-}
-
-/// Returns the node of the primary of a volume, or of the hidden volume that has its snapshots.
-fn primary_node(state: &State, key: &SeriesKey) -> Option<Option<NodeId>> {
-    Some(state.volumes.get(&key.volume)?.primary.map(|primary| primary.node))
 }
 
 fn live_objects(state: &State, series: &Series) -> LiveObjects {
@@ -132,7 +128,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
                     let slot = before.remove(&job).unwrap_or_else(|| {
-                        let is_late = matches!(job, Job::Collect(_, Some(_)));
+                        let is_late = matches!(job, Job::Collect { abandoned_attempt: Some(_), .. });
                         let not_before = is_late.then(|| now + self.0.backup_limits().upload_timeout).into();
                         Rc::new(Slot { not_before, ..Slot::default() })
                     });
@@ -166,27 +162,43 @@ impl<C: DataClient> Workflows<'_, C> {
             if series.pending.is_empty() && !is_dirty && schedule_ms.or(series.abandoned_attempt).is_none() {
                 continue;
             }
-            let primary = primary_node(state, key);
+            // The volume may be hidden. Once it is gone, the first node that is up runs its jobs.
+            let volume = state.volumes.get(&key.volume);
+            let primary = volume.and_then(|volume| volume.primary).map(|primary| primary.node);
             let own = || SeriesRef { key: key.clone(), id: series.id };
-            if primary.flatten().or(fallback) == Some(node) {
-                due.extend(is_dirty.then(|| Job::Collect(own(), None)));
-                due.extend(series.abandoned_attempt.map(|attempt| Job::Collect(own(), Some(attempt))));
+            // Garbage collection needs no primary.
+            if primary.or(fallback) == Some(node) {
+                if is_dirty {
+                    due.insert(Job::Collect { series: own(), abandoned_attempt: None });
+                }
+                if series.abandoned_attempt.is_some() {
+                    due.insert(Job::Collect { series: own(), abandoned_attempt: series.abandoned_attempt });
+                }
             }
-            if primary.unwrap_or(fallback) == Some(node) {
-                match (series.pending.first(), schedule_ms.map(|at_ms| at_ms.saturating_sub(now_ms))) {
-                    (Some(first), _) => due.extend([Job::Upload(own(), first.number)]),
-                    (None, Some(0)) => due.extend([Job::Schedule(own())]),
-                    (None, Some(left_ms)) => delay = delay.min(Duration::from_millis(left_ms)),
-                    (None, None) => {}
+            let uploader = if volume.is_some() { primary } else { fallback };
+            if uploader != Some(node) {
+                continue;
+            }
+            if let Some(first) = series.pending.first() {
+                due.insert(Job::Upload { series: own(), number: first.number });
+            } else if let Some(due_ms) = schedule_ms {
+                if due_ms <= now_ms {
+                    due.insert(Job::Schedule { series: own() });
+                } else {
+                    delay = delay.min(Duration::from_millis(due_ms - now_ms));
                 }
             }
         }
-        for (id, volume) in state.volumes.iter().filter(|_| !state.backups.targets.is_empty()) {
+        // Without a target, no volume is being restored.
+        if state.backups.targets.is_empty() {
+            return (due, delay);
+        }
+        for (id, volume) in &state.volumes {
             if volume.history.restore().is_some()
                 && volume.history.is_populating()
                 && volume.primary.is_some_and(|primary| primary.node == node)
             {
-                due.insert(Job::Restore(*id, volume.primary_epoch));
+                due.insert(Job::Restore { volume: *id, epoch: volume.primary_epoch });
             }
         }
         (due, delay)
@@ -215,10 +227,10 @@ impl<C: DataClient> Workflows<'_, C> {
 
     async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
         let target = match job {
-            Job::Upload(series, _) | Job::Schedule(series) | Job::Collect(series, _) => {
+            Job::Upload { series, .. } | Job::Schedule { series } | Job::Collect { series, .. } => {
                 series.key.target.clone()
             }
-            Job::Restore(id, _) => {
+            Job::Restore { volume: id, .. } => {
                 let state = self.0.read_local().await?;
                 let restore = state.volumes.get(id).and_then(|volume| volume.history.restore());
                 restore.map(|restore| restore.target.clone()).unwrap_or_default()
@@ -227,17 +239,19 @@ impl<C: DataClient> Workflows<'_, C> {
         let permit = permits.short_job(&target).await;
         // Boxed, so that the jobs that wait for a permit take little memory.
         match job {
-            Job::Upload(series, number) => {
+            Job::Upload { series, number } => {
                 // Only a target that responds gets a transfer.
                 let repository = Box::pin(self.open_target(&self.0.read_local().await?, &target)).await?;
                 drop(permit);
                 let _permit = permits.transfers.acquire().await;
                 Box::pin(self.upload(series, *number, &repository)).await?;
             }
-            Job::Schedule(series) => Box::pin(self.start_scheduled(series)).await?,
-            Job::Collect(series, abandoned) => Box::pin(self.collect(series, *abandoned)).await?,
-            Job::Restore(id, epoch) => {
-                let mut attempt = self.begin_restore(*id, *epoch).await?;
+            Job::Schedule { series } => Box::pin(self.start_scheduled(series)).await?,
+            Job::Collect { series, abandoned_attempt } => {
+                Box::pin(self.collect(series, *abandoned_attempt)).await?
+            }
+            Job::Restore { volume, epoch } => {
+                let mut attempt = self.begin_restore(*volume, *epoch).await?;
                 let repository = Box::pin(self.choose_goal(&mut attempt)).await?;
                 if attempt.restore.goal.is_none() {
                     return Ok(Duration::from_secs(attempt.restore.poll_s.unwrap_or(1).into()));
@@ -252,10 +266,12 @@ impl<C: DataClient> Workflows<'_, C> {
 
     async fn record_failure(&self, job: &Job, status: &Status) -> Result<(), Status> {
         let (series, job) = match job {
-            Job::Upload(series, _) => (series, SeriesJob::Upload),
-            Job::Schedule(series) => (series, SeriesJob::Schedule),
-            Job::Collect(series, _) => (series, SeriesJob::Collect),
-            Job::Restore(id, epoch) => return self.record_restore_failure(*id, *epoch, status).await,
+            Job::Upload { series, .. } => (series, SeriesJob::Upload),
+            Job::Schedule { series } => (series, SeriesJob::Schedule),
+            Job::Collect { series, .. } => (series, SeriesJob::Collect),
+            Job::Restore { volume, epoch } => {
+                return self.record_restore_failure(*volume, *epoch, status).await;
+            }
         };
         let state = self.0.read().await?;
         let failure = job_failure(status);
@@ -271,33 +287,34 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let now_ms = self.0.now_ms();
         let key = &series.key;
-        let record = series.find(&state)?;
+        let current = series.find(&state)?;
         let due =
-            record.schedules.iter().filter(|(_, it)| it.due_ms() <= now_ms && record.pending.is_empty());
+            current.schedules.iter().filter(|(_, it)| it.due_ms() <= now_ms && current.pending.is_empty());
         let Some((name, schedule)) = due.min_by_key(|(_, schedule)| schedule.due_ms()) else { return Ok(()) };
         let start_s = now_ms / 1000 - now_ms / 1000 % u64::from(schedule.policy.interval_s.max(1));
         let start = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(start_s)).to_string();
         let backup = format!("{name}-{}", start.replace(['-', ':'], ""));
         let snapshots = self.take_backup_snapshot(&key.target, &BTreeSet::from([key.volume])).await?;
-        self.start_backups((&key.target, &backup), snapshots, Some(name.clone())).await
+        self.start_backups(&key.target, &backup, snapshots, Some(name.clone())).await
     }
 
+    /// Deletes the garbage of a series, including what the `abandoned` attempt has left.
     async fn collect(&self, series: &SeriesRef, abandoned: Option<u64>) -> Result<(), Status> {
         let state = self.0.read().await?;
         let target = &series.key.target;
-        let record = series.find(&state)?;
-        let abandoned_attempt = abandoned.filter(|_| abandoned == record.abandoned_attempt);
-        if record.garbage_revision == record.collected_revision && abandoned_attempt.is_none() {
+        let current = series.find(&state)?;
+        let abandoned_attempt = if abandoned == current.abandoned_attempt { abandoned } else { None };
+        if current.garbage_revision == current.collected_revision && abandoned_attempt.is_none() {
             return Ok(());
         }
         let repository = self.open_target(&state, target).await?;
         repository
-            .collect(&series_name(record), &live_objects(&state, record))
+            .collect(&series_name(current), &live_objects(&state, current))
             .await
             .map_err(target_status(target))?;
         self.change_series(
             series,
-            SeriesChange::Collected { revision: record.garbage_revision, abandoned_attempt },
+            SeriesChange::Collected { revision: current.garbage_revision, abandoned_attempt },
         )
         .await
     }

@@ -73,7 +73,8 @@ impl<C: DataClient> Workflows<'_, C> {
 
     pub(super) async fn start_backups(
         &self,
-        (target, name): (&str, &str),
+        target: &str,
+        name: &str,
         snapshots: Vec<SnapshotRef>,
         schedule: Option<String>,
     ) -> Result<(), Status> {
@@ -101,9 +102,10 @@ impl<C: DataClient> Workflows<'_, C> {
             (snapshot, true) => Selector::parse(snapshot)?.members(&state)?,
             _ => return Err(Reason::InvalidField.status("specify either volumes or a snapshot")),
         };
-        let volumes = match entries.is_empty() {
-            true => resolve_group(&state, &request.volumes)?,
-            false => entries.iter().map(|entry| entry.volume_id).collect(),
+        let volumes = if entries.is_empty() {
+            resolve_group(&state, &request.volumes)?
+        } else {
+            entries.iter().map(|entry| entry.volume_id).collect()
         };
         let find = |state: &State| {
             let series = volumes.iter().flat_map(|volume| state.backups.series_of(*volume));
@@ -115,15 +117,13 @@ impl<C: DataClient> Workflows<'_, C> {
                     .map(|it| it.to_proto()),
             )
         };
-        match find(&state) {
-            backups if backups.len() == volumes.len() => {
-                return Ok(CreateBackupResponse { backups, already_existed: true });
-            }
-            backups if !backups.is_empty() => {
-                let text = format!("backup {}@{name} already exists; choose another name", backups[0].volume);
-                return Err(Reason::NameTaken.status(text));
-            }
-            _ => {}
+        let existing = find(&state);
+        if existing.len() == volumes.len() {
+            return Ok(CreateBackupResponse { backups: existing, already_existed: true });
+        }
+        if let Some(first) = existing.first() {
+            let text = format!("backup {}@{name} already exists; choose another name", first.volume);
+            return Err(Reason::NameTaken.status(text));
         }
         // The control plane would refuse only the backup, after the snapshot has been taken.
         for volume in volumes.iter().filter_map(|id| state.volumes.get(id)) {
@@ -131,11 +131,12 @@ impl<C: DataClient> Workflows<'_, C> {
             checked.map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
-        let snapshots = match entries.is_empty() {
-            true => self.take_backup_snapshot(&target, &volumes).await?,
-            false => entries.iter().map(Entry::reference).collect(),
+        let snapshots = if entries.is_empty() {
+            self.take_backup_snapshot(&target, &volumes).await?
+        } else {
+            entries.iter().map(Entry::reference).collect()
         };
-        self.start_backups((&target, name), snapshots, None).await?;
+        self.start_backups(&target, name, snapshots, None).await?;
         Ok(CreateBackupResponse { backups: find(&self.0.read().await?), already_existed: false })
     }
 
@@ -213,7 +214,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let verification = async {
             while let Some(link) = next.clone() {
                 let (bytes, previous) = repository.verify_run(&name.series, &link).await?;
-                verified_bytes = verified_bytes + bytes;
+                verified_bytes += bytes;
                 next = previous;
                 if self.0.now() >= deadline {
                     break;
@@ -222,7 +223,7 @@ impl<C: DataClient> Workflows<'_, C> {
             Ok::<_, BackupError>(())
         };
         let result = verification.await;
-        let backup = stored_to_proto((&state, &target), &name, Ok(&manifest));
+        let backup = stored_to_proto(&state, &target, &name, Ok(&manifest));
         if let Some(own) = find_own(&state, &backup.name)? {
             let number = name.number;
             let position = next.as_ref().map(|link| link.run.position);
@@ -298,7 +299,8 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if the volume, the target or the schedule to delete does not exist, or the policy is invalid.
     pub async fn set_backup_schedule(
         &self,
-        (volume, target): (&str, &str),
+        volume: &str,
+        target: &str,
         name: String,
         policy: Option<SchedulePolicy>,
     ) -> Result<(), Status> {

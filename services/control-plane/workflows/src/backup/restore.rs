@@ -108,7 +108,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let repository = self.open_target(&state, &target).await?;
         let Restore { poll_s, goal, reached, failure, .. } = &job.restore;
         let is_stuck = failure.as_ref().is_some_and(|failure| failure.reason == Reason::BackupDamaged.text());
-        if poll_s.is_none() || goal.is_some() && !is_stuck {
+        if poll_s.is_none() || (goal.is_some() && !is_stuck) {
             return Ok(repository);
         }
         let known = goal.as_ref().or(reached.as_ref().map(|(reached, _)| reached)).map(|goal| goal.number);
@@ -155,7 +155,9 @@ impl<C: DataClient> Workflows<'_, C> {
         let taken = self.take_backup_snapshot(&target, &BTreeSet::from([volume])).await?;
         let snapshot = taken.first().ok_or_else(|| Reason::Changed.status("the snapshot is gone"))?.snapshot;
         self.update_restore(job, |it| {
-            (it.goal, it.reached, it.is_blank) = (None, Some((goal, snapshot)), false)
+            it.goal = None;
+            it.reached = Some((goal, snapshot));
+            it.is_blank = false;
         })
         .await
     }
@@ -197,10 +199,9 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut offset = partial.map_or(0, |(_, offset)| *offset);
         let mut done_bytes = if pass.is_full && offset == 0 { 0 } else { job.restore.applied_bytes };
         let replaces_chain = pass.is_full && !job.restore.is_blank;
-        if replaces_chain && offset == 0 {
-            let tail =
-                Some(goal_bytes..job.volume_bytes).filter(|tail| !tail.is_empty()).map(DataRange::blank);
-            self.write_ranges(job, stream::iter([Ok(tail.into_iter())]), false).await?;
+        if replaces_chain && offset == 0 && goal_bytes < job.volume_bytes {
+            let tail = DataRange::blank(goal_bytes..job.volume_bytes);
+            self.write_ranges(job, stream::iter([Ok(std::iter::once(tail))]), false).await?;
         }
         let destination = if job.restore.is_blank { Destination::Blank } else { Destination::Written };
         let steps = repository.replay(&series, pass, offset, destination);
@@ -214,7 +215,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 }
                 steps.poll_next_unpin(context).map_ok(|step| {
                     offset = step.end;
-                    done_bytes = done_bytes + step.stored_bytes;
+                    done_bytes += step.stored_bytes;
                     step.chunk.into_ranges().map(|(range, data)| DataRange { range, data })
                 })
             });
@@ -233,7 +234,7 @@ impl<C: DataClient> Workflows<'_, C> {
     }
 
     async fn execute_in_epoch(&self, job: &Attempt, request: DataRequest) -> Result<Vec<DataRange>, Status> {
-        self.populate((&job.state, job.id), |_| request.clone()).await
+        self.populate(&job.state, job.id, |_| request.clone()).await
     }
 
     /// Writes ranges that do not overlap. With `skips_equal`, a standby's snapshot need not hold unchanged blocks.
@@ -246,13 +247,15 @@ impl<C: DataClient> Workflows<'_, C> {
         let requests = batches
             .map_ok(|ranges| stream::iter(split_requests(ranges, TRANSFER_SPAN_MAX).map(Ok::<_, Status>)));
         let writes = requests.try_flatten().map_ok(|request| async move {
-            let (zeroes, data): (Vec<_>, Vec<_>) = request.into_iter().partition(|part| part.data.is_empty());
-            let read = DataRequest::Read(job.epoch, offsets(&data));
+            let (zeroes, mut data): (Vec<_>, Vec<_>) =
+                request.into_iter().partition(|part| part.data.is_empty());
             // Blocks that the volume has lost are simply replaced.
-            let data = match if skips_equal { self.execute_in_epoch(job, read).await.ok() } else { None } {
-                Some(current) => differences(data, &current),
-                None => data,
-            };
+            if skips_equal
+                && let Ok(current) =
+                    self.execute_in_epoch(job, DataRequest::Read(job.epoch, offsets(&data))).await
+            {
+                data = differences(data, &current);
+            }
             for ranges in [zeroes, data].into_iter().filter(|ranges| !ranges.is_empty()) {
                 self.execute_in_epoch(job, DataRequest::Write(job.epoch, ranges)).await?;
             }
@@ -271,7 +274,9 @@ fn differences(wanted: Vec<DataRange>, current: &[DataRange]) -> Vec<DataRange> 
             Vec::from_iter(rest.data.chunks(BLOCK_BYTES).map(|block| Some(block) != current.next()));
         for run in differs.chunk_by(bool::eq) {
             let part = rest.split_to((run.len() * BLOCK_BYTES) as u64);
-            changed.extend(run.contains(&true).then_some(part));
+            if run.contains(&true) {
+                changed.push(part);
+            }
         }
     }
     changed

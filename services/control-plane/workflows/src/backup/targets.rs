@@ -66,9 +66,10 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
     let key = optional(encryption_key);
     let parsed = key.as_deref().map(Key::parse).transpose().map_err(|error| invalid(error.to_string()))?;
     let credentials = optional(id).map(|id| (Secret(id), Secret(secret)));
-    let url = match url.starts_with('/') {
-        true => PathBuf::from_iter(Path::new(&url).components()).display().to_string(),
-        false => url.trim_end_matches('/').to_owned(),
+    let url = if url.starts_with('/') {
+        PathBuf::from_iter(Path::new(&url).components()).display().to_string()
+    } else {
+        url.trim_end_matches('/').to_owned()
     };
     Ok(BackupTarget {
         url,

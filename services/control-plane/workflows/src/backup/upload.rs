@@ -77,11 +77,15 @@ fn build_chunk(ranges: Vec<DataRange>, covered: Range<u64>, is_full: bool) -> Ch
     let mut chunk = Chunk::default();
     let mut end = covered.start;
     for DataRange { range, data } in ranges {
-        chunk.push(if is_full { end } else { range.start }..range.start, &Bytes::new());
+        if is_full {
+            chunk.push(end..range.start, &Bytes::new());
+        }
         end = range.end;
         chunk.push(range, &data);
     }
-    chunk.push(if is_full { end } else { covered.end }..covered.end, &Bytes::new());
+    if is_full {
+        chunk.push(end..covered.end, &Bytes::new());
+    }
     chunk
 }
 
@@ -110,19 +114,20 @@ impl<C: DataClient> Workflows<'_, C> {
         // The previous attempt may have committed a run until the claim.
         let state = self.0.read().await?;
         let pending = first(&state)?;
-        let record = series.find(&state)?;
-        if record.next_attempt != attempt + 1 || !pending.is_claimed {
+        let current = series.find(&state)?;
+        if current.next_attempt != attempt + 1 || !pending.is_claimed {
             return Err(Reason::Changed.status("another attempt has begun"));
         }
-        let name = series_name(record);
+        let name = series_name(current);
         let backup = &pending.backup;
         let job = Attempt { series, name, number: attempt, repository, backup };
         let stored = async {
             let start = match &backup.upload {
                 Some(upload) if upload.offset == backup.bytes => return Ok(upload.clone()),
-                Some(upload) => Some(upload.clone())
-                    .filter(|it| it.base.is_none_or(|base| snapshot_bytes(&state, base).is_some())),
-                None => self.extend_chain(&state, &job, record.parent.as_ref()).await?,
+                // An incremental backup whose base is gone starts over as a full one.
+                Some(Upload { base: Some(base), .. }) if snapshot_bytes(&state, *base).is_none() => None,
+                Some(upload) => Some(upload.clone()),
+                None => self.extend_chain(&state, &job, current.parent.as_ref()).await?,
             };
             self.store_runs(&state, &job, start).await
         };
@@ -166,7 +171,7 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         // Measuring reads all checksums, so it is done only if the last result no longer suffices.
         if is_too_long(&chain) {
-            let pages = self.list_ranges(state, (job.backup.snapshot, None), 0);
+            let pages = self.list_ranges(state, job.backup.snapshot, None, 0);
             let add = |sum: u64, (ranges, _): (Vec<Range<u64>>, u64)| {
                 future::ok(sum + ranges.iter().map(|range| range.end - range.start).sum::<u64>())
             };
@@ -195,7 +200,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut next = RunId { chain, position, attempt: job.number };
         let mut count = 0;
         let mut begun = self.0.now();
-        let batches = pin!(self.read_ranges(state, (job.backup.snapshot, base), offset));
+        let batches = pin!(self.read_ranges(state, job.backup.snapshot, base, offset));
         let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
         let uploads = group(batches, offset..size, chunk_bytes).map_ok(|(ranges, covered)| {
             let id = ChunkId { run: next, number: count };
@@ -235,7 +240,10 @@ impl<C: DataClient> Workflows<'_, C> {
                 head,
                 stored_bytes: before.map_or(0, |chain| chain.stored_bytes) + stored_bytes,
                 cost_bytes,
-                live_bytes: before.filter(|_| base.is_some()).map_or(cost_bytes, |chain| chain.live_bytes),
+                live_bytes: match before {
+                    Some(chain) if base.is_some() => chain.live_bytes,
+                    _ => cost_bytes,
+                },
             };
             let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
             let new = Upload { base, offset, stored_bytes: own_bytes, chain };
