@@ -10,6 +10,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
 
+use crate::backup::Backup;
 use crate::command::{Entry, UnknownCommand};
 use crate::ids::{DiskId, MemberId};
 use crate::state::{ControlMember, Row};
@@ -87,4 +88,23 @@ fn check_state(level: FeatureLevel) {
     assert_eq!(State::from_rows(&rows.collect::<Vec<_>>()).expect("load golden rows"), state);
     // Compare as text for a readable diff.
     assert_eq!(text, golden);
+}
+
+/// The files were written by the binaries of version 0.4: the whole Raft log of a new cluster, and a backup at its end.
+/// It has snapshots, a clone, a reverted and an encrypted volume, and a backup of a volume.
+#[test]
+fn log_of_version_0_4_produces_the_state_in_its_backup() {
+    let text = read("version-0.4.backup");
+    let stored = Backup::decode(text.as_bytes()).expect("decode backup");
+    let mut state = State { feature_level: FeatureLevel(13), ..State::new(stored.state.cluster) };
+    state.members = stored.state.members.clone();
+    state.last_member = stored.state.last_member;
+    for line in read("version-0.4.log").lines() {
+        let entry = Entry::decode(line.as_bytes()).expect("decode log entry");
+        assert_eq!(entry.encode().expect("encode log entry"), line.as_bytes(), "{line}");
+        // A rejection is part of the history too.
+        let _ = apply(&mut state, &entry);
+    }
+    let replayed = Backup { incarnation: stored.incarnation, state }.encode().expect("encode backup");
+    assert_eq!(String::from_utf8_lossy(&replayed), text);
 }
