@@ -1,4 +1,6 @@
-//! Rolling upgrade and rollback under verified I/O.
+//! Upgrades from the previous release: rolling, with a rollback and under verified I/O, and after a full stop.
+//!
+//! `ops/scripts/build-baseline` provides the binaries of that release, and says how to select others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use ashlar_tests::built;
-use ashlar_tests::cluster::{Cluster, NAMES, NO_GRAY_FAILURE_DETECTION, configuration};
+use ashlar_tests::cluster::{Cluster, NAMES, configuration_with, device};
 use ashlar_tests::command::{succeed, wait_until};
 use ashlar_tests::node::{Node, NodeError};
 use ashlar_tests::ports::free_ports;
@@ -15,34 +17,66 @@ use serde_json::Value;
 
 const VOLUME: &str = "db";
 
-/// The Git revision of the previous release, 0.3.
-const PREVIOUS_RELEASE: &str = "1859df9c";
-
-/// The oldest supported revision with snapshots. They were thick, and a revert replaced the volume's record.
-const FIRST_SNAPSHOTS: &str = "c0ad2e1d";
-
-/// Builds the daemon of a Git revision.
-fn baseline_binary(revision: &str) -> PathBuf {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts/build-baseline");
-    PathBuf::from(succeed(Command::new(script).arg(revision)).trim()).join("ashlard")
+/// The binaries of one version.
+struct Version {
+    daemon: PathBuf,
+    cli: PathBuf,
 }
 
-/// Starts three nodes from `program` and creates a volume with a replica on each.
-fn cluster(program: &Path) -> Cluster {
+impl Version {
+    fn current() -> Self {
+        let [daemon, cli] = ["ashlard", "ashlar"].map(|name| built::binary(name).expect("build binary"));
+        Self { daemon, cli }
+    }
+
+    fn previous() -> Self {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts/build-baseline");
+        let directory = PathBuf::from(succeed(&mut Command::new(script)).trim());
+        Self { daemon: directory.join("ashlard"), cli: directory.join("ashlar") }
+    }
+}
+
+/// Formats and starts three nodes with `version`, and creates a volume with a replica on each. All nodes read the
+/// keyring in `shared`, which need not exist.
+fn cluster(version: &Version, shared: &Path) -> Cluster {
     let ports = free_ports(6).expect("reserve ports");
+    let keyring = shared.join("keyring");
     let node = |index: usize| {
         let portal = ports[index];
-        let peers = ports[3 + index];
-        // Older versions may not know the key.
         let configuration = |directory: &Path| {
-            configuration(directory, NAMES[index], portal, peers).replace(NO_GRAY_FAILURE_DETECTION, "")
+            let device = device(directory).display().to_string();
+            succeed(Command::new(&version.cli).args(["device", "format", "--create", "1g", &device]));
+            let text = configuration_with(directory, NAMES[index], portal, ports[3 + index], &device);
+            format!("{text}[encryption]\nkeyring = {keyring:?}\n")
         };
-        Node::start_binary(program.to_owned(), &[portal], configuration).expect("start process")
+        Node::start_binary(version.daemon.clone(), &[portal], configuration).expect("start process")
     };
     let cluster = Cluster::form((0..3).map(node).collect());
     cluster.run(&["volume", "create", VOLUME, "--size", "64m", "--replicas", "3", "--allow-any-host"]);
     cluster.wait_until_healthy(VOLUME);
     cluster
+}
+
+/// Runs a command line whose arguments contain no spaces.
+fn run(cluster: &Cluster, line: &str) -> String {
+    cluster.run(&Vec::from_iter(line.split(' ')))
+}
+
+fn status(cluster: &Cluster) -> Value {
+    serde_json::from_str(&run(cluster, "cluster status -o json")).expect("parse JSON")
+}
+
+/// Writes a new pattern to a part of a volume, and returns the contents of all of it.
+fn overwrite(cluster: &Cluster, volume: &str, range: &str) -> Vec<u8> {
+    cluster.wait_until_healthy(volume);
+    run(cluster, &format!("io verify --volume {volume} {range} --yes"));
+    cluster.read(volume)
+}
+
+fn revert(cluster: &Cluster, volume: &str, snapshot: &str) {
+    run(cluster, &format!("volume revoke {volume} --all"));
+    run(cluster, &format!("volume revert {volume} {snapshot} --yes"));
+    run(cluster, &format!("volume grant {volume} --allow-any-host"));
 }
 
 /// Repeats `verify` until `stop` is set. Each pass reconnects and checks the data of earlier passes.
@@ -61,8 +95,7 @@ fn write_and_check(mut verify: Command, stop: &AtomicBool) -> usize {
 
 /// Asserts that no member's state has diverged from the leader's.
 fn assert_no_divergence(cluster: &Cluster) {
-    let response: Value =
-        serde_json::from_str(&cluster.run(&["cluster", "status", "-o", "json"])).expect("parse JSON");
+    let response = status(cluster);
     let members = response["members"].as_array().expect("value is an array");
     assert_eq!(members.len(), 3);
     assert!(members.iter().all(|member| member["diverged"] != true), "{response}");
@@ -98,60 +131,69 @@ impl Drop for StopOnDrop<'_> {
 #[test]
 #[ignore = "make test-long: make test has graceful_shutdown_switches_volumes_over"]
 fn rolling_restart_does_not_interrupt_io() {
-    let program = built::binary("ashlard").expect("build ashlard");
-    upgrade(cluster(&program), &program);
+    let shared = tempfile::tempdir().expect("create temp directory");
+    let current = Version::current();
+    upgrade(cluster(&current, shared.path()), &current.daemon);
 }
 
 #[test]
 #[ignore = "make test-long: builds the previous release"]
-fn rolling_upgrade_does_not_interrupt_io_and_enables_snapshots() {
-    let old =
-        baseline_binary(&std::env::var("ASHLAR_BASELINE").unwrap_or_else(|_| PREVIOUS_RELEASE.to_owned()));
-    let cluster = upgrade(cluster(&old), &old);
-    // The volume and its devices were created by the old version.
-    let before = cluster.read(VOLUME);
-    cluster.snapshot("upgraded", &[VOLUME]);
-    cluster.run(&["io", "verify", "--volume", VOLUME, "--length", "16m", "--yes"]);
-    cluster.run(&[
-        "volume",
-        "clone",
-        "copy",
-        "--snapshot",
-        "upgraded",
-        "--allow-any-host",
-        "--timeout",
-        "2m",
-    ]);
+fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
+    let shared = tempfile::tempdir().expect("create temp directory");
+    let previous = Version::previous();
+    let cluster = cluster(&previous, shared.path());
+    let before = overwrite(&cluster, VOLUME, "--length 16m");
+    cluster.snapshot("before", &[VOLUME]);
+    let cluster = upgrade(cluster, &previous.daemon);
+    run(&cluster, "volume clone copy --snapshot before --allow-any-host --timeout 2m");
     assert!(cluster.read("copy") == before, "the snapshot has changed");
-    let after = cluster.read(VOLUME);
-    assert!(after != before && after[16 << 20..] == before[16 << 20..], "the volume has the wrong contents");
     assert_no_divergence(&cluster);
 }
 
 #[test]
-#[ignore = "make test-long: builds an earlier revision"]
-fn snapshots_clones_and_a_reverted_volume_survive_a_rolling_upgrade() {
-    let old = baseline_binary(FIRST_SNAPSHOTS);
-    let cluster = cluster(&old);
-    let run = |cluster: &Cluster, line: &str| cluster.run(&Vec::from_iter(line.split(' ')));
-    let overwrite = |volume: &str, range: &str| {
-        run(&cluster, &format!("io verify --volume {volume} {range} --yes"));
-        cluster.read(volume)
-    };
-    let first = overwrite(VOLUME, "--length 24m");
+#[ignore = "make test-long: builds the previous release"]
+fn cluster_of_the_previous_release_starts_with_its_data() {
+    let shared = tempfile::tempdir().expect("create temp directory");
+    let previous = Version::previous();
+    let mut cluster = cluster(&previous, shared.path());
+
+    let first = overwrite(&cluster, VOLUME, "--length 24m");
     cluster.snapshot("first", &[VOLUME]);
-    let second = overwrite(VOLUME, "--offset 20m --length 9m");
+    let second = overwrite(&cluster, VOLUME, "--offset 20m --length 9m");
     cluster.snapshot("second", &[VOLUME]);
     run(&cluster, "volume clone copy --snapshot second --allow-any-host");
-    cluster.wait_until_healthy("copy");
-    let copy = overwrite("copy", "--offset 1m --length 6m");
-    run(&cluster, "volume revoke db --all");
-    run(&cluster, "volume revert db first --yes");
-    run(&cluster, "volume grant db --allow-any-host");
-    assert!(cluster.read(VOLUME) == first, "the old version has not reverted the volume");
+    let copy = overwrite(&cluster, "copy", "--offset 1m --length 6m");
 
-    let cluster = upgrade(cluster, &old);
-    assert!(cluster.read("copy") == copy, "the clone has changed");
+    let target = shared.path().join("backups");
+    fs::create_dir(&target).expect("create directory");
+    run(&cluster, &format!("backup target add local {}", target.display()));
+    run(&cluster, "backup create saved db");
+    revert(&cluster, VOLUME, "first");
+    assert!(cluster.read(VOLUME) == first, "the previous release has not reverted the volume");
+
+    let key =
+        succeed(Command::new(&previous.cli).args(["key", "generate"]).arg(shared.path().join("keyring")));
+    wait_until("all nodes have the master key", || {
+        cluster.command(&["key", "activate", key.trim()]).output().is_ok_and(|output| output.status.success())
+    });
+    run(&cluster, "volume create vault --size 16m --encrypted --allow-any-host");
+    let vault = overwrite(&cluster, "vault", "--length 5m");
+    let old_level = status(&cluster)["feature_level"].as_u64().expect("field is set");
+
+    let current = Version::current();
+    for node in &mut cluster.nodes {
+        node.stop().expect("the previous release stops cleanly");
+    }
+    for node in &mut cluster.nodes {
+        node.set_binary(&current.daemon);
+        node.restart().expect("this version starts");
+    }
+
+    let volumes = [(VOLUME, &first), ("copy", &copy), ("vault", &vault)];
+    for (volume, contents) in volumes {
+        assert!(cluster.read(volume) == *contents, "volume {volume} has changed");
+    }
+    assert_eq!(cluster.volume("vault")["encrypted"], true);
     for (snapshot, contents) in [("first", &first), ("second", &second)] {
         run(
             &cluster,
@@ -159,20 +201,26 @@ fn snapshots_clones_and_a_reverted_volume_survive_a_rolling_upgrade() {
         );
         assert!(cluster.read(&format!("of-{snapshot}")) == *contents, "snapshot {snapshot} has changed");
     }
-    run(&cluster, "volume scrub db");
-    // Both records of the reverted volume have snapshots, and must get the new name.
-    cluster.snapshot("third", &[VOLUME]);
-    run(&cluster, "volume rename db shop");
-    run(&cluster, "volume revoke shop --all");
-    run(&cluster, "volume revert shop second --yes");
-    run(&cluster, "volume grant shop --allow-any-host");
-    assert!(cluster.read("shop") == second, "the new version has not reverted the volume");
+    run(&cluster, "backup restore db@saved restored --allow-any-host");
+    assert!(cluster.read("restored") == second, "the backup has other contents");
+
+    assert_eq!(status(&cluster)["feature_level"], old_level, "only the operator raises the level");
+    run(&cluster, "cluster finalize-upgrade");
+    let finalized = status(&cluster);
+    assert_eq!(finalized["feature_level"], old_level + 1);
+    assert_eq!(finalized["feature_level"], finalized["max_feature_level"]);
+
+    for (volume, _) in volumes {
+        run(&cluster, &format!("volume scrub {volume}"));
+    }
+    revert(&cluster, VOLUME, "second");
+    assert!(cluster.read(VOLUME) == second, "this version has not reverted the volume");
     assert_no_divergence(&cluster);
 }
 
 /// Upgrades a cluster that runs `old` to this build, while a host writes and verifies the volume.
 fn upgrade(mut cluster: Cluster, old: &Path) -> Cluster {
-    let new = built::binary("ashlard").expect("build ashlard");
+    let new = Version::current().daemon;
     let directory = tempfile::tempdir().expect("create temp directory");
     let state = directory.path().join("state").display().to_string();
     let verify = ["io", "verify", "--state", &state, "-o", "json", "--order", "random", "--size", "16k"];
@@ -188,7 +236,6 @@ fn upgrade(mut cluster: Cluster, old: &Path) -> Cluster {
     thread::scope(|scope| {
         let writing = scope.spawn(|| write_and_check(host, &stop));
         let stop_guard = StopOnDrop(&stop);
-        let set = |cluster: &Cluster| cluster.command(&["volume", "set", VOLUME, "--resync-limit", "1g"]);
         replace(&mut cluster, 0, &new);
         replace(&mut cluster, 1, &new);
         // Roll one node back, then forward again.
@@ -196,7 +243,7 @@ fn upgrade(mut cluster: Cluster, old: &Path) -> Cluster {
         replace(&mut cluster, 1, &new);
         replace(&mut cluster, 2, &new);
         cluster.run(&["cluster", "finalize-upgrade"]);
-        succeed(&mut set(&cluster));
+        cluster.run(&["volume", "set", VOLUME, "--resync-limit", "1g"]);
         cluster.wait_until_healthy(VOLUME);
         assert_no_divergence(&cluster);
         drop(stop_guard);
