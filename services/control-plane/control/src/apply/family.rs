@@ -111,7 +111,7 @@ pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
     }
 }
 
-/// Changes the settings of a volume and of its hidden records. If that would separate a clone from its source, the
+/// Changes the settings of a volume and of its hidden sources. If that would separate a clone from its source, the
 /// clone is flattened first where possible, and the change is refused otherwise.
 pub(super) fn set_placement(
     state: &mut State,

@@ -361,12 +361,17 @@ fn revert_needs_a_detached_volume_and_keeps_its_size_and_snapshots() {
 }
 
 #[test]
-fn clone_and_source_need_compatible_placement() {
+fn read_only_clone_and_source_need_compatible_placement() {
     let (mut model, root) = cluster(&[20, 20, 20], 2);
     let source = model.snapshot(root);
-    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    // A writable clone would be flattened instead.
+    let clone = model.clone_snapshot(source, |spec| spec.access = Access::ReadOnly).expect("clone snapshot");
+    let with_more_replicas = model.clone_snapshot(source, |spec| {
+        spec.access = Access::ReadOnly;
+        spec.replica_count = Some(3);
+    });
     for result in [
-        model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).map(drop),
+        with_more_replicas.map(drop),
         update(&mut model, clone, |update| update.replica_count = Some(3)),
         update(&mut model, root, |update| update.replica_count = Some(1)),
         update(&mut model, root, |update| update.domain = Some(FailureDomain::Device)),
@@ -619,6 +624,7 @@ fn adoption_reconciles_records_of_different_ages() {
     assert_eq!(states(&model, root), [(0, SnapshotState::Ready)]);
 
     // The source may be gone as soon as the copy is on record, but not earlier.
+    model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
     delete(&mut model, source);
     model.change(SnapshotChange::Flatten { volume: clone }).expect("start flatten");
     let copying = model.state.clone();
