@@ -145,7 +145,12 @@ impl<C: DataClient> Workflows<'_, C> {
         let result = self.send_snapshot(&state, selector, send).await;
         let deletion = SnapshotChange::Delete { snapshot: selector.one(&state)?.snapshot.id, volume: None };
         if let Err(error) = self.change_snapshots(deletion).await {
-            tracing::warn!(%volume, snapshot = name, error = error.message(), "failed to delete the snapshot of an export");
+            tracing::warn!(
+                %volume,
+                snapshot = name,
+                error = error.message(),
+                "failed to delete the snapshot of an export"
+            );
         }
         result
     }

@@ -96,7 +96,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 .map_err(|_| Status::internal(format!("target {name} has invalid secrets")));
         }
         target.secrets.clone().ok_or_else(|| {
-            let text = "its secrets were lost in a restore of the control plane; run `ashlar backup target add --replace`";
+            let text = "its secrets were lost in a restore of the control plane; run `ashlar backup target add \
+                --replace`";
             target_status(name)(BackupError::Invalid(text.to_owned()))
         })
     }
