@@ -30,13 +30,13 @@ fn relatives<'a>(state: &'a State, id: VolumeId, volume: &Volume) -> Vec<(Volume
     let members = BTreeMap::from_iter(
         descendants.chain(roots.iter().filter_map(|id| Some((*id, state.known_volume(*id)?)))),
     );
-    let others = members.into_iter().filter(|(other, record)| *other != id && !record.history.is_plain());
+    let others = members.into_iter().filter(|(other, member)| *other != id && !member.history.is_plain());
     others
-        .filter(|(other, record)| record.segments.iter().any(|segment| roots.contains(&segment.root(*other))))
+        .filter(|(other, member)| member.segments.iter().any(|segment| roots.contains(&segment.root(*other))))
         .collect()
 }
 
-/// Checks that the families that grow if `volume` becomes the record `id` can still be divided among the devices of
+/// Checks that the families that grow if `volume` is stored as `id` can still be divided among the devices of
 /// their pools. A segment has one family per shard. Other segments are disregarded.
 pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result<(), Rejection> {
     if volume.history.is_plain() {
@@ -51,10 +51,10 @@ pub(super) fn check_size(state: &State, id: VolumeId, volume: &Volume) -> Result
     for (index, segment) in (0..).zip(&volume.segments).filter(|(index, _)| grows(*index)) {
         for pool in segment.replicas.values().map(|replica| replica.pool) {
             let Some(devices) = limits.get(&pool) else { continue };
-            let members = relatives.iter().filter_map(|&(other, record)| {
-                let theirs = record.segments.get(index as usize)?;
+            let members = relatives.iter().filter_map(|&(other, member)| {
+                let theirs = member.segments.get(index as usize)?;
                 (theirs.root(other) == segment.root(id) && theirs.replica_in(pool).is_some())
-                    .then_some(record)
+                    .then_some(member)
             });
             let size = FamilySize::of(members.chain([volume]), index);
             if !size.fits(devices) {
