@@ -44,13 +44,20 @@ fn connected_host_sees_the_new_size_and_its_data() {
     let subsystem = nqn(&node.subsystem);
     let core = HostCore::start();
     let (connected, is_connected) = mpsc::channel();
+    let (resized, is_resized) = async_flag();
     let host = core.run(move || async move {
         let (controller, queue) = connect(portal, &subsystem).await;
         let block = [0x5A; 4096];
         queue.write(NSID, Lba(9), 1, Payload::copy_of(&block), Fua::No).await.expect("write");
         let before = controller.namespace(NSID).await.expect("identify namespace").blocks;
         connected.send(()).expect("signal test thread");
-        let event = controller.next_event().await.expect("receive async event").decoded;
+        is_resized.await;
+        let next_event = async || controller.next_event().await.expect("receive async event").decoded;
+        let mut event = next_event().await;
+        // The path is inaccessible while the primary reopens the volume.
+        while event == Some(AsyncEvent::AnaChange) {
+            event = next_event().await;
+        }
         let after = controller.namespace(NSID).await.expect("identify namespace").blocks;
         let kept = queue.read(NSID, Lba(9), 1, IoBuf::heap(4096)).await.expect("read");
         let new =
@@ -61,6 +68,7 @@ fn connected_host_sees_the_new_size_and_its_data() {
     });
     is_connected.recv().expect("the host connects");
     node.resize(400 << 20).expect("resize volume");
+    resized.set();
     let seen = host.wait();
     assert_eq!(seen, (51_200, Some(AsyncEvent::NamespaceAttributeChanged), 102_400, true));
     core.stop();
