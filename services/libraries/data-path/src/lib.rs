@@ -1,8 +1,8 @@
 //! The path of a request through `ashlard`: from the NVMe-oF target to the storage engine, and on to other nodes.
 //!
 //! The target and the engine are generic, so their code is compiled in the crate that starts their tasks. This one
-//! starts those that run for every request, and is fully optimized. `ashlar-node` starts the others, which are several
-//! times as much code, and is optimized for size. A future must be boxed here to be compiled here.
+//! starts those that run for every request, and `ashlar-node` starts the others. A future must be boxed here to be
+//! compiled here.
 //!
 //! | module | contents |
 //! |---|---|

@@ -30,10 +30,25 @@ const MODEL: &str = "Ashlar volume";
 /// The volumes exported by this node. Calls for one volume must not overlap.
 pub(super) struct Exports {
     pub(super) target: Target<VolumeOpener>,
-    pub(super) reservations: ReservationClient,
-    pub(super) exported: RefCell<BTreeMap<Nqn, (VolumeId, VolumeOpener, Export)>>,
-    /// The last result of [`Exports::connected`], and the connection generation for which it is valid.
-    pub(super) connected: RefCell<(Option<u64>, ConnectedHosts)>,
+    reservations: ReservationClient,
+    exported: RefCell<BTreeMap<Nqn, ExportedVolume>>,
+    connected: RefCell<ConnectedCache>,
+}
+
+#[derive(Clone)]
+struct ExportedVolume {
+    id: VolumeId,
+    opener: VolumeOpener,
+    /// What the target has applied.
+    export: Export,
+}
+
+/// The last result of [`Exports::connected`].
+#[derive(Clone, Default)]
+struct ConnectedCache {
+    /// The connection generation for which `hosts` is valid, if any.
+    generation: Option<u64>,
+    hosts: ConnectedHosts,
 }
 
 fn nqn(id: VolumeId) -> Result<Nqn, ChangeError> {
@@ -53,6 +68,10 @@ fn lba(size: BlockSize) -> LbaSize {
 }
 
 impl Exports {
+    pub(super) fn new(target: Target<VolumeOpener>, reservations: ReservationClient) -> Self {
+        Self { target, reservations, exported: RefCell::default(), connected: RefCell::default() }
+    }
+
     fn exported_nqn(&self, id: VolumeId) -> Option<Nqn> {
         nqn(id).ok().filter(|nqn| self.exported.borrow().contains_key(nqn))
     }
@@ -60,7 +79,9 @@ impl Exports {
     pub(super) async fn apply(&self, id: VolumeId, export: &Export) -> Result<(), ChangeError> {
         let nqn = nqn(id)?;
         let current = self.exported.borrow().get(&nqn).cloned();
-        let Some((_, opener, current)) = current else { return self.create(id, nqn, export).await };
+        let Some(ExportedVolume { opener, export: current, .. }) = current else {
+            return self.create(id, nqn, export).await;
+        };
         if current.admission != export.admission || current.read_only_hosts != export.read_only_hosts {
             let (hosts, security) = volume_access(export);
             self.target.set_access(&nqn, hosts, security).await?;
@@ -75,7 +96,7 @@ impl Exports {
         if current.is_primary != export.is_primary {
             self.target.set_ana_state(&nqn, NSID, ana_state(export)).await?;
         }
-        self.exported.borrow_mut().insert(nqn, (id, opener, export.clone()));
+        self.exported.borrow_mut().insert(nqn, ExportedVolume { id, opener, export: export.clone() });
         Ok(())
     }
 
@@ -98,9 +119,9 @@ impl Exports {
             self.target.remove_subsystem(&nqn).await?;
             return Err(error);
         }
-        self.exported.borrow_mut().insert(nqn, (id, opener, export.clone()));
+        self.exported.borrow_mut().insert(nqn, ExportedVolume { id, opener, export: export.clone() });
         // A host may have connected before the subsystem was listed here.
-        self.connected.borrow_mut().0 = None;
+        self.connected.borrow_mut().generation = None;
         Ok(())
     }
 
@@ -134,7 +155,7 @@ impl Exports {
                 Direction::FromHost => BlackHole::FromHost,
                 Direction::ToHost => BlackHole::ToHost,
             };
-            if let Some((id, ..)) = self.exported.borrow().get(&subsystem) {
+            if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
                 volumes.entry(*id).or_default().insert(host.as_str().to_owned(), direction);
             }
         }
@@ -144,24 +165,26 @@ impl Exports {
     /// Returns the connected hosts. The data cores are queried only after a change.
     pub(super) async fn connected(&self) -> ConnectedHosts {
         let generation = Some(self.target.connection_generation());
-        let is_current = self.connected.borrow().0 == generation;
+        let is_current = self.connected.borrow().generation == generation;
         if !is_current {
             let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
             let pairs = self.target.connected().await;
             for (subsystem, host) in pairs.unwrap_or_default() {
-                if let Some((id, ..)) = self.exported.borrow().get(&subsystem) {
+                if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
                     hosts.entry(*id).or_default().insert(host.as_str().to_owned());
                 }
             }
-            self.connected.replace((generation, hosts.into()));
+            self.connected.replace(ConnectedCache { generation, hosts: hosts.into() });
         }
-        ConnectedHosts::clone(&self.connected.borrow().1)
+        self.connected.borrow().hosts.clone()
     }
 
     /// Waits until [`Self::connected`] may return something other than `known`.
     pub(super) async fn wait_for_connection_change(&self, known: &ConnectedHosts) {
-        let (generation, hosts) = self.connected.borrow().clone();
-        if let Some(generation) = generation.filter(|_| hosts == *known) {
+        let ConnectedCache { generation, hosts } = self.connected.borrow().clone();
+        if let Some(generation) = generation
+            && hosts == *known
+        {
             self.target.wait_for_connection_change(generation).await;
         }
     }

@@ -220,12 +220,7 @@ impl Cluster {
         let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone(), settings));
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone(), Rc::clone(&discovery_keys)));
         let (reservations, reservation_server) = ReservationClient::new();
-        let exports = Exports {
-            target: target.clone(),
-            reservations,
-            exported: Default::default(),
-            connected: Default::default(),
-        };
+        let exports = Exports::new(target.clone(), reservations);
         let state_directory = config.state_directory.clone();
         let agent = Agent::start(
             engine,
