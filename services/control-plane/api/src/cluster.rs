@@ -12,12 +12,12 @@ use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
 use ashlar_control::state::ControlMember;
 use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
+use ashlar_control_server::ControlPlaneError;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
 use ashlar_control_server::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
 use ashlar_control_server::metrics::tolerated_failures;
 use ashlar_control_server::pki::{PublicKey, fingerprint};
-use ashlar_control_server::plane::ControlPlaneError;
 use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::reason::Reason;
@@ -201,7 +201,7 @@ impl ClusterService for Api {
         });
         let mut response = response.await?;
         if !is_forwarded {
-            self.plane.enroll((disk, &request.address), key.as_ref(), &mut response).await?;
+            self.plane.enroll(disk, &request.address, key.as_ref(), &mut response).await?;
         }
         Ok(Response::new(response))
     }

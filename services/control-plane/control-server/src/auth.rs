@@ -5,7 +5,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ashlar_control::state::CredentialRole;
 use tokio::io::AsyncBufReadExt as _;
@@ -14,14 +13,11 @@ use tokio_rustls::server::TlsStream;
 use tonic::Status;
 
 use crate::clock::now_ms;
+use crate::connection::{Connection, HANDSHAKE_MAX};
 use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
-use crate::listener::Connection;
 use crate::pki::{ALPN_LINK, ALPN_MEMBER, Closing, fingerprint};
 use crate::plane::ControlPlane;
-
-/// Timeout for each step of the connection handshake.
-pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// An accepted TLS connection.
 pub type TlsConnection = io::Result<TlsStream<Connection>>;

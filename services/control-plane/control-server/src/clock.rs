@@ -3,15 +3,9 @@
 //! The state's time is that of its latest command (CONTROL C8). A single clock that is a year ahead would otherwise
 //! make all tokens and cached results expire.
 
-use std::sync::Weak;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use ashlar_control::leader::VOTERS_MAX;
-use ashlar_control::raft::Identity;
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::plane::ControlPlane;
-use crate::raft_driver::RaftHandle;
 
 /// The latest sample of the median clock, shared by the whole process.
 static LAST_SAMPLE: Mutex<Option<ClockSample>> = Mutex::new(None);
@@ -28,9 +22,6 @@ struct ClockSample {
 fn last_sample() -> MutexGuard<'static, Option<ClockSample>> {
     LAST_SAMPLE.lock()
 }
-
-/// Sampling intervals: normally, and while no majority responds.
-const SAMPLE_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(500));
 
 /// Offsets below this are ignored.
 const SKEW_MS_MAX: i64 = 1000;
@@ -62,29 +53,20 @@ fn offset_ms(others: impl IntoIterator<Item = i64>) -> i64 {
     if median.abs() < SKEW_MS_MAX { 0 } else { median.saturating_neg() }
 }
 
-/// Samples the members' clocks for as long as the node has this identity.
-pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, local: Identity) {
-    while let Some(plane) = plane.upgrade().filter(|_| raft.strong_count() > 0) {
-        let members = plane.probe_some(VOTERS_MAX).await.unwrap_or_default();
-        let member_count =
-            plane.read_local(|state| state.members.len().min(VOTERS_MAX)).await.unwrap_or_default();
-        drop(plane);
-        let others = members.iter().filter(|member| member.id != local.id.0);
-        let offset = offset_ms(others.map(|member| member.clock_offset_ms));
-        let now = ClockSample {
-            sampled_at: Instant::now(),
-            time_ms: system_time_ms().saturating_add_signed(offset.saturating_neg()),
-            offset_ms: offset,
-        };
-        let before = last_sample().replace(now).map_or(0, |before| before.offset_ms);
-        if offset != 0 && (offset - before).abs() > SKEW_MS_MAX {
-            tracing::error!(
-                offset_s = offset / 1000,
-                "system clock is skewed; using the cluster's median time instead"
-            );
-        }
-        let has_majority = member_count > 0 && members.len() > member_count / 2;
-        tokio::time::sleep(if has_majority { SAMPLE_INTERVALS.0 } else { SAMPLE_INTERVALS.1 }).await;
+/// Sets the cluster time from the peers' offsets from the local clock, in milliseconds.
+pub(crate) fn record_sample(peer_offsets_ms: impl IntoIterator<Item = i64>) {
+    let offset = offset_ms(peer_offsets_ms);
+    let now = ClockSample {
+        sampled_at: Instant::now(),
+        time_ms: system_time_ms().saturating_add_signed(offset.saturating_neg()),
+        offset_ms: offset,
+    };
+    let before = last_sample().replace(now).map_or(0, |before| before.offset_ms);
+    if offset != 0 && (offset - before).abs() > SKEW_MS_MAX {
+        tracing::error!(
+            offset_s = offset / 1000,
+            "system clock is skewed; using the cluster's median time instead"
+        );
     }
 }
 

@@ -21,9 +21,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use zeroize::Zeroizing;
 
-use crate::auth::HANDSHAKE_MAX;
+use crate::connection::{Connection, HANDSHAKE_MAX};
 use crate::connection_limits::{ConnectionClass, ConnectionSlot};
-use crate::listener::Connection;
 use crate::pki::{Closing, PeerGuard};
 use crate::plane::ControlPlane;
 

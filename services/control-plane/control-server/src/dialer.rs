@@ -18,7 +18,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
-use crate::listener::Connection;
+use crate::connection::Connection;
 use crate::pki::{self, Closing, Peer, PeerGuard, Pki};
 
 /// Timeout for connecting, and interval and timeout of keepalives.

@@ -5,29 +5,33 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`plane`] | member lifecycle: bootstrap, join, start, stop |
+//! | [`plane`] | the [`ControlPlane`] handle, which the other modules extend, and the state of its member |
+//! | `membership`, `lifecycle` | creating, joining and leaving a cluster; starting and stopping the member |
+//! | `error` | the errors of those operations |
+//! | `storage`, `control_directory` | the type-erased databases; archiving and replacing their directory |
 //! | `raft_driver` | the thread that owns the Raft member and runs the reconcilers |
 //! | `leader` | proposals, reads and forwarding to the leader |
 //! | `member_record` | the member identity file |
 //! | `rollback_guard` | detection of a rolled-back control directory |
 //! | [`recovery`], `split_brain` | backup, restore and recovery from quorum loss |
-//! | `clock`, [`timers`] | cluster time; timers that expire together |
+//! | `clock`, `clock_sampler`, [`timers`] | cluster time; timers that expire together |
 //! | [`devices`], `operations` | device drain and drain progress |
 //! | `nodes`, `probe` | status of nodes and members |
 //! | `health` | observations for the health model |
 //! | `upgrade` | feature level checks and upgrade finalization |
 //! | [`pki`] | keys, certificates and CA rotation |
 //! | [`auth`] | TLS authentication |
-//! | [`listener`] | connection limits and protocol detection |
+//! | [`listener`], [`connection`] | accepting connections, and protocol detection |
 //! | [`connection_limits`] | separate connection budgets for Raft, replication and clients |
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
 //! | `address`, `peer_discovery` | address changes of this and other members |
 //! | `peers`, `wire` | Raft message transport and encoding |
-//! | [`metrics`] | Raft metrics |
+//! | [`metrics`], `raft_counters` | Raft metrics |
 
 pub mod auth;
 pub mod clock;
+pub mod connection;
 pub mod connection_limits;
 pub mod data_links;
 pub mod devices;
@@ -45,23 +49,32 @@ pub mod wire;
 
 mod address;
 mod channels;
+mod clock_sampler;
+mod control_directory;
+mod error;
 mod health;
+mod lifecycle;
 mod member_record;
+mod membership;
 mod nodes;
 mod operations;
 mod peer_discovery;
 mod peers;
 mod probe;
+mod raft_counters;
 mod rollback_guard;
 mod shard_moves;
+mod storage;
 mod upgrade;
 
 pub use dialer::connect_to_join;
+pub use error::ControlPlaneError;
 pub use leader::MEMBER_HEADER;
 pub use operations::with_progress;
-pub use plane::{ControlPlane, ControlPlaneError, DynStorage, Settings};
+pub use plane::{ControlPlane, Settings};
 pub use raft_driver::RaftError;
 pub use rollback_guard::mark_rolled_back;
+pub use storage::{DynStorage, OpenStorage};
 
 // Clients predict the number of voters when they wait for a cluster to become ready.
 const _: () = assert!(ashlar_proto::VOTERS_MAX == ashlar_control::leader::VOTERS_MAX);

@@ -1,18 +1,13 @@
 //! Raft member metrics.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
 
 use ashlar_control::ids::MemberId;
-use ashlar_control::raft::storage::{LogWrite, StorageContents};
-use ashlar_control::raft::{Role, SnapshotCounts, Storage, StorageFailure};
-use ashlar_control::state::{Changes, Row};
+use ashlar_control::raft::{Role, SnapshotCounts};
 use ashlar_io::latency::Histogram;
-use parking_lot::{Mutex, MutexGuard};
 
-use crate::plane::{ControlPlane, DynStorage, MemberUnavailable};
+use crate::plane::{ControlPlane, MemberUnavailable};
 use crate::raft_driver::LocalMember;
 
 /// Returns how many more voters can fail without losing quorum. Returns 0 unless this member is the leader.
@@ -27,60 +22,6 @@ pub fn tolerated_failures(member: &LocalMember) -> u32 {
     u32::try_from(spare).unwrap_or(u32::MAX)
 }
 
-/// A thread-safe latency histogram.
-#[derive(Debug, Default)]
-pub(crate) struct LatencyRecorder(Mutex<Histogram>);
-
-impl LatencyRecorder {
-    fn lock(&self) -> MutexGuard<'_, Histogram> {
-        self.0.lock()
-    }
-
-    pub(crate) fn record(&self, elapsed: Duration) {
-        self.lock().record(elapsed);
-    }
-}
-
-/// Process-wide counters, which persist if the node rejoins as a new member.
-#[derive(Debug, Default)]
-pub(crate) struct RaftCounters {
-    pub(crate) commits: LatencyRecorder,
-    pub(crate) fsyncs: LatencyRecorder,
-    /// Number of Raft terms started.
-    pub(crate) elections: AtomicU64,
-}
-
-/// A storage wrapper that measures log write latency.
-pub(crate) struct TimedStorage {
-    pub(crate) disk: DynStorage,
-    pub(crate) counters: Arc<RaftCounters>,
-}
-
-impl Storage for TimedStorage {
-    fn load(&mut self) -> Result<StorageContents, StorageFailure> {
-        self.disk.load()
-    }
-
-    fn write_log(&mut self, write: &LogWrite) -> Result<(), StorageFailure> {
-        let start = Instant::now();
-        self.disk.write_log(write)?;
-        self.counters.fsyncs.record(start.elapsed());
-        Ok(())
-    }
-
-    fn write_state(&mut self, changes: &Changes) -> Result<(), StorageFailure> {
-        self.disk.write_state(changes)
-    }
-
-    fn sync_state(&mut self) -> Result<(), StorageFailure> {
-        self.disk.sync_state()
-    }
-
-    fn replace_state(&mut self, rows: &[Row]) -> Result<(), StorageFailure> {
-        self.disk.replace_state(rows)
-    }
-}
-
 /// The state of a node's member, for metrics export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberMetrics {
@@ -92,7 +33,6 @@ pub enum MemberMetrics {
 /// Metrics of a running member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftMetrics {
-    /// Whether this member is the leader.
     pub is_leader: bool,
     /// Whether this member knows a leader.
     pub has_leader: bool,
@@ -100,9 +40,7 @@ pub struct RaftMetrics {
     pub term: u64,
     /// Number of terms started since the process started.
     pub elections: u64,
-    /// Number of voters.
     pub voters: u64,
-    /// Number of learners.
     pub learners: u64,
     /// Number of further voters that can fail without losing quorum. Leader only.
     pub tolerated_failures: Option<u64>,
@@ -134,8 +72,8 @@ impl ControlPlane {
         };
         let mut metrics = raft.read_local(collect_metrics).await.ok()?;
         metrics.elections = self.counters.elections.load(Ordering::Relaxed);
-        metrics.commits = *self.counters.commits.lock();
-        metrics.fsyncs = *self.counters.fsyncs.lock();
+        metrics.commits = self.counters.commits.snapshot();
+        metrics.fsyncs = self.counters.fsyncs.snapshot();
         Some(MemberMetrics::Running(Box::new(metrics)))
     }
 }

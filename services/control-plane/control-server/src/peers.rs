@@ -87,7 +87,8 @@ impl Drop for Queue {
 
 impl Peers {
     pub(crate) fn new(
-        (runtime, dialer): (Handle, Dialer),
+        runtime: Handle,
+        dialer: Dialer,
         notify: impl Fn(PeerEvent) + Send + Sync + 'static,
     ) -> Self {
         Self {
@@ -145,8 +146,16 @@ impl Peers {
                 let Some(address) = self.addresses.get(&member).cloned().or_else(hint) else { return false };
                 let (messages, receiver) = mpsc::channel(QUEUE_MAX);
                 let from = self.local_address.clone();
-                let to = (member, address, Arc::clone(&self.hints));
-                let sender = send_loop(self.dialer.clone(), from, to, receiver, Arc::clone(&self.notify));
+                let hints = Arc::clone(&self.hints);
+                let sender = send_loop(
+                    self.dialer.clone(),
+                    from,
+                    member,
+                    address,
+                    hints,
+                    receiver,
+                    Arc::clone(&self.notify),
+                );
                 entry.insert(Queue { messages, task: self.runtime.spawn(sender) })
             }
         };
@@ -180,7 +189,9 @@ pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
 async fn send_loop(
     dialer: Dialer,
     local_address: Option<String>,
-    (member, registered, hints): (MemberId, String, Hints),
+    member: MemberId,
+    registered: String,
+    hints: Hints,
     mut receiver: mpsc::Receiver<Envelope>,
     notify: EventCallback,
 ) {
@@ -211,8 +222,11 @@ async fn send_loop(
         tokio::time::sleep(RECONNECT_DELAY).await;
         // Discard stale messages. Raft retransmits what is still needed.
         while receiver.try_recv().is_ok() {}
-        address =
-            hints.lock().hint(member).filter(|_| address == registered).unwrap_or_else(|| registered.clone());
+        // Alternate between the registered address and the one that the peer has named.
+        address = match hints.lock().hint(member) {
+            Some(hint) if address == registered => hint,
+            _ => registered.clone(),
+        };
     }
 }
 

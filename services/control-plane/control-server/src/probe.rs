@@ -73,7 +73,7 @@ impl ControlPlane {
         let mut probes = JoinSet::new();
         for (id, address) in members {
             let request = self.peer_request(ProbeRequest { omit_keys: true });
-            let channel = self.channel(&address).filter(|_| id != local);
+            let channel = if id == local { None } else { self.channel(&address) };
             probes.spawn(async move {
                 let start_ms = system_time_ms();
                 let response = match channel {

@@ -21,10 +21,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::clock::{now_ms, skew_ms};
 use crate::dialer::Dialer;
-use crate::metrics::RaftCounters;
 use crate::peers::{self, PeerEvent, Peers};
-use crate::plane::DynStorage;
+use crate::raft_counters::RaftCounters;
 use crate::rollback_guard::RollbackGuard;
+use crate::storage::DynStorage;
 
 /// Capacity of the driver's request queue.
 const QUEUE_MAX: usize = 8192;
@@ -160,33 +160,41 @@ struct RaftDriver {
     is_stopping: Arc<AtomicBool>,
 }
 
+/// What a driver thread starts with.
+pub(crate) struct DriverSetup<'a> {
+    pub(crate) member: LocalMember,
+    pub(crate) reconcilers: Reconcilers,
+    /// The address at which this member is now, which may differ from the registered one.
+    pub(crate) address: &'a str,
+    pub(crate) dialer: Dialer,
+    /// Peer addresses at join time, used until the state arrives.
+    pub(crate) seed_peers: BTreeMap<MemberId, String>,
+    pub(crate) rollback_guard: RollbackGuard,
+    pub(crate) counters: Arc<RaftCounters>,
+}
+
 impl RaftHandle {
-    /// Spawns the driver thread. `on_exit` is called if the member fails or is removed.
+    /// Spawns the driver thread, whose transport runs on the current tokio runtime. `on_exit` is called if the member
+    /// fails or is removed.
     pub(crate) fn start(
-        (member, reconcilers, address): (LocalMember, Reconcilers, &str),
-        (runtime, dialer): (tokio::runtime::Handle, Dialer),
-        (seed_peers, rollback_guard, counters): (
-            BTreeMap<MemberId, String>,
-            RollbackGuard,
-            Arc<RaftCounters>,
-        ),
+        setup: DriverSetup<'_>,
         on_exit: impl FnOnce(ExitReason) + Send + 'static,
     ) -> std::io::Result<Self> {
+        let DriverSetup { member, reconcilers, address, dialer, seed_peers, rollback_guard, counters } =
+            setup;
+        let runtime = tokio::runtime::Handle::current();
         let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let (raft_status, status_receiver) = watch::channel(member.status());
         let (revision, revisions) = watch::channel(member.state().revision);
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
         // Events wait for the next tick. Dropping one on a full queue is safe: the condition will be detected again.
-        let peers = Peers::new((runtime.clone(), dialer), move |event| {
+        let peers = Peers::new(runtime.clone(), dialer, move |event| {
             drop(sender.try_send(DriverRequest::Peer(event)))
         });
         let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
         runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
-        let proposals = BTreeMap::new();
-        let reads = BTreeMap::new();
-        let stop_flag = Arc::clone(&is_stopping);
         let registered = member.state().members.get(&member.identity().id);
         let driver = RaftDriver {
             is_muted: registered.is_some_and(|registered| registered.address != address),
@@ -197,11 +205,11 @@ impl RaftHandle {
             seed_peers,
             rollback_guard,
             counters,
-            proposals,
-            reads,
+            proposals: BTreeMap::new(),
+            reads: BTreeMap::new(),
             raft_status,
             revision,
-            is_stopping: stop_flag,
+            is_stopping: Arc::clone(&is_stopping),
         };
         let thread = thread::Builder::new().name("control".to_owned()).spawn(move || {
             if let Err(reason) = driver.run() {

@@ -4,44 +4,54 @@
 //! (PROTOCOL R10).
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ashlar_control::backup::Backup;
-use ashlar_control::ids::{DiskId, MemberId};
-use ashlar_control::raft::{Identity, SalvagedState, StorageFailure, bootstrap_from_state, salvage};
+use ashlar_control::ids::MemberId;
+use ashlar_control::raft::{Identity, SalvagedState, bootstrap_from_state, salvage};
 use ashlar_control::state::{ClusterChange, ControlMember, State};
 use tonic::Status;
 
 use crate::clock::now_ms;
+use crate::control_directory::{
+    archive_path, check_not_interrupted, latest_archive, rename_durably, staging_path,
+};
 use crate::dialer::{Dialer, presents_certificate};
+use crate::error::ControlPlaneError;
 use crate::leader::raft_error_status;
 use crate::member_record::{ClusterMembership, MemberRecord, StartTokens};
 use crate::pki::{Keyring, Pki, PkiError, anonymous_config};
-use crate::plane::{ControlPlane, ControlPlaneError, DynStorage};
+use crate::plane::ControlPlane;
 use crate::split_brain;
+use crate::storage::OpenStorage;
 
-/// Opens the log and state databases in a directory.
-pub type OpenStorage = fn(&Path) -> Result<DynStorage, StorageFailure>;
+/// What a new incarnation of a cluster starts from.
+struct Predecessor<'a> {
+    state: State,
+    incarnation: u64,
+    /// A control directory whose CA keys are taken over. They let clients follow the rotation that comes next
+    /// (CONTROL C27).
+    directory: Option<&'a Path>,
+}
 
-/// Bootstraps a new incarnation of a cluster from `state` on blank storage.
-///
-/// It takes over the CA keys in `old_directory`, if there are any. They let clients follow the rotation that comes
-/// next (CONTROL C27).
+/// Bootstraps a new incarnation of a cluster on blank storage, with `member` as its only member.
 fn bootstrap_incarnation(
-    (directory, open): (&Path, OpenStorage),
-    old_directory: Option<&Path>,
-    (disk, address): (DiskId, &str),
-    (mut state, previous): (State, u64),
+    directory: &Path,
+    open: OpenStorage,
+    predecessor: Predecessor<'_>,
+    member: ControlMember,
     change: ClusterChange,
 ) -> Result<MemberRecord, ControlPlaneError> {
+    let Predecessor { mut state, incarnation: previous, directory: old_directory } = predecessor;
+    let disk = member.disk;
     let id = MemberId(state.last_member.0 + 1);
     // Use the time so that two recoveries from the same state get different incarnations.
     let incarnation = previous.saturating_add(1).max(now_ms() / 1000);
     let identity = Identity { cluster: state.cluster, incarnation, id, disk };
-    state.reset_for_recovery(previous, (id, ControlMember { disk, address: address.to_owned() }), change);
+    state.reset_for_recovery(previous, (id, member), change);
     bootstrap_from_state(&mut open(directory)?, identity, &state)?;
     let mut keyring = Keyring::generate(state.cluster, disk)?;
     if let Some(old_directory) = old_directory {
@@ -60,43 +70,6 @@ fn bootstrap_incarnation(
     };
     record.save(directory)?;
     Ok(record)
-}
-
-/// Returns a timestamped path for keeping a replaced directory.
-fn archive_path(directory: &Path) -> PathBuf {
-    directory.with_extension(format!("before-{}", now_ms() / 1000))
-}
-
-/// Renames a directory and syncs its parent.
-fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
-    to.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
-/// Returns the path at which a replacement directory is built.
-fn staging_path(directory: &Path) -> PathBuf {
-    directory.with_extension("new")
-}
-
-/// Fails if a recovery was interrupted between archiving the old directory and installing the new one.
-pub(crate) fn check_not_interrupted(directory: &Path) -> Result<(), ControlPlaneError> {
-    // The record is written last, so it marks a complete directory.
-    match MemberRecord::load(directory)?.is_none() && MemberRecord::load(&staging_path(directory))?.is_some()
-    {
-        true => Err(ControlPlaneError::RecoveryInterrupted(directory.to_owned())),
-        false => Ok(()),
-    }
-}
-
-/// Returns the most recently archived directory.
-fn latest_archive(directory: &Path) -> io::Result<PathBuf> {
-    let prefix = directory.with_extension("before-");
-    let all = fs::read_dir(directory.parent().unwrap_or(directory))?;
-    let all = all.filter_map(|entry| Some(entry.ok()?.path()));
-    let is_archive = |path: &PathBuf| {
-        path.as_os_str().as_encoded_bytes().starts_with(prefix.as_os_str().as_encoded_bytes())
-    };
-    Ok(all.filter(is_archive).max().unwrap_or_default())
 }
 
 /// Reads the state of the member in `directory`. The node must be stopped.
@@ -132,9 +105,9 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
         fs::remove_dir_all(&new)?;
     }
     let old = archive_path(directory);
-    let MemberRecord { disk, .. } = MemberRecord::new();
-    let from = (state, identity.incarnation);
-    bootstrap_incarnation((&new, open), Some(directory), (disk, address), from, ClusterChange::Recovered)?;
+    let member = ControlMember { disk: MemberRecord::new().disk, address: address.to_owned() };
+    let predecessor = Predecessor { state, incarnation: identity.incarnation, directory: Some(directory) };
+    bootstrap_incarnation(&new, open, predecessor, member, ClusterChange::Recovered)?;
     rename_durably(directory, &old)?;
     rename_durably(&new, directory)?;
     Ok(old)
@@ -229,42 +202,18 @@ impl ControlPlane {
         let settings = self.settings.clone();
         let result = tokio::task::spawn_blocking(move || {
             let Backup { incarnation, state } = backup;
-            let local = (record.disk, settings.address.as_str());
+            let member = ControlMember { disk: record.disk, address: settings.address };
             let archive = latest_archive(&settings.directory).ok().filter(|archive| archive.exists());
+            let predecessor = Predecessor { state, incarnation, directory: archive.as_deref() };
             bootstrap_incarnation(
-                (&settings.directory, settings.open),
-                archive.as_deref(),
-                local,
-                (state, incarnation),
+                &settings.directory,
+                settings.open,
+                predecessor,
+                member,
                 ClusterChange::Restored,
             )
         });
         let record = result.await.map_err(io::Error::other)??;
         self.start_member(record).await
-    }
-
-    /// Leaves the current cluster without contacting it and archives the control directory. Volumes keep serving I/O.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be renamed.
-    pub async fn leave_current(&self) -> Result<(), ControlPlaneError> {
-        let _guard = self.membership_lock.lock().await;
-        self.archive_membership().await
-    }
-
-    /// Like [`Self::leave_current`], for callers that hold the membership lock.
-    pub(crate) async fn archive_membership(&self) -> Result<(), ControlPlaneError> {
-        self.stop_for_leave().await;
-        self.pki.close();
-        let directory = &self.settings.directory;
-        // After an interrupted recovery, only the staging directory exists.
-        let previous =
-            [directory.clone(), staging_path(directory)].into_iter().find(|previous| previous.exists());
-        if let Some(previous) = previous {
-            let old = archive_path(directory);
-            rename_durably(&previous, &old)?;
-            tracing::warn!(archive = %old.display(), "left the cluster");
-        }
-        Ok(())
     }
 }

@@ -45,10 +45,11 @@ impl RollbackGuard {
     /// Returns the recorded index, or 0 if there is no valid marker for this disk.
     pub(crate) fn recorded_index(&self) -> u64 {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
-        let parse = |(disk, last): (&str, &str)| {
-            (Uuid::parse_str(disk).ok()? == self.disk.0).then(|| last.trim().parse().ok())?
-        };
-        text.split_once(' ').and_then(parse).unwrap_or(0)
+        let Some((disk, last)) = text.split_once(' ') else { return 0 };
+        if Uuid::parse_str(disk).ok() != Some(self.disk.0) {
+            return 0;
+        }
+        last.trim().parse().unwrap_or(0)
     }
 
     /// Durably records an index that no log can reach.
@@ -79,9 +80,8 @@ mod tests {
     #[test]
     fn marker_applies_only_to_its_disk() {
         let temp = tempfile::tempdir().expect("create temp directory");
-        let [local, other] = [1, 2]
+        let [mut local, other] = [1, 2]
             .map(|number| RollbackGuard::new(&temp.path().join("control"), DiskId(Uuid::from_u128(number))));
-        let mut local = local;
         assert_eq!(local.recorded_index(), 0);
         local.record(7);
         assert_eq!((local.recorded_index(), other.recorded_index()), (7, 0));

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use tokio_rustls::rustls::pki_types::ServerName;
 use uuid::Uuid;
 
-use super::{PkiError, fingerprint};
+use super::crypto::fingerprint;
+use super::error::PkiError;
 
 /// Validity of node certificates, which only API clients check.
 const VALIDITY: Duration = Duration::from_hours(30 * 24);
@@ -129,7 +130,8 @@ impl CaKey {
     /// certificate.
     pub(super) fn sign(
         &self,
-        (node, names): (&PublicKey, &[String]),
+        node: &PublicKey,
+        names: &[String],
         others: &[Self],
         now: SystemTime,
     ) -> Result<String, PkiError> {

@@ -113,7 +113,8 @@ impl ControlPlane {
     /// Fails if the member has another key, there is no quorum, or no holder of a CA key is reachable.
     pub async fn enroll(
         &self,
-        (disk, address): (DiskId, &str),
+        disk: DiskId,
+        address: &str,
         key: Option<&PublicKey>,
         response: &mut AddMemberResponse,
     ) -> Result<(), Status> {
@@ -126,7 +127,7 @@ impl ControlPlane {
         // The creator of the newest CA may have gone down before it could pass the key on.
         for generation in state.certificate_authorities.keys().rev() {
             let view = PkiView { state: &state, voters: &voters };
-            outcome = self.obtain_certificate(view, *generation, (key, &[host_of(address)])).await;
+            outcome = self.obtain_certificate(view, *generation, key, &[host_of(address)]).await;
             if outcome.is_ok() {
                 response.ca_generation = generation.0;
                 break;
@@ -169,11 +170,12 @@ impl ControlPlane {
     fn sign(
         &self,
         ca_certificate: &str,
-        subject: (&PublicKey, &[String]),
+        key: &PublicKey,
+        names: &[String],
     ) -> Result<Option<String>, PkiError> {
         let keyring = &self.active_pki()?.keyring;
         let ca = keyring.ca_key(ca_certificate);
-        ca.map(|ca| ca.sign(subject, &keyring.ca_keys, SystemTime::now())).transpose()
+        ca.map(|ca| ca.sign(key, names, &keyring.ca_keys, SystemTime::now())).transpose()
     }
 
     /// Returns a certificate chain for `key`, signed here or by another holder. This needs no quorum.
@@ -181,11 +183,12 @@ impl ControlPlane {
         &self,
         view: PkiView<'_>,
         generation: CaGeneration,
-        (key, names): (&PublicKey, &[String]),
+        key: &PublicKey,
+        names: &[String],
     ) -> Result<String, Status> {
         let ca = view.state.certificate_authorities.get(&generation);
         let ca_certificate = ca.map(|ca| ca.certificate.clone()).unwrap_or_default();
-        if let Some(chain) = self.sign(&ca_certificate, (key, names))? {
+        if let Some(chain) = self.sign(&ca_certificate, key, names)? {
             return Ok(chain);
         }
         let request =
@@ -218,7 +221,7 @@ impl ControlPlane {
         {
             return Err(Reason::NotAllowed.status("the key is not registered for a member of this cluster"));
         }
-        let chain = self.sign(&request.ca_certificate, (&key, &request.names))?;
+        let chain = self.sign(&request.ca_certificate, &key, &request.names)?;
         chain.ok_or_else(|| Reason::NotReady.status("this node does not hold the key of that CA"))
     }
 

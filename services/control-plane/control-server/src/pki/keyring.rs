@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::PkiError;
 use super::authority::{CaKey, EARLIER_CAS_MAX, generate_key};
+use super::error::PkiError;
 use super::trust::Trust;
 
 const FILE: &str = "keyring.json";

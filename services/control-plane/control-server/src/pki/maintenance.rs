@@ -56,6 +56,14 @@ enum Task {
     TakeSteps,
 }
 
+/// What one pass of a task has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Idle,
+    /// Another step may be due at once.
+    TookStep,
+}
+
 /// Starts the tasks. They end when the member stops.
 pub(crate) fn spawn(plane: &Weak<ControlPlane>, raft: &Weak<RaftHandle>, identity: Identity) {
     for task in [Task::FollowState, Task::TakeSteps] {
@@ -78,7 +86,7 @@ async fn run(task: Task, plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, iden
             }
             Err(_) => {}
         }
-        if !matches!(outcome, Ok(true)) {
+        if !matches!(outcome, Ok(Pass::TookStep)) {
             tokio::select! {
                 () = timers::tick(if outcome.is_ok() { IDLE_INTERVAL } else { RETRY_INTERVAL }) => continue,
                 changed = revisions.changed() => if changed.is_err() { return },
@@ -89,20 +97,19 @@ async fn run(task: Task, plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, iden
 }
 
 impl ControlPlane {
-    /// Runs one pass of a task, and returns whether it took a step.
-    async fn run_pki_pass(&self, task: Task, raft: &RaftHandle, identity: Identity) -> Result<bool, Status> {
+    async fn run_pki_pass(&self, task: Task, raft: &RaftHandle, identity: Identity) -> Result<Pass, Status> {
         let observed = raft.read_local(Observation::new).await.map_err(raft_error_status)?;
         // A new member has no state yet.
         if !observed.state.members.contains_key(&identity.id) {
-            return Ok(false);
+            return Ok(Pass::Idle);
         }
         let state = observed.state.clone();
         self.pki.update(identity.disk, move |keyring| keyring.follow(&state)).await?;
         if task == Task::FollowState {
-            return Ok(false);
+            return Ok(Pass::Idle);
         }
         let local = self.local_status(&observed, identity)?;
-        let mut outcome = Ok(false);
+        let mut outcome = Ok(Pass::Idle);
         for step in observed.view().due_steps(local) {
             // Deleting keys cannot be undone, so confirm that the state is current.
             if step == Step::DropCaKeys {
@@ -111,8 +118,8 @@ impl ControlPlane {
                     continue;
                 }
             }
-            match self.take_step(step, observed.view(), (identity, local)).await {
-                Ok(()) => return Ok(true),
+            match self.take_step(step, observed.view(), identity, local).await {
+                Ok(()) => return Ok(Pass::TookStep),
                 Err(status) => outcome = outcome.and(Err(status)),
             }
         }
@@ -135,8 +142,10 @@ impl ControlPlane {
         &self,
         step: Step,
         view: PkiView<'_>,
-        (Identity { disk, id, .. }, local): (Identity, LocalStatus),
+        identity: Identity,
+        local: LocalStatus,
     ) -> Result<(), Status> {
+        let Identity { disk, id, .. } = identity;
         let keyring = &self.active_pki()?.keyring;
         let newest = view.state.ca().map_or(CaGeneration::NONE, |(newest, _)| newest);
         match step {
@@ -169,7 +178,7 @@ impl ControlPlane {
             Step::RenewCertificate => {
                 let key = PublicKey::of(&keyring.node_key)?;
                 let names = member_names(view.state, id);
-                let chain = self.obtain_certificate(view, newest, (&key, &names)).await?;
+                let chain = self.obtain_certificate(view, newest, &key, &names).await?;
                 Ok(self
                     .pki
                     .update(disk, move |keyring| keyring.set_certificate(newest, chain, names))

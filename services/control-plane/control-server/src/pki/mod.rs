@@ -5,19 +5,23 @@
 //! | module | contents |
 //! |---|---|
 //! | `authority` | generating CAs and signing certificates |
+//! | `crypto`, `error` | the TLS provider and fingerprints; errors |
 //! | `trust` | which peers are members |
 //! | `keyring` | the file with the private keys |
 //! | `tls` | TLS configurations |
 //! | `connections` | closing the connections of removed members |
-//! | `removals` | learning of removals that this member has missed |
+//! | `removals`, `removal_probes` | learning of removals that this member has missed |
 //! | `issuance` | requests for certificates and CA keys, and their handlers |
 //! | `maintenance` | the tasks that follow the state and carry out rotations |
 
 mod authority;
 mod connections;
+mod crypto;
+mod error;
 mod issuance;
 mod keyring;
 pub(crate) mod maintenance;
+mod removal_probes;
 mod removals;
 mod tls;
 mod trust;
@@ -30,51 +34,22 @@ use std::sync::Arc;
 use ashlar_control::ids::DiskId;
 use ashlar_control::raft::Identity;
 use parking_lot::{Mutex, RwLock};
-use tokio_rustls::rustls::pki_types::{CertificateDer, pem};
-use tokio_rustls::rustls::{ClientConfig, Error as TlsError, ServerConfig};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 
 pub use self::authority::PublicKey;
 pub(crate) use self::connections::Closing;
 use self::connections::Connections;
 pub use self::connections::PeerGuard;
+pub use self::crypto::fingerprint;
+pub use self::error::PkiError;
 pub(crate) use self::issuance::state_and_voters;
 pub(crate) use self::keyring::{Keyring, join_key};
-use self::removals::Removals;
+use self::removals::{Removals, Reports};
 use self::tls::TlsConfigs;
 pub(crate) use self::tls::{ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config};
+use self::trust::TrustReport;
 pub use self::trust::{Peer, PeerError};
-
-/// Failure to generate, parse, load or store a key or certificate.
-#[derive(Debug, thiserror::Error)]
-pub enum PkiError {
-    /// A key or certificate could not be generated.
-    #[error("failed to generate a key or certificate: {0}")]
-    Generate(#[from] rcgen::Error),
-    /// The PEM data is malformed.
-    #[error("failed to parse a key or certificate: {0}")]
-    Parse(#[from] pem::Error),
-    /// The TLS library rejected a key or certificate.
-    #[error("invalid key or certificate: {0}")]
-    Tls(#[from] TlsError),
-    /// A file with keys cannot be accessed.
-    #[error("failed to {operation} {}: {source}", path.display())]
-    File {
-        /// `read` or `write`.
-        operation: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The keyring is not that of the expected member.
-    #[error("this node has left the cluster or is stopping")]
-    Closed,
-}
-
-/// Returns the hex-encoded BLAKE3 hash of a certificate, key or secret.
-pub fn fingerprint(data: &[u8]) -> String {
-    blake3::hash(data).to_hex().to_string()
-}
 
 /// Returns the CA fingerprint in a join secret.
 pub(crate) fn ca_fingerprint_in(secret: &str) -> Option<&str> {
@@ -107,8 +82,13 @@ pub(crate) struct Pki {
 impl Pki {
     /// Creates the PKI of a control directory, without reading it.
     pub(crate) fn new(directory: &Path) -> Self {
-        let (writing, active, connections, removals) = Default::default();
-        Self { directory: directory.to_owned(), writing, active, connections, removals }
+        Self {
+            directory: directory.to_owned(),
+            writing: Mutex::default(),
+            active: RwLock::default(),
+            connections: Connections::default(),
+            removals: Removals::default(),
+        }
     }
 
     /// Creates a PKI that only makes connections with `keyring`.
@@ -211,6 +191,29 @@ impl Pki {
         // Track before checking, so that a concurrent removal is seen either here or by `close_untrusted`.
         let guard = self.connections.track(peer.clone(), socket, closing)?;
         self.check(&peer).map(|()| guard).map_err(refusal)
+    }
+
+    /// Returns whom this node trusts, according to its own state.
+    pub(crate) fn trust_report(&self) -> TrustReport {
+        self.active().map(|active| active.keyring.trust.report()).unwrap_or_default()
+    }
+
+    /// Waits for the round of probes that is in progress, if any.
+    pub(crate) async fn wait_for_probes(&self) {
+        drop(self.removals.round().lock().await);
+    }
+
+    /// Checks a peer against the keyring and the reports of other members.
+    fn check(&self, peer: &Peer) -> Result<(), PeerError> {
+        let active = self.active().ok_or(PeerError::Untrusted)?;
+        active.keyring.trust.check(peer)?;
+        self.removals.check(&active.keyring.trust, peer)
+    }
+
+    /// Stores the reports of a round, and closes the connections that they dispute.
+    fn add_reports(&self, reports: Reports) {
+        self.removals.add_reports(reports);
+        self.connections.close_untrusted(|peer| self.check(peer));
     }
 }
 

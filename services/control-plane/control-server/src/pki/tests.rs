@@ -15,7 +15,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use uuid::Uuid;
 
 use super::authority::{CaKey, EARLIER_CAS_MAX};
-use super::removals::TrustReport;
 use super::trust::Trust;
 use super::*;
 
@@ -37,7 +36,7 @@ fn node(number: u64, ca: &CaKey, held: &[CaKey]) -> Keyring {
     keyring.enroll(
         &ca.certificate,
         ca.generation,
-        ca.sign((&key, &[]), held, SystemTime::now()).expect("sign key"),
+        ca.sign(&key, &[], held, SystemTime::now()).expect("sign key"),
     );
     keyring
 }
@@ -81,7 +80,8 @@ fn der(ca: &CaKey) -> CertificateDer<'static> {
 fn api_client(ca: &CaKey) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(der(ca)).expect("add CA");
-    let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+    let builder =
+        ClientConfig::builder_with_provider(crypto::provider()).with_safe_default_protocol_versions();
     builder.expect("select TLS versions").with_root_certificates(roots).with_no_client_auth()
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -13,18 +13,15 @@ use tokio_rustls::rustls::{
     ServerConfig, SignatureScheme, version,
 };
 
+use super::crypto::{fingerprint, provider};
+use super::error::PkiError;
+use super::keyring::Keyring;
 use super::trust::{Trust, is_signed_by};
-use super::{Keyring, PkiError, fingerprint};
 
 /// ALPN protocols (RFC 7301) for API clients, members and data links.
 const ALPN_CLIENT: &[u8] = b"h2";
 pub(crate) const ALPN_MEMBER: &[u8] = b"ashlar-member/1";
 pub(crate) const ALPN_LINK: &[u8] = b"ashlar-link/2";
-
-pub(super) fn provider() -> Arc<CryptoProvider> {
-    #[expect(deprecated, reason = "the alternative provider builds a C library that dominates compile time")]
-    Arc::new(ring::default_provider())
-}
 
 /// How a server is recognized as a member.
 #[derive(Debug)]

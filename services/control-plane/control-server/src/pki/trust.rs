@@ -5,7 +5,7 @@
 //! node has not heard of yet. Validity periods are ignored, so that neither a wrong clock nor a long downtime locks a
 //! member out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
@@ -18,9 +18,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 
 use super::authority::NOT_BEFORE;
-use super::fingerprint;
-use super::removals::TrustReport;
-use super::tls::provider;
+use super::crypto::{fingerprint, provider};
 
 /// The reason that a peer is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +56,14 @@ impl Peer {
     pub(super) fn key(&self) -> &str {
         &self.key
     }
+}
+
+/// Whom a member claims to trust. Keys are given by their fingerprints.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TrustReport {
+    pub(crate) member_keys: BTreeSet<String>,
+    pub(crate) removed_keys: BTreeSet<String>,
+    pub(crate) oldest_ca: CaGeneration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

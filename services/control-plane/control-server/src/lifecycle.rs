@@ -1,0 +1,229 @@
+//! Starts and stops a node's member, and restarts it after a storage failure.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use ashlar_control::leader::Reconcilers;
+use ashlar_control::raft::{FatalError, Identity, Member, bootstrap};
+use ashlar_control::state::ControlMember;
+use uuid::Uuid;
+
+use crate::control_directory::check_not_interrupted;
+use crate::error::ControlPlaneError;
+use crate::member_record::MemberRecord;
+use crate::pki::{self, Pki};
+use crate::plane::{ControlPlane, FailureKind, Lifecycle, Settings, failure};
+use crate::raft_counters::RaftCounters;
+use crate::raft_driver::{DriverSetup, ExitReason, LocalMember, RaftHandle, rollback_error};
+use crate::rollback_guard::RollbackGuard;
+use crate::storage::{DynStorage, TimedStorage};
+use crate::{address, clock_sampler, peer_discovery};
+
+/// Initial and maximum delay before restarting a member whose storage failed. The delay doubles with each attempt.
+const RESTART_DELAY_MIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// Time allowed for the leadership transfer at shutdown.
+const LEADER_TRANSFER_MAX: Duration = Duration::from_secs(3);
+
+/// Polling interval during a leadership transfer.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Timeout for Raft requests: 6 s, which is shorter than the CLI's timeout.
+const REQUEST_TIMEOUT_TICKS: u32 = 60;
+
+/// The remedy for a node whose member was removed.
+const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on a member and `ashlar cluster \
+    join TOKEN --leave-current` here";
+
+impl ControlPlane {
+    /// Starts the node's member if the node belongs to a cluster. A failure is logged but not fatal, because I/O does
+    /// not depend on the control plane (design D6).
+    pub async fn start(settings: Settings) -> Arc<Self> {
+        let plane = Arc::new(Self::new(settings));
+        let outcome = match MemberRecord::load(&plane.settings.directory) {
+            Ok(Some(record)) if record.membership.is_some() => plane.start_member(record).await,
+            Ok(None) => check_not_interrupted(&plane.settings.directory),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error @ ControlPlaneError::RecoveryInterrupted(_)) = outcome {
+            tracing::error!(%error, "failed to start control plane member");
+            *plane.lifecycle() = Lifecycle::Failed(error.to_string().into());
+        } else if let Err(error) = outcome {
+            let kind = match error {
+                ControlPlaneError::Member(FatalError::DataLoss(_)) => FailureKind::Permanent,
+                _ => FailureKind::Transient,
+            };
+            plane.fail(&error.to_string(), kind);
+        }
+        plane
+    }
+
+    /// Stops the member at node shutdown. The databases are closed on return.
+    pub async fn stop(&self) {
+        self.step_down().await;
+        self.stop_member(Lifecycle::Stopping).await;
+    }
+
+    /// Transfers the leadership, so that the others need not wait for an election timeout after a shutdown. The only
+    /// voter also transfers its vote.
+    pub async fn step_down(&self) {
+        let Ok(raft) = self.member() else { return };
+        let observe = || raft.read_local(|member| (member.can_stop(), member.transfer_candidate()));
+        let transfer = async {
+            while let Ok((false, candidate)) = observe().await {
+                if let Some(next) = candidate {
+                    raft.transfer_leadership(next);
+                }
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(LEADER_TRANSFER_MAX, transfer).await.is_err() {
+            tracing::warn!(
+                "leadership transfer timed out; a two-node cluster has no quorum until this node returns"
+            );
+        }
+    }
+
+    /// Starts the member described by `record`, along with its background tasks.
+    pub(crate) async fn start_member(
+        self: &Arc<Self>,
+        record: MemberRecord,
+    ) -> Result<(), ControlPlaneError> {
+        let settings = self.settings.clone();
+        let counters = Arc::clone(&self.counters);
+        let seed_peers =
+            record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
+        let pki = Arc::clone(&self.pki);
+        let opened =
+            tokio::task::spawn_blocking(move || open_member(&settings, &pki, counters, record)).await;
+        let member = opened.map_err(std::io::Error::other)??;
+        // A node that has rejoined has a new key.
+        self.channels.clear();
+        let identity = member.identity();
+        let Identity { cluster, id, disk, .. } = identity;
+        let rollback_guard = RollbackGuard::new(&self.settings.directory, disk);
+        if rollback_guard.recorded_index() > member.last_index() {
+            return Err(rollback_error().into());
+        }
+        let plane = Arc::downgrade(self);
+        let tasks = tokio::runtime::Handle::current();
+        let on_exit = move |exit: ExitReason| {
+            if let Some(plane) = plane.upgrade() {
+                plane.handle_exit(&exit, &tasks);
+            }
+        };
+        // Hold the lock until the member is registered, so that an immediate failure is not overwritten.
+        let mut lifecycle = self.lifecycle();
+        if matches!(*lifecycle, Lifecycle::Stopping) {
+            return Err(FatalError::Halted.into());
+        }
+        let setup = DriverSetup {
+            member,
+            reconcilers: Reconcilers::new(self.settings.rebuild_after, random_seed()),
+            address: self.address(),
+            dialer: self.dialer.clone(),
+            seed_peers,
+            rollback_guard,
+            counters: Arc::clone(&self.counters),
+        };
+        let raft = Arc::new(RaftHandle::start(setup, on_exit)?);
+        let running = Arc::downgrade(&raft);
+        *lifecycle = Lifecycle::Running(raft, identity);
+        tokio::spawn(Arc::clone(self).probe_removals_if_due());
+        tokio::spawn(address::run(Arc::downgrade(self), running.clone(), identity));
+        tokio::spawn(peer_discovery::run(Arc::downgrade(self), running.clone()));
+        pki::maintenance::spawn(&Arc::downgrade(self), &running, identity);
+        tokio::spawn(clock_sampler::run(Arc::downgrade(self), running, identity));
+        tracing::info!(%cluster, member = %id, "control plane member started");
+        Ok(())
+    }
+
+    /// Records why the driver thread has exited, and schedules a restart if that can help.
+    fn handle_exit(self: &Arc<Self>, exit: &ExitReason, runtime: &tokio::runtime::Handle) {
+        let reason = exit.to_string();
+        match exit {
+            ExitReason::Removed => *self.lifecycle() = failure(&reason, REMOVED_REMEDY),
+            ExitReason::Failed(FatalError::DataLoss(_)) => self.fail(&reason, FailureKind::Permanent),
+            ExitReason::Failed(FatalError::Storage(_)) => {
+                self.fail(&reason, FailureKind::Transient);
+                self.schedule_restart(runtime);
+            }
+            ExitReason::Failed(_) => self.fail(&reason, FailureKind::Transient),
+        }
+    }
+
+    /// Restarts the failed member in the background. This recovers from a full disk without operator action, which
+    /// matters most on a single node, where writes wait for the member after a device fails.
+    fn schedule_restart(self: &Arc<Self>, runtime: &tokio::runtime::Handle) {
+        if let Lifecycle::Failed(failure) = &*self.lifecycle() {
+            runtime.spawn(restart_member(Arc::downgrade(self), Arc::clone(failure)));
+        }
+    }
+}
+
+/// Retries starting the member for as long as `failure` is the reason that it is stopped.
+async fn restart_member(plane: Weak<ControlPlane>, failure: Arc<str>) {
+    let mut delay = RESTART_DELAY_MIN;
+    loop {
+        tokio::time::sleep(delay).await;
+        delay = (delay * 2).min(RESTART_DELAY_MAX);
+        let Some(plane) = plane.upgrade() else { return };
+        let _guard = plane.membership_lock.lock().await;
+        if !matches!(&*plane.lifecycle(), Lifecycle::Failed(current) if Arc::ptr_eq(current, &failure)) {
+            return;
+        }
+        let outcome = match MemberRecord::load(&plane.settings.directory) {
+            Ok(Some(record)) => plane.start_member(record).await,
+            Ok(None) => return,
+            Err(error) => Err(error.into()),
+        };
+        match outcome {
+            Ok(()) => return,
+            Err(error @ ControlPlaneError::Member(FatalError::DataLoss(_))) => {
+                return plane.fail(&error.to_string(), FailureKind::Permanent);
+            }
+            Err(error) => tracing::warn!(%error, ?delay, "failed to restart control plane member"),
+        }
+    }
+}
+
+/// Opens the keyring and the databases, and starts a Raft member from them.
+fn open_member(
+    settings: &Settings,
+    pki: &Pki,
+    counters: Arc<RaftCounters>,
+    mut record: MemberRecord,
+) -> Result<LocalMember, ControlPlaneError> {
+    let Some(membership) = record.membership.as_mut() else { return Err(FatalError::Halted.into()) };
+    let identity = membership.identity;
+    let address = settings.address.clone();
+    pki.open(identity)?;
+    let mut disk: DynStorage =
+        Box::new(TimedStorage { disk: (settings.open)(&settings.directory)?, counters });
+    if membership.is_initialized {
+        if disk.load()?.header.is_none() {
+            return Err(FatalError::DataLoss("the databases are empty").into());
+        }
+    } else if membership.is_first_member {
+        let first_member = ControlMember { disk: identity.disk, address };
+        bootstrap(&mut disk, identity, &[(identity.id, first_member)].into())?;
+    }
+    let (seed, _) = identity.disk.0.as_u64_pair();
+    let request_timeout_ticks = REQUEST_TIMEOUT_TICKS;
+    let raft_settings = ashlar_control::raft::Settings { seed, request_timeout_ticks, ..Default::default() };
+    let member = Member::start(identity, disk, raft_settings)?;
+    if !membership.is_initialized {
+        // Record this before the member votes or acknowledges any entry.
+        membership.is_initialized = true;
+        record.save(&settings.directory)?;
+    }
+    Ok(member)
+}
+
+/// Returns a seed for generating IDs.
+fn random_seed() -> u64 {
+    let (high, low) = Uuid::new_v4().as_u64_pair();
+    high ^ low
+}

@@ -1,0 +1,186 @@
+//! Creating, joining and leaving a cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use ashlar_control::FeatureLevel;
+use ashlar_control::ids::{DiskId, MemberId};
+use ashlar_control::raft::Identity;
+use ashlar_control::state::CaGeneration;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::root_cause;
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse};
+use uuid::Uuid;
+
+use crate::control_directory::{archive_path, check_not_interrupted, rename_durably, staging_path};
+use crate::dialer::connect_to_join;
+use crate::error::ControlPlaneError;
+use crate::member_record::{ClusterMembership, MemberRecord};
+use crate::pki::{self, Keyring, PublicKey};
+use crate::plane::ControlPlane;
+
+impl ControlPlane {
+    /// Loads or creates the member record. Fails if the node already belongs to a cluster.
+    pub(crate) fn unjoined_record(&self) -> Result<MemberRecord, ControlPlaneError> {
+        let directory = &self.settings.directory;
+        check_not_interrupted(directory)?;
+        let record = match MemberRecord::load(directory)? {
+            Some(record) => record,
+            None if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) => {
+                return Err(ControlPlaneError::OrphanedDatabases(directory.clone()));
+            }
+            None => MemberRecord::new(),
+        };
+        match &record.membership {
+            Some(membership) => Err(ControlPlaneError::AlreadyInCluster(membership.identity.cluster)),
+            None => Ok(record),
+        }
+    }
+
+    /// Creates a cluster with this node as its only member.
+    ///
+    /// # Errors
+    /// Fails if the node is already in a cluster or on a storage error.
+    pub async fn bootstrap(self: &Arc<Self>) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        let mut record = self.unjoined_record()?;
+        let identity =
+            Identity { cluster: Uuid::new_v4(), incarnation: 1, id: MemberId(1), disk: record.disk };
+        record.membership = Some(ClusterMembership {
+            identity,
+            is_first_member: true,
+            is_initialized: false,
+            seed_peers: BTreeMap::new(),
+        });
+        record.save(&self.settings.directory)?;
+        self.start_member(record).await
+    }
+
+    /// Joins a cluster and returns the new member ID. With `leave_current`, the node leaves its current cluster once
+    /// the new one has accepted it.
+    ///
+    /// # Errors
+    /// Fails if the node is already in a cluster, the member is unreachable or rejects the request, or storage fails.
+    /// The call can be retried with the same token.
+    pub async fn join(
+        self: &Arc<Self>,
+        token: &str,
+        leave_current: bool,
+    ) -> Result<MemberId, ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        // An unreadable membership is abandoned too.
+        let previous_disk = if leave_current && self.unjoined_record().is_err() {
+            let known = MemberRecord::load(&self.settings.directory).ok().flatten();
+            Some(known.map_or(DiskId(Uuid::nil()), |known| known.disk))
+        } else {
+            None
+        };
+        let parts = token.trim().split_once('/').filter(|(address, secret)| {
+            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+            port.is_some() && !secret.is_empty()
+        });
+        let (address, secret) = parts.ok_or(ControlPlaneError::InvalidToken)?;
+        let mut record = match previous_disk {
+            Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
+            None => {
+                let record = self.unjoined_record()?;
+                // Persist the disk ID first, so that a retry after a lost response is recognized.
+                record.save(&self.settings.directory)?;
+                record
+            }
+        };
+        let unreachable =
+            |reason: String| ControlPlaneError::Unreachable { address: address.to_owned(), reason };
+        let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::InvalidToken)?;
+        let channel =
+            connect_to_join(address, fingerprint).await.map_err(|error| unreachable(root_cause(&*error)))?;
+        // Until the node has left its current cluster, the control directory belongs to that one.
+        let key_file = self.settings.directory.with_extension("key");
+        let node_key = pki::join_key(&key_file, record.disk)?;
+        let request = AddMemberRequest {
+            public_key: PublicKey::of(&node_key)?.to_bytes(),
+            secret: secret.to_owned(),
+            disk: record.disk.to_string(),
+            address: self.settings.address.clone(),
+            node_name: self.settings.name.clone(),
+            node_uid: self.settings.node.unwrap_or(record.disk.0).to_string(),
+            feature_level: FeatureLevel::NEWEST.0,
+        };
+        let response = ClusterServiceClient::new(channel).add_member(request).await;
+        let reason = response.as_ref().err().and_then(Reason::from_status);
+        if reason == Some(Reason::MemberRemoved) && previous_disk.is_none() {
+            // The disk ID is revoked, so the next attempt needs another.
+            MemberRecord::new().save(&self.settings.directory)?;
+        }
+        let response = response.map_err(|status| match reason {
+            // The peer does not speak the member protocol.
+            None => {
+                unreachable(format!("{}; check that this is a node's [cluster] address", status.message()))
+            }
+            Some(_) => ControlPlaneError::Rejected { address: address.to_owned(), status: Box::new(status) },
+        })?;
+        let response = response.into_inner();
+        let membership = parse_membership(record.disk, &response)
+            .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
+        let Identity { id, cluster, disk, .. } = membership.identity;
+        let mut keyring = Keyring::new(cluster, disk, node_key);
+        keyring.enroll(
+            &response.ca_certificate,
+            CaGeneration(response.ca_generation),
+            response.certificate_chain,
+        );
+        if previous_disk.is_some() {
+            self.archive_membership().await?;
+            record.save(&self.settings.directory)?;
+        }
+        keyring.save(&self.settings.directory)?;
+        record.membership = Some(membership);
+        record.save(&self.settings.directory)?;
+        std::fs::remove_file(key_file)?;
+        self.start_member(record).await?;
+        Ok(id)
+    }
+
+    /// Leaves the current cluster without contacting it and archives the control directory. Volumes keep serving I/O.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be renamed.
+    pub async fn leave_current(&self) -> Result<(), ControlPlaneError> {
+        let _guard = self.membership_lock.lock().await;
+        self.archive_membership().await
+    }
+
+    /// Like [`Self::leave_current`], for callers that hold the membership lock.
+    async fn archive_membership(&self) -> Result<(), ControlPlaneError> {
+        self.stop_for_leave().await;
+        self.pki.close();
+        let directory = &self.settings.directory;
+        // After an interrupted recovery, only the staging directory exists.
+        let previous =
+            [directory.clone(), staging_path(directory)].into_iter().find(|previous| previous.exists());
+        if let Some(previous) = previous {
+            let old = archive_path(directory);
+            rename_durably(&previous, &old)?;
+            tracing::warn!(archive = %old.display(), "left the cluster");
+        }
+        Ok(())
+    }
+}
+
+/// Parses the membership from a join response.
+fn parse_membership(disk: DiskId, response: &AddMemberResponse) -> Option<ClusterMembership> {
+    let AddMemberResponse { cluster, incarnation, member_id, members, certificate_chain, .. } = response;
+    if certificate_chain.is_empty() {
+        return None;
+    }
+    let identity = Identity {
+        cluster: Uuid::parse_str(cluster).ok()?,
+        incarnation: *incarnation,
+        id: Some(MemberId(*member_id)).filter(|id| id.0 > 0)?,
+        disk,
+    };
+    let others = members.iter().map(|member| (MemberId(member.id), member.address.clone()));
+    let others = others.filter(|(id, _)| *id != identity.id).collect();
+    Some(ClusterMembership { identity, is_first_member: false, is_initialized: false, seed_peers: others })
+}
