@@ -1,6 +1,8 @@
 //! Lane roots. The root is written last in each checkpoint; it references the current table pages and records where
 //! journal replay starts (PROTOCOL S4).
 
+use std::collections::BTreeSet;
+
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
@@ -454,6 +456,13 @@ impl RootHeader {
                 LaneDamage::decode(damage).ok_or_else(|| bad_field("damage section", self.damage_bytes))?,
             ),
         };
+        let slabs =
+            slabs.chunks_exact(SLAB_BYTES + PAGE_BYTES * pages).map(|entry| slab_entry(entry, layout));
+        let slabs: Vec<_> = slabs.collect::<Result<_, _>>()?;
+        let mut listed = BTreeSet::new();
+        if let Some(repeated) = slabs.iter().find(|entry| !listed.insert(entry.slab)) {
+            return Err(bad_field("repeated slab", repeated.slab.0));
+        }
         Ok(Root {
             generation: self.generation,
             lane: self.lane,
@@ -461,10 +470,7 @@ impl RootHeader {
             tail: self.tail,
             first_record: self.first_record,
             acked_through: self.acked_through,
-            slabs: slabs
-                .chunks_exact(SLAB_BYTES + PAGE_BYTES * pages)
-                .map(|entry| slab_entry(entry, layout))
-                .collect::<Result<_, _>>()?,
+            slabs,
             shards: shards.chunks_exact(SHARD_BYTES).map(shard_entry).collect::<Result<_, _>>()?,
             extent_counts: shards.chunks_exact(SHARD_BYTES).map(extent_counts).collect::<Result<_, _>>()?,
             damage,

@@ -35,7 +35,8 @@ impl Census {
             return;
         }
         if let Some(old) = old {
-            *self.count(old) -= 1;
+            let count = self.count(old);
+            *count = count.checked_sub(1).expect("a listed extent has been counted");
         }
         if let Some(new) = new {
             *self.count(new) += 1;
@@ -47,6 +48,11 @@ impl Census {
             Listing::Home(shard) => &mut self.0.entry(shard).or_default().homes,
             Listing::Pack(shard) => &mut self.0.entry(shard).or_default().packs,
         }
+    }
+
+    /// Returns the number of extents of all shards.
+    pub(super) fn total(&self) -> usize {
+        self.0.values().map(|counts| (counts.homes + counts.packs) as usize).sum()
     }
 
     pub(super) fn counts(&self, shard: ShardSlot) -> ExtentCounts {

@@ -115,8 +115,17 @@ impl<W: World> Inner<W> {
         self.journal.checkpoint_due.notify_one();
     }
 
+    /// Asserts that the counters of the tables and caches agree with their contents. Visits every extent.
+    pub(super) fn assert_consistent(&self) {
+        if cfg!(debug_assertions) {
+            self.tables.borrow().assert_consistent();
+            self.cache.borrow().assert_consistent();
+        }
+    }
+
     /// Writes one checkpoint.
     pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
+        self.assert_consistent();
         self.checkpoint_requested.set(false);
         self.cache.borrow_mut().updates = 0;
         let target = self.journal.next_tail();
@@ -226,6 +235,7 @@ impl<W: World> Inner<W> {
         };
         self.write_metadata(address, buffer).await?;
         if let Some(state) = self.tables.borrow_mut().slabs.get_mut(page.slab) {
+            debug_assert!(state.writing > 0, "a slab is not released while its table is being written");
             state.pages[number] = Some(image);
             state.writing -= 1;
         }
@@ -255,6 +265,7 @@ impl<W: World> Inner<W> {
         };
         sizes.sort_unstable();
         let tail = self.journal.reachable_tail(target, &sizes);
+        assert!(tail.sequence <= target.sequence, "the tail passes only applied records");
         let mut newest = None;
         for slot in self.shard_slots().iter() {
             // No await in this loop, so the free space and the set of records stay as computed above. The records
@@ -267,6 +278,7 @@ impl<W: World> Inner<W> {
             let mut records = VecDeque::new();
             swap(&mut records);
             for old in records.iter_mut().filter(|old| old.record < tail.first_record) {
+                debug_assert!(old.subject.shard == *slot, "a record is carried for its own shard");
                 let ticket = self.journal.append(&carried(old));
                 ticket.done();
                 old.record = ticket.record;
@@ -338,6 +350,7 @@ impl<W: World> Inner<W> {
         let generation = self.root_generation.get() + 1;
         // Durable with the flush that precedes the root's first block.
         let acked_through = self.journal.written_through();
+        assert!(tail.sequence <= acked_through, "a root needs its tail block, so that is durable first");
         let image = self.encode_root(generation, tail, acked_through)?;
         // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
         // Recovery trusts the copy only if that block declares its predecessor durable, which takes a flush.
@@ -364,6 +377,7 @@ impl<W: World> Inner<W> {
         buffer.copy_from_slice(&image.first);
         self.write_metadata(image.slot.first, buffer).await?;
         self.flush().await?;
+        assert_eq!(self.root_generation.get() + 1, generation, "one checkpoint runs at a time");
         self.root_generation.set(generation);
         self.scratch.root_image.set(image);
         Ok(())

@@ -150,6 +150,37 @@ impl ChecksumCache {
         Self { limit: limit.max(1), ..Self::default() }
     }
 
+    /// Asserts that the totals agree with the entries.
+    pub(super) fn assert_consistent(&self) {
+        let mut full_pages = 0;
+        let mut dirty_pages = 0;
+        let mut changed_blocks = 0;
+        let mut all_deltas = 0;
+        for entry in self.entries.0.iter().flatten().flat_map(|chunk| chunk.iter()) {
+            let changed = match &entry.contents {
+                Contents::Full(page) => {
+                    full_pages += 1;
+                    page.changed.iter().map(|word| word.count_ones() as usize).sum()
+                }
+                Contents::Deltas(deltas) => {
+                    all_deltas += deltas.len();
+                    debug_assert!(
+                        deltas.is_sorted_by(|a, b| a.block < b.block),
+                        "deltas are sorted by block"
+                    );
+                    deltas.len()
+                }
+            };
+            debug_assert_eq!(usize::from(entry.changed), changed, "eviction keeps every changed checksum");
+            dirty_pages += usize::from(changed > 0);
+            changed_blocks += changed;
+        }
+        debug_assert_eq!(self.full_pages, full_pages, "each full page counts against the limit");
+        debug_assert_eq!(self.deltas, all_deltas, "each delta counts against the limit");
+        debug_assert_eq!(self.dirty_pages, dirty_pages, "each dirty page is counted once");
+        debug_assert_eq!(self.changed_blocks, changed_blocks, "each changed block is counted once");
+    }
+
     /// Changes the limit. [`ChecksumCache::evict`] removes the excess.
     pub(super) fn set_limit(&mut self, limit: usize) {
         self.limit = limit.max(1);
@@ -294,13 +325,16 @@ impl ChecksumCache {
 
     /// Prevents eviction of a page, whether it is cached now or later.
     pub(super) fn pin(&mut self, extent: Extent) {
-        self.entries.entry(extent).pinned = true;
+        let entry = self.entries.entry(extent);
+        debug_assert!(!entry.pinned, "one checkpoint at a time pins a page");
+        entry.pinned = true;
     }
 
     /// Allows eviction again. A page that was loaded only for a checkpoint does not displace pages that reads use.
     pub(super) fn unpin(&mut self, extent: Extent) {
         let is_over_limit = self.is_over_limit();
         let entry = self.entries.entry(extent);
+        debug_assert!(entry.pinned, "only a pinned page is unpinned");
         entry.pinned = false;
         if entry.queued || !entry.is_evictable() {
             return;
@@ -319,6 +353,11 @@ impl ChecksumCache {
         let entry = self.entries.entry(extent);
         debug_assert!(entry.pinned, "only pinned pages are written");
         let Contents::Full(page) = &mut entry.contents else { return None };
+        debug_assert_eq!(
+            usize::from(entry.holes),
+            page.checksums.iter().filter(|checksum| !checksum.has_data()).count(),
+            "reads can rely on the number of holes"
+        );
         self.dirty_pages -= usize::from(entry.changed > 0);
         self.changed_blocks -= usize::from(std::mem::take(&mut entry.changed));
         page.changed.fill(0);
@@ -356,6 +395,7 @@ impl ChecksumCache {
             }
             let Some(extent) = self.clock.pop_front() else { return false };
             let entry = self.entries.entry(extent);
+            debug_assert!(entry.queued, "an eviction candidate knows that it is queued");
             if !entry.is_evictable() {
                 entry.queued = false;
             } else if std::mem::take(&mut entry.referenced) {
@@ -370,6 +410,8 @@ impl ChecksumCache {
 
     fn keep_only_deltas(&mut self, extent: Extent) {
         let entry = self.entries.entry(extent);
+        // The table may still refer to the previous page, which lacks the changes that are being written.
+        assert!(!entry.pinned, "a pinned page is not evicted");
         if let Contents::Full(page) = &entry.contents {
             entry.contents = Contents::Deltas(page.deltas());
             self.deltas += usize::from(entry.changed);

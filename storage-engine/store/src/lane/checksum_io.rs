@@ -5,7 +5,6 @@ use smallvec::SmallVec;
 
 use super::concurrency::try_for_each_concurrent;
 use super::scratch::ScratchList;
-use super::tables::ExtentState;
 use super::types::LaneError;
 use super::{Inner, retry};
 use crate::checksum::Checksum;
@@ -32,6 +31,10 @@ pub(super) struct PageIo {
 impl<W: World> Inner<W> {
     /// Loads an extent's checksum page into the cache. The caller must have an I/O counted as in flight on the extent.
     pub(super) async fn load_page(&self, extent: Extent) -> Result<(), LaneError> {
+        debug_assert!(
+            self.tables.borrow().info(extent).in_flight > 0,
+            "the extent cannot be reused meanwhile"
+        );
         while !self.cache.borrow().has_full_page(extent) {
             match self.page_to_load(extent) {
                 None => self.cache.borrow_mut().install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]),
@@ -113,13 +116,14 @@ impl<W: World> Inner<W> {
 
     /// Writes the pages of `extents`, which are in disk order.
     pub(super) async fn write_checksum_pages(&self, extents: &[Extent]) -> Result<(), LaneError> {
+        debug_assert!(extents.is_sorted_by(|a, b| a < b), "each page is written once, in disk order");
         for batch in extents.chunks(BATCH_PAGES) {
             let mut pinned = self.scratch.pinned.collect([]);
             {
                 let mut tables = self.tables.borrow_mut();
                 for extent in batch {
                     // The extent may have been freed, and its slab released, since the list was built.
-                    if tables.owns(*extent) && has_page(tables.info(*extent).state) {
+                    if tables.owns(*extent) && tables.info(*extent).state.has_page() {
                         tables.begin_io(*extent);
                         self.cache.borrow_mut().pin(*extent);
                         pinned.push(*extent);
@@ -193,6 +197,10 @@ impl<W: World> Inner<W> {
     async fn write_run(&self, run: &[PageIo]) -> Result<(), LaneError> {
         let Some(first) = run.first() else { return Ok(()) };
         let mut buffer = self.world.spare_buffer(run.len());
+        debug_assert!(
+            (first.address..).zip(run).all(|(address, io)| io.address == address),
+            "the pages of a run are adjacent"
+        );
         let mut crcs = SmallVec::<[Option<u32>; 32]>::new();
         {
             let mut cache = self.cache.borrow_mut();
@@ -212,20 +220,16 @@ impl<W: World> Inner<W> {
         let mut tables = self.tables.borrow_mut();
         for (io, crc) in run.iter().zip(crcs).filter(|(_, crc)| crc.is_some()) {
             let info = tables.modify(io.extent);
+            debug_assert!(info.in_flight > 0, "the extent is not reused while its page is being written");
+            assert!(io.page.generation >= info.page_generation, "page generations never decrease");
             // The generation is consumed even if the extent was reallocated.
             info.page_generation = io.page.generation;
-            if info.id == io.id && has_page(info.state) {
+            if info.id == io.id && info.state.has_page() {
                 info.page_crc = crc;
             }
         }
         Ok(())
     }
-}
-
-/// Returns whether an extent in this state needs its checksum page. `Freeing` does, because a crash before the free
-/// record is durable restores the extent (PROTOCOL S7).
-pub(super) fn has_page(state: ExtentState) -> bool {
-    matches!(state, ExtentState::Allocated | ExtentState::Allocating | ExtentState::Freeing)
 }
 
 /// Groups pages into runs of adjacent addresses that each fit in one buffer.

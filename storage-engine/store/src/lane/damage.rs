@@ -80,6 +80,7 @@ impl ShardDamage {
     }
 
     pub(super) fn repair(&mut self, index: u32, blocks: Blocks, delta: Delta) {
+        debug_assert!(index < ExtentId::FIRST_PACK, "uncertainty is tracked for logical extents");
         if self.is_listed && !self.extents.contains_key(&index) {
             return;
         }
@@ -277,6 +278,7 @@ impl<W: World> Inner<W> {
         delta: Delta,
         reports: &mut Vec<ExtentReport>,
     ) {
+        debug_assert!(reports.is_sorted_by_key(|report| report.index), "the listing is sorted");
         let state = self.damage.state.borrow();
         let tables = self.tables.borrow();
         let Some(shard) = tables.shards.get(&slot) else { return };
@@ -427,6 +429,7 @@ impl<W: World> Lane<W> {
         inner.wait_for_recovery_result().await?;
         inner.flush().await?;
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        debug_assert!(!inner.journal.is_in_doubt(), "no later recovery can undo the repair");
         let repaired = Repaired { shard, index, blocks, delta, top };
         let ticket = inner.journal.append(&Record::Repaired(repaired));
         inner.damage.apply_repaired(ticket.record, &repaired);

@@ -153,6 +153,7 @@ impl Export {
             };
             let range = Blocks::new(pending.start, pending.end - pending.start)
                 .expect("a pending range lies within its chunk");
+            debug_assert!(range.count() <= CHUNK_BLOCKS, "a pending range fits in one buffer");
             self.pending.remove(&chunk);
             self.cursor = Chunk { number: chunk.number + 1, ..chunk };
             if may_have_data(chunk.extent, range) {
@@ -346,6 +347,7 @@ impl<W: World> Lane<W> {
         if !id.is_pack() {
             return split(id.index, range, checksums, data);
         }
+        debug_assert_eq!(checksums.len(), range.count() as usize, "each cell has a checksum");
         let mut runs: Vec<(Blocks, Tag)> = Vec::new();
         for cell in range.singles() {
             let Some(tag) = self.0.tag(id, cell.first()) else { break };
@@ -374,6 +376,7 @@ impl<W: World> Lane<W> {
 
 /// Splits a range into runs, omitting blocks that were never written (PROTOCOL S14).
 fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Option<&D>) -> Vec<Run<D>> {
+    debug_assert_eq!(checksums.len(), range.count() as usize, "each block has a checksum");
     let mut runs = Vec::new();
     let mut start = 0;
     for sums in checksums.chunk_by(|a, b| a == b || a.has_data() && b.has_data()) {

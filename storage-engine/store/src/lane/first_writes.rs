@@ -16,7 +16,7 @@ use crate::ids::Blocks;
 pub(super) struct FirstWrites {
     /// Number of the record of the first write, by extent and block.
     first: FxHashMap<(Extent, u32), u64>,
-    /// The same entries in record order, for pruning.
+    /// The same entries in order of completion, which is close enough to record order for pruning.
     order: VecDeque<(u64, Extent, u32)>,
 }
 
@@ -25,6 +25,7 @@ impl FirstWrites {
     pub(super) fn add(&mut self, extent: Extent, block: u32, record: u64) {
         self.first.insert((extent, block), record);
         self.order.push_back((record, extent, block));
+        debug_assert!(self.first.len() <= self.order.len(), "every tracked block is eventually pruned");
     }
 
     /// Returns whether no blocks are tracked.

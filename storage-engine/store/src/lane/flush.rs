@@ -56,6 +56,7 @@ impl DeviceFlushes {
 
     /// Waits until the flush that set the counter to `running` has ended.
     async fn wait(&self, lane: u32, running: u64) {
+        debug_assert!(!running.is_multiple_of(2), "the counter is odd while a flush runs");
         poll_fn(|context| {
             // Register first: either the flushing lane sees the bit, or this lane sees the result.
             self.wakers[lane as usize].register(context.waker());
@@ -76,7 +77,10 @@ struct RunningFlush<'a> {
 impl Drop for RunningFlush<'_> {
     fn drop(&mut self) {
         match self.result.take() {
-            Some(Ok(())) => _ = self.device.sequence.fetch_add(1, SeqCst),
+            Some(Ok(())) => {
+                let running = self.device.sequence.fetch_add(1, SeqCst);
+                assert!(!running.is_multiple_of(2), "only the lane that started a flush ends it");
+            }
             failed => {
                 let cause = failed
                     .and_then(Result::err)
@@ -133,6 +137,7 @@ impl<W: World> FlushCoalescer<W> {
             true => (self.sequence().0 + 1).next_multiple_of(2),
             false => self.sequence().after_next_flush().0,
         };
+        debug_assert!(required >= self.required.get(), "a later caller never needs an earlier flush");
         self.required.set(required);
         if !self.task_running.replace(true) {
             self.world.spawn(Rc::clone(self).run());
@@ -149,6 +154,7 @@ impl<W: World> FlushCoalescer<W> {
     /// Issues or waits for flushes until all callers are served.
     async fn run(self: Rc<Self>) {
         let device = &*self.device;
+        debug_assert!(self.task_running.get(), "callers know that the lane's flush task is running");
         loop {
             let sequence = device.sequence.load(SeqCst);
             let is_done = sequence >= self.required.get() || device.failure().is_some();

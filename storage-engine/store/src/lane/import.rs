@@ -144,6 +144,7 @@ impl<W: World> Lane<W> {
     /// Waits until the durable landed watermark covers all records below `end`.
     pub(super) async fn wait_landed(&self, end: u64) -> Result<(), LaneError> {
         let inner = &self.0;
+        debug_assert!(end <= inner.journal.next_record(), "only appended records can land");
         while inner.journal.landed_durable() < end {
             inner.world.sleep(POLL_INTERVAL).await;
             inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
@@ -155,6 +156,7 @@ impl<W: World> Lane<W> {
     /// Journals an extent's version and suspect flag.
     async fn import_extent(&self, change: Change, source: ExtentReport) -> Result<(), LaneError> {
         let inner = &self.0;
+        debug_assert!(inner.import_lock.is_locked(), "the shard cannot be deleted during an import");
         let extent = self.ensure_allocated(change).await?;
         inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
         inner.tables.borrow_mut().modify(extent).last = source.last;
@@ -179,6 +181,7 @@ impl<W: World> Lane<W> {
         records: Vec<Uncommitted>,
     ) -> Result<(), LaneError> {
         let inner = &self.0;
+        debug_assert!(inner.import_lock.is_locked(), "the shard cannot be deleted during an import");
         let known: BTreeSet<_> = self.uncommitted(slot).iter().map(|record| record.version).collect();
         for mut record in records.into_iter().filter(|record| !known.contains(&record.subject.version)) {
             inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
@@ -240,6 +243,7 @@ impl<W: World> Lane<W> {
     }
 
     async fn delete_locked(&self, id: ShardId) -> Result<(), LaneError> {
+        debug_assert!(self.0.import_lock.is_locked(), "no import allocates during a deletion");
         let Some(slot) = self.slot(id) else { return self.0.journal.check() };
         self.0.exports.borrow_mut().remove(&slot);
         self.0.imports.borrow_mut().remove(&id);

@@ -3,6 +3,9 @@
 //! The caller must serialize overlapping changes. Changes are not cancel-safe: a caller that may be dropped at an await
 //! point must run them in a separate task.
 //!
+//! Assertions state the lane's own invariants, which hold whatever a device returns. Those that guard data stay on in
+//! releases. With debug assertions, recovery and each checkpoint also recount the tables and caches.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | `write`, `read` | the I/O path |
@@ -312,6 +315,7 @@ impl<W: World> Lane<W> {
             return Err(LaneError::TooManyShards { max });
         }
         let slot = tables.unused_slot();
+        assert!(!tables.shards.contains_key(&slot), "a new shard displaces no other");
         let state = ShardState { stage, ..ShardState::new(id) };
         let entry = state.entry(slot);
         tables.add_shard(slot, state);
@@ -414,7 +418,9 @@ impl<W: World> Lane<W> {
         let entry = {
             let mut tables = inner.tables.borrow_mut();
             let Some(state) = tables.shards.get_mut(&slot) else { return Ok(()) };
+            let committed = state.committed;
             change(state);
+            debug_assert_eq!(state.committed, committed, "only a commit moves the commit watermark");
             state.entry(slot)
         };
         let ticket = inner.journal.append(&Record::Shard(entry));
@@ -574,6 +580,7 @@ impl<W: World> Lane<W> {
             inner.task_finished.notified().await;
         }
         inner.journal.check()?;
+        debug_assert_eq!(inner.pending_frees.get(), 0, "each free has a background task");
         let written = Box::pin(inner.checkpoint(checkpoint::CloseExtents::All)).await;
         written.inspect_err(|error| inner.journal.stop(&error.to_string()))
     }

@@ -32,6 +32,15 @@ pub(super) struct PackMaps {
 }
 
 impl PackMaps {
+    /// Asserts that the memory total agrees with the maps.
+    pub(super) fn assert_consistent(&self) {
+        debug_assert_eq!(
+            self.bytes,
+            self.states.values().map(MapState::bytes).sum::<usize>(),
+            "each map counts against the limit"
+        );
+    }
+
     /// Adds a pack whose map is not in memory.
     pub(super) fn insert(&mut self, pack: Extent) {
         self.remove(pack);

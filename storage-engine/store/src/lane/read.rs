@@ -162,6 +162,7 @@ impl<W: World> Inner<W> {
             BufferSource::Spare => self.world.spare_buffer(blocks.count() as usize),
             BufferSource::Provided(buffer) => buffer,
         };
+        debug_assert_eq!(buffer.len(), blocks.count() as usize * BLOCK_BYTES, "the buffer fits the read");
         let address = self.site.layout.extent_block(extent, blocks.first());
         let (result, mut buffer) = match has_data {
             Some(_) => self.disk.read(address, buffer).await,
@@ -172,7 +173,8 @@ impl<W: World> Inner<W> {
         }
         let read = loop {
             // The extent may have been freed during the read. The shard detects the concurrent change.
-            let state = self.tables.borrow().info(extent).state;
+            let &ExtentInfo { state, id: stored, .. } = self.tables.borrow().info(extent);
+            debug_assert_eq!(stored, id, "an extent is not reused while a read is in flight");
             if !matches!(state, ExtentState::Allocated | ExtentState::Allocating) {
                 break RawRead::Unallocated;
             }
@@ -245,6 +247,12 @@ impl<W: World> Inner<W> {
         };
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
         let first = logical.unwrap_or(LogicalBlock { extent: id.index, block: blocks.first() });
+        // A longer buffer would return its last blocks unverified.
+        assert_eq!(
+            buffer.len(),
+            blocks.count() as usize * BLOCK_BYTES,
+            "every block that is returned is verified"
+        );
         let checksummer = Checksummer::accelerated::<W>(ExtentId { index: first.extent, ..id });
         let mut bad = Vec::new();
         let mut is_explained = suspect;

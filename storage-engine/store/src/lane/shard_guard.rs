@@ -5,20 +5,23 @@ use std::cell::RefCell;
 use super::types::ShardSlot;
 
 /// Keeps a shard in a list, such as that of the pinned shards, until dropped.
-pub(super) struct ShardGuard<'a>(&'a RefCell<Vec<ShardSlot>>, ShardSlot);
+pub(super) struct ShardGuard<'a> {
+    shards: &'a RefCell<Vec<ShardSlot>>,
+    shard: ShardSlot,
+}
 
 impl<'a> ShardGuard<'a> {
     pub(super) fn new(shards: &'a RefCell<Vec<ShardSlot>>, shard: ShardSlot) -> Self {
         shards.borrow_mut().push(shard);
-        Self(shards, shard)
+        Self { shards, shard }
     }
 }
 
 impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
-        let mut shards = self.0.borrow_mut();
-        if let Some(index) = shards.iter().position(|shard| *shard == self.1) {
-            shards.swap_remove(index);
-        }
+        let mut shards = self.shards.borrow_mut();
+        let index =
+            shards.iter().position(|shard| *shard == self.shard).expect("only its guard removes a shard");
+        shards.swap_remove(index);
     }
 }

@@ -196,6 +196,10 @@ impl SlabMap {
         slab: Slab,
         owner: Owner,
     ) -> Result<(), LaneError> {
+        debug_assert!(
+            owner.generation > 0 || owner.lane.is_none(),
+            "each acquisition increments the generation"
+        );
         let address = self.layout.slab(slab).header(Slot::of(owner.generation));
         let mut buffer = world.spare_buffer(1);
         let header = SlabHeader { slab, owner: owner.lane, generation: owner.generation };

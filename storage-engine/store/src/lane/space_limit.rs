@@ -29,6 +29,7 @@ impl<W: World> Inner<W> {
     /// Takes one extent from the limit, if that applies to the change. The copy of a moving shard replaces its source,
     /// and so is exempt. An [`Origin::Equalization`] counts, but is never refused.
     pub(super) fn charge_extent(&self, change: Change) -> Result<(), LaneError> {
+        debug_assert!(self.tables.borrow().next_free().is_some(), "an allocation that is charged succeeds");
         let limit = self.space_limit.borrow();
         let Some(limit) = limit.as_ref() else { return Ok(()) };
         let stage = self.tables.borrow().shards.get(&change.shard).map(|shard| shard.stage);

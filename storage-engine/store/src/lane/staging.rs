@@ -15,6 +15,7 @@ use ashlar_io::sync::FifoMutex;
 use ashlar_io::{Bug, Disk, World};
 
 use super::journal::Ticket;
+use super::tables::ExtentState;
 use super::types::{Change, DataOf, LaneError};
 use super::{Inner, retry};
 use crate::format::{Extent, Record};
@@ -59,6 +60,7 @@ impl Staging {
         let first = extents.front_mut()?;
         let offset = first.used;
         first.used += count;
+        assert!(first.used <= EXTENT_BLOCKS, "a staged copy lies within its extent");
         Some((first.extent, offset))
     }
 
@@ -72,9 +74,10 @@ impl Staging {
 
     /// Associates the latest allocation with `record`.
     fn set_newest_record(&self, record: u64) {
-        if let Some(first) = self.extents.borrow_mut().front_mut() {
-            first.newest = record;
-        }
+        let mut extents = self.extents.borrow_mut();
+        let first = extents.front_mut().expect("staging space has been allocated");
+        assert!(first.newest < record, "an extent is reused only after its newest write has landed");
+        first.newest = record;
     }
 }
 
@@ -125,6 +128,8 @@ impl<W: World> Inner<W> {
             self.journal.check()?;
             self.staging.check_space(change)?;
             if let Some((extent, block)) = self.staging.allocate(count, self.journal.landed_durable()) {
+                let state = self.tables.borrow().info(extent).state;
+                assert_eq!(state, ExtentState::Staging, "a staged copy overwrites no data");
                 return Ok(self.site.layout.extent_block(extent, block));
             }
             // Advance the durable landed watermark to free a staging extent.
@@ -153,6 +158,7 @@ impl<W: World> Inner<W> {
         data: &DataOf<W>,
         write: &Ticket,
     ) -> Result<(), LaneError> {
+        debug_assert!(copy.record.record < write.record, "the address of a copy precedes its write record");
         self.staging.set_newest_record(write.record);
         if self.world.bug(Bug::SkipStaging) {
             return Ok(());

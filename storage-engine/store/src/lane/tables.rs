@@ -39,6 +39,14 @@ pub(super) enum ExtentState {
     Draining,
 }
 
+impl ExtentState {
+    /// Returns whether an extent in this state needs its checksum page. `Freeing` does, because a crash before the free
+    /// record is durable restores the extent (PROTOCOL S7).
+    pub(super) fn has_page(self) -> bool {
+        matches!(self, Self::Allocated | Self::Allocating | Self::Freeing)
+    }
+}
+
 /// Whether an extent is open for overwrites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OpenState {
@@ -277,6 +285,15 @@ impl ShardState {
         }
     }
 
+    fn assert_consistent(&self) {
+        let versions = self.uncommitted.iter().map(|record| record.subject.version);
+        debug_assert!(versions.clone().is_sorted(), "uncommitted records are in version order");
+        debug_assert!(
+            versions.min().is_none_or(|oldest| oldest > self.committed),
+            "committed records are dropped"
+        );
+    }
+
     /// Returns the version of the newest replicated change.
     pub(super) fn newest_version(&self) -> Version {
         self.uncommitted.back().map_or(self.committed, |record| record.subject.version)
@@ -306,6 +323,10 @@ impl ShardState {
             }
             self.uncommitted.pop_front();
         }
+        debug_assert!(
+            self.uncommitted.back().is_none_or(|newest| newest.subject.version > version),
+            "a commit drops all records up to its version"
+        );
         if self.uncommitted.is_empty() {
             // Rewinds the ring, so that the next records reuse memory that is in the CPU cache.
             self.uncommitted.clear();
@@ -403,6 +424,50 @@ impl Tables {
         }
     }
 
+    /// Asserts that the free list, the index and the counters agree with the state of each extent.
+    pub(super) fn assert_consistent(&self) {
+        let mut free = 0;
+        let mut open = 0;
+        let mut staging = 0;
+        let mut listed = 0;
+        let mut packs = 0;
+        for (extent, info) in self.extents() {
+            let is_free = info.state == ExtentState::Free;
+            debug_assert_eq!(self.free.contains(&extent), is_free, "only free extents can be allocated");
+            debug_assert!(!is_free || info.in_flight == 0, "a free extent has no I/O in flight");
+            free += usize::from(is_free);
+            open += usize::from(info.open != OpenState::Closed);
+            staging += u64::from(info.state == ExtentState::Staging);
+            listed += usize::from(info.listed.is_some());
+            packs += usize::from(info.state.has_page() && info.id.is_pack());
+        }
+        debug_assert_eq!(self.free.len(), free, "free extents lie in the lane's own slabs");
+        debug_assert_eq!(self.open_extents, open, "each open extent is counted once");
+        debug_assert_eq!(self.staging_extents, staging, "each staging extent is counted once");
+        debug_assert_eq!(self.census.total(), listed, "the root counts what the table pages list");
+        debug_assert_eq!(
+            self.maps.states.len(),
+            packs,
+            "each pack has a map until its free record is durable"
+        );
+        for (id, extent) in &self.index.by_id {
+            let info = self.info(*extent);
+            debug_assert_eq!(info.id, *id, "the index leads to the extent that stores the data");
+            debug_assert!(
+                matches!(info.state, ExtentState::Allocating | ExtentState::Allocated),
+                "the index has only allocated extents"
+            );
+        }
+        for (slot, shard) in &self.shards {
+            shard.assert_consistent();
+            debug_assert!(
+                !shard.mark_pending || self.pending_marks.contains(slot),
+                "a new commit watermark is queued for the journal"
+            );
+        }
+        self.maps.assert_consistent();
+    }
+
     /// Adds a slab with its table entries. Missing entries are free.
     pub(super) fn add_slab(
         &mut self,
@@ -411,6 +476,8 @@ impl Tables {
         pages: Vec<Option<PageRef>>,
         entries: &[Entry],
     ) {
+        debug_assert!(self.slabs.get(slab).is_none(), "a lane acquires only slabs that it does not own");
+        debug_assert_eq!(pages.len(), self.layout.table_pages() as usize, "each table page has a reference");
         let count = self.layout.extents_per_slab() as usize;
         let free = Entry::default();
         let extents: Vec<_> =
@@ -437,7 +504,8 @@ impl Tables {
     /// Removes a slab. All its extents must be free.
     pub(super) fn remove_slab(&mut self, slab: Slab) {
         for extent in self.layout.extents_of(slab) {
-            self.free.remove(&extent);
+            let was_free = self.free.remove(&extent);
+            assert!(was_free, "only an empty slab is released");
             let listed = self.info(extent).listed;
             self.census.replace(listed, None);
         }
@@ -495,16 +563,29 @@ impl Tables {
         self.free.first().copied()
     }
 
+    fn take_free(&mut self) -> Option<Extent> {
+        let extent = self.free.pop_first()?;
+        let info = self.info(extent);
+        assert_eq!(
+            info.state,
+            ExtentState::Free,
+            "an extent is reused only after its free record is durable"
+        );
+        assert_eq!(info.in_flight, 0, "an extent is reused only after its I/O has completed");
+        Some(extent)
+    }
+
     /// Allocates a free extent for `id`. Checkpoints include it after [`Tables::finish_allocation`].
     pub(super) fn allocate(&mut self, id: ExtentId, shard: ShardSlot) -> Option<Extent> {
-        let extent = self.free.pop_first()?;
+        debug_assert!(self.find(id).is_none(), "a logical extent is stored once");
+        let extent = self.take_free()?;
         self.assign(extent, id, shard, ExtentState::Allocating);
         Some(extent)
     }
 
     /// Reserves a free extent for staging until the lane closes (PROTOCOL S9).
     pub(super) fn reserve_for_staging(&mut self) -> Option<Extent> {
-        let extent = self.free.pop_first()?;
+        let extent = self.take_free()?;
         self.info_mut(extent).state = ExtentState::Staging;
         self.staging_extents += 1;
         Some(extent)
@@ -515,6 +596,10 @@ impl Tables {
         self.free.remove(&extent);
         self.set_open(extent, OpenState::Closed);
         let &ExtentInfo { state: before, id: old, shard: old_shard, .. } = self.info(extent);
+        debug_assert!(
+            matches!(before, ExtentState::Free | ExtentState::Allocated),
+            "only replay reassigns an extent, and nothing is in transition then"
+        );
         if matches!(before, ExtentState::Allocated | ExtentState::Allocating) {
             self.index.remove(old, old_shard, extent);
         }
@@ -534,6 +619,7 @@ impl Tables {
     /// Completes an allocation once its record is durable.
     pub(super) fn finish_allocation(&mut self, extent: Extent) {
         let info = self.modify(extent);
+        debug_assert!(info.in_flight > 0, "an allocation counts as I/O until it is finished");
         if info.state == ExtentState::Allocating {
             info.state = ExtentState::Allocated;
         }
@@ -541,7 +627,8 @@ impl Tables {
 
     /// Starts freeing an extent by removing it from the index.
     pub(super) fn begin_free(&mut self, extent: Extent) {
-        let &ExtentInfo { id, shard, .. } = self.info(extent);
+        let &ExtentInfo { id, shard, state, .. } = self.info(extent);
+        assert!(matches!(state, ExtentState::Allocating | ExtentState::Allocated), "an extent is freed once");
         self.index.remove(id, shard, extent);
         self.info_mut(extent).state = ExtentState::Freeing;
     }
@@ -549,7 +636,9 @@ impl Tables {
     /// Completes a free once its record is durable (PROTOCOL S7). The extent is reusable when its in-flight I/O
     /// finishes.
     pub(super) fn finish_free(&mut self, extent: Extent) {
-        let &ExtentInfo { id, shard, .. } = self.info(extent);
+        let &ExtentInfo { id, shard, state, .. } = self.info(extent);
+        // Replay frees an allocated extent in one step.
+        assert!(matches!(state, ExtentState::Freeing | ExtentState::Allocated), "an extent is freed once");
         self.index.remove(id, shard, extent);
         if id.is_pack() {
             self.maps.remove(extent);
@@ -566,6 +655,14 @@ impl Tables {
     /// Sets the open state of an extent.
     pub(super) fn set_open(&mut self, extent: Extent, open: OpenState) {
         let before = std::mem::replace(&mut self.modify(extent).open, open);
+        debug_assert!(
+            open != OpenState::Opening || before == OpenState::Closed,
+            "only a closed extent is opened"
+        );
+        debug_assert!(
+            open == OpenState::Closed || self.info(extent).state.has_page(),
+            "only an allocated extent is open"
+        );
         self.open_extents += usize::from(open != OpenState::Closed);
         self.open_extents -= usize::from(before != OpenState::Closed);
     }
@@ -581,13 +678,22 @@ impl Tables {
     /// Counts an I/O as in flight on the extent.
     #[inline]
     pub(super) fn begin_io(&mut self, extent: Extent) {
-        self.info_mut(extent).in_flight += 1;
+        let info = self.info_mut(extent);
+        debug_assert!(
+            !matches!(info.state, ExtentState::Free | ExtentState::Staging),
+            "I/O starts only on an extent that stores data"
+        );
+        info.in_flight += 1;
     }
 
     /// Records a write at `version` and the current tick. Returns whether the extent is suspect.
     #[inline]
     pub(super) fn record_write(&mut self, extent: Extent, version: Version, tick: u64) -> bool {
         let info = self.modify(extent);
+        debug_assert!(
+            !matches!(info.state, ExtentState::Free | ExtentState::Staging),
+            "a change completes before its extent can be reused"
+        );
         info.last = info.last.max(version);
         info.last_write = tick;
         info.suspect
@@ -597,7 +703,7 @@ impl Tables {
     #[inline]
     pub(super) fn end_io(&mut self, extent: Extent) {
         let info = self.info_mut(extent);
-        info.in_flight -= 1;
+        info.in_flight = info.in_flight.checked_sub(1).expect("each I/O ends once");
         if info.in_flight == 0 && info.state == ExtentState::Draining {
             info.state = ExtentState::Free;
             self.free.insert(extent);

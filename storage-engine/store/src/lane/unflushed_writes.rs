@@ -53,6 +53,7 @@ impl UnflushedWrites {
     pub(super) fn add(&mut self, extent: Extent, blocks: Blocks, now: FlushSequence) {
         for (index, bits) in groups(blocks) {
             let group = self.groups.entry((extent, index)).or_default();
+            debug_assert!(group.durable_at <= now.after_next_flush(), "one flush covers all earlier writes");
             let kept = if group.durable_at > now { group.blocks } else { 0 };
             *group = Group { blocks: kept | bits, durable_at: now.after_next_flush() };
         }
@@ -61,6 +62,7 @@ impl UnflushedWrites {
     /// Returns whether a write to `blocks` must wait for a flush.
     #[inline]
     pub(super) fn needs_flush(&mut self, extent: Extent, blocks: Blocks, now: FlushSequence) -> bool {
+        debug_assert!(now >= self.pruned_at, "the flush counter never decreases");
         if self.groups.len() >= PRUNE_ENTRIES_MIN && now > self.pruned_at {
             self.groups.retain(|_, group| group.durable_at > now);
             self.pruned_at = now;

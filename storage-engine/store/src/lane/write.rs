@@ -28,7 +28,7 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{Bug, Disk, DiskError, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
 
 use super::export::ExportChange;
 use super::journal::{SpaceClass, Ticket};
@@ -178,6 +178,7 @@ impl<W: World> Lane<W> {
                     freeing.discard(extent).await;
                 }
                 freeing.tables.borrow_mut().finish_free(extent);
+                debug_assert!(ticket.is_written(), "an extent is reusable only after its free record");
                 ticket.mark_applied();
             }
             freeing.pending_frees.update(|count| count - 1);
@@ -220,6 +221,12 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
     ) -> Result<(), LaneError> {
+        debug_assert_eq!(write.checksums.len(), write.blocks.count() as usize, "each block has a checksum");
+        assert_eq!(
+            write.data.len(),
+            write.blocks.count() as usize * BLOCK_BYTES,
+            "a write changes only its own blocks"
+        );
         let journaled = match self.try_journal_write(write, recorder) {
             Some(journaled) => journaled,
             None => Box::pin(self.prepare_and_journal_write(write, recorder)).await?,
@@ -314,8 +321,17 @@ impl<W: World> Inner<W> {
     #[inline]
     fn before_data_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) -> u64 {
         let extent = journaled.target.extent;
+        debug_assert_eq!(
+            self.tables.borrow().info(extent).id,
+            write.change.extent,
+            "an extent is not reused while a write is in flight"
+        );
         if journaled.order == Order::Parallel {
+            assert!(!journaled.target.is_opening, "an overwrite waits for the open record");
+            assert!(!self.stage_writes, "a block that may tear is staged first");
             self.journal.begin_parallel_write(&journaled.ticket);
+        } else {
+            assert!(journaled.ticket.is_written(), "the record precedes its data");
         }
         if journaled.target.is_opening {
             self.tables.borrow_mut().finish_opening(extent);
@@ -340,6 +356,7 @@ impl<W: World> Inner<W> {
 
     #[inline]
     fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
+        assert!(journaled.ticket.is_written(), "a checkpoint sees only checksums whose record is written");
         self.publish_write(write, journaled.target.extent, &journaled.ticket);
         if journaled.order == Order::Parallel && self.journal.volatile {
             self.unflushed.borrow_mut().add(journaled.target.extent, write.blocks, self.flushes.sequence());
@@ -389,6 +406,7 @@ impl<W: World> Inner<W> {
 
     /// Makes new checksums visible. Before the change completes, they would fail reads of the old data (PROTOCOL S8).
     pub(super) fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+        debug_assert_eq!(checksums.len(), blocks.count() as usize, "each block has a checksum");
         self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
         self.after_publish(extent, version, blocks);
     }
@@ -429,6 +447,7 @@ impl<W: World> Inner<W> {
         let extent = tables.find(change.extent)?;
         let info = tables.info_mut(extent);
         info.in_flight += 1;
+        debug_assert_eq!(info.id, change.extent, "the index leads to the extent that stores the data");
         let is_open = info.open == OpenState::Open;
         drop(tables);
         let is_opening = !is_open && self.begin_opening(extent, blocks);

@@ -237,6 +237,30 @@ impl FairQueue {
 }
 
 impl State {
+    /// Asserts that each outstanding request is counted in exactly one place.
+    fn assert_consistent(&self) {
+        let mut waiting = 0;
+        let mut waiting_units = 0;
+        for (_, waiter) in &self.waiters {
+            if let Waiter::Waiting { units, .. } = waiter {
+                waiting += 1;
+                waiting_units += units;
+            }
+        }
+        debug_assert_eq!(
+            self.flows.iter().map(|flow| flow.waiting).sum::<u32>(),
+            waiting,
+            "each waiter belongs to a flow"
+        );
+        debug_assert_eq!(
+            self.flows.iter().map(|flow| flow.outstanding).sum::<u32>(),
+            self.in_flight + self.bypassed + waiting_units,
+            "a request is waiting, in the window or bypassing it"
+        );
+        debug_assert!(self.flows.is_sorted_by(|a, b| a.id < b.id), "flows are sorted by ID");
+        debug_assert!(self.limit > 0, "an empty queue admits a request");
+    }
+
     #[inline]
     fn flow(&mut self, id: FlowId) -> &mut Flow {
         if self.flows.get(self.last_flow).is_none_or(|flow| flow.id != id) {
@@ -260,8 +284,8 @@ impl State {
             self.bypassed += units;
             return Stage::Bypassed;
         }
-        // There are waiters only while the window is full, so this overtakes none.
         if self.in_flight < self.limit {
+            debug_assert!(self.order.is_empty(), "there are waiters only while the window is full");
             self.start(units);
             return Stage::InWindow;
         }
@@ -284,9 +308,11 @@ impl State {
         while self.in_flight < self.limit
             && let Some(Reverse((tag, key))) = self.order.pop()
         {
+            debug_assert!(tag >= self.virtual_time, "virtual time never moves backward");
             self.virtual_time = tag;
             let waiter = std::mem::replace(&mut self.waiters[key], Waiter::Granted { at_ns: self.now_ns });
             let Waiter::Waiting { flow, units, waker } = waiter else {
+                debug_assert!(matches!(waiter, Waiter::Canceled), "a request is granted once");
                 self.waiters.remove(key);
                 continue;
             };
@@ -348,6 +374,9 @@ impl State {
                 flow.write_ns /= 2;
                 flow.demand() > 0
             });
+            if cfg!(debug_assertions) {
+                self.assert_consistent();
+            }
         }
     }
 

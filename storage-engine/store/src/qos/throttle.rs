@@ -320,6 +320,7 @@ impl BackgroundThrottle {
         }
         let Some(start_ns) = start_ns else { return Reservation::Denied };
         self.background.add(Traffic { bytes: bytes.into(), ..Traffic::default() });
+        debug_assert!(start_ns <= now_ns + HORIZON_NS, "time is reserved only within the horizon");
         Reservation::Granted { delay_us: ((start_ns - now_ns) / 1000) as u32 }
     }
 
@@ -426,6 +427,7 @@ impl BackgroundThrottle {
                 allowed / slowdown
             };
             let rate = scale(self.rate.get(), used, factor);
+            debug_assert!(slowdown >= 1.0, "background I/O never counts as a speedup");
             self.rate.set(rate.max(allowance.floor * per_second(hosts.bytes)).max(RATE_MIN));
         }
     }

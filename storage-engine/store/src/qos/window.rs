@@ -92,6 +92,7 @@ impl Window {
             let scaled = self.size.min(measurement.peak.into()) * factor + INCREMENT * self.floor;
             self.size = scaled.max(if factor < 1.0 { self.floor } else { self.size });
         }
+        debug_assert!(self.size >= self.floor, "the window never shrinks below its floor");
         *measurement = Measurement::new(now_ns);
     }
 }

@@ -178,6 +178,33 @@ struct JournalState<B> {
 }
 
 impl<B: Buffer> JournalState<B> {
+    /// Asserts the order of the journal's positions and watermarks (S1, S5).
+    fn assert_ordered(&self) {
+        debug_assert!(self.tail <= self.written, "the tail passes only written blocks");
+        debug_assert!(self.flushed <= self.written, "only written blocks are flushed");
+        debug_assert_eq!(
+            self.written + self.in_flight.len() as u64,
+            self.next_sequence,
+            "a sealed block is written or in flight"
+        );
+        debug_assert_eq!(
+            self.tail + self.first_records.len() as u64,
+            self.next_sequence,
+            "the first record of each live block is known"
+        );
+        debug_assert!(self.change_durable <= self.change_written, "a change is written before it is durable");
+        debug_assert!(
+            self.landed_durable <= self.landed_written,
+            "a watermark is written before it is durable"
+        );
+        debug_assert!(
+            self.landed_written <= self.landed_sent,
+            "a watermark is submitted before it is written"
+        );
+        debug_assert!(self.landed_sent <= self.landed, "the landed watermark never moves backward");
+        debug_assert!(self.landed <= self.progress.completed, "only completed records have landed");
+    }
+
     /// Begins a block in `buffer`.
     fn start_block(&mut self, buffer: B) {
         let state = self.progress.begin_block();
@@ -303,6 +330,7 @@ impl<W: World> Journal<W> {
         let mut state = self.state.borrow_mut();
         state.first_records = first_records;
         state.recent = recent;
+        state.assert_ordered();
     }
 
     /// Returns the number of blocks in use, including those not yet submitted.
@@ -407,6 +435,7 @@ impl<W: World> Journal<W> {
     /// Appends a record without checking for space. Callers that can block call [`Journal::wait_for_space`] first.
     #[inline]
     pub(super) fn append(self: &Rc<Self>, record: &Record<'_>) -> Ticket {
+        debug_assert!(self.is_decodable(record), "recovery can decode every record: {record:?}");
         let ticket = {
             let mut state = self.state.borrow_mut();
             let size = record.encoded_bytes();
@@ -418,20 +447,29 @@ impl<W: World> Journal<W> {
             let JournalState { queue, progress, .. } = &mut *state;
             let block = queue.back_mut().expect("queue has a current block");
             let fitted = block.builder.push(record);
-            debug_assert!(fitted.is_some(), "a record fits into an empty block");
+            assert!(fitted.is_some(), "a record fits into an empty block");
             Ticket { record: progress.push(&block.state), block: Rc::clone(&block.state) }
         };
         self.schedule_write();
         ticket
     }
 
+    /// Returns whether replay would accept `record`. One that it rejects makes the whole block invalid.
+    fn is_decodable(&self, record: &Record<'_>) -> bool {
+        let mut bytes = [0; RECORD_BYTES];
+        let Some(length) = record.encode(&mut bytes) else { return false };
+        Record::decode(&bytes[..length], &self.site.layout).is_ok()
+    }
+
     /// Has the block of a record that was just appended written with Force Unit Access, if the device has that.
     pub(super) fn request_fua(&self, ticket: &Ticket) {
+        debug_assert_eq!(ticket.block.sequence.get(), 0, "the block has not been sealed");
         ticket.block.wants_fua.set(self.disk.geometry().fua);
     }
 
     /// Returns whether a written record and all before it are past the volatile cache without another flush.
     pub(super) fn is_flushed_by_fua(&self, ticket: &Ticket) -> bool {
+        debug_assert!(ticket.is_written(), "the record is written");
         ticket.block.wants_fua.get() && ticket.block.sequence.get() < self.state.borrow().flushed
     }
 
@@ -444,6 +482,10 @@ impl<W: World> Journal<W> {
     #[inline]
     pub(super) fn end_parallel_write(self: &Rc<Self>, ticket: &Ticket) {
         ticket.block.parallel_writes_done.update(|count| count + 1);
+        debug_assert!(
+            ticket.block.parallel_writes_done <= ticket.block.parallel_writes,
+            "only writes that have begun end"
+        );
         if self.saturated.get() {
             self.schedule_write();
         }
@@ -514,6 +556,7 @@ impl<W: World> Journal<W> {
         if (!self.volatile && !state.in_doubt) || self.world.bug(Bug::MarkLandedEarly) {
             state.landed = state.progress.completed;
         }
+        state.assert_ordered();
     }
 
     /// Schedules a block write if one is due.
@@ -619,6 +662,12 @@ impl<W: World> Journal<W> {
         self.update_watermarks(&mut state);
         let block = state.queue.pop_front()?;
         let sequence = state.next_sequence;
+        assert!(sequence - state.tail < self.blocks, "the head never overwrites the tail");
+        debug_assert_eq!(
+            block.state.end_record(),
+            block.state.first_record + u64::from(block.builder.records()),
+            "replay numbers the records as their tickets do"
+        );
         state.next_sequence += 1;
         block.state.sequence.set(sequence);
         // Only a flush also covers an anchor.
@@ -636,6 +685,7 @@ impl<W: World> Journal<W> {
             acked_through: durable - 1,
             landed,
         };
+        assert!(header.acked_through < sequence, "a block declares only earlier blocks durable");
         state.landed_sent = landed;
         let changes_shards = block.builder.changes_shards();
         state.needs_successor = changes_shards;
@@ -651,6 +701,7 @@ impl<W: World> Journal<W> {
         let (buffer, crc) =
             block.builder.seal_with_copies(&header, &mut state.recent, layout, *device, *lane);
         state.previous_crc = crc;
+        debug_assert!(state.in_flight.len() <= BLOCKS_IN_FLIGHT, "journal writes are bounded");
         drop(state);
         self.blocks_written.set(self.blocks_written.get() + 1);
         if self.is_checkpoint_due() {
@@ -667,16 +718,17 @@ impl<W: World> Journal<W> {
             .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
         let mut state = self.state.borrow_mut();
         let index = (sequence - state.written) as usize;
-        if let Some(sent) = state.in_flight.get_mut(index) {
-            sent.written = true;
-            sent.is_fua = is_fua;
-            if self.world.bug(Bug::AcknowledgeOutOfOrder) {
-                sent.state.mark_durable();
-            }
+        let sent = state.in_flight.get_mut(index).expect("a block is in flight until it is written");
+        debug_assert!(!sent.written, "each block is written once");
+        sent.written = true;
+        sent.is_fua = is_fua;
+        if self.world.bug(Bug::AcknowledgeOutOfOrder) {
+            sent.state.mark_durable();
         }
         while state.in_flight.front().is_some_and(|sent| sent.written) {
             let Some(sent) = state.in_flight.pop_front() else { break };
             sent.state.mark_durable();
+            debug_assert_eq!(sent.state.sequence.get(), state.written, "blocks are acknowledged in order");
             if sent.changes_shards {
                 state.change_written = state.written;
             }
@@ -688,6 +740,7 @@ impl<W: World> Journal<W> {
             state.landed_durable = state.landed_written;
             state.change_durable = state.change_written;
         }
+        state.assert_ordered();
         drop(state);
         self.schedule_write();
     }
@@ -710,12 +763,14 @@ impl<W: World> Journal<W> {
         if self.volatile && !state.in_doubt {
             state.landed = state.landed.max(covered.completed);
         }
+        state.assert_ordered();
     }
 
     /// Lets the landed watermark pass the in-doubt records. Their outcome and all records so far must be flushed.
     pub(super) fn end_doubt(&self) {
         let mut state = self.state.borrow_mut();
         state.progress.advance();
+        assert_eq!(state.progress.completed, state.progress.next, "recovery journals no data");
         state.in_doubt = false;
         state.landed = state.progress.completed;
     }
@@ -757,6 +812,8 @@ impl<W: World> Journal<W> {
     pub(super) fn move_tail(self: &Rc<Self>, tail: u64) {
         {
             let mut state = self.state.borrow_mut();
+            assert!(state.tail <= tail, "the tail never moves backward");
+            assert!(tail < state.written, "the journal keeps its newest written block");
             let freed = (tail - state.tail) as usize;
             state.first_records.drain(..freed);
             state.tail = tail;

@@ -37,6 +37,11 @@ impl BlockState {
         Self { first_record, ..Self::default() }
     }
 
+    /// Returns the number that follows that of its last record.
+    pub(super) fn end_record(&self) -> u64 {
+        self.first_record + u64::from(self.records.get())
+    }
+
     /// Adds a waiter, or updates the one at `index`.
     #[inline]
     pub(super) fn register(&self, index: &mut Option<usize>, waker: &Waker) {
@@ -55,6 +60,7 @@ impl BlockState {
     }
 
     pub(super) fn mark_durable(&self) {
+        debug_assert!(self.sequence.get() > 0, "only a sealed block becomes durable");
         self.durable.set(true);
         self.wake_all();
     }
@@ -69,14 +75,24 @@ pub(in crate::lane) struct Ticket {
 }
 
 impl Ticket {
+    /// Returns whether the record and all before it are written. They may still be in a volatile cache.
+    pub(in crate::lane) fn is_written(&self) -> bool {
+        self.block.durable.get()
+    }
+
     /// Marks the record's data as written. Call exactly once.
     pub(in crate::lane) fn mark_completed(&self) {
-        self.block.completed.set(self.block.completed.get() + 1);
+        let completed = self.block.completed.get();
+        // Counting a record twice would let the landed watermark pass another whose data is not written.
+        assert!(completed < self.block.records.get(), "each record completes once");
+        self.block.completed.set(completed + 1);
     }
 
     /// Marks the record as applied to the tables. Call exactly once.
     pub(in crate::lane) fn mark_applied(&self) {
-        self.block.applied.set(self.block.applied.get() + 1);
+        let applied = self.block.applied.get();
+        assert!(applied < self.block.completed.get(), "each record is applied once, after it has completed");
+        self.block.applied.set(applied + 1);
     }
 
     /// Marks a record that has no data as both completed and applied.
@@ -122,6 +138,7 @@ impl Progress {
     /// Assigns the next record number to a record in the newest block.
     #[inline]
     pub(super) fn push(&mut self, block: &BlockState) -> u64 {
+        debug_assert_eq!(block.end_record(), self.next, "records are added only to the newest block");
         block.records.set(block.records.get() + 1);
         self.next += 1;
         self.next - 1
@@ -142,6 +159,8 @@ impl Progress {
         let applied = frontier(|block| &block.applied);
         self.completed = self.completed.max(completed);
         self.applied = self.applied.max(applied);
+        debug_assert!(self.applied <= self.completed, "a record is applied only after it has completed");
+        debug_assert!(self.completed <= self.next, "only appended records complete");
     }
 }
 

@@ -154,6 +154,10 @@ impl DataEntries {
     }
 
     pub(super) fn insert(&mut self, entry: Entry) {
+        debug_assert!(
+            entry.kind == TagKind::Data && entry.blocks.count() == 1,
+            "each entry is one data cell"
+        );
         let buckets = self.buckets.len();
         if self.len >= MEAN_BUCKET_ENTRIES_MAX * buckets && buckets < EXTENT_BLOCKS as usize {
             self.split();
@@ -168,6 +172,7 @@ impl DataEntries {
         }
         let before = spilled_bytes(bucket);
         bucket.insert(position, entry);
+        debug_assert!(bucket.is_sorted(), "a bucket stays sorted");
         let growth = spilled_bytes(bucket) - before;
         self.spilled_bytes += growth;
     }
@@ -175,7 +180,9 @@ impl DataEntries {
     pub(super) fn remove(&mut self, entry: Entry) {
         let entry = DataEntry::new(entry);
         let bucket = self.bucket_mut(entry);
-        if let Ok(position) = bucket.binary_search(&entry) {
+        let position = bucket.binary_search(&entry);
+        debug_assert!(position.is_ok(), "the index has an entry for each data cell");
+        if let Ok(position) = position {
             bucket.remove(position);
             self.len -= 1;
         }
@@ -246,6 +253,8 @@ mod tests {
         entries.remove(entry(5, 9));
         assert_eq!(entries.newest(5, Delta::through(Layer(0))), None);
         assert_eq!(entries.newest(5, Delta::through(Layer(9))), Some(entry(5, 8)));
+        entries.insert(entry(5, 0));
+        entries.insert(entry(5, 9));
         all.for_each(|entry| entries.remove(entry));
         assert!(entries.is_empty());
     }

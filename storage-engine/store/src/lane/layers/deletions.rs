@@ -26,6 +26,7 @@ impl DeletedSnapshots {
         let end = self.0.partition_point(|old| old.start <= new.end);
         let joined = self.0.drain(first..end).fold(new, |a, b| a.start.min(b.start)..a.end.max(b.end));
         self.0.insert(first, joined);
+        debug_assert!(self.0.is_sorted_by(|a, b| a.end < b.start), "a snapshot separates the ranges");
     }
 
     fn contains(&self, layer: Layer) -> bool {

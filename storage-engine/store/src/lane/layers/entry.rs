@@ -51,6 +51,7 @@ impl Entry {
     /// Returns the entry of the cell that holds `block`, which must be one of the entry's blocks.
     #[inline]
     pub(super) fn cell_of(self, block: u32) -> Self {
+        debug_assert!(self.blocks.indices().contains(&(block as usize)), "the entry covers the block");
         if self.kind != TagKind::Data {
             return self;
         }

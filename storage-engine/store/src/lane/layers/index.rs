@@ -48,6 +48,11 @@ impl Totals {
     }
 
     fn remove(&mut self, run: Entry) {
+        debug_assert!(self.entries >= entry_count(run), "each entry has been counted");
+        debug_assert!(
+            run.kind != TagKind::Data || self.data_cells.contains_key(&run.layer),
+            "each data cell has been counted"
+        );
         self.entries -= entry_count(run);
         if run.kind == TagKind::Data
             && let Some(cells) = self.data_cells.get_mut(&run.layer)
@@ -238,6 +243,12 @@ impl Index {
         let Some(index) = self.shards.get_mut(&shard) else { return };
         self.bytes -= index.bytes();
         change(index);
+        debug_assert!(
+            index.unloaded_packs.len() <= index.packs.len(),
+            "an unloaded pack is one of the shard"
+        );
+        debug_assert!(index.unread_packs.len() <= index.unloaded_packs.len(), "an unread pack is not loaded");
+        debug_assert!(!index.extents.is_empty() || index.heap_bytes == 0, "only entries take memory");
         index.is_summarized = false;
         self.bytes += index.bytes();
     }
@@ -288,6 +299,7 @@ impl Index {
         if let Some(index) = self.shards.get(&shard)
             && index.packs.len() == 0
         {
+            debug_assert!(index.extents.is_empty(), "a shard without packs has no entries");
             self.bytes -= index.bytes();
             self.shards.remove(&shard);
         }

@@ -68,6 +68,7 @@ struct LoadGuard<'a>(&'a Loading);
 impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
         self.0.wanted_bytes.set(0);
+        debug_assert!(self.0.is_busy.get(), "one shard is loaded at a time");
         self.0.is_busy.set(false);
         self.0.finished.notify_all();
     }
@@ -190,6 +191,10 @@ impl<W: World> Inner<W> {
     }
 
     async fn load_pack(&self, shard: ShardSlot, pack: ExtentId) -> Result<(), LaneError> {
+        debug_assert!(
+            self.layers.loading.pinned.borrow().contains(&shard),
+            "a shard is pinned while it loads"
+        );
         let find = || self.tables.borrow().find(pack);
         let Some(extent) = find() else { return Ok(()) };
         let _guard = self.io_guard(extent);
@@ -247,6 +252,7 @@ impl<W: World> Inner<W> {
         };
         let Some(shard) = self.layers.index.borrow_mut().evict(is_pinned) else { return false };
         let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { return true };
+        debug_assert!(!loading.pinned.borrow().contains(&shard), "a pinned shard stays loaded");
         let mut tables = self.tables.borrow_mut();
         for index in self.layers.index.borrow().unloaded_packs(shard) {
             let Some(extent) = tables.find(ExtentId { segment, index }) else { continue };

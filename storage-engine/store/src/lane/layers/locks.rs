@@ -52,9 +52,22 @@ impl RangeLocks {
         guard.is_granted(extent, blocks).then_some(guard)
     }
 
+    /// Returns whether a request for all of `blocks` exists. It may still be waiting.
+    pub(super) fn is_requested(&self, extent: ExtentId, blocks: Blocks) -> bool {
+        self.queue(extent)
+            .borrow()
+            .iter()
+            .any(|request| request.extent == extent && request.blocks.contains(blocks))
+    }
+
+    #[inline]
+    fn queue(&self, extent: ExtentId) -> &Queue {
+        &self.queues[FxBuildHasher.hash_one(extent) as usize % QUEUES]
+    }
+
     #[inline]
     fn enqueue(&self, extent: ExtentId, blocks: Blocks) -> RangeGuard<'_> {
-        let queue = &self.queues[FxBuildHasher.hash_one(extent) as usize % QUEUES];
+        let queue = self.queue(extent);
         let number = self.next_number.replace(self.next_number.get() + 1);
         queue.borrow_mut().push(Request { number, extent, blocks });
         RangeGuard { queue, released: &self.released, number }
@@ -74,9 +87,7 @@ impl RangeGuard<'_> {
 impl Drop for RangeGuard<'_> {
     fn drop(&mut self) {
         let position = self.queue.borrow().iter().position(|request| request.number == self.number);
-        if let Some(position) = position {
-            self.queue.borrow_mut().swap_remove(position);
-        }
+        self.queue.borrow_mut().swap_remove(position.expect("only its guard removes a request"));
         self.released.notify_all();
     }
 }

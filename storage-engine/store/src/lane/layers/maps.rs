@@ -11,7 +11,6 @@ use rustc_hash::FxHashMap;
 use crate::checksum::Checksum;
 use crate::format::{BadBlock, CellSummary, Extent, MapRef, PackMap, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
-use crate::lane::checksum_io::has_page;
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::pack_maps::MapState;
 use crate::lane::tables::{ExtentInfo, OpenState, Tables};
@@ -74,6 +73,7 @@ impl<W: World> Inner<W> {
         let cells = cells.first()..cells.end();
         debug_assert!(!self.layers.index.borrow().is_unloaded(shard, id.index), "the shard is pinned");
         tables.maps.update(extent, |state| {
+            debug_assert!(state.tags.is_some(), "the maps of a loaded shard are in memory");
             let Some(map) = &mut state.tags else { return };
             let [old, new] = map.fill(cells.clone(), tag);
             if old != new {
@@ -275,6 +275,7 @@ impl<W: World> Inner<W> {
             else {
                 return Ok(());
             };
+            assert!(!*is_writing, "a map is written once per checkpoint");
             *is_dirty = false;
             *is_writing = true;
             let slot = match old {
@@ -290,7 +291,7 @@ impl<W: World> Inner<W> {
             retry::write(&self.world, &self.disk, address, &data).await?;
         }
         let mut tables = self.tables.borrow_mut();
-        if has_page(tables.info(extent).state) {
+        if tables.info(extent).state.has_page() {
             tables.modify(extent).map = Some(written);
         }
         tables.maps.update(extent, |state| state.is_writing = false);

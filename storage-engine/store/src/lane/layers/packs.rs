@@ -17,6 +17,7 @@ pub(super) const SHARDS_MAX: u32 = ExtentId::FIRST_PACK >> PACK_NUMBER_BITS;
 
 /// Iterates over the IDs that the packs of a shard may have, in ascending order.
 pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
+    assert!(shard.index < SHARDS_MAX, "the packs of different shards have different IDs");
     let first = ExtentId::FIRST_PACK | shard.index << PACK_NUMBER_BITS;
     (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
 }
@@ -31,6 +32,10 @@ struct FreeCells([u64; WORDS]);
 impl FreeCells {
     fn all() -> Self {
         Self(std::array::from_fn(|word| u64::MAX >> (64 * (word as u32 + 1)).saturating_sub(PACK_CELLS)))
+    }
+
+    fn contains(&self, cell: u32) -> bool {
+        self.0[cell as usize / 64] >> (cell % 64) & 1 == 1
     }
 
     fn count(&self) -> u32 {
@@ -99,9 +104,13 @@ impl Packs {
 
     /// Makes cells available again.
     pub(super) fn release(&mut self, pack: u32, cells: Range<u32>) {
+        assert!(cells.end <= PACK_CELLS, "the blocks of the map are never handed out");
         if self.packs.contains(&pack) {
             let free = self.with_space.entry(pack).or_default();
-            cells.for_each(|cell| free.0[cell as usize / 64] |= 1 << (cell % 64));
+            for cell in cells {
+                debug_assert!(!free.contains(cell), "a cell is released once");
+                free.0[cell as usize / 64] |= 1 << (cell % 64);
+            }
         }
     }
 
@@ -144,6 +153,10 @@ impl Packs {
     pub(super) fn usage(&self) -> PackUsage {
         let packs = self.packs.len() as u64;
         let free_cells = self.iter().map(|(_, free)| u64::from(free)).sum();
+        debug_assert!(
+            self.with_space.keys().all(|pack| self.packs.contains(pack)),
+            "free cells lie in the shard's packs"
+        );
         PackUsage { packs, used_cells: packs * u64::from(PACK_CELLS) - free_cells, free_cells }
     }
 }

@@ -13,6 +13,7 @@ use super::entry::{Entry, Location, PerBlock};
 use super::packs::pack_ids;
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
+use crate::format::pack::PACK_CELLS;
 use crate::format::{ChangeSubject, Record, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, Layer, ShardId};
 use crate::lane::export::ExportChange;
@@ -69,8 +70,7 @@ pub(super) struct Reservation<'a, W: World> {
 impl<W: World> Drop for Reservation<'_, W> {
     fn drop(&mut self) {
         for cell in &self.cells {
-            let pack = ExtentId { index: cell.index, ..self.change.extent };
-            if self.inner.tag(pack, cell.block) == Some(Tag::FREE)
+            if self.inner.is_free_cell(self.change, *cell)
                 && let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.change.shard)
             {
                 index.packs.release(cell.index, cell.block..cell.block + 1);
@@ -102,12 +102,22 @@ pub(super) fn redirect(change: Change, index: u32) -> Change {
 }
 
 impl<W: World> Inner<W> {
+    /// Returns whether the map of a pack in the segment of `change` has no tag for `cell`.
+    pub(super) fn is_free_cell(&self, change: Change, cell: Location) -> bool {
+        self.tag(ExtentId { index: cell.index, ..change.extent }, cell.block) == Some(Tag::FREE)
+    }
+
     /// Reserves cells in the shard's existing packs.
     pub(super) fn try_reserve_cells(&self, change: Change, count: usize) -> Option<Reservation<'_, W>> {
         let cells = match count {
             0 => PerBlock::new(),
             _ => self.layers.index.borrow_mut().get_mut(change.shard)?.packs.reserve(count)?,
         };
+        debug_assert_eq!(cells.len(), count, "a reservation is complete");
+        debug_assert!(
+            cells.iter().all(|cell| self.is_free_cell(change, *cell)),
+            "a reserved cell has no tag"
+        );
         Some(Reservation { inner: self, change, cells })
     }
 
@@ -170,6 +180,15 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         tag: Tag,
     ) -> impl Future<Output = Result<(), LaneError>> {
+        debug_assert_eq!(tag.kind, TagKind::Data, "only data is written to the device");
+        if write.change.extent.is_pack() {
+            assert!(write.blocks.end() <= PACK_CELLS, "data never overwrites a pack map");
+        } else {
+            debug_assert!(
+                tag.index == write.change.extent.index && tag.blocks == write.blocks,
+                "a home stores each block at its own address"
+            );
+        }
         self.write_with(write, tag)
     }
 
@@ -179,6 +198,7 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         targets: &[(Location, Layer)],
     ) -> Result<(), LaneError> {
+        assert_eq!(targets.len(), write.blocks.count() as usize, "each block has a target");
         let index = write.change.extent.index;
         let mut offset = 0;
         let runs = targets.chunk_by(|a, b| a.0.is_followed_by(b.0) && a.1 == b.1);
@@ -234,6 +254,7 @@ impl<W: World> Inner<W> {
                 self.flush().await?;
             }
             for (ticket, id, extent, blocks, tag, marker) in records {
+                debug_assert!(ticket.is_written(), "a map reflects only written records");
                 self.publish(extent, change.version, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
                 self.publish_tags(id, blocks, tag);
                 if marker == Checksum::UNWRITTEN && !id.is_pack() {

@@ -73,6 +73,9 @@ struct StepGuard<'a, W: World> {
 
 impl<'a, W: World> StepGuard<'a, W> {
     fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<u32>) -> Self {
+        debug_assert!(inner.import_lock.is_locked(), "a step excludes imports and deletions");
+        debug_assert!(inner.layers.reclaiming.get().is_none(), "one step runs at a time");
+        debug_assert!(!inner.is_exporting(slot), "no step starts during an export");
         inner.layers.reclaiming.set(Some(shard));
         if let Some(index) = inner.layers.index.borrow_mut().get_mut(slot) {
             index.packs.draining = draining;
@@ -242,6 +245,10 @@ impl<W: World> Reclaimer<'_, W> {
             })
         });
         let Some(pack) = empty else { return Ok(false) };
+        debug_assert!(
+            inner.tables.borrow().find(pack.extent).is_some_and(|extent| inner.extents_in(extent).is_empty()),
+            "a pack without used cells has no tags"
+        );
         self.lane.free_unreported(pack).await?;
         self.result.freed_extents += 1;
         Ok(true)
@@ -351,6 +358,11 @@ impl<W: World> Reclaimer<'_, W> {
                 released.push(entry);
             }
         }
+        debug_assert!(moves.len() <= MOVES_PER_STEP, "the blocks of a step fit in one buffer");
+        debug_assert!(
+            moves.iter().all(|(_, target)| Some(target.index) != draining),
+            "no cell moves into the pack that is being drained"
+        );
         released.extend(self.copy(change, &moves).await?);
         if released.is_empty() {
             return Ok(());
@@ -363,6 +375,10 @@ impl<W: World> Reclaimer<'_, W> {
         inner.place_marks(self.with_version_of(change, ranges), &marks).await?;
         self.result.released_cells += released.len() as u64;
         marks.clear();
+        debug_assert!(
+            released.iter().all(|entry| !inner.is_free_cell(change, entry.cell)),
+            "no update has changed the extent during the step"
+        );
         Mark::push_releases(released, &mut marks);
         inner.place_marks(change, &marks).await
     }

@@ -85,6 +85,10 @@ impl<W: World> Lane<W> {
         let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
         let targets: PerBlock<_> =
             existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
+        debug_assert!(
+            targets.iter().all(|(_, layer)| inner.overwritable(delta).contains(*layer)),
+            "a write changes only its own delta"
+        );
         let needs_home = targets.iter().any(|(target, _)| target.index == change.extent.index);
         if needs_home && inner.home(change, delta).is_none() {
             space.check_not_refused()?;
@@ -172,8 +176,10 @@ impl<W: World> Lane<W> {
             let mut kept = remainders(entry.blocks, blocks).map(|blocks| Tag { blocks, ..entry.tag(index) });
             let first = kept.next().unwrap_or(Tag::FREE);
             marks.extend(kept.zip(&mut spare).map(|(second, cell)| Mark::cell(*cell, second)));
+            debug_assert!(delta.contains(entry.layer), "an erasure changes only its own delta");
             Mark::cell(entry.cell, first).push_to(&mut marks);
         }
+        debug_assert!(spare.next().is_none(), "each split zero range takes one cell");
         inner.place_marks(change, &marks).await?;
         match update {
             Some(ticket) => inner.journal.wait_durable(&ticket).await,
@@ -261,6 +267,7 @@ impl<W: World> Inner<W> {
                 (index.packs.reserve_run(blocks.count())?, delta.last())
             }
         };
+        assert!(overwritten.contains(layer), "a write changes only its own delta");
         let tag = tag(TagKind::Data, delta, change, blocks);
         self.append_update(change, tag, write.checksums);
         let guard = UpdateGuard { _range: range, _preparing: ShardGuard::new(&self.preparing, change.shard) };
@@ -330,6 +337,11 @@ impl<W: World> Inner<W> {
     /// Like [`Self::journal_update`], if the journal has space.
     #[inline]
     fn append_update(&self, change: Change, tag: Tag, checksums: &[Checksum]) -> Option<Ticket> {
+        debug_assert!(
+            self.layers.locks.is_requested(change.extent, tag.blocks),
+            "an update locks its blocks"
+        );
+        debug_assert!(!self.journal.is_in_doubt(), "no later recovery can revive a freed cell");
         if change.origin != Origin::Shard {
             return None;
         }

@@ -66,6 +66,7 @@ impl UsageCounter {
         for entry in entries.iter().rev() {
             let view = self.deltas.partition_point(|delta| delta.last() < entry.layer);
             for end in &mut ends[entry.blocks.indices()] {
+                debug_assert!(view <= *end, "the versions of a block are visited from the newest");
                 if entry.kind == TagKind::Data {
                     self.add(view..*end, 1);
                 }

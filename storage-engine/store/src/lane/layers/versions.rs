@@ -43,6 +43,7 @@ impl Default for Versions {
 impl Versions {
     /// Adds the result of [`Entry::of_run`].
     pub(super) fn insert(&mut self, run: Entry) {
+        debug_assert!(run.kind != TagKind::Absent, "a free cell has no entry");
         self.oldest = self.oldest.min(run.layer);
         match is_range(run) {
             true => self.ranges.insert(self.ranges.partition_point(|other| *other < run), run),
@@ -54,7 +55,11 @@ impl Versions {
     pub(super) fn remove(&mut self, run: Entry) {
         if !is_range(run) {
             run.cells().for_each(|cell| self.singles.remove(cell));
-        } else if let Ok(position) = self.ranges.binary_search(&run) {
+            return;
+        }
+        let position = self.ranges.binary_search(&run);
+        debug_assert!(position.is_ok(), "the index has an entry for each run");
+        if let Ok(position) = position {
             self.ranges.remove(position);
         }
     }
@@ -123,6 +128,10 @@ impl Versions {
                 break;
             }
         }
+        debug_assert!(
+            newest.iter().flatten().all(|entry| delta.contains(entry.layer)),
+            "a lookup sees only its own layers"
+        );
         newest
     }
 }

@@ -364,6 +364,7 @@ impl<W: World> Inner<W> {
                         Err(position) => corrupt.insert(position, bad),
                     }
                 }
+                debug_assert!(corrupt.is_sorted_by(|a, b| a.block < b.block), "each block is reported once");
                 return Ok((fetched, corrupt));
             }
             sources = current;
@@ -378,6 +379,10 @@ impl<W: World> Inner<W> {
         spans: &[Span],
         buffer: BufferSource<W::Buffer>,
     ) -> Result<Fetched<W::Buffer>, LaneError> {
+        debug_assert!(
+            spans.iter().all(|span| span.offset + span.count <= sources.len()),
+            "a span lies within its request"
+        );
         let is_whole = |span: &Span| span.count == sources.len();
         let mut buffer = Some(buffer);
         let mut read = |span: &Span| {
@@ -446,6 +451,7 @@ impl<W: World> Inner<W> {
         sources: &[Source],
         fetched: &mut Fetched<W::Buffer>,
     ) -> Vec<Corrupt> {
+        assert_eq!(fetched.checksums.len(), sources.len(), "every block that is returned is verified");
         let mut corrupt = Vec::new();
         let mut data = fetched.buffer.iter_mut().flat_map(|buffer| buffer.chunks_exact_mut(BLOCK_BYTES));
         for ((block, source), checksum) in (search.blocks.first()..).zip(sources).zip(&fetched.checksums) {

@@ -121,7 +121,7 @@ impl<W: World> Lane<W> {
             sequence: end.sequence,
             tail: end.tail,
             record: end.next_record,
-            landed: replay.window.front().map_or(end.next_record, |(number, _)| *number),
+            landed: replay.window.front().map_or(end.next_record, |(number, _)| end.next_record.min(*number)),
             incarnation: match world.bug(Bug::KeepOldIncarnation) {
                 true => end.incarnation.max(1),
                 false => end.incarnation + 1,
@@ -190,6 +190,7 @@ impl<W: World> Lane<W> {
         inner.mark_damage(&losses);
         inner.mark_open_extents_suspect(&mut result);
         inner.list_new_slabs(&root, &mut result);
+        inner.assert_consistent();
         let inner = Rc::new(inner);
         let marks: Rc<dyn super::journal::MarkSource<W::Buffer>> = Rc::clone(&inner) as _;
         inner.journal.set_marks(&marks);
@@ -513,6 +514,7 @@ async fn read_slab<W: World>(
         }
         entries.resize(end, Entry::default());
     }
+    debug_assert_eq!(entries.len(), site.layout.extents_per_slab() as usize, "each extent has an entry");
     Ok((entries, lost))
 }
 

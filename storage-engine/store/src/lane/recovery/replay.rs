@@ -382,6 +382,10 @@ pub(super) fn apply(
         tables.modify(extent).last = subject.version;
         return;
     }
+    debug_assert!(
+        matches!(tables.info(extent).state, ExtentState::Free | ExtentState::Allocated),
+        "no extent is in transition during replay"
+    );
     // The table is newer than this record and the extent has since been freed.
     if tables.info(extent).state != ExtentState::Allocated {
         return;

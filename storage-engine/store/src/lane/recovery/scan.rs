@@ -73,6 +73,7 @@ impl JournalEnd {
     }
 
     fn accept(&mut self, block: &JournalBlock<'_>) {
+        assert_eq!(block.header.sequence, self.sequence, "blocks are replayed in order");
         self.sequence += 1;
         self.incarnation = block.header.incarnation;
         self.crc = block.crc;
@@ -208,6 +209,15 @@ pub(crate) async fn journal<W: World>(
         end.next_record += (end.sequence - end.tail) * RECORDS_PER_BLOCK_MAX;
         end.incarnation = end.incarnation.max(evidence.incarnation);
     }
+    debug_assert_eq!(
+        end.tail + end.first_records.len() as u64,
+        end.sequence,
+        "each block is replayed or lost"
+    );
+    debug_assert!(
+        is_ignored || end.sequence > evidence.acked_through,
+        "the journal continues after all durable blocks"
+    );
     end.recent.finish_recovery(&site.layout);
     Ok(end)
 }

@@ -109,6 +109,10 @@ impl<W: World> Inner<W> {
         try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
             let BlockKey { extent, block } = *key;
             let (checksum, is_intact) = self.resolve_block(extent, block, chain).await?;
+            debug_assert!(
+                chain.floor.is_none_or(|floor| checksum == floor || chain.candidates.contains(&checksum)),
+                "a committed write is never undone"
+            );
             self.cache.borrow_mut().set(extent, block, checksum);
             if !self.world.bug(Bug::KeepUnlandedCell) {
                 self.tables.borrow_mut().free_unlanded_cell(extent, block, checksum);
@@ -131,6 +135,7 @@ impl<W: World> Inner<W> {
             if let Some(checksum) = self.cache.borrow_mut().get(extent, block) {
                 return Ok(checksum);
             }
+            let _guard = self.io_guard(extent);
             self.load_page(extent).await?;
         }
     }
