@@ -9,7 +9,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::{
-    DeviceId, Extent, JournalBlock, JournalHeader, Layout, PackMap, Record, RootHeader, Slab, Slot,
+    DeviceId, JournalBlock, JournalHeader, Layout, PackMap, PhysicalExtent, Record, RootHeader, Slab, Slot,
 };
 use ashlar_store::lane::JournalPosition;
 use ashlar_store::{ExtentId, ShardId};
@@ -78,7 +78,7 @@ pub(crate) struct Inventory {
     /// The lane that last acquired each slab.
     slabs: BTreeMap<Slab, u32>,
     /// The last allocation of each extent.
-    extents: BTreeMap<Extent, ExtentId>,
+    extents: BTreeMap<PhysicalExtent, ExtentId>,
 }
 
 impl Inventory {
@@ -154,7 +154,7 @@ impl Inventory {
     }
 
     /// Returns the extent that contains `address`, and the block's index in it.
-    fn extent_at(&self, address: u64) -> Option<(Extent, u32)> {
+    fn extent_at(&self, address: u64) -> Option<(PhysicalExtent, u32)> {
         let offset =
             |extent| Some((extent, address.checked_sub(self.layout.extent_block(extent, 0))? as u32));
         self.layout.extents_of(self.slab_at(address)?).filter_map(offset).last()

@@ -14,7 +14,7 @@ use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    Allocation, BlockLocation, Entry, Extent, PackMap, PageRef, Slab, SlabHeader, Slot, Superblock,
+    Allocation, BlockLocation, Entry, PackMap, PageRef, PhysicalExtent, Slab, SlabHeader, Slot, Superblock,
     checksum_page,
 };
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
@@ -77,22 +77,19 @@ pub enum Component {
     },
     /// An extent table entry.
     Entry {
-        /// Physical extent.
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Logical extent stored in it.
         extent_id: ExtentId,
     },
     /// The checksum page of an extent.
     ChecksumPage {
-        /// Physical extent.
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Logical extent stored in it.
         extent_id: ExtentId,
     },
     /// Blocks of an extent.
     Data {
-        /// Physical extent.
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Logical extent stored in it.
         extent_id: ExtentId,
         /// Affected blocks within the extent.
@@ -323,7 +320,7 @@ impl<W: World> Checker<'_, W> {
     /// Checks that each logical extent is stored once and belongs to a shard of this lane.
     fn check_entries(&mut self, view: &LaneView) {
         let extents = self.superblock.layout.extents_per_slab();
-        let mut seen: BTreeMap<ExtentId, Extent> = BTreeMap::new();
+        let mut seen: BTreeMap<ExtentId, PhysicalExtent> = BTreeMap::new();
         for (extent, _, allocation) in view.allocations(extents) {
             let component = Component::Entry { extent, extent_id: allocation.extent };
             if let Some(other) = seen.insert(allocation.extent, extent) {
@@ -381,7 +378,7 @@ impl<W: World> Checker<'_, W> {
     async fn check_extent(
         &mut self,
         view: &LaneView,
-        extent: Extent,
+        extent: PhysicalExtent,
         entry: &Entry,
         allocation: &Allocation,
         depth: Depth,
@@ -457,7 +454,7 @@ impl<W: World> Checker<'_, W> {
     async fn read_map(
         &mut self,
         view: &LaneView,
-        extent: Extent,
+        extent: PhysicalExtent,
         allocation: &Allocation,
     ) -> Result<Option<PackMap>, DiskError> {
         let mut map = PackMap::default();
@@ -492,7 +489,7 @@ impl<W: World> Checker<'_, W> {
 
     async fn read_checksums(
         &mut self,
-        extent: Extent,
+        extent: PhysicalExtent,
         allocation: &Allocation,
         page: PageRef,
     ) -> Result<Option<Box<[Checksum; checksum_page::PAGE_CHECKSUMS]>>, DiskError> {
@@ -514,7 +511,7 @@ impl<W: World> Checker<'_, W> {
     async fn check_data(
         &mut self,
         view: &LaneView,
-        extent: Extent,
+        extent: PhysicalExtent,
         compute: impl Fn(u32, &[u8]) -> Checksum,
         checksums: &[Checksum; checksum_page::PAGE_CHECKSUMS],
     ) -> Result<Vec<u32>, DiskError> {

@@ -10,7 +10,8 @@ use super::lane_view::{self, LaneView, newest};
 use super::open::{OpenDevice, OpenError, open};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
-    BadBlock, BlockLocation, ChangeSubject, Extent, Record, ShardEntry, Slab, Slot, Superblock, checksum_page,
+    BadBlock, BlockLocation, ChangeSubject, PhysicalExtent, Record, ShardEntry, Slab, Slot, Superblock,
+    checksum_page,
 };
 use crate::ids::{Blocks as BlockRange, ExtentId, Version};
 use crate::lane::{Origin, ShardSlot};
@@ -76,8 +77,7 @@ pub struct SlabReport {
 /// An allocated extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExtentDetail {
-    /// Physical extent.
-    pub extent: Extent,
+    pub extent: PhysicalExtent,
     /// Logical extent stored in it.
     pub extent_id: ExtentId,
     pub shard: ShardSlot,
@@ -157,7 +157,7 @@ pub struct BlockHistory {
     /// The lane that stores the block.
     pub lane: u32,
     /// Current physical extent.
-    pub extent: Extent,
+    pub extent: PhysicalExtent,
     /// Device block address.
     pub address: u64,
     /// The block's entry in the checksum page ([`Checksum::UNWRITTEN`] if there is no page), or the decoding error.
@@ -178,7 +178,7 @@ pub struct BlockEvent {
     /// Whether the record's data is known to be durable.
     pub landed: bool,
     /// Physical extent at the time of the record.
-    pub extent: Extent,
+    pub extent: PhysicalExtent,
     /// Version of the change.
     pub version: Version,
     /// Origin of the change.

@@ -10,8 +10,8 @@ use super::block_io::BlockIo;
 use super::journal_scan::{self, JournalSummary};
 use crate::checksum::Checksum;
 use crate::format::{
-    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, Extent, PageRef, Record, Root, RootHeader,
-    ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
+    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, PageRef, PhysicalExtent, Record, Root,
+    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
 };
 use crate::ids::Blocks as BlockRange;
 use crate::lane::ShardSlot;
@@ -62,9 +62,9 @@ pub(super) struct LaneView {
     pub(super) shards: BTreeMap<ShardSlot, ShardEntry>,
     pub(super) bad_pages: Vec<BadPage>,
     /// Journaled checksums, by extent and block.
-    pub(super) chains: BTreeMap<Extent, BTreeMap<u32, Chain>>,
+    pub(super) chains: BTreeMap<PhysicalExtent, BTreeMap<u32, Chain>>,
     /// Journaled tags, which override the pack maps, by extent and cell.
-    pub(super) tags: BTreeMap<Extent, BTreeMap<u32, Tag>>,
+    pub(super) tags: BTreeMap<PhysicalExtent, BTreeMap<u32, Tag>>,
 }
 
 /// Reads all slab headers, indexed by slab.
@@ -199,10 +199,10 @@ impl LaneView {
     pub(super) fn allocations(
         &self,
         extents_per_slab: u32,
-    ) -> impl Iterator<Item = (Extent, &Entry, &Allocation)> {
+    ) -> impl Iterator<Item = (PhysicalExtent, &Entry, &Allocation)> {
         self.slabs.iter().flat_map(move |(slab, view)| {
             let first = slab.0 * extents_per_slab;
-            (first..).map(Extent).zip(&view.entries).filter_map(|(extent, entry)| {
+            (first..).map(PhysicalExtent).zip(&view.entries).filter_map(|(extent, entry)| {
                 entry.allocation.as_ref().map(|allocation| (extent, entry, allocation))
             })
         })
@@ -310,7 +310,7 @@ impl Replay<'_> {
                 if self.view.slabs.get(slab).is_some_and(|view| view.generation == *generation) {
                     self.view.slabs.remove(slab);
                     let first = slab.0 * self.extents;
-                    for extent in (first..first + self.extents).map(Extent) {
+                    for extent in (first..first + self.extents).map(PhysicalExtent) {
                         self.view.chains.remove(&extent);
                     }
                 }
@@ -329,13 +329,13 @@ impl Replay<'_> {
     }
 
     /// Returns an extent's entry if this lane owns its slab.
-    fn entry(&mut self, extent: Extent) -> Option<&mut Entry> {
+    fn entry(&mut self, extent: PhysicalExtent) -> Option<&mut Entry> {
         let slab = Slab(extent.0 / self.extents);
         let index = (extent.0 % self.extents) as usize;
         self.view.slabs.get_mut(&slab)?.entries.get_mut(index)
     }
 
-    fn mark(&mut self, extent: Extent, mark: impl FnOnce(&mut Allocation)) {
+    fn mark(&mut self, extent: PhysicalExtent, mark: impl FnOnce(&mut Allocation)) {
         if let Some(allocation) = self.entry(extent).and_then(|entry| entry.allocation.as_mut()) {
             mark(allocation);
         }

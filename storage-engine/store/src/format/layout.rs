@@ -56,9 +56,9 @@ impl fmt::Display for Slab {
 
 /// Physical extent number: slab × extents per slab + index within the slab.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Extent(pub u32);
+pub struct PhysicalExtent(pub u32);
 
-impl fmt::Display for Extent {
+impl fmt::Display for PhysicalExtent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -366,7 +366,7 @@ impl Layout {
     }
 
     /// Returns whether `extent` exists on the device.
-    pub const fn has_extent(&self, extent: Extent) -> bool {
+    pub const fn has_extent(&self, extent: PhysicalExtent) -> bool {
         extent.0 < self.extents()
     }
 
@@ -437,20 +437,20 @@ impl Layout {
 
     /// Returns the slab that contains `extent` and the extent's index within it.
     #[inline]
-    pub const fn slab_of(&self, extent: Extent) -> (Slab, u32) {
+    pub const fn slab_of(&self, extent: PhysicalExtent) -> (Slab, u32) {
         let extents = self.geometry.extents_per_slab;
         (Slab(extent.0 / extents), extent.0 % extents)
     }
 
     /// Returns the extent at `index` within `slab`.
-    pub const fn extent(&self, slab: Slab, index: u32) -> Extent {
-        Extent(slab.0 * self.geometry.extents_per_slab + index)
+    pub const fn extent(&self, slab: Slab, index: u32) -> PhysicalExtent {
+        PhysicalExtent(slab.0 * self.geometry.extents_per_slab + index)
     }
 
     /// Iterates over the extents of a slab.
-    pub fn extents_of(&self, slab: Slab) -> impl Iterator<Item = Extent> + use<> {
+    pub fn extents_of(&self, slab: Slab) -> impl Iterator<Item = PhysicalExtent> + use<> {
         let first = self.extent(slab, 0).0;
-        (first..first + self.geometry.extents_per_slab).map(Extent)
+        (first..first + self.geometry.extents_per_slab).map(PhysicalExtent)
     }
 
     /// Returns the address of a table page slot.
@@ -466,7 +466,7 @@ impl Layout {
     /// # Panics
     /// If `extent` or `block` is out of range.
     #[inline]
-    pub const fn extent_block(&self, extent: Extent, block: u32) -> u64 {
+    pub const fn extent_block(&self, extent: PhysicalExtent, block: u32) -> u64 {
         let (slab, index) = self.slab_of(extent);
         self.slab(slab).extent_block(index, block)
     }
@@ -475,7 +475,7 @@ impl Layout {
     ///
     /// # Panics
     /// If the device has no such extent.
-    pub const fn checksum_page(&self, extent: Extent, slot: Slot) -> u64 {
+    pub const fn checksum_page(&self, extent: PhysicalExtent, slot: Slot) -> u64 {
         let (slab, index) = self.slab_of(extent);
         self.slab(slab).checksum_page(index, slot)
     }
@@ -561,7 +561,7 @@ impl SlabLayout {
 fn extents_of_devices_from_125_gib_are_aligned_to_1_mib() {
     for gib in [125, 250, 251, 447, 3577, 7153, 65_536] {
         let layout = Layout::plan((gib << 18) - u64::from(gib > 125), 4).expect("plan layout");
-        let is_aligned = |extent| layout.extent_block(Extent(extent), 0).is_multiple_of(256);
+        let is_aligned = |extent| layout.extent_block(PhysicalExtent(extent), 0).is_multiple_of(256);
         assert!(
             [0, 1, layout.extents_per_slab(), layout.extents() - 1].into_iter().all(is_aligned),
             "{gib} GiB"

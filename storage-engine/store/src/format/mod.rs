@@ -47,7 +47,7 @@ pub use damage_record::Repaired;
 pub use journal::{JournalBlock, JournalBuilder, JournalHeader};
 pub use journal_anchor::JournalAnchor;
 pub use journal_copies::{BlockCopy, RecentBlocks, ShardMask};
-pub use layout::{Area, Extent, Layout, LayoutError, Slab, SlabLayout, Slot, TablePage};
+pub use layout::{Area, Layout, LayoutError, PhysicalExtent, Slab, SlabLayout, Slot, TablePage};
 pub use pack::{CellRun, CellRuns, MapRef, PackMap, Tag, TagKind};
 pub use record::{ChangeSubject, Record};
 pub use record_checksums::RecordChecksums;

@@ -6,7 +6,7 @@ use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::damage_record::{RawRepaired, RawShardId, Repaired};
-use super::layout::{Extent, Layout, Slab};
+use super::layout::{Layout, PhysicalExtent, Slab};
 use super::pack::{RawTag, Tag, TagKind};
 use super::record_checksums::RecordChecksums;
 use super::root::ShardEntry;
@@ -25,8 +25,7 @@ const HEAD_BYTES: usize = size_of::<RawHead>();
 /// Fields common to all records that change an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangeSubject {
-    /// Physical extent.
-    pub extent: Extent,
+    pub extent: PhysicalExtent,
     pub shard: ShardSlot,
     /// Logical extent index within the segment. Recorded because the physical extent may be reused before the record is
     /// replayed.
@@ -41,7 +40,7 @@ pub struct ChangeSubject {
 impl ChangeSubject {
     /// Creates the subject of an empty record. Only `shard` and `version` are meaningful.
     pub const fn empty(shard: ShardSlot, version: Version) -> Self {
-        Self { extent: Extent(0), shard, index: 0, version, origin: Origin::Shard, carried: false }
+        Self { extent: PhysicalExtent(0), shard, index: 0, version, origin: Origin::Shard, carried: false }
     }
 }
 
@@ -77,20 +76,20 @@ pub enum Record<'a> {
         subject: ChangeSubject,
     },
     /// An extent was opened for writing.
-    Open { extent: Extent },
+    Open { extent: PhysicalExtent },
     /// An extent was closed. It receives no more writes until it is reopened.
-    Close { extent: Extent },
+    Close { extent: PhysicalExtent },
     /// Recovery found that an in-doubt block does not hold its newest record's data. Takes effect only below the landed
     /// watermark (PROTOCOL S1).
     Resolved {
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Index of the block within the extent.
         block: u16,
         /// The block's checksum.
         checksum: Checksum,
     },
     /// Recovery marked an open extent as suspect (PROTOCOL S2).
-    Suspect { extent: Extent },
+    Suspect { extent: PhysicalExtent },
     /// Everything up to this version is durable on every in-sync replica (PROTOCOL S1).
     Committed { shard: ShardSlot, version: Version },
     /// A shard was added, or its mode or base changed.
@@ -120,7 +119,7 @@ pub enum Record<'a> {
     /// Location of the staged copy of the next write, used to repair torn blocks (PROTOCOL S9).
     Staged {
         /// Destination extent.
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Destination range.
         blocks: Blocks,
         /// Device address of the contiguous staged copy.
@@ -128,7 +127,7 @@ pub enum Record<'a> {
     },
     /// Sets the version of an extent that a shard move has copied (PROTOCOL V2).
     Imported {
-        extent: Extent,
+        extent: PhysicalExtent,
         /// Version of its last change in the source lane.
         version: Version,
     },
@@ -184,7 +183,7 @@ pub enum BadRecord {
     },
     /// The extent does not exist on the device.
     #[error("extent {0} is out of range")]
-    Extent(Extent),
+    Extent(PhysicalExtent),
     /// The slab does not exist on the device.
     #[error("slab {0} is out of range")]
     Slab(Slab),
@@ -650,8 +649,8 @@ impl<'a> Body<'a, '_> {
         T::ref_from_bytes(self.bytes).map_err(|_| self.bad_size())
     }
 
-    fn extent(&self, raw: U32) -> Result<Extent, BadRecord> {
-        let extent = Extent(raw.get());
+    fn extent(&self, raw: U32) -> Result<PhysicalExtent, BadRecord> {
+        let extent = PhysicalExtent(raw.get());
         if self.layout.has_extent(extent) { Ok(extent) } else { Err(BadRecord::Extent(extent)) }
     }
 

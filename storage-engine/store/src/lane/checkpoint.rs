@@ -26,8 +26,8 @@ use super::types::{LaneError, ShardSlot};
 use super::{Inner, TICK, retry};
 use crate::format::layout::ENTRIES_PER_PAGE;
 use crate::format::{
-    BlockLocation, ChangeSubject, Entry, Extent, Record, Root, RootImage, Slab, SlabEntry, Slot, TablePage,
-    Tag, table,
+    BlockLocation, ChangeSubject, Entry, PhysicalExtent, Record, Root, RootImage, Slab, SlabEntry, Slot,
+    TablePage, Tag, table,
 };
 
 /// Delay after a checkpoint that did not advance the tail.
@@ -52,9 +52,9 @@ const SLABS_PER_YIELD: usize = 32;
 /// Memory that each checkpoint of a lane reuses.
 #[derive(Default)]
 pub(super) struct CheckpointScratch {
-    dirty: Scratch<Extent>,
-    pub(super) strays: Scratch<Extent>,
-    pub(super) pinned: Scratch<Extent>,
+    dirty: Scratch<PhysicalExtent>,
+    pub(super) strays: Scratch<PhysicalExtent>,
+    pub(super) pinned: Scratch<PhysicalExtent>,
     pub(super) page_ios: Scratch<PageIo>,
     slabs: Scratch<Slab>,
     table_pages: Scratch<TablePage>,
@@ -169,7 +169,7 @@ impl<W: World> Inner<W> {
             return;
         }
         let idle_ticks = self.config.close_after.as_millis().div_ceil(TICK.as_millis()) as u64;
-        let is_due = |extent: &Extent| {
+        let is_due = |extent: &PhysicalExtent| {
             let tables = self.tables.borrow();
             // The slab may have been released during a yield.
             if !tables.owns(*extent) {

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use ashlar_io::World;
 
 use crate::checksum::Checksum;
-use crate::format::Extent;
+use crate::format::PhysicalExtent;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::ids::Blocks;
 
@@ -107,13 +107,13 @@ struct Entries(Vec<Option<Box<[Entry; CHUNK_ENTRIES]>>>);
 
 impl Entries {
     #[inline]
-    fn get(&self, extent: Extent) -> Option<&Entry> {
+    fn get(&self, extent: PhysicalExtent) -> Option<&Entry> {
         let index = extent.0 as usize;
         Some(&self.0.get(index / CHUNK_ENTRIES)?.as_ref()?[index % CHUNK_ENTRIES])
     }
 
     #[inline]
-    fn entry(&mut self, extent: Extent) -> &mut Entry {
+    fn entry(&mut self, extent: PhysicalExtent) -> &mut Entry {
         #[cold]
         fn new_chunk() -> Box<[Entry; CHUNK_ENTRIES]> {
             Box::new(std::array::from_fn(|_| Entry::default()))
@@ -132,7 +132,7 @@ impl Entries {
 pub(super) struct ChecksumCache {
     entries: Entries,
     /// Eviction candidates in CLOCK order. A page that cannot be evicted leaves until a checkpoint has written it.
-    clock: VecDeque<Extent>,
+    clock: VecDeque<PhysicalExtent>,
     /// Limit in pages, for full pages and deltas together.
     limit: usize,
     full_pages: usize,
@@ -193,7 +193,7 @@ impl ChecksumCache {
     }
 
     /// Returns the checksum of one block, if cached.
-    pub(super) fn get(&mut self, extent: Extent, block: u32) -> Option<Checksum> {
+    pub(super) fn get(&mut self, extent: PhysicalExtent, block: u32) -> Option<Checksum> {
         self.get_all(extent, Blocks::new(block, 1)?)?.next()
     }
 
@@ -201,7 +201,7 @@ impl ChecksumCache {
     #[inline]
     pub(super) fn get_all(
         &mut self,
-        extent: Extent,
+        extent: PhysicalExtent,
         blocks: Blocks,
     ) -> Option<impl Iterator<Item = Checksum>> {
         let entry = self.entries.entry(extent);
@@ -223,7 +223,7 @@ impl ChecksumCache {
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached. For a fully written
     /// extent, the checksums are only prefetched, so that the CPU cache miss overlaps with the device read.
     #[inline]
-    pub(super) fn has_data<W: World>(&mut self, extent: Extent, blocks: Blocks) -> Option<bool> {
+    pub(super) fn has_data<W: World>(&mut self, extent: PhysicalExtent, blocks: Blocks) -> Option<bool> {
         if let Entry { contents: Contents::Full(page), holes: 0, referenced, .. } = self.entries.entry(extent)
         {
             *referenced = true;
@@ -235,7 +235,7 @@ impl ChecksumCache {
 
     /// Prefetches the memory that setting a block's checksum will touch. Random writes usually miss the CPU cache.
     #[inline]
-    pub(super) fn prefetch<W: World>(&self, extent: Extent, block: u32) {
+    pub(super) fn prefetch<W: World>(&self, extent: PhysicalExtent, block: u32) {
         if let Some(Entry { contents: Contents::Full(page), .. }) = self.entries.get(extent) {
             W::prefetch(&page.checksums[block as usize]);
             W::prefetch(&page.changed[block as usize / 64]);
@@ -243,7 +243,7 @@ impl ChecksumCache {
     }
 
     /// Returns the full page, if cached.
-    pub(super) fn page(&self, extent: Extent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
+    pub(super) fn page(&self, extent: PhysicalExtent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
         match &self.entries.get(extent)?.contents {
             Contents::Full(page) => Some(&page.checksums),
             Contents::Deltas(_) => None,
@@ -251,12 +251,12 @@ impl ChecksumCache {
     }
 
     /// Returns whether the full page is cached.
-    pub(super) fn has_full_page(&self, extent: Extent) -> bool {
+    pub(super) fn has_full_page(&self, extent: PhysicalExtent) -> bool {
         self.page(extent).is_some()
     }
 
     /// Sets the checksum of a block.
-    pub(super) fn set(&mut self, extent: Extent, block: u32, checksum: Checksum) {
+    pub(super) fn set(&mut self, extent: PhysicalExtent, block: u32, checksum: Checksum) {
         self.set_all(extent, block, &[checksum], |_, _| {});
     }
 
@@ -264,7 +264,7 @@ impl ChecksumCache {
     #[inline]
     pub(super) fn set_all(
         &mut self,
-        extent: Extent,
+        extent: PhysicalExtent,
         first: u32,
         checksums: &[Checksum],
         mut on_change: impl FnMut(u32, Option<Checksum>),
@@ -295,7 +295,7 @@ impl ChecksumCache {
 
     /// Inserts a full page, loaded from disk or newly initialized, and applies pending deltas to it. Does nothing if
     /// the page is already cached.
-    pub(super) fn install(&mut self, extent: Extent, checksums: &[Checksum; PAGE_CHECKSUMS]) {
+    pub(super) fn install(&mut self, extent: PhysicalExtent, checksums: &[Checksum; PAGE_CHECKSUMS]) {
         let entry = self.entries.entry(extent);
         let Contents::Deltas(deltas) = &entry.contents else { return };
         let mut page = Box::new(FullPage { changed: [0; _], checksums: *checksums });
@@ -316,7 +316,7 @@ impl ChecksumCache {
     }
 
     /// Inserts a dirty replacement for a lost page. Blocks without a pending delta are marked [`Checksum::LOST`].
-    pub(super) fn install_lost(&mut self, extent: Extent) {
+    pub(super) fn install_lost(&mut self, extent: PhysicalExtent) {
         self.install(extent, &[Checksum::LOST; PAGE_CHECKSUMS]);
         if let Some(checksums) = self.page(extent).copied() {
             self.set_all(extent, 0, &checksums, |_, _| {});
@@ -324,14 +324,14 @@ impl ChecksumCache {
     }
 
     /// Prevents eviction of a page, whether it is cached now or later.
-    pub(super) fn pin(&mut self, extent: Extent) {
+    pub(super) fn pin(&mut self, extent: PhysicalExtent) {
         let entry = self.entries.entry(extent);
         debug_assert!(!entry.pinned, "one checkpoint at a time pins a page");
         entry.pinned = true;
     }
 
     /// Allows eviction again. A page that was loaded only for a checkpoint does not displace pages that reads use.
-    pub(super) fn unpin(&mut self, extent: Extent) {
+    pub(super) fn unpin(&mut self, extent: PhysicalExtent) {
         let is_over_limit = self.is_over_limit();
         let entry = self.entries.entry(extent);
         debug_assert!(entry.pinned, "only a pinned page is unpinned");
@@ -349,7 +349,7 @@ impl ChecksumCache {
 
     /// Marks a full page as clean and returns it for writing. It must stay pinned until the table refers to the
     /// written copy.
-    pub(super) fn begin_write(&mut self, extent: Extent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
+    pub(super) fn begin_write(&mut self, extent: PhysicalExtent) -> Option<&[Checksum; PAGE_CHECKSUMS]> {
         let entry = self.entries.entry(extent);
         debug_assert!(entry.pinned, "only pinned pages are written");
         let Contents::Full(page) = &mut entry.contents else { return None };
@@ -365,15 +365,15 @@ impl ChecksumCache {
     }
 
     /// Returns the extents with dirty pages, in disk order.
-    pub(super) fn dirty(&self) -> impl Iterator<Item = Extent> {
+    pub(super) fn dirty(&self) -> impl Iterator<Item = PhysicalExtent> {
         (0..).step_by(CHUNK_ENTRIES).zip(&self.entries.0).flat_map(|(first, chunk)| {
             let entries = (first..).zip(chunk.iter().flat_map(|chunk| chunk.iter()));
-            entries.filter(|(_, entry)| entry.changed > 0).map(|(extent, _)| Extent(extent))
+            entries.filter(|(_, entry)| entry.changed > 0).map(|(extent, _)| PhysicalExtent(extent))
         })
     }
 
     /// Removes the page of a freed or reallocated extent.
-    pub(super) fn remove(&mut self, extent: Extent) {
+    pub(super) fn remove(&mut self, extent: PhysicalExtent) {
         let entry = self.entries.entry(extent);
         self.dirty_pages -= usize::from(entry.changed > 0);
         self.changed_blocks -= usize::from(std::mem::take(&mut entry.changed));
@@ -408,7 +408,7 @@ impl ChecksumCache {
         true
     }
 
-    fn keep_only_deltas(&mut self, extent: Extent) {
+    fn keep_only_deltas(&mut self, extent: PhysicalExtent) {
         let entry = self.entries.entry(extent);
         // The table may still refer to the previous page, which lacks the changes that are being written.
         assert!(!entry.pinned, "a pinned page is not evicted");
@@ -443,60 +443,61 @@ mod tests {
     const UNWRITTEN: [Checksum; PAGE_CHECKSUMS] = [Checksum::UNWRITTEN; PAGE_CHECKSUMS];
 
     fn install_many(cache: &mut ChecksumCache) {
-        (100..200).for_each(|extent| cache.install(Extent(extent), &UNWRITTEN));
+        (100..200).for_each(|extent| cache.install(PhysicalExtent(extent), &UNWRITTEN));
     }
 
     #[test]
     fn changes_survive_eviction_and_reload() {
         let mut cache = ChecksumCache::new(16);
-        cache.set(Extent(1), 7, Checksum(97));
-        cache.install(Extent(1), &[Checksum(5); _]);
-        cache.set(Extent(1), 999, Checksum(99));
+        cache.set(PhysicalExtent(1), 7, Checksum(97));
+        cache.install(PhysicalExtent(1), &[Checksum(5); _]);
+        cache.set(PhysicalExtent(1), 999, Checksum(99));
         install_many(&mut cache);
-        let get =
-            |cache: &mut ChecksumCache| [7, 8, 999].map(|block| cache.get(Extent(1), block).map(|sum| sum.0));
+        let get = |cache: &mut ChecksumCache| {
+            [7, 8, 999].map(|block| cache.get(PhysicalExtent(1), block).map(|sum| sum.0))
+        };
         assert_eq!(get(&mut cache), [Some(97), None, Some(99)]);
-        assert!(cache.get_all(Extent(1), Blocks::new(7, 2).expect("valid range")).is_none());
-        assert_eq!((cache.len(), Vec::from_iter(cache.dirty())), (16, vec![Extent(1)]));
-        cache.install(Extent(1), &[Checksum(5); _]);
+        assert!(cache.get_all(PhysicalExtent(1), Blocks::new(7, 2).expect("valid range")).is_none());
+        assert_eq!((cache.len(), Vec::from_iter(cache.dirty())), (16, vec![PhysicalExtent(1)]));
+        cache.install(PhysicalExtent(1), &[Checksum(5); _]);
         assert_eq!(get(&mut cache), [Some(97), Some(5), Some(99)]);
-        cache.remove(Extent(1));
+        cache.remove(PhysicalExtent(1));
         assert_eq!((cache.deltas, cache.changed_blocks, cache.dirty_pages), (0, 0, 0));
     }
 
     #[test]
     fn page_stays_cached_during_its_write_and_dirty_after_a_concurrent_change() {
         let mut cache = ChecksumCache::new(16);
-        cache.install(Extent(1), &UNWRITTEN);
-        cache.set(Extent(1), 0, Checksum(10));
-        cache.pin(Extent(1));
-        cache.begin_write(Extent(1)).expect("full page is cached");
+        cache.install(PhysicalExtent(1), &UNWRITTEN);
+        cache.set(PhysicalExtent(1), 0, Checksum(10));
+        cache.pin(PhysicalExtent(1));
+        cache.begin_write(PhysicalExtent(1)).expect("full page is cached");
         assert_eq!(Vec::from_iter(cache.dirty()), []);
         install_many(&mut cache);
-        assert_eq!(cache.get(Extent(1), 0), Some(Checksum(10)));
-        cache.set(Extent(1), 0, Checksum(11));
-        cache.unpin(Extent(1));
-        assert_eq!(Vec::from_iter(cache.dirty()), [Extent(1)]);
+        assert_eq!(cache.get(PhysicalExtent(1), 0), Some(Checksum(10)));
+        cache.set(PhysicalExtent(1), 0, Checksum(11));
+        cache.unpin(PhysicalExtent(1));
+        assert_eq!(Vec::from_iter(cache.dirty()), [PhysicalExtent(1)]);
         install_many(&mut cache);
-        assert!(!cache.has_full_page(Extent(1)));
+        assert!(!cache.has_full_page(PhysicalExtent(1)));
     }
 
     #[test]
     fn newly_installed_and_lost_pages_are_not_evicted() {
         let mut cache = ChecksumCache::new(1);
-        cache.install_lost(Extent(0));
+        cache.install_lost(PhysicalExtent(0));
         install_many(&mut cache);
-        assert!(cache.has_full_page(Extent(0)) && cache.has_full_page(Extent(199)));
+        assert!(cache.has_full_page(PhysicalExtent(0)) && cache.has_full_page(PhysicalExtent(199)));
         assert!(cache.is_checkpoint_due());
     }
 
     #[test]
     fn checkpoint_does_not_displace_cached_pages() {
         let mut cache = ChecksumCache::new(1);
-        cache.install(Extent(0), &UNWRITTEN);
-        cache.pin(Extent(1));
-        cache.install(Extent(1), &UNWRITTEN);
-        cache.unpin(Extent(1));
-        assert!(cache.has_full_page(Extent(0)) && cache.len() == 1);
+        cache.install(PhysicalExtent(0), &UNWRITTEN);
+        cache.pin(PhysicalExtent(1));
+        cache.install(PhysicalExtent(1), &UNWRITTEN);
+        cache.unpin(PhysicalExtent(1));
+        assert!(cache.has_full_page(PhysicalExtent(0)) && cache.len() == 1);
     }
 }

@@ -9,7 +9,7 @@ use super::types::LaneError;
 use super::{Inner, retry};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::{self, PAGE_CHECKSUMS};
-use crate::format::{BlockLocation, Extent, PageRef, Slot};
+use crate::format::{BlockLocation, PageRef, PhysicalExtent, Slot};
 use crate::ids::ExtentId;
 
 /// Pages that a checkpoint loads and writes per batch. Bounds memory use beyond the cache limit.
@@ -21,7 +21,7 @@ const BUSY_SLAB_PERCENT: usize = 88;
 /// A pending read or write of one checksum page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PageIo {
-    extent: Extent,
+    extent: PhysicalExtent,
     address: u64,
     /// The expected page for a read, or the new generation for a write.
     page: PageRef,
@@ -30,7 +30,7 @@ pub(super) struct PageIo {
 
 impl<W: World> Inner<W> {
     /// Loads an extent's checksum page into the cache. The caller must have an I/O counted as in flight on the extent.
-    pub(super) async fn load_page(&self, extent: Extent) -> Result<(), LaneError> {
+    pub(super) async fn load_page(&self, extent: PhysicalExtent) -> Result<(), LaneError> {
         debug_assert!(
             self.tables.borrow().info(extent).in_flight > 0,
             "the extent cannot be reused meanwhile"
@@ -45,7 +45,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the read for an extent's on-disk page, if it has one.
-    fn page_to_load(&self, extent: Extent) -> Option<PageIo> {
+    fn page_to_load(&self, extent: PhysicalExtent) -> Option<PageIo> {
         let tables = self.tables.borrow();
         let info = tables.info(extent);
         let page = info.page()?;
@@ -115,7 +115,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Writes the pages of `extents`, which are in disk order.
-    pub(super) async fn write_checksum_pages(&self, extents: &[Extent]) -> Result<(), LaneError> {
+    pub(super) async fn write_checksum_pages(&self, extents: &[PhysicalExtent]) -> Result<(), LaneError> {
         debug_assert!(extents.is_sorted_by(|a, b| a < b), "each page is written once, in disk order");
         for batch in extents.chunks(BATCH_PAGES) {
             let mut pinned = self.scratch.pinned.collect([]);
@@ -146,7 +146,7 @@ impl<W: World> Inner<W> {
     ///
     /// Only pages in the same slot are adjacent. A page that is clean at one checkpoint would stay out of step from
     /// then on, and eventually only two pages would share an I/O on average. Writing it once more realigns it.
-    pub(super) fn stray_pages(&self, written: &[Extent]) -> ScratchList<'_, Extent> {
+    pub(super) fn stray_pages(&self, written: &[PhysicalExtent]) -> ScratchList<'_, PhysicalExtent> {
         let layout = &self.site.layout;
         let tables = self.tables.borrow();
         let mut strays = self.scratch.strays.collect([]);
@@ -169,7 +169,7 @@ impl<W: World> Inner<W> {
         strays
     }
 
-    async fn write_batch(&self, extents: &[Extent]) -> Result<(), LaneError> {
+    async fn write_batch(&self, extents: &[PhysicalExtent]) -> Result<(), LaneError> {
         let absent = extents.iter().filter(|extent| !self.cache.borrow().has_full_page(**extent));
         let mut ios = self.scratch.page_ios.collect(absent.filter_map(|extent| self.page_to_load(*extent)));
         try_for_each_concurrent(adjacent_runs::<W>(&mut ios), async |run| self.load_run(run).await).await?;

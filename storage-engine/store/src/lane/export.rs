@@ -16,7 +16,7 @@ use super::tables::{ExtentInfo, Uncommitted};
 use super::types::{DataOf, ExtentReport, LaneError, ShardMarks, ShardSlot, TailKind, Verdict};
 use super::{Inner, Lane, ShardCondition};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{Extent, Tag, TagKind};
+use crate::format::{PhysicalExtent, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, LogicalBlock, ShardId};
 
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
@@ -172,7 +172,7 @@ impl<W: World> Inner<W> {
 
     /// Records a change if the extent's shard is being exported.
     #[cold]
-    pub(super) fn track_export(&self, extent: Extent, change: ExportChange) {
+    pub(super) fn track_export(&self, extent: PhysicalExtent, change: ExportChange) {
         let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
         let mut exports = self.exports.borrow_mut();
         let Some(export) = exports.get_mut(&shard) else { return };

@@ -8,21 +8,21 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
-use crate::format::Extent;
+use crate::format::PhysicalExtent;
 use crate::ids::Blocks;
 
 /// First writes that the durable landed watermark does not cover yet.
 #[derive(Default)]
 pub(super) struct FirstWrites {
     /// Number of the record of the first write, by extent and block.
-    first: FxHashMap<(Extent, u32), u64>,
+    first: FxHashMap<(PhysicalExtent, u32), u64>,
     /// The same entries in order of completion, which is close enough to record order for pruning.
-    order: VecDeque<(u64, Extent, u32)>,
+    order: VecDeque<(u64, PhysicalExtent, u32)>,
 }
 
 impl FirstWrites {
     /// Tracks `record` as the first write to a zero block, replacing any entry from before the block was zeroed.
-    pub(super) fn add(&mut self, extent: Extent, block: u32, record: u64) {
+    pub(super) fn add(&mut self, extent: PhysicalExtent, block: u32, record: u64) {
         self.first.insert((extent, block), record);
         self.order.push_back((record, extent, block));
         debug_assert!(self.first.len() <= self.order.len(), "every tracked block is eventually pruned");
@@ -39,7 +39,7 @@ impl FirstWrites {
     }
 
     /// Returns whether any of `blocks` is tracked.
-    pub(super) fn overlaps(&self, extent: Extent, blocks: Blocks) -> bool {
+    pub(super) fn overlaps(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
         (blocks.first()..blocks.end()).any(|block| self.first.contains_key(&(extent, block)))
     }
 
@@ -65,13 +65,13 @@ mod tests {
     #[test]
     fn first_write_counts_until_it_has_landed() {
         let mut writes = FirstWrites::default();
-        let extent = Extent(3);
+        let extent = PhysicalExtent(3);
         let blocks = |first| Blocks::new(first, 2).expect("within the extent");
         writes.add(extent, 5, 10);
         writes.add(extent, 6, 12);
         assert!(writes.overlaps(extent, blocks(4)));
         assert!(!writes.overlaps(extent, blocks(7)));
-        assert!(!writes.overlaps(Extent(4), blocks(5)));
+        assert!(!writes.overlaps(PhysicalExtent(4), blocks(5)));
         writes.prune(11);
         assert!(!writes.overlaps(extent, blocks(4)));
         assert!(writes.overlaps(extent, blocks(5)));
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn block_that_was_zeroed_and_written_again_waits_for_the_second_write() {
         let mut writes = FirstWrites::default();
-        let extent = Extent(3);
+        let extent = PhysicalExtent(3);
         let block = Blocks::new(5, 1).expect("within the extent");
         writes.add(extent, 5, 10);
         writes.add(extent, 5, 20);

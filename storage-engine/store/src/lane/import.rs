@@ -18,7 +18,7 @@ use super::shard_guard::ShardGuard;
 use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{Change, DataOf, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
 use super::{Lane, POLL_INTERVAL, ShardCondition};
-use crate::format::{ChangeSubject, Extent, Record};
+use crate::format::{ChangeSubject, PhysicalExtent, Record};
 use crate::ids::{Blocks, ExtentId, ShardId, Version};
 use crate::qos::Cost;
 
@@ -92,7 +92,7 @@ impl<W: World> Lane<W> {
         Ok(join_all(changes).await.into_iter().collect::<Result<(), _>>()?)
     }
 
-    pub(super) async fn ensure_allocated(&self, change: Change) -> Result<Extent, LaneError> {
+    pub(super) async fn ensure_allocated(&self, change: Change) -> Result<PhysicalExtent, LaneError> {
         let inner = &self.0;
         if change.extent.is_pack() {
             inner.check_layers_allowed()?;
@@ -191,7 +191,7 @@ impl<W: World> Lane<W> {
             // If the extent has been freed since, any other has the same effect: the record counts as superseded.
             let extent = inner.tables.borrow().find(change(id, slot, record.subject.index).extent);
             record.subject =
-                ChangeSubject { extent: extent.unwrap_or(Extent(0)), shard: slot, ..record.subject };
+                ChangeSubject { extent: extent.unwrap_or(PhysicalExtent(0)), shard: slot, ..record.subject };
             let ticket = inner.journal.append(&carried(&record));
             ticket.done();
             if let Some(shard) = inner.tables.borrow_mut().shards.get_mut(&slot) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 
-use crate::format::{Extent, PackMap, Tag};
+use crate::format::{PackMap, PhysicalExtent, Tag};
 
 /// The state of one pack's map.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl MapState {
 /// The maps of a lane's packs. A pack stays until its free record is durable.
 #[derive(Debug, Default)]
 pub(super) struct PackMaps {
-    pub(super) states: FxHashMap<Extent, MapState>,
+    pub(super) states: FxHashMap<PhysicalExtent, MapState>,
     bytes: usize,
 }
 
@@ -42,17 +42,17 @@ impl PackMaps {
     }
 
     /// Adds a pack whose map is not in memory.
-    pub(super) fn insert(&mut self, pack: Extent) {
+    pub(super) fn insert(&mut self, pack: PhysicalExtent) {
         self.remove(pack);
         self.states.insert(pack, MapState::default());
     }
 
-    pub(super) fn remove(&mut self, pack: Extent) {
+    pub(super) fn remove(&mut self, pack: PhysicalExtent) {
         self.bytes -= self.states.remove(&pack).map_or(0, |state| state.bytes());
     }
 
     /// Returns a map if it is in memory.
-    pub(super) fn get(&self, pack: Extent) -> Option<&PackMap> {
+    pub(super) fn get(&self, pack: PhysicalExtent) -> Option<&PackMap> {
         self.states.get(&pack)?.tags.as_ref()
     }
 
@@ -62,7 +62,11 @@ impl PackMaps {
     }
 
     #[inline]
-    pub(super) fn update<T>(&mut self, pack: Extent, change: impl FnOnce(&mut MapState) -> T) -> Option<T> {
+    pub(super) fn update<T>(
+        &mut self,
+        pack: PhysicalExtent,
+        change: impl FnOnce(&mut MapState) -> T,
+    ) -> Option<T> {
         let state = self.states.get_mut(&pack)?;
         self.bytes -= state.bytes();
         let result = change(state);
@@ -71,7 +75,7 @@ impl PackMaps {
     }
 
     /// Drops a map from memory if the device has it. Returns the bytes that it still takes.
-    pub(super) fn evict(&mut self, pack: Extent) -> usize {
+    pub(super) fn evict(&mut self, pack: PhysicalExtent) -> usize {
         let evict = |state: &mut MapState| {
             if !state.is_dirty && !state.is_writing {
                 state.tags = None;

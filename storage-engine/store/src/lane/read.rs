@@ -10,7 +10,7 @@ use super::tables::{ExtentInfo, ExtentState, Tables};
 use super::types::{BufferSource, LaneError, ReadData};
 use super::{Inner, Lane};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::Extent;
+use crate::format::PhysicalExtent;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::ids::{Blocks, ExtentId, LogicalBlock};
 
@@ -113,13 +113,13 @@ pub(super) enum RawRead<B> {
     /// The extent is not allocated.
     Unallocated,
     /// None of the blocks holds data.
-    Zeroes(Extent),
+    Zeroes(PhysicalExtent),
     /// Device contents. The checksums of all blocks are cached.
-    Data(Extent, B),
+    Data(PhysicalExtent, B),
 }
 
 /// Counts an I/O as in flight until dropped, which prevents reuse of the extent (PROTOCOL S7). Cancel-safe.
-pub(super) struct IoGuard<'a>(&'a RefCell<Tables>, Extent);
+pub(super) struct IoGuard<'a>(&'a RefCell<Tables>, PhysicalExtent);
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
@@ -128,14 +128,14 @@ impl Drop for IoGuard<'_> {
 }
 
 impl<W: World> Inner<W> {
-    pub(super) fn io_guard(&self, extent: Extent) -> IoGuard<'_> {
+    pub(super) fn io_guard(&self, extent: PhysicalExtent) -> IoGuard<'_> {
         self.tables.borrow_mut().begin_io(extent);
         IoGuard(&self.tables, extent)
     }
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.
     #[inline]
-    pub(super) fn has_data(&self, extent: Extent, blocks: Blocks) -> Option<bool> {
+    pub(super) fn has_data(&self, extent: PhysicalExtent, blocks: Blocks) -> Option<bool> {
         self.cache.borrow_mut().has_data::<W>(extent, blocks)
     }
 
@@ -191,7 +191,7 @@ impl<W: World> Inner<W> {
     /// one would otherwise fail every read across it, and no repair could change that.
     async fn read_around_holes(
         &self,
-        extent: Extent,
+        extent: PhysicalExtent,
         blocks: Blocks,
         buffer: &mut [u8],
         error: DiskError,
@@ -218,7 +218,7 @@ impl<W: World> Inner<W> {
     /// Reads the checksum page and the data in parallel (PROTOCOL S11).
     async fn read_cold(
         &self,
-        extent: Extent,
+        extent: PhysicalExtent,
         address: u64,
         buffer: W::Buffer,
     ) -> Result<(Result<(), DiskError>, W::Buffer), LaneError> {

@@ -18,7 +18,7 @@ use super::journal::Ticket;
 use super::tables::ExtentState;
 use super::types::{Change, DataOf, LaneError};
 use super::{Inner, retry};
-use crate::format::{Extent, Record};
+use crate::format::{PhysicalExtent, Record};
 use crate::ids::{Blocks, EXTENT_BLOCKS};
 
 /// Staging extents per lane: one being filled, one draining and one spare.
@@ -38,7 +38,7 @@ pub(super) struct Staging {
 }
 
 struct StagingExtent {
-    extent: Extent,
+    extent: PhysicalExtent,
     /// Blocks used.
     used: u32,
     /// Record number of the newest write staged here.
@@ -48,7 +48,7 @@ struct StagingExtent {
 impl Staging {
     /// Allocates `count` staging blocks, or returns `None` if there is no space. An extent is reusable when all its
     /// records are below `landed`.
-    fn allocate(&self, count: u32, landed: u64) -> Option<(Extent, u32)> {
+    fn allocate(&self, count: u32, landed: u64) -> Option<(PhysicalExtent, u32)> {
         let mut extents = self.extents.borrow_mut();
         if extents.front()?.used + count > EXTENT_BLOCKS {
             if extents.get(1)?.newest >= landed {
@@ -100,7 +100,7 @@ impl<W: World> Inner<W> {
                 None => break,
             }
         }
-        let extents: Vec<Extent> =
+        let extents: Vec<PhysicalExtent> =
             self.staging.extents.borrow().iter().map(|staging| staging.extent).collect();
         for extent in extents {
             let first = self.site.layout.extent_block(extent, 0);
@@ -143,7 +143,7 @@ impl<W: World> Inner<W> {
     pub(super) async fn begin_staging(
         &self,
         change: Change,
-        extent: Extent,
+        extent: PhysicalExtent,
         blocks: Blocks,
     ) -> Result<StagedWrite, LaneError> {
         let address = self.allocate_staging(change, blocks.count()).await?;
@@ -180,7 +180,7 @@ mod tests {
 
     fn staging(extents: u32) -> Staging {
         let staging = Staging::default();
-        let staging_extent = |extent| StagingExtent { extent: Extent(extent), used: 0, newest: 0 };
+        let staging_extent = |extent| StagingExtent { extent: PhysicalExtent(extent), used: 0, newest: 0 };
         staging.extents.borrow_mut().extend((0..extents).map(staging_extent));
         staging
     }
@@ -188,13 +188,13 @@ mod tests {
     #[test]
     fn extent_is_reused_once_its_writes_have_landed() {
         let staging = staging(2);
-        assert_eq!(staging.allocate(1000, 1), Some((Extent(0), 0)));
+        assert_eq!(staging.allocate(1000, 1), Some((PhysicalExtent(0), 0)));
         staging.set_newest_record(7);
-        assert_eq!(staging.allocate(24, 1), Some((Extent(0), 1000)));
+        assert_eq!(staging.allocate(24, 1), Some((PhysicalExtent(0), 1000)));
         staging.set_newest_record(8);
-        assert_eq!(staging.allocate(1, 1), Some((Extent(1), 0)));
+        assert_eq!(staging.allocate(1, 1), Some((PhysicalExtent(1), 0)));
         staging.set_newest_record(9);
         assert_eq!(staging.allocate(1024, 8), None);
-        assert_eq!(staging.allocate(1024, 9), Some((Extent(0), 0)));
+        assert_eq!(staging.allocate(1024, 9), Some((PhysicalExtent(0), 0)));
     }
 }

@@ -12,7 +12,7 @@ use super::pack_maps::PackMaps;
 use super::types::{Occupancy, ShardSlot, ShardStage, Space, TailKind, TailRecord, Verdict};
 use crate::checksum::Checksum;
 use crate::format::{
-    Allocation, ChangeSubject, Entry, Extent, Layout, MapRef, PageRef, ShardEntry, Slab, TagKind,
+    Allocation, ChangeSubject, Entry, Layout, MapRef, PageRef, PhysicalExtent, ShardEntry, Slab, TagKind,
 };
 use crate::ids::{Blocks, ExtentId, Layer, ShardId, Version};
 
@@ -352,9 +352,9 @@ impl ShardState {
 
 /// Maps logical to physical extents and lists the extents of each shard.
 #[derive(Debug, Default)]
-struct ExtentIndex {
-    by_id: FxHashMap<ExtentId, Extent>,
-    by_shard: FxHashMap<ShardSlot, FxHashSet<Extent>>,
+struct ExtentMap {
+    by_id: FxHashMap<ExtentId, PhysicalExtent>,
+    by_shard: FxHashMap<ShardSlot, FxHashSet<PhysicalExtent>>,
     /// Number of times that an extent or a shard was added or removed.
     changes: u64,
     /// Number of extents in each slab that has any.
@@ -362,8 +362,8 @@ struct ExtentIndex {
     extents_per_slab: u32,
 }
 
-impl ExtentIndex {
-    fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
+impl ExtentMap {
+    fn insert(&mut self, id: ExtentId, shard: ShardSlot, extent: PhysicalExtent) {
         self.changes += 1;
         self.by_id.insert(id, extent);
         if self.by_shard.entry(shard).or_default().insert(extent) {
@@ -372,7 +372,7 @@ impl ExtentIndex {
     }
 
     /// Removes the mapping for `id` if it still points to `extent`.
-    fn remove(&mut self, id: ExtentId, shard: ShardSlot, extent: Extent) {
+    fn remove(&mut self, id: ExtentId, shard: ShardSlot, extent: PhysicalExtent) {
         self.changes += 1;
         if self.by_id.get(&id) == Some(&extent) {
             self.by_id.remove(&id);
@@ -391,8 +391,8 @@ impl ExtentIndex {
 pub(super) struct Tables {
     pub(super) layout: Layout,
     pub(super) slabs: Slabs,
-    index: ExtentIndex,
-    free: BTreeSet<Extent>,
+    index: ExtentMap,
+    free: BTreeSet<PhysicalExtent>,
     pub(super) shards: FxHashMap<ShardSlot, ShardState>,
     by_shard: FxHashMap<ShardId, ShardSlot>,
     /// Shards whose commit watermark has yet to be journaled.
@@ -411,7 +411,7 @@ impl Tables {
         Self {
             layout,
             slabs: Slabs::default(),
-            index: ExtentIndex { extents_per_slab: layout.extents_per_slab(), ..ExtentIndex::default() },
+            index: ExtentMap { extents_per_slab: layout.extents_per_slab(), ..ExtentMap::default() },
             free: BTreeSet::new(),
             shards: FxHashMap::default(),
             by_shard: FxHashMap::default(),
@@ -514,13 +514,13 @@ impl Tables {
 
     /// Returns whether the lane owns the slab that contains `extent`.
     #[inline]
-    pub(super) fn owns(&self, extent: Extent) -> bool {
+    pub(super) fn owns(&self, extent: PhysicalExtent) -> bool {
         self.layout.has_extent(extent) && self.slabs.get(self.layout.slab_of(extent).0).is_some()
     }
 
     /// Returns the physical extent that stores `id`.
     #[inline]
-    pub(super) fn find(&self, id: ExtentId) -> Option<Extent> {
+    pub(super) fn find(&self, id: ExtentId) -> Option<PhysicalExtent> {
         self.index.by_id.get(&id).copied()
     }
 
@@ -529,7 +529,7 @@ impl Tables {
     /// # Panics
     /// If the lane does not own the extent's slab.
     #[inline]
-    pub(super) fn info(&self, extent: Extent) -> &ExtentInfo {
+    pub(super) fn info(&self, extent: PhysicalExtent) -> &ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get(slab).expect("extent belongs to a slab of this lane");
         &state.extents[index as usize]
@@ -540,7 +540,7 @@ impl Tables {
     /// # Panics
     /// See [`Tables::info`].
     #[inline]
-    pub(super) fn modify(&mut self, extent: Extent) -> &mut ExtentInfo {
+    pub(super) fn modify(&mut self, extent: PhysicalExtent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
         state.dirty[(index / crate::format::layout::ENTRIES_PER_PAGE) as usize] = true;
@@ -552,18 +552,18 @@ impl Tables {
     /// # Panics
     /// See [`Tables::info`].
     #[inline]
-    pub(super) fn info_mut(&mut self, extent: Extent) -> &mut ExtentInfo {
+    pub(super) fn info_mut(&mut self, extent: PhysicalExtent) -> &mut ExtentInfo {
         let (slab, index) = self.layout.slab_of(extent);
         let state = self.slabs.get_mut(slab).expect("extent belongs to a slab of this lane");
         &mut state.extents[index as usize]
     }
 
     /// Returns the extent that will be allocated next.
-    pub(super) fn next_free(&self) -> Option<Extent> {
+    pub(super) fn next_free(&self) -> Option<PhysicalExtent> {
         self.free.first().copied()
     }
 
-    fn take_free(&mut self) -> Option<Extent> {
+    fn take_free(&mut self) -> Option<PhysicalExtent> {
         let extent = self.free.pop_first()?;
         let info = self.info(extent);
         assert_eq!(
@@ -576,7 +576,7 @@ impl Tables {
     }
 
     /// Allocates a free extent for `id`. Checkpoints include it after [`Tables::finish_allocation`].
-    pub(super) fn allocate(&mut self, id: ExtentId, shard: ShardSlot) -> Option<Extent> {
+    pub(super) fn allocate(&mut self, id: ExtentId, shard: ShardSlot) -> Option<PhysicalExtent> {
         debug_assert!(self.find(id).is_none(), "a logical extent is stored once");
         let extent = self.take_free()?;
         self.assign(extent, id, shard, ExtentState::Allocating);
@@ -584,7 +584,7 @@ impl Tables {
     }
 
     /// Reserves a free extent for staging until the lane closes (PROTOCOL S9).
-    pub(super) fn reserve_for_staging(&mut self) -> Option<Extent> {
+    pub(super) fn reserve_for_staging(&mut self) -> Option<PhysicalExtent> {
         let extent = self.take_free()?;
         self.info_mut(extent).state = ExtentState::Staging;
         self.staging_extents += 1;
@@ -592,7 +592,13 @@ impl Tables {
     }
 
     /// Assigns `extent` to `id`, with all blocks unwritten.
-    pub(super) fn assign(&mut self, extent: Extent, id: ExtentId, shard: ShardSlot, state: ExtentState) {
+    pub(super) fn assign(
+        &mut self,
+        extent: PhysicalExtent,
+        id: ExtentId,
+        shard: ShardSlot,
+        state: ExtentState,
+    ) {
         self.free.remove(&extent);
         self.set_open(extent, OpenState::Closed);
         let &ExtentInfo { state: before, id: old, shard: old_shard, .. } = self.info(extent);
@@ -617,7 +623,7 @@ impl Tables {
     }
 
     /// Completes an allocation once its record is durable.
-    pub(super) fn finish_allocation(&mut self, extent: Extent) {
+    pub(super) fn finish_allocation(&mut self, extent: PhysicalExtent) {
         let info = self.modify(extent);
         debug_assert!(info.in_flight > 0, "an allocation counts as I/O until it is finished");
         if info.state == ExtentState::Allocating {
@@ -626,7 +632,7 @@ impl Tables {
     }
 
     /// Starts freeing an extent by removing it from the index.
-    pub(super) fn begin_free(&mut self, extent: Extent) {
+    pub(super) fn begin_free(&mut self, extent: PhysicalExtent) {
         let &ExtentInfo { id, shard, state, .. } = self.info(extent);
         assert!(matches!(state, ExtentState::Allocating | ExtentState::Allocated), "an extent is freed once");
         self.index.remove(id, shard, extent);
@@ -635,7 +641,7 @@ impl Tables {
 
     /// Completes a free once its record is durable (PROTOCOL S7). The extent is reusable when its in-flight I/O
     /// finishes.
-    pub(super) fn finish_free(&mut self, extent: Extent) {
+    pub(super) fn finish_free(&mut self, extent: PhysicalExtent) {
         let &ExtentInfo { id, shard, state, .. } = self.info(extent);
         // Replay frees an allocated extent in one step.
         assert!(matches!(state, ExtentState::Freeing | ExtentState::Allocated), "an extent is freed once");
@@ -653,7 +659,7 @@ impl Tables {
     }
 
     /// Sets the open state of an extent.
-    pub(super) fn set_open(&mut self, extent: Extent, open: OpenState) {
+    pub(super) fn set_open(&mut self, extent: PhysicalExtent, open: OpenState) {
         let before = std::mem::replace(&mut self.modify(extent).open, open);
         debug_assert!(
             open != OpenState::Opening || before == OpenState::Closed,
@@ -668,7 +674,7 @@ impl Tables {
     }
 
     /// Allows parallel overwrites once the open record is durable.
-    pub(super) fn finish_opening(&mut self, extent: Extent) {
+    pub(super) fn finish_opening(&mut self, extent: PhysicalExtent) {
         let info = self.info_mut(extent);
         if info.open == OpenState::Opening {
             info.open = OpenState::Open;
@@ -677,7 +683,7 @@ impl Tables {
 
     /// Counts an I/O as in flight on the extent.
     #[inline]
-    pub(super) fn begin_io(&mut self, extent: Extent) {
+    pub(super) fn begin_io(&mut self, extent: PhysicalExtent) {
         let info = self.info_mut(extent);
         debug_assert!(
             !matches!(info.state, ExtentState::Free | ExtentState::Staging),
@@ -688,7 +694,7 @@ impl Tables {
 
     /// Records a write at `version` and the current tick. Returns whether the extent is suspect.
     #[inline]
-    pub(super) fn record_write(&mut self, extent: Extent, version: Version, tick: u64) -> bool {
+    pub(super) fn record_write(&mut self, extent: PhysicalExtent, version: Version, tick: u64) -> bool {
         let info = self.modify(extent);
         debug_assert!(
             !matches!(info.state, ExtentState::Free | ExtentState::Staging),
@@ -701,7 +707,7 @@ impl Tables {
 
     /// Counts an I/O on the extent as finished.
     #[inline]
-    pub(super) fn end_io(&mut self, extent: Extent) {
+    pub(super) fn end_io(&mut self, extent: PhysicalExtent) {
         let info = self.info_mut(extent);
         info.in_flight = info.in_flight.checked_sub(1).expect("each I/O ends once");
         if info.in_flight == 0 && info.state == ExtentState::Draining {
@@ -804,7 +810,7 @@ impl Tables {
     }
 
     /// Iterates over all extents of the lane's slabs in disk order.
-    pub(super) fn extents(&self) -> impl Iterator<Item = (Extent, &ExtentInfo)> {
+    pub(super) fn extents(&self) -> impl Iterator<Item = (PhysicalExtent, &ExtentInfo)> {
         self.slabs.iter().flat_map(|(slab, state)| self.layout.extents_of(slab).zip(&state.extents))
     }
 }

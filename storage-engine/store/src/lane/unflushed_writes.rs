@@ -10,7 +10,7 @@
 use rustc_hash::FxHashMap;
 
 use super::flush::FlushSequence;
-use crate::format::Extent;
+use crate::format::PhysicalExtent;
 use crate::ids::Blocks;
 
 /// Number of consecutive blocks that share an entry, so that a 128 KiB write needs one or two.
@@ -33,7 +33,7 @@ struct Group {
 /// The parallel writes that no flush covers yet. Flushed entries are ignored until they are removed in a batch.
 #[derive(Default)]
 pub(super) struct UnflushedWrites {
-    groups: FxHashMap<(Extent, u32), Group>,
+    groups: FxHashMap<(PhysicalExtent, u32), Group>,
     pruned_at: FlushSequence,
 }
 
@@ -50,7 +50,7 @@ fn groups(blocks: Blocks) -> impl Iterator<Item = (u32, u32)> {
 impl UnflushedWrites {
     /// Tracks a write whose record has been written.
     #[inline]
-    pub(super) fn add(&mut self, extent: Extent, blocks: Blocks, now: FlushSequence) {
+    pub(super) fn add(&mut self, extent: PhysicalExtent, blocks: Blocks, now: FlushSequence) {
         for (index, bits) in groups(blocks) {
             let group = self.groups.entry((extent, index)).or_default();
             debug_assert!(group.durable_at <= now.after_next_flush(), "one flush covers all earlier writes");
@@ -61,7 +61,7 @@ impl UnflushedWrites {
 
     /// Returns whether a write to `blocks` must wait for a flush.
     #[inline]
-    pub(super) fn needs_flush(&mut self, extent: Extent, blocks: Blocks, now: FlushSequence) -> bool {
+    pub(super) fn needs_flush(&mut self, extent: PhysicalExtent, blocks: Blocks, now: FlushSequence) -> bool {
         debug_assert!(now >= self.pruned_at, "the flush counter never decreases");
         if self.groups.len() >= PRUNE_ENTRIES_MIN && now > self.pruned_at {
             self.groups.retain(|_, group| group.durable_at > now);
@@ -90,29 +90,29 @@ mod tests {
     #[test]
     fn only_overlapping_writes_need_a_flush() {
         let mut writes = UnflushedWrites::default();
-        writes.add(Extent(3), blocks(30, 35), IDLE);
-        let mut needs_flush = |block| writes.needs_flush(Extent(3), blocks(block, 1), IDLE);
+        writes.add(PhysicalExtent(3), blocks(30, 35), IDLE);
+        let mut needs_flush = |block| writes.needs_flush(PhysicalExtent(3), blocks(block, 1), IDLE);
         assert!((0..1024).all(|block| needs_flush(block) == (30..65).contains(&block)));
-        assert!(!writes.needs_flush(Extent(4), Blocks::ALL, IDLE));
+        assert!(!writes.needs_flush(PhysicalExtent(4), Blocks::ALL, IDLE));
     }
 
     #[test]
     fn flush_covers_only_the_writes_that_completed_before_it_started() {
         let mut writes = UnflushedWrites::default();
-        writes.add(Extent(0), blocks(0, 1), IDLE);
-        writes.add(Extent(1), blocks(0, 1), FLUSHING);
-        assert!(writes.needs_flush(Extent(0), blocks(0, 1), FLUSHING));
-        writes.add(Extent(0), blocks(1, 1), FLUSHED);
-        assert!(!writes.needs_flush(Extent(0), blocks(0, 1), FLUSHED));
-        assert!(writes.needs_flush(Extent(1), blocks(0, 1), FLUSHED));
+        writes.add(PhysicalExtent(0), blocks(0, 1), IDLE);
+        writes.add(PhysicalExtent(1), blocks(0, 1), FLUSHING);
+        assert!(writes.needs_flush(PhysicalExtent(0), blocks(0, 1), FLUSHING));
+        writes.add(PhysicalExtent(0), blocks(1, 1), FLUSHED);
+        assert!(!writes.needs_flush(PhysicalExtent(0), blocks(0, 1), FLUSHED));
+        assert!(writes.needs_flush(PhysicalExtent(1), blocks(0, 1), FLUSHED));
     }
 
     #[test]
     fn full_table_forces_a_flush_that_empties_it() {
         let mut writes = UnflushedWrites::default();
-        (1..=ENTRIES_MAX as u32).for_each(|extent| writes.add(Extent(extent), blocks(0, 1), IDLE));
-        assert!(writes.needs_flush(Extent(0), blocks(0, 1), IDLE));
-        assert!(!writes.needs_flush(Extent(0), blocks(0, 1), FLUSHED));
+        (1..=ENTRIES_MAX as u32).for_each(|extent| writes.add(PhysicalExtent(extent), blocks(0, 1), IDLE));
+        assert!(writes.needs_flush(PhysicalExtent(0), blocks(0, 1), IDLE));
+        assert!(!writes.needs_flush(PhysicalExtent(0), blocks(0, 1), FLUSHED));
         assert!(writes.groups.is_empty());
     }
 }

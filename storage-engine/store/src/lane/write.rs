@@ -39,7 +39,7 @@ use super::types::{Change, DataOf, LaneError, Order, Origin, ShardSlot, Write};
 use super::{Inner, Lane, retry};
 use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::format::{ChangeSubject, Extent, Record, Slab};
+use crate::format::{ChangeSubject, PhysicalExtent, Record, Slab};
 use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Version};
 
 /// Number of freed extents that may wait for their discard. Each pins the journal, so the drive must set the pace.
@@ -55,7 +55,7 @@ const ZEROES: &[Checksum] = &[Checksum::ZERO; PAGE_CHECKSUMS];
 
 /// An extent that is ready for a write and has the write counted as in flight.
 pub(super) struct WritableExtent {
-    pub(super) extent: Extent,
+    pub(super) extent: PhysicalExtent,
     /// The write needs the extent's open record, which is not durable yet.
     is_opening: bool,
     /// The allocation record, if the extent is new.
@@ -203,7 +203,7 @@ impl<W: World> Lane<W> {
     }
 }
 
-pub(super) fn subject(change: Change, extent: Extent) -> ChangeSubject {
+pub(super) fn subject(change: Change, extent: PhysicalExtent) -> ChangeSubject {
     ChangeSubject {
         extent,
         shard: change.shard,
@@ -382,7 +382,7 @@ impl<W: World> Inner<W> {
     /// overwrite's record must then be flushed before its data is written, because the first write may be reported
     /// durable to the host in the meantime.
     #[inline]
-    fn overlaps_first_write(&self, extent: Extent, blocks: Blocks) -> bool {
+    fn overlaps_first_write(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
         let mut first_writes = self.first_writes.borrow_mut();
         if first_writes.is_empty() {
             return false;
@@ -393,7 +393,7 @@ impl<W: World> Inner<W> {
 
     /// Publishes the checksums of a write and tracks the blocks that previously read as zeroes.
     #[inline]
-    fn publish_write(&self, write: &Write<'_, DataOf<W>>, extent: Extent, ticket: &Ticket) {
+    fn publish_write(&self, write: &Write<'_, DataOf<W>>, extent: PhysicalExtent, ticket: &Ticket) {
         let first = write.blocks.first();
         self.cache.borrow_mut().set_all(extent, first, write.checksums, |block, before| {
             // If the previous checksum is not cached, assume that the block was zero.
@@ -405,14 +405,20 @@ impl<W: World> Inner<W> {
     }
 
     /// Makes new checksums visible. Before the change completes, they would fail reads of the old data (PROTOCOL S8).
-    pub(super) fn publish(&self, extent: Extent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+    pub(super) fn publish(
+        &self,
+        extent: PhysicalExtent,
+        version: Version,
+        blocks: Blocks,
+        checksums: &[Checksum],
+    ) {
         debug_assert_eq!(checksums.len(), blocks.count() as usize, "each block has a checksum");
         self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
         self.after_publish(extent, version, blocks);
     }
 
     #[inline]
-    fn after_publish(&self, extent: Extent, version: Version, blocks: Blocks) {
+    fn after_publish(&self, extent: PhysicalExtent, version: Version, blocks: Blocks) {
         if self.cache.borrow().is_checkpoint_due() {
             self.journal.checkpoint_due.notify_one();
         }
@@ -473,7 +479,7 @@ impl<W: World> Inner<W> {
 
     /// Returns whether all `blocks` are known to be unwritten. Such blocks need no open record, because their data is
     /// invisible without its write record (PROTOCOL S12).
-    fn were_never_written(&self, extent: Extent, blocks: Blocks) -> bool {
+    fn were_never_written(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
         let mut cache = self.cache.borrow_mut();
         cache
             .get_all(extent, blocks)
@@ -483,7 +489,7 @@ impl<W: World> Inner<W> {
     /// Returns whether writing `blocks` needs an open record, and appends it unless another write already has. The
     /// write's own record follows it, so waiting for that one makes both durable (PROTOCOL S6, S12).
     #[inline(never)]
-    fn begin_opening(&self, extent: Extent, blocks: Blocks) -> bool {
+    fn begin_opening(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
         if self.world.bug(Bug::SkipOpenRecord) || self.were_never_written(extent, blocks) {
             return false;
         }
@@ -637,7 +643,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Discards a freed extent. Best effort: errors are only logged.
-    async fn discard(&self, extent: Extent) {
+    async fn discard(&self, extent: PhysicalExtent) {
         if !self.disk.geometry().discard {
             return;
         }
@@ -649,7 +655,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Marks blocks of a suspect extent as verified, and clears the suspect flag once all are.
-    pub(super) fn mark_verified(&self, extent: Extent, blocks: Blocks) {
+    pub(super) fn mark_verified(&self, extent: PhysicalExtent, blocks: Blocks) {
         let mut tables = self.tables.borrow_mut();
         let info = tables.info(extent);
         if info.suspect

@@ -5,7 +5,7 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::check::{Counts, Progress};
 use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severity};
-use ashlar_store::format::{Extent, Slot};
+use ashlar_store::format::{PhysicalExtent, Slot};
 use proptest::prelude::*;
 
 use crate::device::disk::{TestDisk, run, world};
@@ -196,7 +196,7 @@ fn a_bad_checksum_page_is_an_error() {
 
 #[test]
 fn mismatch_is_an_error_in_closed_extent_and_a_warning_in_open_extent() {
-    let blocks = |fixture: &Fixture, extent: Extent, corrupted: &[u32]| {
+    let blocks = |fixture: &Fixture, extent: PhysicalExtent, corrupted: &[u32]| {
         for block in corrupted {
             fixture.corrupt(fixture.superblock.layout.extent_block(extent, *block));
         }

@@ -6,8 +6,8 @@ use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
-    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, Extent, ExtentCounts, JournalBuilder,
-    JournalHeader, PageRef, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
+    Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, ExtentCounts, JournalBuilder, JournalHeader,
+    PageRef, PhysicalExtent, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
     Superblock, TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
@@ -31,13 +31,13 @@ pub(crate) struct Fixture {
     pub(crate) disk: SimDisk,
     pub(crate) superblock: Superblock,
     /// Closed, with eight blocks.
-    pub(crate) closed: Extent,
+    pub(crate) closed: PhysicalExtent,
     /// Open. Block 5 has an in-doubt overwrite; block 6 has a write since the checkpoint that landed.
-    pub(crate) open: Extent,
+    pub(crate) open: PhysicalExtent,
     /// Allocated since the checkpoint; block 0 was written.
-    pub(crate) fresh: Extent,
+    pub(crate) fresh: PhysicalExtent,
     /// Freed since the checkpoint.
-    pub(crate) freed: Extent,
+    pub(crate) freed: PhysicalExtent,
     end: Cell<JournalEnd>,
 }
 
@@ -80,7 +80,7 @@ fn shard() -> ShardEntry {
     }
 }
 
-fn subject(extent: Extent, index: u32, sequence: u64) -> ChangeSubject {
+fn subject(extent: PhysicalExtent, index: u32, sequence: u64) -> ChangeSubject {
     ChangeSubject {
         extent,
         shard: SHARD,
@@ -122,12 +122,18 @@ impl Fixture {
         self.disk.poke(address * BLOCK_BYTES as u64, &block);
     }
 
-    pub(crate) fn data(&self, extent: Extent, index: u32, block: u32, version: u8) {
+    pub(crate) fn data(&self, extent: PhysicalExtent, index: u32, block: u32, version: u8) {
         let address = self.superblock.layout.extent_block(extent, block);
         self.disk.poke(address * BLOCK_BYTES as u64, &bytes(index, block, version));
     }
 
-    fn checksums(&self, extent: Extent, generation: u64, index: u32, blocks: std::ops::Range<u32>) -> Entry {
+    fn checksums(
+        &self,
+        extent: PhysicalExtent,
+        generation: u64,
+        index: u32,
+        blocks: std::ops::Range<u32>,
+    ) -> Entry {
         let mut checksums = [Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS];
         for block in blocks {
             checksums[block as usize] = checksum(index, block, 1);

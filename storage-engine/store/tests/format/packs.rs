@@ -4,8 +4,8 @@ use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
-    BadBlock, CellSummary, ChangeSubject, Extent, ExtentSet, MapRef, PackMap, Record, Root, RootHeader, Slot,
-    Tag, TagKind,
+    BadBlock, CellSummary, ChangeSubject, ExtentSet, MapRef, PackMap, PhysicalExtent, Record, Root,
+    RootHeader, Slot, Tag, TagKind,
 };
 use ashlar_store::lane::{Origin, ShardSlot};
 use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
@@ -30,8 +30,11 @@ fn tag(kind: TagKind, blocks: Blocks) -> Tag {
 
 fn records() -> [Record<'static>; 5] {
     let version = Version { epoch: PrimaryEpoch(3), sequence: 0x1_0000_0002 };
-    let subject =
-        ChangeSubject { extent: Extent(9), index: PACK.index, ..ChangeSubject::empty(ShardSlot(4), version) };
+    let subject = ChangeSubject {
+        extent: PhysicalExtent(9),
+        index: PACK.index,
+        ..ChangeSubject::empty(ShardSlot(4), version)
+    };
     let copy = ChangeSubject { origin: Origin::Copy, ..subject };
     let logical = ChangeSubject { index: 8191, ..subject };
     let data = tag(TagKind::Data, blocks(1022, 2));

@@ -4,8 +4,8 @@ use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::journal::{MAX_WRITE_BLOCKS, RECORD_BYTES};
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
-    ChangeSubject, Extent, JournalBlock, JournalBuilder, JournalHeader, Record, RecordChecksums, ShardEntry,
-    Slab,
+    ChangeSubject, JournalBlock, JournalBuilder, JournalHeader, PhysicalExtent, Record, RecordChecksums,
+    ShardEntry, Slab,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
@@ -37,8 +37,8 @@ fn version() -> impl Strategy<Value = Version> {
         .prop_map(|(epoch, sequence)| Version { epoch: PrimaryEpoch(epoch), sequence })
 }
 
-fn extent() -> impl Strategy<Value = Extent> {
-    (0..samples::layout().extents()).prop_map(Extent)
+fn extent() -> impl Strategy<Value = PhysicalExtent> {
+    (0..samples::layout().extents()).prop_map(PhysicalExtent)
 }
 
 fn slab() -> impl Strategy<Value = Slab> {
@@ -137,7 +137,7 @@ fn every_kind_has_its_documented_length() {
 #[test]
 fn out_of_range_extent_or_slab_is_rejected() {
     let layout = samples::layout();
-    let extent = Extent(layout.extents());
+    let extent = PhysicalExtent(layout.extents());
     let bytes = encoded(&Record::Open { extent });
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Extent(extent)));
     let slab = Slab(layout.slabs());
@@ -148,7 +148,7 @@ fn out_of_range_extent_or_slab_is_rejected() {
 #[test]
 fn unknown_kind_or_flag_is_rejected() {
     let layout = samples::layout();
-    let mut bytes = encoded(&Record::Open { extent: Extent(0) });
+    let mut bytes = encoded(&Record::Open { extent: PhysicalExtent(0) });
     bytes[0] = 99;
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Kind(99)));
     bytes[0] = 5;
@@ -177,7 +177,7 @@ fn largest_write_record_fills_a_journal_block() {
     let mut builder = JournalBuilder::new(vec![0; 4096]);
     assert_eq!(builder.push(&record), Some(0));
     assert_eq!(builder.remaining(), 0);
-    assert_eq!(builder.push(&Record::Open { extent: Extent(0) }), None, "the block is full");
+    assert_eq!(builder.push(&Record::Open { extent: PhysicalExtent(0) }), None, "the block is full");
     assert_eq!(builder.records(), 1);
 }
 

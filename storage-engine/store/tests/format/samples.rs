@@ -4,9 +4,9 @@ use ashlar_io::PrimaryEpoch;
 use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
-    Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry, Extent,
-    ExtentCounts, JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, Record,
-    RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage,
+    Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry,
+    ExtentCounts, JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent,
+    Record, RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage,
     checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
@@ -201,7 +201,7 @@ fn open_table_page(bytes: &[u8]) -> Decoded {
 }
 
 fn checksum_location() -> BlockLocation {
-    BlockLocation { device: DEVICE, address: layout().checksum_page(Extent(70), Slot::Even) }
+    BlockLocation { device: DEVICE, address: layout().checksum_page(PhysicalExtent(70), Slot::Even) }
 }
 
 fn checksums() -> [Checksum; checksum_page::PAGE_CHECKSUMS] {
@@ -221,7 +221,7 @@ fn open_checksum_page(bytes: &[u8]) -> Decoded {
 
 fn subject(origin: Origin, carried: bool) -> ChangeSubject {
     ChangeSubject {
-        extent: Extent(70),
+        extent: PhysicalExtent(70),
         shard: ShardSlot(3),
         index: 8000,
         version: Version { epoch: PrimaryEpoch(4), sequence: 77 },
@@ -234,7 +234,7 @@ const CHECKSUMS: [Checksum; 3] = [Checksum(2), Checksum(0xffff_ffff), Checksum(0
 
 /// Returns sample records of all kinds except `Staged`.
 pub(crate) fn records() -> Vec<Record<'static>> {
-    let extent = Extent(70);
+    let extent = PhysicalExtent(70);
     let shard = ShardSlot(3);
     let version = Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0001 };
     let blocks = |first, count| Blocks::new(first, count).expect("valid block range");

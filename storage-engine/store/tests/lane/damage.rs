@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::format::{Extent, JournalBlock, Record, Root, RootHeader, Slab, Slot};
+use ashlar_store::format::{JournalBlock, PhysicalExtent, Record, Root, RootHeader, Slab, Slot};
 use ashlar_store::lane::{
     JournalPosition, Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError,
 };
@@ -338,7 +338,7 @@ fn bad_sector_of_a_zeroed_block_fails_no_read() {
         let lane = fixture.open().await;
         let slot = fixture.shard(&lane).await;
         fixture.write(&lane, slot, extent(0), blocks(0, 3), 7).await.expect("write blocks");
-        fixture.device.make_unreadable(fixture.layout.extent_block(Extent(0), 1));
+        fixture.device.make_unreadable(fixture.layout.extent_block(PhysicalExtent(0), 1));
         assert!(matches!(lane.read(extent(0), blocks(0, 3)).await, Err(LaneError::Disk(_))));
         fixture.zero(&lane, slot, extent(0), blocks(1, 1)).await.expect("zero block");
         let Ok(ReadData::Buffer(data)) = lane.read(extent(0), blocks(0, 3)).await else { panic!("no data") };

@@ -3,7 +3,7 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::random::Random;
-use ashlar_store::format::{BlockCopy, Extent, JournalBlock, RootHeader, Slab, Slot};
+use ashlar_store::format::{BlockCopy, JournalBlock, PhysicalExtent, RootHeader, Slab, Slot};
 use ashlar_store::lane::{LaneError, LaneLocation};
 
 use super::addresses::BLOCKS;
@@ -46,7 +46,7 @@ impl Damage {
                 Slot::BOTH.into_iter().for_each(|slot| device.corrupt(slab.table_page(0, slot)));
             }
             Self::Data => {
-                let extent = Extent(random.below(u64::from(site.layout.extents())) as u32);
+                let extent = PhysicalExtent(random.below(u64::from(site.layout.extents())) as u32);
                 let block = random.below(u64::from(BLOCKS)) as u32;
                 device.corrupt(site.layout.extent_block(extent, block));
             }

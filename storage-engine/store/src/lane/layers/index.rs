@@ -83,7 +83,7 @@ pub(super) struct LastReclaim {
 
 /// The index of one shard.
 #[derive(Debug, Default)]
-pub(super) struct ShardIndex {
+pub(super) struct ShardCells {
     pub(super) packs: Packs,
     pub(super) totals: Totals,
     pub(super) last_reclaim: LastReclaim,
@@ -107,7 +107,7 @@ pub(super) struct ShardIndex {
     last_used: Cell<u64>,
 }
 
-impl ShardIndex {
+impl ShardCells {
     fn bytes(&self) -> usize {
         // A hash table is at most seven eighths full.
         self.heap_bytes + self.extents.capacity() * (size_of::<(u32, Versions)>() + 1) * 8 / 7
@@ -212,18 +212,18 @@ impl ShardIndex {
 /// The indexes of the shards that have packs.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    shards: FxHashMap<ShardSlot, ShardIndex>,
-    /// The sum of [`ShardIndex::bytes`].
+    shards: FxHashMap<ShardSlot, ShardCells>,
+    /// The sum of [`ShardCells::bytes`].
     bytes: usize,
     lookups: Cell<u64>,
 }
 
 impl Index {
-    pub(super) fn get(&self, shard: ShardSlot) -> Option<&ShardIndex> {
+    pub(super) fn get(&self, shard: ShardSlot) -> Option<&ShardCells> {
         self.shards.get(&shard)
     }
 
-    pub(super) fn get_mut(&mut self, shard: ShardSlot) -> Option<&mut ShardIndex> {
+    pub(super) fn get_mut(&mut self, shard: ShardSlot) -> Option<&mut ShardCells> {
         self.shards.get_mut(&shard)
     }
 
@@ -234,12 +234,12 @@ impl Index {
 
     /// Estimates the memory that the entries and maps of all shards would take together, in bytes.
     pub(super) fn full_bytes(&self) -> usize {
-        self.shards.values().map(ShardIndex::full_bytes).sum()
+        self.shards.values().map(ShardCells::full_bytes).sum()
     }
 
     /// Changes the entries of a shard.
     #[inline]
-    fn update(&mut self, shard: ShardSlot, change: impl FnOnce(&mut ShardIndex)) {
+    fn update(&mut self, shard: ShardSlot, change: impl FnOnce(&mut ShardCells)) {
         let Some(index) = self.shards.get_mut(&shard) else { return };
         self.bytes -= index.bytes();
         change(index);
@@ -378,7 +378,7 @@ impl Index {
     }
 
     #[inline]
-    fn touch(&self, index: &ShardIndex) -> bool {
+    fn touch(&self, index: &ShardCells) -> bool {
         self.lookups.update(|count| count + 1);
         index.last_used.set(self.lookups.get());
         index.unloaded_packs.is_empty()

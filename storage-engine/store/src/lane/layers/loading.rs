@@ -15,7 +15,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 
-use super::index::ShardIndex;
+use super::index::ShardCells;
 use crate::ids::{ExtentId, Layer};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::journal::SpaceClass;
@@ -156,7 +156,7 @@ impl<W: World> Inner<W> {
     /// Evicts other shards until `shard` fits.
     async fn make_room_for(&self, shard: ShardSlot) {
         let loading = &self.layers.loading;
-        let bytes = self.layers.index.borrow().get(shard).map(ShardIndex::full_bytes);
+        let bytes = self.layers.index.borrow().get(shard).map(ShardCells::full_bytes);
         // The estimate can be a third too low.
         loading.wanted_bytes.set(bytes.unwrap_or(0) * 3 / 2);
         if self.index_bytes() > loading.target_bytes() {

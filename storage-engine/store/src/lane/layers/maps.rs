@@ -9,7 +9,7 @@ use ashlar_io::{Buffer, Bug, World};
 use rustc_hash::FxHashMap;
 
 use crate::checksum::Checksum;
-use crate::format::{BadBlock, CellSummary, Extent, MapRef, PackMap, Slot, Tag, TagKind};
+use crate::format::{BadBlock, CellSummary, MapRef, PackMap, PhysicalExtent, Slot, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ShardId};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::pack_maps::MapState;
@@ -21,20 +21,25 @@ const READ_ATTEMPTS: usize = 2;
 
 impl Tables {
     /// Notes tags from the journal, if `extent` is a pack.
-    pub(in crate::lane) fn replay_tags(&mut self, extent: Extent, cells: Blocks, tag: Tag) {
+    pub(in crate::lane) fn replay_tags(&mut self, extent: PhysicalExtent, cells: Blocks, tag: Tag) {
         self.maps.update(extent, |map| map.replayed.extend((cells.first()..cells.end()).zip(tag.per_cell())));
     }
 
     /// Frees a cell if recovery has resolved it to `checksum` because its first write did not land. The block then has
     /// its previous version again (SNAPSHOTS L3).
-    pub(in crate::lane) fn free_unlanded_cell(&mut self, extent: Extent, cell: u32, checksum: Checksum) {
+    pub(in crate::lane) fn free_unlanded_cell(
+        &mut self,
+        extent: PhysicalExtent,
+        cell: u32,
+        checksum: Checksum,
+    ) {
         if checksum == Checksum::UNWRITTEN {
             self.maps.update(extent, |map| map.replayed.insert(cell, Tag::FREE));
         }
     }
 
     /// Returns the logical extent and block with which the checksum of a physical block is seeded.
-    pub(in crate::lane) fn logical_address(&self, extent: Extent, block: u32) -> (ExtentId, u32) {
+    pub(in crate::lane) fn logical_address(&self, extent: PhysicalExtent, block: u32) -> (ExtentId, u32) {
         let id = self.info(extent).id;
         let map = self.maps.states.get(&extent);
         let tag =
@@ -57,7 +62,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
-    pub(super) fn extents_in(&self, pack: Extent) -> Vec<u32> {
+    pub(super) fn extents_in(&self, pack: PhysicalExtent) -> Vec<u32> {
         let tables = self.tables.borrow();
         tables.maps.get(pack).into_iter().flat_map(PackMap::iter).map(|run| run.tag.index).collect()
     }
@@ -89,14 +94,14 @@ impl<W: World> Inner<W> {
     /// (PROTOCOL S22). The journal must have been replayed: a pack that it frees may be overwritten.
     pub(in crate::lane) async fn recover_maps(
         &self,
-        extents: impl IntoIterator<Item = Extent>,
+        extents: impl IntoIterator<Item = PhysicalExtent>,
         lost: &mut Vec<ShardSlot>,
-        then: impl Fn(Extent),
+        then: impl Fn(PhysicalExtent),
     ) -> Result<(), LaneError> {
         let lost = RefCell::new(lost);
         let packs =
             extents.into_iter().filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
-        try_for_each_concurrent(packs, async |pack: Extent| {
+        try_for_each_concurrent(packs, async |pack: PhysicalExtent| {
             if !self.load_map(pack).await? {
                 lost.borrow_mut().push(self.tables.borrow().info(pack).shard);
                 self.give_up_map(pack);
@@ -156,21 +161,21 @@ impl<W: World> Inner<W> {
     }
 
     /// Adds a newly allocated pack to the index.
-    pub(in crate::lane) fn index_pack(&self, extent: Extent) {
+    pub(in crate::lane) fn index_pack(&self, extent: PhysicalExtent) {
         let &ExtentInfo { id, shard, .. } = self.tables.borrow().info(extent);
         self.tables.borrow_mut().maps.update(extent, |state| state.tags = Some(PackMap::default()));
         self.layers.index.borrow_mut().add_empty_pack(shard, id.index);
     }
 
     /// Removes a pack that is being freed from the index.
-    pub(in crate::lane) fn unindex_pack(&self, extent: Extent) {
+    pub(in crate::lane) fn unindex_pack(&self, extent: PhysicalExtent) {
         let tables = self.tables.borrow();
         let &ExtentInfo { id, shard, .. } = tables.info(extent);
         self.layers.index.borrow_mut().remove_pack(shard, id.index, tables.maps.get(extent));
     }
 
     /// Notes the logical extents that have cells in a suspect pack, whose map must be in memory.
-    pub(in crate::lane) fn list_suspect_cells(&self, pack: Extent) {
+    pub(in crate::lane) fn list_suspect_cells(&self, pack: PhysicalExtent) {
         let shard = self.tables.borrow().info(pack).shard;
         let extents = self.extents_in(pack);
         if let Some(index) = self.layers.index.borrow_mut().get_mut(shard) {
@@ -180,7 +185,7 @@ impl<W: World> Inner<W> {
 
     /// Marks the blocks of a suspect pack that hold no data as verified, because no read will (PROTOCOL S2). Its shard
     /// must be loaded.
-    pub(in crate::lane) fn verify_unused_cells(&self, extent: Extent) {
+    pub(in crate::lane) fn verify_unused_cells(&self, extent: PhysicalExtent) {
         let &ExtentInfo { id, suspect, .. } = self.tables.borrow().info(extent);
         if !suspect || !id.is_pack() {
             return;
@@ -193,7 +198,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Reads the map of a pack unless it is in memory. Returns false if both copies are damaged.
-    pub(super) async fn load_map(&self, extent: Extent) -> Result<bool, LaneError> {
+    pub(super) async fn load_map(&self, extent: PhysicalExtent) -> Result<bool, LaneError> {
         if self.tables.borrow().maps.get(extent).is_some() {
             return Ok(true);
         }
@@ -221,7 +226,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Replaces a lost map with an empty one. The caller must mark its shard as damaged.
-    pub(super) fn give_up_map(&self, extent: Extent) {
+    pub(super) fn give_up_map(&self, extent: PhysicalExtent) {
         let mut tables = self.tables.borrow_mut();
         let pack = tables.info(extent).id;
         tracing::error!(device = %self.site.device, %pack, "failed to read both copies of a pack map");
@@ -256,12 +261,12 @@ impl<W: World> Inner<W> {
             let states = &self.tables.borrow().maps.states;
             Vec::from_iter(states.iter().filter(|(_, map)| map.is_dirty).map(|(extent, _)| *extent))
         };
-        try_for_each_concurrent(dirty, async |extent: Extent| self.write_map(extent).await).await?;
+        try_for_each_concurrent(dirty, async |extent: PhysicalExtent| self.write_map(extent).await).await?;
         loading.unwritten_bytes.update(|bytes| bytes.saturating_sub(unwritten_bytes));
         Ok(())
     }
 
-    async fn write_map(&self, extent: Extent) -> Result<(), LaneError> {
+    async fn write_map(&self, extent: PhysicalExtent) -> Result<(), LaneError> {
         let mut buffer = self.world.spare_buffer(PackMap::BLOCKS);
         let written = {
             let mut tables = self.tables.borrow_mut();

@@ -10,7 +10,7 @@ use super::placement::{Mark, Reservation, redirect};
 use super::types::Lineage;
 use super::{Refusals, logical_extent};
 use crate::checksum::Checksum;
-use crate::format::{Extent, Record, Tag, TagKind};
+use crate::format::{PhysicalExtent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
 use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::shard_guard::ShardGuard;
@@ -282,7 +282,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the extent's home, if it is allocated and part of `delta`.
-    pub(super) fn home(&self, change: Change, delta: Delta) -> Option<Extent> {
+    pub(super) fn home(&self, change: Change, delta: Delta) -> Option<PhysicalExtent> {
         if delta.is_base() { self.tables.borrow().find(change.extent) } else { None }
     }
 
@@ -345,7 +345,7 @@ impl<W: World> Inner<W> {
         if change.origin != Origin::Shard {
             return None;
         }
-        let subject = subject(change, Extent(0));
+        let subject = subject(change, PhysicalExtent(0));
         let Tag { kind, layer, blocks, .. } = tag;
         let ticket = self.journal.append(&Record::Updated { subject, tag, checksums: checksums.into() });
         ticket.done();

@@ -8,7 +8,7 @@ use super::entry::{Location, PerBlock, Run};
 use super::logical_extent;
 use super::types::{Ancestor, DeltaData, View};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{Extent, TagKind};
+use crate::format::{PhysicalExtent, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, ShardId};
 use crate::lane::read::RawRead;
 use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
@@ -303,7 +303,7 @@ impl<W: World> Inner<W> {
     /// Returns how many checksums of `blocks` match `predicate`, if they are cached.
     fn count_checksums(
         &self,
-        extent: Extent,
+        extent: PhysicalExtent,
         blocks: Blocks,
         predicate: impl Fn(Checksum) -> bool,
     ) -> Option<u32> {

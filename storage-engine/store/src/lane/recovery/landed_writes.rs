@@ -4,7 +4,7 @@
 //! checksum cache. Writes to different extents commute, so they are collected by region and applied extent by extent.
 
 use crate::checksum::Checksum;
-use crate::format::{ChangeSubject, Extent};
+use crate::format::{ChangeSubject, PhysicalExtent};
 use crate::ids::{Blocks, Version};
 use crate::lane::checksum_cache::ChecksumCache;
 use crate::lane::tables::{ExtentState, Tables};
@@ -16,7 +16,7 @@ const REGION_EXTENTS: usize = 1024;
 const REGION_BLOCKS_MAX: usize = 8192;
 
 struct LandedBlock {
-    extent: Extent,
+    extent: PhysicalExtent,
     block: u32,
     checksum: Checksum,
     version: Version,
@@ -41,7 +41,12 @@ impl LandedWrites {
     }
 
     /// Applies the region of `extent`. This must precede any other change to the extent's allocation or checksums.
-    pub(super) fn apply_region(&mut self, extent: Extent, tables: &mut Tables, cache: &mut ChecksumCache) {
+    pub(super) fn apply_region(
+        &mut self,
+        extent: PhysicalExtent,
+        tables: &mut Tables,
+        cache: &mut ChecksumCache,
+    ) {
         if let Some(region) = self.0.get_mut(extent.0 as usize / REGION_EXTENTS) {
             apply(region, tables, cache);
         }

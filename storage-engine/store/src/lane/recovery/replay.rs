@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::landed_writes::LandedWrites;
 use crate::checksum::Checksum;
 use crate::format::{
-    ChangeSubject, Extent, JournalBlock, LaneDamage, Record, RecordChecksums, ShardEntry, Slab, Tag,
+    ChangeSubject, JournalBlock, LaneDamage, PhysicalExtent, Record, RecordChecksums, ShardEntry, Slab, Tag,
 };
 use crate::ids::{Blocks, ExtentId, Version};
 use crate::lane::checksum_cache::ChecksumCache;
@@ -34,7 +34,7 @@ pub(super) enum PendingRecord {
     },
     /// Sets the tags of cells. Has no effect on a home extent.
     Tags {
-        extent: Extent,
+        extent: PhysicalExtent,
         cells: Blocks,
         tag: Tag,
     },
@@ -46,24 +46,24 @@ pub(super) enum PendingRecord {
         subject: ChangeSubject,
     },
     SetOpen {
-        extent: Extent,
+        extent: PhysicalExtent,
         open: OpenState,
     },
     Suspect {
-        extent: Extent,
+        extent: PhysicalExtent,
     },
     Imported {
-        extent: Extent,
+        extent: PhysicalExtent,
         version: Version,
     },
     Resolved {
-        extent: Extent,
+        extent: PhysicalExtent,
         block: u32,
         checksum: Checksum,
     },
     /// Staged copy of blocks that may be torn (PROTOCOL S9).
     Staged {
-        extent: Extent,
+        extent: PhysicalExtent,
         blocks: Blocks,
         address: u64,
     },
@@ -307,7 +307,7 @@ impl Replay {
         }
     }
 
-    fn set_open(&mut self, number: u64, extent: Extent, open: OpenState) {
+    fn set_open(&mut self, number: u64, extent: PhysicalExtent, open: OpenState) {
         self.window.push_back((number, PendingRecord::SetOpen { extent, open }));
     }
 
@@ -340,7 +340,7 @@ impl Replay {
 }
 
 impl PendingRecord {
-    pub(super) fn extent(&self) -> Extent {
+    pub(super) fn extent(&self) -> PhysicalExtent {
         match self {
             PendingRecord::Write { subject, .. }
             | PendingRecord::Zero { subject, .. }

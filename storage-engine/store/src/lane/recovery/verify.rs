@@ -11,7 +11,7 @@ use super::OpenError;
 use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{ChangeSubject, Extent, Record};
+use crate::format::{ChangeSubject, PhysicalExtent, Record};
 use crate::ids::ExtentId;
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::tables::{ExtentState, Uncommitted, UncommittedKind};
@@ -21,7 +21,7 @@ use crate::lane::{Inner, retry};
 /// A block of a physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BlockKey {
-    extent: Extent,
+    extent: PhysicalExtent,
     block: u32,
 }
 
@@ -130,7 +130,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the stored checksum of a block, loading its page if necessary.
-    async fn stored_checksum(&self, extent: Extent, block: u32) -> Result<Checksum, LaneError> {
+    async fn stored_checksum(&self, extent: PhysicalExtent, block: u32) -> Result<Checksum, LaneError> {
         loop {
             if let Some(checksum) = self.cache.borrow_mut().get(extent, block) {
                 return Ok(checksum);
@@ -143,7 +143,7 @@ impl<W: World> Inner<W> {
     /// Determines the checksum of one block, and whether the data on disk is valid for it.
     async fn resolve_block(
         &self,
-        extent: Extent,
+        extent: PhysicalExtent,
         block: u32,
         chain: &Chain,
     ) -> Result<(Checksum, bool), LaneError> {

@@ -7,7 +7,7 @@ use ashlar_io::World;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
-use ashlar_store::format::{Extent, PackMap, Slot, Superblock};
+use ashlar_store::format::{PackMap, PhysicalExtent, Slot, Superblock};
 use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
 use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, Version};
 use futures_util::future::{join_all, poll_immediate};
@@ -18,8 +18,8 @@ use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
 /// The physical extents of [`one_snapshot`].
-const HOME: Extent = Extent(0);
-const PACK: Extent = Extent(1);
+const HOME: PhysicalExtent = PhysicalExtent(0);
+const PACK: PhysicalExtent = PhysicalExtent(1);
 
 /// Creates a volume with a snapshot of eight blocks of 1, and a head in which the middle four are 2.
 async fn one_snapshot(fixture: &Fixture) -> (SimLane, Volume) {
@@ -293,7 +293,7 @@ fn lost_checksum_page_does_not_expose_older_data() {
         clone.write(&fixture, &lane, 0, blocks(2, 1), 3).await.expect("write block");
         close(&fixture, lane).await;
         for (extent, slot) in
-            [PACK, Extent(2)].into_iter().flat_map(|extent| Slot::BOTH.map(|slot| (extent, slot)))
+            [PACK, PhysicalExtent(2)].into_iter().flat_map(|extent| Slot::BOTH.map(|slot| (extent, slot)))
         {
             fixture.device.corrupt(fixture.layout.checksum_page(extent, slot));
         }

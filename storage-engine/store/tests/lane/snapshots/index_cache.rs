@@ -4,7 +4,7 @@ use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
 use ashlar_store::format::pack::PACK_CELLS;
-use ashlar_store::format::{Extent, PackMap, Slot};
+use ashlar_store::format::{PackMap, PhysicalExtent, Slot};
 use ashlar_store::lane::{LaneConfig, LaneError};
 use ashlar_store::{EXTENT_BLOCKS, Layer};
 use futures_util::future::join_all;
@@ -169,8 +169,9 @@ fn lane_opens_without_reading_maps_and_lists_all_extents() {
         // Recovery would read the map if the last journal block had the write.
         lane.settle().await.expect("settle changes");
         lane = reopen(&fixture, lane).await;
-        for address in
-            Slot::BOTH.into_iter().flat_map(|slot| PackMap::addresses(&fixture.layout, Extent(0), slot))
+        for address in Slot::BOTH
+            .into_iter()
+            .flat_map(|slot| PackMap::addresses(&fixture.layout, PhysicalExtent(0), slot))
         {
             fixture.device.overwrite(address, Content::ZERO);
         }
@@ -196,7 +197,7 @@ fn map_that_is_lost_while_evicted_never_exposes_older_versions() {
         volume.write(&fixture, &lane, 0, blocks(0, 1), 2).await.expect("write block");
         commit(&fixture, &lane, &volume).await;
         fixture.sleep_until(|| lane.index_usage().cached_bytes == 0).await;
-        for address in PackMap::addresses(&fixture.layout, Extent(2), Slot::Even) {
+        for address in PackMap::addresses(&fixture.layout, PhysicalExtent(2), Slot::Even) {
             fixture.device.overwrite(address, Content::ZERO);
         }
         let read = async |lane: &SimLane, index| volume.read(lane, volume.head(), index, blocks(0, 1)).await;

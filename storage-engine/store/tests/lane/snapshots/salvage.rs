@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::Layer;
 use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
-use ashlar_store::format::{Extent, Slab, Slot};
+use ashlar_store::format::{PhysicalExtent, Slab, Slot};
 
 use super::volume::{Volume, decode};
 use crate::lane::blocks;
@@ -91,9 +91,11 @@ fn damaged_and_outdated_ranges_are_listed() {
         let stale = SegmentPlan { in_sync_pools: Some([].into()), ..Default::default() };
         let (image, defects) = salvage(&fixture, &plan(&volume, None, stale)).await;
         assert_eq!((image.len(), defects), (6, vec![(0, 2048, Defect::Outdated)]));
-        let block = |block| fixture.layout.extent_block(Extent(0), block);
+        let block = |block| fixture.layout.extent_block(PhysicalExtent(0), block);
         fixture.device.make_unreadable(block(1));
-        fixture.device.overwrite(block(2), fixture.device.peek(fixture.layout.extent_block(Extent(1), 0)));
+        fixture
+            .device
+            .overwrite(block(2), fixture.device.peek(fixture.layout.extent_block(PhysicalExtent(1), 0)));
         let plan = plan(&volume, None, SegmentPlan::default());
         let (image, defects) = salvage(&fixture, &plan).await;
         assert_eq!(image, [(0, 1), (2, 2), (1024, 2), (1025, 2), (1026, 2)]);
@@ -102,7 +104,7 @@ fn damaged_and_outdated_ranges_are_listed() {
         assert_eq!(defects, [(1, 1, missing), (2, 1, unverified)]);
         // The journal still has all records of extent 1, which therefore needs neither page.
         for slot in Slot::BOTH {
-            fixture.device.corrupt(fixture.layout.checksum_page(Extent(0), slot));
+            fixture.device.corrupt(fixture.layout.checksum_page(PhysicalExtent(0), slot));
         }
         let (_, defects) = salvage(&fixture, &plan).await;
         assert_eq!(defects, [(0, 1, unverified), (1, 1, missing), (2, 1, unverified), (3, 1021, missing)]);
