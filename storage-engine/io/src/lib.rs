@@ -11,6 +11,7 @@ mod clock;
 mod disk;
 mod drive;
 mod epoch;
+mod index;
 pub mod latency;
 mod link;
 pub mod sync;
@@ -25,6 +26,7 @@ pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
+pub use index::{ExtentIndex, ShardIndex};
 pub use link::{Dial, Link, LinkError, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_store::lane::{LayerUpdate, TailRecord};
-use ashlar_store::{Blocks, Version};
+use ashlar_store::{Blocks, ExtentIndex, Version};
 
 use crate::block_set::BlockSet;
 use crate::peer::{ChangedBlocks, Update};
@@ -24,7 +24,7 @@ const EXTENTS_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct ChangeTracker {
     since: Version,
-    extents: BTreeMap<u32, BlockSet>,
+    extents: BTreeMap<ExtentIndex, BlockSet>,
     /// Whether an extent was left out because of [`EXTENTS_MAX`].
     has_overflowed: bool,
 }
@@ -46,7 +46,7 @@ impl ChangeTracker {
         }
     }
 
-    fn add(&mut self, extent: u32, blocks: Blocks) {
+    fn add(&mut self, extent: ExtentIndex, blocks: Blocks) {
         if self.extents.len() < EXTENTS_MAX || self.extents.contains_key(&extent) {
             self.extents.entry(extent).or_default().add(blocks);
         } else {
@@ -55,7 +55,7 @@ impl ChangeTracker {
     }
 
     /// Returns the changes of an extent, unless they may be incomplete.
-    pub(crate) fn changed_blocks(&self, extent: u32) -> Option<ChangedBlocks> {
+    pub(crate) fn changed_blocks(&self, extent: ExtentIndex) -> Option<ChangedBlocks> {
         let blocks = match self.extents.get(&extent) {
             Some(blocks) => blocks.clone(),
             None if self.has_overflowed => return None,
@@ -72,12 +72,12 @@ mod tests {
     #[test]
     fn extents_beyond_the_limit_are_unknown_and_the_others_stay_exact() {
         let mut tracker = ChangeTracker::new(Version::ZERO, &[], Vec::new());
-        for extent in 0..=EXTENTS_MAX as u32 {
+        for extent in (0..=EXTENTS_MAX as u32).map(ExtentIndex) {
             tracker.add(extent, crate::fake::blocks(3, 1));
         }
-        tracker.add(0, crate::fake::blocks(5, 1));
-        let first = tracker.changed_blocks(0).expect("the extent is tracked").blocks;
+        tracker.add(ExtentIndex(0), crate::fake::blocks(5, 1));
+        let first = tracker.changed_blocks(ExtentIndex(0)).expect("the extent is tracked").blocks;
         assert_eq!(Vec::from_iter((0..9).filter(|block| first.contains(*block))), [3, 5]);
-        assert_eq!(tracker.changed_blocks(EXTENTS_MAX as u32), None);
+        assert_eq!(tracker.changed_blocks(ExtentIndex(EXTENTS_MAX as u32)), None);
     }
 }

@@ -1,8 +1,8 @@
 //! Content hashes, used to verify that two replicas hold identical data (PROTOCOL S13).
 
 use ashlar_io::{BLOCK_BYTES, World};
-use ashlar_store::Blocks;
 use ashlar_store::lane::ReadData;
+use ashlar_store::{Blocks, ExtentIndex};
 
 use crate::peer::{Peer, PeerError, Scope};
 use crate::runs::{chunks, max_read_blocks};
@@ -15,7 +15,7 @@ pub struct Digest(pub(crate) [u8; 16]);
 pub(crate) async fn compute<W, P>(
     peer: &P,
     scope: Scope,
-    extent: u32,
+    extent: ExtentIndex,
     blocks: Blocks,
 ) -> Result<Digest, PeerError>
 where

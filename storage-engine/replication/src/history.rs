@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use ashlar_io::sync::Notify;
 use ashlar_store::lane::{Head, Lineage, Retention};
-use ashlar_store::{Delta, Layer};
+use ashlar_store::{Delta, ExtentIndex, Layer};
 use uuid::Uuid;
 
 use crate::peer::{Ancestor, Scope, View};
@@ -30,8 +30,7 @@ pub struct CorruptAncestor {
     pub volume: Uuid,
     /// Index of the segment in the volume.
     pub segment: u32,
-    /// Index of the extent in the segment.
-    pub extent: u32,
+    pub extent: ExtentIndex,
 }
 
 /// The views of a volume, as committed by the control plane. The default is a volume that never had a snapshot.
@@ -96,8 +95,7 @@ pub(crate) enum Cut {
 pub(crate) struct DeltaExtent {
     /// `None` for [`Scope::Plain`].
     pub(crate) delta: Option<Delta>,
-    /// Index of the extent in the segment.
-    pub(crate) index: u32,
+    pub(crate) index: ExtentIndex,
 }
 
 impl DeltaExtent {

@@ -1,7 +1,7 @@
 //! Address mapping: volume → segment → extent → shard (design §2).
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ShardId};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex};
 
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
 
@@ -63,10 +63,8 @@ pub struct ByteRange {
 pub struct Piece {
     /// Index of the segment in the volume.
     pub segment: u32,
-    /// Index of the shard in the segment.
-    pub shard: u32,
-    /// Index of the extent in the segment.
-    pub extent: u32,
+    pub shard: ShardIndex,
+    pub extent: ExtentIndex,
     /// Byte range within the extent.
     pub range: ByteRange,
     /// Byte offset of this piece within the request.
@@ -124,19 +122,19 @@ impl Layout {
     }
 
     /// Returns the indices of the extents that belong to a shard.
-    pub fn shard_extents(&self, shard: ShardId) -> impl Iterator<Item = u32> + Clone + use<> {
-        (shard.index..self.extents(shard.segment.index)).step_by(self.shards() as usize)
+    pub fn shard_extents(&self, shard: ShardId) -> impl Iterator<Item = ExtentIndex> + Clone + use<> {
+        shard.index.extents(self.extents(shard.segment.index), self.shards)
     }
 
     /// Returns the byte offset of an extent in the volume, capped at the volume size.
-    pub fn offset(&self, segment: u32, extent: u32) -> u64 {
+    pub fn offset(&self, segment: u32, extent: ExtentIndex) -> u64 {
         let begin = u64::from(segment).saturating_mul(self.segment_bytes);
-        begin.saturating_add(u64::from(extent) * EXTENT_BYTES).min(self.bytes)
+        begin.saturating_add(u64::from(extent.0) * EXTENT_BYTES).min(self.bytes)
     }
 
     /// Returns the position of a shard among all shards of the volume.
-    pub fn shard_position(&self, segment: u32, shard: u32) -> usize {
-        segment as usize * self.shards as usize + shard as usize
+    pub fn shard_position(&self, segment: u32, shard: ShardIndex) -> usize {
+        segment as usize * self.shards as usize + shard.position()
     }
 
     /// Returns the only piece of a request, or `None` if the request is empty or does not lie within one extent.
@@ -178,10 +176,10 @@ impl Layout {
         let first = first_byte / block;
         let last = (first_byte + len).div_ceil(block);
         let blocks = Blocks::new(u32::try_from(first).ok()?, u32::try_from(last - first).ok()?)?;
-        let extent = u32::try_from(extent).ok()?;
+        let extent = ExtentIndex(u32::try_from(extent).ok()?);
         Some(Piece {
             segment: u32::try_from(segment).ok()?,
-            shard: extent % self.shards,
+            shard: extent.shard(self.shards),
             extent,
             range: ByteRange {
                 blocks,
@@ -203,7 +201,7 @@ mod tests {
         let pieces: Vec<_> = layout.pieces((16 << 20) - 4096, 8192).collect();
         let locations: Vec<_> = pieces
             .iter()
-            .map(|piece| (piece.segment, piece.shard, piece.extent, piece.request_offset))
+            .map(|piece| (piece.segment, piece.shard.0, piece.extent.0, piece.request_offset))
             .collect();
         assert_eq!(locations, [(0, 1, 3, 0), (1, 0, 0, 4096)]);
         assert!(pieces.iter().all(|piece| piece.range.blocks.count() == 1 && piece.is_aligned()));
@@ -214,7 +212,10 @@ mod tests {
     fn the_last_segment_has_fewer_extents() {
         let layout = Layout::new((36 << 20) + 4096, 16 << 20, 2).expect("valid layout");
         assert_eq!([0, 1, 2, 3].map(|segment| layout.extents(segment)), [4, 4, 2, 0]);
-        assert_eq!([layout.offset(1, 2), layout.offset(2, 2)], [24 << 20, (36 << 20) + 4096]);
+        assert_eq!(
+            [layout.offset(1, ExtentIndex(2)), layout.offset(2, ExtentIndex(2))],
+            [24 << 20, (36 << 20) + 4096]
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::SimWorld;
-use ashlar_store::{Layer, Version};
+use ashlar_store::{ExtentIndex, Layer, Version};
 use futures_util::future::{Either, select};
 
 use crate::fake::{
@@ -22,7 +22,7 @@ const LOST: LostRange = LostRange { layer: Layer::BASE, first_block: BLOCK as u6
 async fn written(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, replicas);
     let volume = mirror.open().await;
-    write(world, &shard(&volume), 0, blocks(0, 8), 1).await;
+    write(world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
     (mirror, volume)
 }
 
@@ -30,7 +30,7 @@ async fn written(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
 async fn degraded(world: &SimWorld, block: u32) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, 2).await;
     mirror.peers[1].set_behavior(Behavior::Stopped);
-    write(world, &shard(&volume), 0, blocks(block, 1), 2).await;
+    write(world, &shard(&volume), ExtentIndex(0), blocks(block, 1), 2).await;
     shard(&volume).0.wait_for_tracking().await;
     mirror.peers[1].set_behavior(Behavior::Healthy);
     (mirror, volume)
@@ -47,7 +47,7 @@ async fn crash(mirror: &Mirror) -> TestVolume {
 
 /// Returns the first byte of [`BLOCK`], or whether the error is temporary.
 async fn read(volume: &TestVolume) -> Result<u8, bool> {
-    shard(volume).read(0, blocks(BLOCK, 1)).await.map(first_byte).map_err(|error| match error {
+    shard(volume).read(ExtentIndex(0), blocks(BLOCK, 1)).await.map(first_byte).map_err(|error| match error {
         ShardError::Unrecovered { is_temporary, .. } => is_temporary,
         error => panic!("{error}"),
     })
@@ -61,7 +61,7 @@ async fn scrub(volume: &TestVolume) {
 fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
     assert_holds(async |world| {
         let (mirror, _) = written(world, 2).await;
-        mirror.peers[0].write_unjournaled(0, BLOCK, 9);
+        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 9);
         let volume = crash(&mirror).await;
         if read(&volume).await != Err(true) {
             return false;
@@ -69,9 +69,10 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
         assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
         world.sleep(EVIDENCE_WAIT + Duration::from_secs(2)).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
-        shard(&volume).read(0, blocks(0, BLOCK)).await.expect("read the other blocks");
+        shard(&volume).read(ExtentIndex(0), blocks(0, BLOCK)).await.expect("read the other blocks");
         mirror.resync(&volume, 1).await;
-        (volume.lost_ranges(), read(&volume).await, mirror.agreed_byte(0, BLOCK)) == (vec![], Ok(1), 1)
+        (volume.lost_ranges(), read(&volume).await, mirror.agreed_byte(ExtentIndex(0), BLOCK))
+            == (vec![], Ok(1), 1)
     });
 }
 
@@ -80,12 +81,12 @@ fn replica_that_boots_later_confirms_an_unrecorded_write() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
         for peer in &mirror.peers {
-            peer.write_unjournaled(0, BLOCK, 9);
+            peer.write_unjournaled(ExtentIndex(0), BLOCK, 9);
         }
         let volume = crash(&mirror).await;
         assert_eq!(read(&volume).await, Err(true));
         // The equal checksums show that the second replica is current, even if the first has restarted again.
-        write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
         mirror.peers[0].provenance.set(None);
         mirror.resync(&volume, 1).await;
         assert_eq!((read(&volume).await, volume.counts().arbitrated, volume.counts().lost), (Ok(9), 1, 0));
@@ -97,7 +98,7 @@ fn outdated_replica_does_not_heal_a_block() {
     assert_holds(async |world| {
         let (mirror, _) = degraded(world, BLOCK).await;
         // The device has lost the write, so both replicas have the same bytes, and the second has their checksum.
-        mirror.peers[0].write_unjournaled(0, BLOCK, 1);
+        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 1);
         let volume = crash(&mirror).await;
         mirror.resync(&volume, 1).await;
         read(&volume).await == Err(false)
@@ -108,12 +109,12 @@ fn outdated_replica_does_not_heal_a_block() {
 fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
-        mirror.peers[0].lose_record(0, BLOCK);
+        mirror.peers[0].lose_record(ExtentIndex(0), BLOCK);
         let volume = crash(&mirror).await;
         let committed = mirror.peers[1].committed.get();
         let update = Some(Version { sequence: committed.sequence + 1, ..committed });
         mirror.peers[0].provenance.set(Some(Provenance { committed, update }));
-        write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, Err(false));
     });
@@ -124,11 +125,11 @@ fn record_without_its_data_does_not_make_the_returning_replica_current() {
     run(async |world| {
         let (mirror, volume) = written(&world, 2).await;
         let committed = mirror.peers[1].committed.get();
-        write(&world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 2).await;
         // The second replica loses the data of the write and the watermark, and the data rots on the first.
-        mirror.peers[1].roll_back(0, BLOCK, 1);
+        mirror.peers[1].roll_back(ExtentIndex(0), BLOCK, 1);
         mirror.peers[1].committed.set(committed);
-        mirror.peers[0].write_unjournaled(0, BLOCK, 9);
+        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 9);
         let volume = crash(&mirror).await;
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, Err(false));
@@ -139,14 +140,18 @@ fn record_without_its_data_does_not_make_the_returning_replica_current() {
 fn copies_of_corrupt_data_are_no_evidence() {
     run(async |world| {
         let (mirror, volume) = degraded(&world, 100).await;
-        mirror.peers[0].write_unjournaled(0, 100, 9);
+        mirror.peers[0].write_unjournaled(ExtentIndex(0), 100, 9);
         mirror.resync(&volume, 1).await;
-        assert_eq!(mirror.agreed_byte(0, 100), 9, "the block can still be accepted from either replica");
+        assert_eq!(
+            mirror.agreed_byte(ExtentIndex(0), 100),
+            9,
+            "the block can still be accepted from either replica"
+        );
         for peer in &mirror.peers {
             peer.suspect.set(true);
         }
         let volume = mirror.open().await;
-        shard(&volume).read(0, blocks(100, 1)).await.expect_err("the block is lost");
+        shard(&volume).read(ExtentIndex(0), blocks(100, 1)).await.expect_err("the block is lost");
     });
 }
 
@@ -154,7 +159,7 @@ fn copies_of_corrupt_data_are_no_evidence() {
 fn bad_sector_is_replaced_from_the_returning_replica() {
     run(async |world| {
         let (mirror, volume) = degraded(&world, 0).await;
-        mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
+        mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
         assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
         mirror.resync(&volume, 1).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(1)));
@@ -166,18 +171,18 @@ fn bad_sector_is_replaced_from_the_returning_replica() {
 fn bad_sector_costs_one_block_and_keeps_its_older_version() {
     assert_holds(async |world| {
         let (mirror, volume) = degraded(world, BLOCK).await;
-        write(world, &shard(&volume), 0, blocks(BLOCK + 1, 1), 3).await;
-        mirror.peers[0].bad_sectors.borrow_mut().insert((0, BLOCK));
+        write(world, &shard(&volume), ExtentIndex(0), blocks(BLOCK + 1, 1), 3).await;
+        mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
         let resync = std::pin::pin!(mirror.resync(&volume, 1));
         let timeout = world.sleep(Duration::from_secs(60));
         if let Either::Right(_) = select(resync, std::pin::pin!(timeout)).await {
             return false;
         }
         assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
-        assert_eq!(mirror.agreed_byte(0, BLOCK + 1), 3);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK + 1), 3);
         assert_eq!(volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, None).await, Ok(1));
         assert_eq!((read(&volume).await, volume.lost_ranges()), (Ok(1), vec![]));
-        mirror.agreed_byte(0, BLOCK + 1) == 3
+        mirror.agreed_byte(ExtentIndex(0), BLOCK + 1) == 3
     });
 }
 
@@ -185,18 +190,21 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
 fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
     run(async |world| {
         let (mirror, volume) = written(&world, 2).await;
-        write(&world, &shard(&volume), 1, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 8), 1).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
         // The bytes stay on the device, and equal those of the other replica.
-        shard(&volume).clear(1, blocks(BLOCK, 1)).await.expect("discard");
+        shard(&volume).clear(ExtentIndex(1), blocks(BLOCK, 1)).await.expect("discard");
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].suspect.set(true);
         for extent in 0..2 {
-            mirror.peers[0].lose_checksum(extent, BLOCK);
+            mirror.peers[0].lose_checksum(ExtentIndex(extent), BLOCK);
         }
         mirror.resync(&volume, 1).await;
         assert_eq!(read(&volume).await, Ok(1));
-        shard(&volume).read(1, blocks(BLOCK, 1)).await.expect_err("discarded data must not reappear");
+        shard(&volume)
+            .read(ExtentIndex(1), blocks(BLOCK, 1))
+            .await
+            .expect_err("discarded data must not reappear");
     });
 }
 
@@ -205,12 +213,12 @@ fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
     run(async |world| {
         let (mirror, _) = written(&world, 2).await;
         for peer in &mirror.peers {
-            peer.corrupt(0, BLOCK);
+            peer.corrupt(ExtentIndex(0), BLOCK);
         }
         let volume = mirror.open().await;
         volume.recheck(LostRange { first_block: 0, blocks: 8, ..LOST }).await.expect("recheck");
         assert_eq!(volume.lost_ranges(), [LOST]);
-        write(&world, &shard(&volume), 0, blocks(BLOCK, 1), 4).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 4).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(4)));
     });
 }
@@ -218,8 +226,8 @@ fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
 /// Makes the last replica miss a write of 2 to [`BLOCK`] without any trace.
 async fn diverged(world: &SimWorld, replicas: usize) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, replicas).await;
-    write(world, &shard(&volume), 0, blocks(BLOCK, 1), 2).await;
-    mirror.peers[replicas - 1].roll_back(0, BLOCK, 1);
+    write(world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 2).await;
+    mirror.peers[replicas - 1].roll_back(ExtentIndex(0), BLOCK, 1);
     (mirror, volume)
 }
 
@@ -229,7 +237,8 @@ fn scrub_repairs_a_divergent_block_from_the_majority() {
         let (mirror, volume) = diverged(world, 3).await;
         scrub(&volume).await;
         let status = volume.status().scrub;
-        (mirror.peers[2].first_byte(0, BLOCK), status.divergent_blocks, status.lost_blocks) == (2, 1, 0)
+        (mirror.peers[2].first_byte(ExtentIndex(0), BLOCK), status.divergent_blocks, status.lost_blocks)
+            == (2, 1, 0)
     });
 }
 
@@ -240,7 +249,7 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
         scrub(&volume).await;
         assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
         assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
-        assert_eq!((read(&volume).await, mirror.agreed_byte(0, BLOCK)), (Ok(1), 1));
+        assert_eq!((read(&volume).await, mirror.agreed_byte(ExtentIndex(0), BLOCK)), (Ok(1), 1));
     });
 }
 
@@ -253,8 +262,11 @@ fn zeroes_within_a_write_need_no_record_first_order() {
         for (block, fill) in buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]) {
             block.fill(fill);
         }
-        shard(&volume).write(0, blocks(1, 4), buffer.freeze()).await.expect("write blocks");
-        assert_eq!([0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(0, block)), [1, 0, 7, 0, 8, 1]);
+        shard(&volume).write(ExtentIndex(0), blocks(1, 4), buffer.freeze()).await.expect("write blocks");
+        assert_eq!(
+            [0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(ExtentIndex(0), block)),
+            [1, 0, 7, 0, 8, 1]
+        );
         assert_eq!(mirror.peers[0].record_first_writes.get(), before);
     });
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
 use ashlar_store::lane::LayerUpdate;
-use ashlar_store::{Checksum, Delta, Version};
+use ashlar_store::{Checksum, Delta, ExtentIndex, Version};
 
 use crate::history::DeltaExtent;
 use crate::membership::ReplicaId;
@@ -51,9 +51,9 @@ pub(crate) struct ReplicaHistory {
     /// Its uncommitted updates. A power loss may have kept their records but not their data.
     pub(crate) uncommitted: Vec<LayerUpdate>,
     /// The extents that had changed on neither side when the running resync listed them.
-    pub(crate) unchanged: BTreeSet<(Delta, u32)>,
+    pub(crate) unchanged: BTreeSet<(Delta, ExtentIndex)>,
     /// The damaged extents that had not been written since the takeover, if the replica was in sync until then.
-    pub(crate) unwritten_since_open: BTreeSet<(Delta, u32)>,
+    pub(crate) unwritten_since_open: BTreeSet<(Delta, ExtentIndex)>,
 }
 
 impl ReplicaHistory {

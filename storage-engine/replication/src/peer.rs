@@ -13,7 +13,7 @@ use ashlar_store::lane::{
     TailKind, TailRecord, ViewUsage,
 };
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
@@ -109,8 +109,7 @@ impl<D> UpdateKind<D> {
 /// A modification of a shard's data, as sent to its replicas.
 #[derive(Debug, Clone)]
 pub struct Update<D> {
-    /// Index of the extent in the segment.
-    pub extent: u32,
+    pub extent: ExtentIndex,
     /// The delta to modify, or `None` for [`Scope::Plain`]. Fixed together with the version (SNAPSHOTS H1).
     pub delta: Option<Delta>,
     pub version: Version,
@@ -190,7 +189,7 @@ impl ReplicaReport {
         let changed = self.tail.iter().filter(|record| record.kind != TailKind::Empty);
         let last_extent = allocated.chain(changed.map(|record| record.extent)).max();
         if let Some(extent) = last_extent
-            && extent >= extents_per_segment
+            && extent.0 >= extents_per_segment
         {
             return Err(PeerError::Device { cause: format!("extent {extent} is outside the segment") });
         }
@@ -213,14 +212,14 @@ pub struct Inventory {
     /// The extents in which the delta holds anything, without duplicates.
     pub extents: Vec<ExtentReport>,
     /// The extents in which an ancestor holds anything, or only [`Self::ANY_EXTENT`].
-    pub inherited: Vec<u32>,
+    pub inherited: Vec<ExtentIndex>,
     /// The delta's updates above the commit watermark, in version order.
     pub updates: Vec<LayerUpdate>,
 }
 
 impl Inventory {
     /// Stands for all extents of the shard, if an ancestor has lost metadata and cannot tell which ones it had.
-    pub(crate) const ANY_EXTENT: u32 = u32::MAX;
+    pub(crate) const ANY_EXTENT: ExtentIndex = ExtentIndex::MAX;
 
     /// See [`ReplicaReport::validate`].
     pub(crate) fn validate(&self, extents_per_segment: u32) -> Result<(), PeerError> {
@@ -228,7 +227,7 @@ impl Inventory {
         let changed = self.updates.iter().map(|update| (update.tag.index, update.version));
         let inherited = self.inherited.iter().map(|index| (*index, Version::ZERO));
         let mut all = own.chain(changed).chain(inherited);
-        match all.find(|(index, version)| *index >= extents_per_segment || version.sequence > COUNTER_MAX) {
+        match all.find(|(index, version)| index.0 >= extents_per_segment || version.sequence > COUNTER_MAX) {
             Some((index, version)) => Err(PeerError::Device {
                 cause: format!("extent {index} at version {version} is out of range"),
             }),
@@ -293,8 +292,7 @@ pub enum PeerError {
     /// The replica has no space to allocate the extent.
     #[error("no space for extent {extent}")]
     NoSpace {
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
         /// Whether a shard move is expected to free space (PROTOCOL V6).
         is_temporary: bool,
     },
@@ -310,8 +308,7 @@ pub enum PeerError {
     /// Data failed checksum verification.
     #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
         /// Indices of the affected blocks in the extent.
         blocks: Vec<u32>,
         /// Whether the extent is suspect, so that a crash may explain the mismatch (PROTOCOL S2).
@@ -319,10 +316,7 @@ pub enum PeerError {
     },
     /// The checksums of an extent are lost (PROTOCOL S4).
     #[error("the checksums of extent {extent} are lost")]
-    BadPage {
-        /// Index of the extent in the segment.
-        extent: u32,
-    },
+    BadPage { extent: ExtentIndex },
     /// The replica has failed permanently and must be reopened.
     #[error("replica stopped: {cause}")]
     Stopped { cause: String },
@@ -345,8 +339,7 @@ pub enum PeerError {
         volume: Uuid,
         /// A layer of the delta that must be repaired.
         layer: Layer,
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
     },
     /// The replica's device does not allow layers (SNAPSHOTS L12). The request had no effect.
     #[error("snapshots are not enabled on the replica's device")]
@@ -394,7 +387,7 @@ pub trait Peer<W: World>: 'static {
     fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>>;
@@ -404,7 +397,7 @@ pub trait Peer<W: World>: 'static {
     fn read_internal(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> impl Future<Output = Result<ReadData<W::Buffer>, PeerError>> {
         self.read(scope, extent, blocks, BufferSource::Spare)
@@ -423,7 +416,7 @@ pub trait Peer<W: World>: 'static {
     fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> impl Future<Output = Result<(W::Buffer, Vec<Checksum>), PeerError>>;
 
@@ -431,14 +424,14 @@ pub trait Peer<W: World>: 'static {
     fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> impl Future<Output = Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError>>;
 
     /// Reads and verifies blocks, and returns their digest (PROTOCOL S13).
     fn digest(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> impl Future<Output = Result<Digest, PeerError>>;
 
@@ -446,7 +439,7 @@ pub trait Peer<W: World>: 'static {
     /// applies if the block is suspect, because a write ends that state (PROTOCOL R27). Performs no device I/O.
     fn provenance(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         block: u32,
     ) -> impl Future<Output = Result<Option<Provenance>, PeerError>>;
 
@@ -454,7 +447,10 @@ pub trait Peer<W: World>: 'static {
     fn track_changes(&self, tracking: Tracking) -> impl Future<Output = Result<(), PeerError>>;
 
     /// Returns the tracked changes of an extent, or `None` if they are not known. Performs no device I/O.
-    fn changed_blocks(&self, extent: u32) -> impl Future<Output = Result<Option<ChangedBlocks>, PeerError>>;
+    fn changed_blocks(
+        &self,
+        extent: ExtentIndex,
+    ) -> impl Future<Output = Result<Option<ChangedBlocks>, PeerError>>;
 
     /// Lists what the replica has in `scope`. Fails if an ancestor is missing.
     fn inventory(&self, scope: Scope) -> impl Future<Output = Result<Inventory, PeerError>>;
@@ -523,8 +519,8 @@ mod tests {
                 ExtentReport { index, last: Version { epoch: PrimaryEpoch(1), sequence }, suspect: false };
             ReplicaReport { extents: vec![extent], ..ReplicaReport::blank() }.validate(8)
         };
-        assert_eq!(validate(7, COUNTER_MAX), Ok(()));
-        assert!(validate(8, 1).is_err());
-        assert!(validate(0, COUNTER_MAX + 1).is_err());
+        assert_eq!(validate(ExtentIndex(7), COUNTER_MAX), Ok(()));
+        assert!(validate(ExtentIndex(8), 1).is_err());
+        assert!(validate(ExtentIndex(0), COUNTER_MAX + 1).is_err());
     }
 }

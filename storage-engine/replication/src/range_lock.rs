@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_io::Instant;
-use ashlar_store::Blocks;
+use ashlar_store::{Blocks, ExtentIndex};
 use slab::Slab;
 
 use crate::slots::{GroupSlot, MemberSet};
@@ -48,7 +48,7 @@ pub(crate) struct Generation(u64);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LockRange {
     pub(crate) shard: GroupSlot,
-    pub(crate) extent: u32,
+    pub(crate) extent: ExtentIndex,
     pub(crate) blocks: Blocks,
 }
 
@@ -61,7 +61,7 @@ impl LockRange {
     /// Fibonacci hashing, because the extents of a shard are a power of two apart.
     #[inline]
     fn chain(self) -> usize {
-        let key = u64::from(self.shard.0) << 32 | u64::from(self.extent);
+        let key = u64::from(self.shard.0) << 32 | u64::from(self.extent.0);
         (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - CHAIN_BITS)) as usize
     }
 }
@@ -426,7 +426,11 @@ mod tests {
     use super::*;
 
     fn range(extent: u32, first: u32, count: u32) -> LockRange {
-        LockRange { shard: GroupSlot(0), extent, blocks: crate::fake::blocks(first, count) }
+        LockRange {
+            shard: GroupSlot(0),
+            extent: ExtentIndex(extent),
+            blocks: crate::fake::blocks(first, count),
+        }
     }
 
     fn granted(lock: &RangeLock) -> bool {

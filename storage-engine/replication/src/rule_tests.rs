@@ -1,6 +1,6 @@
 //! Targeted tests for rules of docs/design/protocol.md that the randomized simulator scenarios rarely exercise.
 
-use ashlar_store::Version;
+use ashlar_store::{ExtentIndex, Version};
 
 use crate::fake::{Behavior, Mirror, assert_holds, blocks, data, first_byte, run, shard, write};
 use crate::peer::{Condition, Peer};
@@ -11,7 +11,7 @@ fn resync_writes_carry_shard_version() {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
-        write(world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.resync(&volume, 1).await;
         // Without a version, the next resync would skip the extent.
@@ -26,7 +26,7 @@ fn unused_sequence_numbers_are_filled() {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].capacity.set(0);
-        let rejected = shard(&volume).write(0, blocks(0, 1), data(world, 1, 6).await).await;
+        let rejected = shard(&volume).write(ExtentIndex(0), blocks(0, 1), data(world, 1, 6).await).await;
         rejected.expect_err("one replica is full");
         shard(&volume).quiesce().await;
         mirror.peers[0].sequences() == mirror.peers[1].sequences()
@@ -39,12 +39,15 @@ fn commit_watermark_stays_below_a_write_that_the_last_replica_missed() {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(world, &shard, 0, blocks(0, 1), 5).await;
+        write(world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         let committed = shard.committed();
         for peer in &mirror.peers {
             peer.set_behavior(Behavior::Stopped);
         }
-        shard.write(0, blocks(0, 1), data(world, 1, 6).await).await.expect_err("all replicas have stopped");
+        shard
+            .write(ExtentIndex(0), blocks(0, 1), data(world, 1, 6).await)
+            .await
+            .expect_err("all replicas have stopped");
         shard.quiesce().await;
         shard.committed() == committed
     });
@@ -66,12 +69,12 @@ fn transient_mismatch_is_not_repaired() {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(world, &shard, 0, blocks(0, 1), 5).await;
+        write(world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         // Fail the initial read and the first read under the exclusive lock.
         for peer in &mirror.peers {
             peer.misreads.set(2);
         }
-        shard.read(0, blocks(0, 1)).await.expect("both replicas are intact");
+        shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("both replicas are intact");
         shard.counters().repaired.get() == 0
     });
 }
@@ -82,15 +85,18 @@ fn arbitration_prefers_data_matching_another_replicas_checksum() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 7).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 7).await;
         // Replica 0 has the new record and old data. Replica 1 has the new data and the old record.
-        mirror.peers[0].write_unjournaled(0, 0, 5);
-        mirror.peers[1].lose_record(0, 0);
+        mirror.peers[0].write_unjournaled(ExtentIndex(0), 0, 5);
+        mirror.peers[1].lose_record(ExtentIndex(0), 0);
         for peer in &mirror.peers {
             peer.suspect.set(true);
         }
-        assert_eq!(first_byte(shard.read(0, blocks(0, 1)).await.expect("read arbitrated block")), 7);
-        assert_eq!((mirror.agreed_byte(0, 0), shard.counters().arbitrated.get()), (7, 1));
+        assert_eq!(
+            first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read arbitrated block")),
+            7
+        );
+        assert_eq!((mirror.agreed_byte(ExtentIndex(0), 0), shard.counters().arbitrated.get()), (7, 1));
     });
 }
 
@@ -99,10 +105,10 @@ fn suspect_block_is_stable_after_first_read() {
     assert_holds(async |world| {
         let mirror = Mirror::new(world, 2);
         let volume = mirror.open().await;
-        write(world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        write(world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
         drop(volume);
         // A later write reached this replica's device, but no journal recorded it.
-        mirror.peers[1].write_unjournaled(0, 0, 5);
+        mirror.peers[1].write_unjournaled(ExtentIndex(0), 0, 5);
         for peer in &mirror.peers {
             peer.suspect.set(true);
         }
@@ -111,11 +117,12 @@ fn suspect_block_is_stable_after_first_read() {
         }
         let volume = mirror.open().await;
         let before = mirror.peers[1].flushes.get();
-        let read = first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read from replica 0"));
+        let read =
+            first_byte(shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.expect("read from replica 0"));
         assert_eq!(read, 7, "replica 0 is read first and is intact");
         let is_durable = mirror.peers[1].flushes.get() > before;
         mirror.peers[0].set_behavior(Behavior::Stopped);
-        is_durable && shard(&volume).read(0, blocks(0, 1)).await.map(first_byte) == Ok(read)
+        is_durable && shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.map(first_byte) == Ok(read)
     });
 }
 
@@ -126,7 +133,7 @@ fn second_flush_does_not_overtake_the_first() {
         let peer = &mirror.peers[1];
         peer.is_volatile.set(true);
         let volume = mirror.open().await;
-        write(world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        write(world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
         peer.delay.set(std::time::Duration::from_millis(1));
         let flush = async || volume.flush().await.is_ok() && peer.flushes.get() > 0;
         futures_util::future::join(flush(), flush()).await == (true, true)

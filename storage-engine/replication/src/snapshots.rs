@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::{Footprint, Head, ReadData, Reclaimed, ViewUsage};
-use ashlar_store::{Blocks, Checksum, Delta, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::history::{CorruptAncestor, Cut, DeltaExtent, History};
@@ -64,8 +64,7 @@ pub enum SnapshotError {
 /// Blocks that were written or discarded between two snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangedRange {
-    /// Index of the extent in the segment.
-    pub extent: u32,
+    pub extent: ExtentIndex,
     pub blocks: Blocks,
 }
 
@@ -322,7 +321,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     pub async fn read_snapshot(
         &self,
         layer: Layer,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, SnapshotError> {
         let shard = &self.0;
@@ -371,7 +370,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         &self,
         from: Option<Layer>,
         to: Layer,
-        extents: Range<u32>,
+        extents: Range<ExtentIndex>,
     ) -> Result<Vec<ChangedRange>, SnapshotError> {
         let shard = &self.0;
         let history = &self.0.group.history;

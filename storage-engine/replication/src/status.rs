@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_io::MembershipEpoch;
-use ashlar_store::Layer;
+use ashlar_store::{ExtentIndex, Layer};
 
 use crate::in_sync_set::ReplicaFailure;
 use crate::membership::ReplicaId;
@@ -128,8 +128,7 @@ impl ResyncStatus {
 pub struct Position {
     /// Index of the segment in the volume.
     pub segment: u32,
-    /// Index of the extent in the segment.
-    pub extent: u32,
+    pub extent: ExtentIndex,
 }
 
 /// Scrub progress on one core. Counters accumulate across passes.

@@ -12,7 +12,7 @@ fn id(shard: ShardId, version: Version) -> ChangeId {
     ChangeId {
         volume: shard.segment.volume.as_u128(),
         segment: shard.segment.index,
-        shard: shard.index,
+        shard: shard.index.0,
         epoch: version.epoch,
         sequence: version.sequence,
     }

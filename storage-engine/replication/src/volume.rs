@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::TokenBucket;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, SegmentId, ShardId};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 use uuid::Uuid;
@@ -76,12 +76,12 @@ pub struct OpenSegment<P> {
     pub set: InSyncSet,
     /// The shards that this core owns, by index, with their available replicas. An in-sync replica that is missing for
     /// any shard is removed from the set, so the caller must omit only replicas that are safe to remove (PROTOCOL R3).
-    pub shards: Vec<(u32, Peers<P>)>,
+    pub shards: Vec<(ShardIndex, Peers<P>)>,
 }
 
 struct Segment<W: World, P, M> {
     members: Rc<InSyncTracker<W, M>>,
-    shards: BTreeMap<u32, Shard<W, P>>,
+    shards: BTreeMap<ShardIndex, Shard<W, P>>,
     /// The shards again, indexed for host I/O.
     by_index: Box<[Option<Shard<W, P>>]>,
     resyncing: RefCell<BTreeMap<ReplicaId, Rc<Progress>>>,
@@ -156,7 +156,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     fn insert_segment(&self, index: u32, members: Rc<InSyncTracker<W, M>>, shards: Vec<Shard<W, P>>) {
         let shards = BTreeMap::from_iter(shards.into_iter().map(|shard| (shard.id().index, shard)));
-        let by_index = (0..self.layout.shards()).map(|index| shards.get(&index).cloned()).collect();
+        let by_index =
+            ShardIndex::all(self.layout.shards()).map(|index| shards.get(&index).cloned()).collect();
         if let Some(slot) = self.segments.get(index as usize) {
             slot.get_or_init(|| Segment { members, shards, by_index, resyncing: RefCell::default() });
         }
@@ -181,8 +182,8 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Returns a shard, or `None` if this core does not own it.
-    pub fn shard(&self, segment: u32, shard: u32) -> Option<&Shard<W, P>> {
-        self.segment(segment)?.by_index.get(shard as usize)?.as_ref()
+    pub fn shard(&self, segment: u32, shard: ShardIndex) -> Option<&Shard<W, P>> {
+        self.segment(segment)?.by_index.get(shard.position())?.as_ref()
     }
 
     fn shard_of(&self, piece: &Piece) -> Result<&Shard<W, P>, VolumeError> {
@@ -265,8 +266,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Succeeds only if no other primary had served the volume before the call. Sends no request while the leases are
     /// valid. One shard's leases are enough, because a takeover fences every segment before it serves any.
     pub async fn confirm_primary(&self) -> Result<(), VolumeError> {
-        let shard =
-            self.group.shard(GroupSlot(0)).ok_or(VolumeError::ShardNotOpen { segment: 0, shard: 0 })?;
+        let shard = self
+            .group
+            .shard(GroupSlot(0))
+            .ok_or(VolumeError::ShardNotOpen { segment: 0, shard: ShardIndex(0) })?;
         if !self.world.bug(Bug::FlushWithoutLease) {
             shard.ensure_leases().await?;
         }
@@ -289,7 +292,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         &self,
         segment: u32,
         replica: ReplicaId,
-        shards: &[u32],
+        shards: &[ShardIndex],
         reason: &str,
     ) -> Result<(), MembershipError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
@@ -359,14 +362,14 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let pass = self.scrub.begin(from);
         let limit = limit.into();
         for (index, segment) in self.open_segments().skip_while(|(index, _)| *index < from.segment) {
-            let first = if index == from.segment { from.extent } else { 0 };
-            for extent in first..self.layout.extents(index) {
+            let first = if index == from.segment { from.extent } else { ExtentIndex::FIRST };
+            for extent in (first.0..self.layout.extents(index)).map(ExtentIndex) {
                 pass.advance(Position { segment: index, extent }).await;
                 if self.scrub.is_stopping.get() {
                     pass.end();
                     return ScrubOutcome::Stopped(Position { segment: index, extent });
                 }
-                if let Some(shard) = segment.shards.get(&(extent % self.layout.shards())) {
+                if let Some(shard) = segment.shards.get(&extent.shard(self.layout.shards())) {
                     self.scrub.extent(shard, extent, &limit).await;
                 }
             }
@@ -393,7 +396,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         for (index, segment) in self.open_segments() {
             let first_extent = u64::from(index) * u64::from(self.layout.extents_per_segment());
             for run in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
-                let extent_start = (first_extent + u64::from(run.extent)) * u64::from(EXTENT_BLOCKS);
+                let extent_start = (first_extent + u64::from(run.extent.0)) * u64::from(EXTENT_BLOCKS);
                 let first_block = extent_start + u64::from(run.blocks.first());
                 ranges.push(LostRange { layer: run.layer, first_block, blocks: run.blocks.count() });
             }
@@ -540,7 +543,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         &self,
         segment: u32,
         replica: ReplicaId,
-        peers: Vec<(u32, Rc<P>)>,
+        peers: Vec<(ShardIndex, Rc<P>)>,
     ) -> Result<(), ResyncError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
         let _progress_guard = ProgressGuard { resyncing: &segment.resyncing, replica };
@@ -572,7 +575,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         &self,
         segment: &Segment<W, P, M>,
         replica: ReplicaId,
-        peers: &[(u32, Rc<P>)],
+        peers: &[(ShardIndex, Rc<P>)],
     ) -> Result<(), ResyncError> {
         let shards = peers.iter().filter_map(|(index, _)| segment.shards.get(index));
         let allocated_bytes = shards.map(|shard| shard.0.allocated_bytes()).sum();
@@ -709,7 +712,7 @@ impl<P> Drop for ReturningGuard<'_, P> {
 async fn remove_absent<W: World, P, M: Membership>(
     members: &Rc<InSyncTracker<W, M>>,
     segment: SegmentId,
-    shards: &[(u32, Peers<P>)],
+    shards: &[(ShardIndex, Peers<P>)],
 ) -> Result<(), OpenError> {
     let set = members.set().members;
     let absent = set.iter().filter_map(|replica| {
@@ -738,7 +741,7 @@ pub enum VolumeError {
     Shard(#[from] ShardError),
     /// The shard does not exist or belongs to another core.
     #[error("shard {shard} of segment {segment} is not open on this core")]
-    ShardNotOpen { segment: u32, shard: u32 },
+    ShardNotOpen { segment: u32, shard: ShardIndex },
     /// The data length does not match the range, or the range is not block-aligned.
     #[error("write of {expected} bytes is unaligned or does not match its data length of {found} bytes")]
     InvalidWrite {

@@ -14,7 +14,9 @@ use ashlar_io::{Buffer, Bugs, PrimaryEpoch, World};
 use ashlar_store::format::Layout;
 use ashlar_store::format::layout::{AreaArray, Geometry};
 use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write};
-use ashlar_store::{Blocks, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{
+    Blocks, Checksummer, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version,
+};
 use uuid::Uuid;
 
 use crate::buffer::SimData;
@@ -70,7 +72,7 @@ struct Shard {
 impl Shard {
     async fn write(&self, index: u32, block: u32, data: &SimData) {
         let version = |sequence| Version { epoch: PrimaryEpoch(1), sequence };
-        let extent = ExtentId { segment: self.segment, index };
+        let extent = ExtentId { segment: self.segment, index: ExtentIndex(index) };
         let sequence = self.sequence.get() + 1;
         self.sequence.set(sequence);
         self.in_flight.borrow_mut().insert(sequence);
@@ -129,7 +131,7 @@ impl Workload {
         let mut shards = Vec::new();
         for (index, lane) in (0..per_lane * self.lanes).zip(lanes.into_iter().cycle()) {
             let segment = SegmentId { volume: Uuid::from_u128(1), index };
-            let slot = lane.shard(ShardId { segment, index: 0 }).await.expect("add shard");
+            let slot = lane.shard(ShardId { segment, index: ShardIndex(0) }).await.expect("add shard");
             shards.push(Shard { lane, segment, slot, sequence: Cell::new(0), in_flight: RefCell::default() });
         }
         (device, shards)

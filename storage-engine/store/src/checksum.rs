@@ -2,7 +2,7 @@
 
 use ashlar_io::{BLOCK_BYTES, World};
 
-use crate::ids::{ExtentId, LogicalBlock};
+use crate::ids::{ExtentId, ExtentIndex, LogicalBlock};
 
 /// The stored checksum of a block, or a reserved value for unwritten, zeroed and lost blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -36,7 +36,7 @@ pub struct Checksummer {
     append: fn(u32, &[u8]) -> u32,
     /// CRC of the segment ID.
     segment: u32,
-    extent: u32,
+    extent: ExtentIndex,
 }
 
 impl Checksummer {
@@ -60,7 +60,7 @@ impl Checksummer {
     }
 
     /// Returns a checksummer for another extent of the same segment.
-    pub const fn for_extent(self, extent: u32) -> Self {
+    pub const fn for_extent(self, extent: ExtentIndex) -> Self {
         Self { extent, ..self }
     }
 
@@ -74,7 +74,7 @@ impl Checksummer {
     pub fn checksum(self, block: u32, bytes: &[u8]) -> Checksum {
         debug_assert_eq!(bytes.len(), BLOCK_BYTES);
         // Extent and block number, four bytes each, little-endian.
-        let position = u64::from(block) << 32 | u64::from(self.extent);
+        let position = u64::from(block) << 32 | u64::from(self.extent.0);
         let crc = (self.append)(self.segment, &position.to_le_bytes());
         match (self.append)(crc, bytes) {
             // Values 0 to 2 would mark the block as unwritten, zeroed or lost (S4).

@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Range;
 
 use ashlar_io::PrimaryEpoch;
+pub use ashlar_io::{ExtentIndex, ShardIndex};
 use uuid::Uuid;
 
 /// Number of blocks per extent.
@@ -28,8 +29,7 @@ impl fmt::Display for SegmentId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId {
     pub segment: SegmentId,
-    /// Index of the shard in the segment.
-    pub index: u32,
+    pub index: ShardIndex,
 }
 
 impl fmt::Display for ShardId {
@@ -42,17 +42,13 @@ impl fmt::Display for ShardId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ExtentId {
     pub segment: SegmentId,
-    /// Index of the extent in the segment.
-    pub index: u32,
+    pub index: ExtentIndex,
 }
 
 impl ExtentId {
-    /// Extent indices from this value up identify packs. Volume data uses only lower ones.
-    pub const FIRST_PACK: u32 = 1 << 31;
-
     /// Returns whether this is a pack, which stores blocks of other extents (`docs/design/snapshots.md`).
     pub const fn is_pack(self) -> bool {
-        self.index >= Self::FIRST_PACK
+        self.index.is_pack()
     }
 }
 
@@ -65,7 +61,7 @@ impl fmt::Display for ExtentId {
 /// A block of a segment. Checksums are seeded with this address, wherever the block is stored (PROTOCOL S7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogicalBlock {
-    pub extent: u32,
+    pub extent: ExtentIndex,
     /// Position within the extent, below [`EXTENT_BLOCKS`].
     pub block: u32,
 }

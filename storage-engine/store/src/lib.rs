@@ -16,4 +16,7 @@ pub mod lane;
 pub mod qos;
 
 pub use checksum::{Checksum, Checksummer};
-pub use ids::{Blocks, COUNTER_MAX, Delta, EXTENT_BLOCKS, ExtentId, Layer, SegmentId, ShardId, Version};
+pub use ids::{
+    Blocks, COUNTER_MAX, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex,
+    Version,
+};

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_io::Bug;
 use ashlar_replication::{Layout, ReplicaId};
-use ashlar_store::{SegmentId, ShardId};
+use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -18,7 +18,7 @@ use crate::platform::Platform;
 use crate::state::{MetadataStore, ReplicaState};
 
 /// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
-pub type ShardCores = BTreeMap<(u32, ReplicaId, u32), CoreId>;
+pub type ShardCores = BTreeMap<(u32, ReplicaId, ShardIndex), CoreId>;
 
 /// A node's available replicas of a volume.
 #[derive(Debug, Clone, Default)]
@@ -140,7 +140,7 @@ impl<P: Platform> Replicas<P> {
                 clones: clones.remove(&record.id).unwrap_or_default(),
                 record,
             }));
-            for shard in (0..layout.shards()).map(|index| ShardId { segment, index }) {
+            for shard in ShardIndex::all(layout.shards()).map(|index| ShardId { segment, index }) {
                 for (replica, lane) in map.place(shard, &replicas, &mut counts)? {
                     let Some(LaneAddress { core, .. }) = map.address_of(lane) else { continue };
                     cores.insert((index, replica, shard.index), core);
@@ -162,7 +162,7 @@ impl<P: Platform> Replicas<P> {
         let map = self.placement.lock().await;
         let Ok(state) = self.metadata.state() else { return false };
         let ancestors = Vec::from_iter(state.ancestors(segment, pool));
-        (0..shards).map(|index| ShardId { segment, index }).all(|shard| {
+        ShardIndex::all(shards).map(|index| ShardId { segment, index }).all(|shard| {
             map.lane_in(shard, pool).is_some_and(|lane| map.has_ancestors(shard, &ancestors, lane))
         })
     }

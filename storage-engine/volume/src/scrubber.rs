@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_replication::scrub::{Position, ScrubOutcome};
+use ashlar_store::ExtentIndex;
 use ashlar_store::qos::TokenBucket;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -28,7 +29,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 const REQUESTED_PASSES_MAX: u32 = 4;
 
 /// Start position of a pass.
-const START: Position = Position { segment: 0, extent: 0 };
+const START: Position = Position { segment: 0, extent: ExtentIndex::FIRST };
 
 /// The right to run a pass. Its holder must not run two on the same volume at once.
 #[derive(Debug)]
@@ -170,7 +171,7 @@ impl<P: Platform> Scrubber<P> {
         must_stop: impl Fn() -> bool,
         checkpoint: impl AsyncFn(Position),
     ) -> Result<PassEnd, CoreStopped> {
-        tracing::info!(volume = %id, segment = from.segment, extent = from.extent, "scrub started");
+        tracing::info!(volume = %id, segment = from.segment, extent = from.extent.0, "scrub started");
         let limit = self.limit.clone();
         let mut pass = pin!(self.platform.on_all_cores(move |core| async move {
             let volume = core.volume(id)?;
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn interrupted_pass_resumes_immediately() {
-        let scrub = ScrubState { started_s: Some(1000), ended_s: Some(900), position: Some((2, 7)) };
-        assert_eq!(due(&scrub, 1001, HOUR), Some(Position { segment: 2, extent: 7 }));
+        let scrub =
+            ScrubState { started_s: Some(1000), ended_s: Some(900), position: Some((2, ExtentIndex(7))) };
+        assert_eq!(due(&scrub, 1001, HOUR), Some(Position { segment: 2, extent: ExtentIndex(7) }));
     }
 }

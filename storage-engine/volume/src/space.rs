@@ -10,7 +10,7 @@ use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_store::format::Superblock;
 use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
-use ashlar_store::{SegmentId, ShardId};
+use ashlar_store::{SegmentId, ShardId, ShardIndex};
 
 pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
 
@@ -25,7 +25,7 @@ const PACK_OVERHEAD_DIVISOR: u64 = 64;
 
 /// Returns the number of extents that a shard has when its volume is fully written.
 pub(crate) fn quota(layout: &Layout, shard: ShardId) -> u64 {
-    layout.extents(shard.segment.index).saturating_sub(shard.index).div_ceil(layout.shards()).into()
+    layout.extents(shard.segment.index).saturating_sub(shard.index.0).div_ceil(layout.shards()).into()
 }
 
 /// Where a full rewrite of a segment goes.
@@ -55,7 +55,7 @@ impl LayeredSpace {
         self,
         layout: &Layout,
         segment: SegmentId,
-        used: &BTreeMap<u32, u64>,
+        used: &BTreeMap<ShardIndex, u64>,
     ) -> impl Iterator<Item = (ShardId, u64)> {
         let total: u64 = used.values().sum();
         used.iter().map(move |(&index, &used)| {
@@ -182,7 +182,7 @@ mod tests {
         let layout = Layout::new(512 * EXTENT_BYTES, SEGMENT_BYTES, 2).expect("valid layout");
         let quotas = |head, held_extents, used: [u64; 2]| {
             let segment = SegmentId { volume: uuid::Uuid::nil(), index: 0 };
-            let used = (0..).zip(used).collect();
+            let used = (0..).map(ShardIndex).zip(used).collect();
             Vec::from_iter(
                 LayeredSpace { head, held_extents }.quotas(&layout, segment, &used).map(|(_, quota)| quota),
             )

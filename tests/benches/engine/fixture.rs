@@ -13,7 +13,7 @@ use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, Volu
 use ashlar_store::device::{self, ExistingData, FormatOptions, TornBlocks};
 use ashlar_store::format::{DeviceId, Label};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
-use ashlar_store::{SegmentId, ShardId};
+use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use ashlar_tests::loop_device::{LoopDevice, RateLimit, Throttle};
 use futures_util::future::{join, try_join_all};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -114,7 +114,7 @@ pub(crate) struct Fixture<W: World = ReactorWorld> {
     pub(crate) lanes: Vec<Lane<W>>,
     pub(crate) volume: Volume<W, LocalPeer<W>, FakeMembership>,
     /// By segment, shard and replica.
-    pub(crate) peers: Vec<(u32, u32, ReplicaId, Rc<LocalPeer<W>>)>,
+    pub(crate) peers: Vec<(u32, ShardIndex, ReplicaId, Rc<LocalPeer<W>>)>,
     pub(crate) span: Span,
     replicas: usize,
 }
@@ -177,12 +177,12 @@ impl<W: OpenDevice> Fixture<W> {
         for index in 0..layout.segments() {
             let segment = SegmentId { volume: VOLUME, index };
             let mut shards = Vec::new();
-            for shard in 0..SHARDS {
+            for shard in ShardIndex::all(SHARDS) {
                 let id = ShardId { segment, index: shard };
                 let mut shard_peers = Vec::new();
                 for (number, replica) in replicas.iter().enumerate() {
                     let devices: Vec<_> = lanes.iter().skip(number).step_by(replicas.len()).collect();
-                    let at = shard as usize;
+                    let at = shard.position();
                     let lane = &devices[at % devices.len()][at / devices.len() % shape.lanes as usize];
                     let peer = LocalPeer::open(W::default(), lane.clone(), id)
                         .await

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::PrimaryEpoch;
 use ashlar_reactor::now;
+use ashlar_store::ShardIndex;
 use ashlar_tests::loop_device::RateLimit;
 use ashlar_tests::statistics::median;
 
@@ -24,7 +25,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         fixture.peers.iter().map(|(_, _, replica, _)| *replica).max().ok_or("volume has no replicas")?;
     let peers = fixture.peers.iter().filter(|(_, _, id, _)| *id == replica);
     let peers: Vec<_> = peers.map(|(_, shard, _, peer)| (*shard, Rc::clone(peer))).collect();
-    let shards: Vec<u32> = peers.iter().map(|(shard, _)| *shard).collect();
+    let shards: Vec<ShardIndex> = peers.iter().map(|(shard, _)| *shard).collect();
     let mut points = Vec::new();
     for _ in 0..settings.rounds {
         let removed = fixture.volume.detach(0, replica, &shards, "resync benchmark").await;

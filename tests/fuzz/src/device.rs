@@ -14,11 +14,11 @@ use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{DeviceId, Label, Layout, Root, Superblock};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Order, Origin, SlabMap};
-use ashlar_store::{Blocks, Checksummer, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
 pub(crate) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
-pub(crate) const SHARD: ShardId = ShardId { segment: SEGMENT, index: 0 };
+pub(crate) const SHARD: ShardId = ShardId { segment: SEGMENT, index: ShardIndex(0) };
 
 /// Polls after which a run counts as a livelock. Scanning the whole device takes a tenth of this.
 const STEPS_MAX: u64 = 500_000;
@@ -109,7 +109,7 @@ pub(crate) fn blocks(first: u32, count: u32) -> Blocks {
 pub(crate) fn write(world: &SimWorld, extent: u32, blocks: Blocks, byte: u8) -> UpdateKind<DataOf<SimWorld>> {
     let mut buffer = world.spare_buffer(blocks.count() as usize);
     buffer.fill(byte);
-    let checksummer = Checksummer::new(ExtentId { segment: SEGMENT, index: extent });
+    let checksummer = Checksummer::new(ExtentId { segment: SEGMENT, index: ExtentIndex(extent) });
     let checksums = checksummer.checksums(blocks.first(), &buffer).collect();
     UpdateKind::Write { blocks, checksums, data: buffer.freeze() }
 }
@@ -122,6 +122,13 @@ pub(crate) async fn apply(
     kind: UpdateKind<DataOf<SimWorld>>,
 ) -> Result<(), PeerError> {
     let version = Version { epoch: PrimaryEpoch(1), sequence };
-    peer.apply(&Update { extent, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind })
-        .await
+    peer.apply(&Update {
+        extent: ExtentIndex(extent),
+        delta: None,
+        version,
+        origin: Origin::Shard,
+        order: Order::Parallel,
+        kind,
+    })
+    .await
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, Dial, Link, World};
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
-use ashlar_store::{Checksummer, ExtentId};
+use ashlar_store::{Checksummer, ExtentId, ExtentIndex};
 
 use crate::device::{SEGMENT, open_disk, open_shard, simulate, superblock};
 use crate::input::{Input, string};
@@ -120,7 +120,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let version = |sequence: u64| [&EPOCH[..], &sequence.to_le_bytes()].concat();
     let apply =
         |sequence, change: &[u8]| [&[1, 0, 0, 0, 0], &version(sequence)[..], &[0, 0], change].concat();
-    let checksum = Checksummer::new(ExtentId { segment: SEGMENT, index: 0 }).checksum(0, &[1; 4096]);
+    let checksum =
+        Checksummer::new(ExtentId { segment: SEGMENT, index: ExtentIndex(0) }).checksum(0, &[1; 4096]);
     let write = [&[0, 0, 0, 1, 0, 1, 0, 0, 0], &checksum.0.to_le_bytes()[..]].concat();
     let read = |tag: u8| vec![tag, 0, 0, 0, 0, 0, 0, 2, 0];
     let requests = [

@@ -18,7 +18,7 @@ use ashlar_replication::{
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_sim::{SimWorld, Simulation};
-use ashlar_store::SegmentId;
+use ashlar_store::{SegmentId, ShardIndex};
 use futures_util::future::{Either, select};
 
 use crate::device::{SEGMENT, apply, blocks, simulate, write};
@@ -125,7 +125,8 @@ impl Membership for ControlPlane {
 async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box<dyn Error>> {
     let session = Session::new(world.clone(), dial, PRIMARY, 0);
     let epoch = PrimaryEpoch(2);
-    let locations = [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: 0, core });
+    let locations =
+        [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: ShardIndex(0), core });
     let mut peers = Vec::new();
     for peer in RemotePeer::take_over(&session, SEGMENT.volume, epoch, &locations).await? {
         peers.push((REPLICAS[peers.len()], Rc::new(peer?)));
@@ -134,7 +135,7 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     let control_plane = Rc::new(ControlPlane(RefCell::new(set.clone())));
     let layout = Layout::new(16 << 20, 16 << 20, 1)?;
     let second = Rc::clone(&peers[1].1);
-    let segments = vec![OpenSegment { index: 0, set, shards: vec![(0, peers)] }];
+    let segments = vec![OpenSegment { index: 0, set, shards: vec![(ShardIndex(0), peers)] }];
     let spec = VolumeSpec::plain(SEGMENT.volume, layout, epoch);
     let volume = Volume::open(world.clone(), Rc::default(), spec, &control_plane, segments).await?;
     let piece = |offset, len| layout.single_piece(offset, len).expect("range is within an extent");

@@ -16,7 +16,7 @@ use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::device::{self as store_device, Depth};
-use ashlar_store::{ExtentId, Version};
+use ashlar_store::{ExtentId, ExtentIndex, Version};
 
 use crate::device::{
     SEGMENT, apply, blank, blocks, formatted, open_disk, open_shard, simulate, superblock, write,
@@ -163,7 +163,7 @@ async fn exercise(world: &SimWorld, device: &Device) -> Result<(), Box<dyn Error
     let disk = open_disk(world, device).await;
     let superblock = store_device::open(world, &disk).await?.superblock;
     store_device::inspect(world, &disk).await?;
-    store_device::history(world, &disk, ExtentId { segment: SEGMENT, index: 0 }, 1).await?;
+    store_device::history(world, &disk, ExtentId { segment: SEGMENT, index: ExtentIndex(0) }, 1).await?;
     store_device::check(world, &disk, Depth::Metadata, |_| {}).await?;
     let catalog = store_device::read_catalog(world, &disk, &superblock).await;
     let peer = open_shard(world, &disk, &superblock).await?;

@@ -11,7 +11,7 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::value::Value;
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, ShardSlot, SlabMap};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 
 use crate::cluster::Cluster;
 use crate::snapshot_audit::LayeredShard;
@@ -80,8 +80,8 @@ async fn check_replica(
     for index in 0..(volume.segment_len(position) / EXTENT_BYTES) as u32 {
         let first =
             (position * volume.segment_bytes / EXTENT_BYTES + u64::from(index)) * u64::from(EXTENT_BLOCKS);
-        let extent = ExtentId { segment, index };
-        let id = ShardId { segment, index: index % volume.shards };
+        let extent = ExtentId { segment, index: ExtentIndex(index) };
+        let id = ShardId { segment, index: extent.index.shard(volume.shards) };
         let stored = shards.get(&(pool, id));
         if volume.history.is_plain() {
             let StoredShard { lane, .. } = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
@@ -93,12 +93,16 @@ async fn check_replica(
         } else {
             let shard = LayeredShard { cluster, volume, id, stored };
             for blocks in used_blocks(cluster) {
-                shard.check_views(index, first, blocks).await?;
-                shard.check_space(index, blocks).await.map_err(|error| format!("extent {index}: {error}"))?;
+                shard.check_views(extent.index, first, blocks).await?;
+                shard
+                    .check_space(extent.index, blocks)
+                    .await
+                    .map_err(|error| format!("extent {index}: {error}"))?;
             }
         }
     }
-    let stored = (0..volume.shards).filter_map(|index| shards.remove(&(pool, ShardId { segment, index })));
+    let stored = (0..volume.shards)
+        .filter_map(|index| shards.remove(&(pool, ShardId { segment, index: ShardIndex(index) })));
     let allocated: u64 = stored.map(|stored| stored.allocated_extents()).sum();
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
     // Thin snapshots are provisioned only after they have grown (C47).

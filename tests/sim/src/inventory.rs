@@ -12,7 +12,7 @@ use ashlar_store::format::{
     DeviceId, JournalBlock, JournalHeader, Layout, PackMap, PhysicalExtent, Record, RootHeader, Slab, Slot,
 };
 use ashlar_store::lane::JournalPosition;
-use ashlar_store::{ExtentId, ShardId};
+use ashlar_store::{ExtentId, ShardId, ShardIndex};
 
 /// Position of the shard index within the extent index of a pack.
 const PACK_SHARD_SHIFT: u32 = 24;
@@ -253,7 +253,8 @@ impl Inventory {
     pub(crate) fn scope(&self, address: u64) -> Option<Scope> {
         let contents_of = |extent| {
             let id: ExtentId = *self.extents.get(&extent)?;
-            let shard = ShardId { segment: id.segment, index: id.index << 1 >> 1 >> PACK_SHARD_SHIFT };
+            let shard =
+                ShardId { segment: id.segment, index: ShardIndex(id.index.0 << 1 >> 1 >> PACK_SHARD_SHIFT) };
             Some(if id.is_pack() { Scope::Shard(shard) } else { Scope::Extent(id) })
         };
         match self.writes[&address].structure {

@@ -40,7 +40,7 @@ use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
-use ashlar_store::{EXTENT_BLOCKS, ExtentId, SegmentId, ShardId};
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId};
 use uuid::Uuid;
 
 use crate::drive::Drive;
@@ -250,8 +250,8 @@ impl Versions {
     /// Returns the extent and the shard that hold a block.
     fn locate(&self, block: u64) -> (ExtentId, ShardId) {
         let segment = SegmentId { volume: self.id.0, index: self.segment_of(block) as u32 };
-        let index = (block / EXTENT % self.segment_extents) as u32;
-        (ExtentId { segment, index }, ShardId { segment, index: index % self.shards })
+        let index = ExtentIndex((block / EXTENT % self.segment_extents) as u32);
+        (ExtentId { segment, index }, ShardId { segment, index: index.shard(self.shards) })
     }
 }
 

@@ -7,7 +7,7 @@ use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{SnapshotRef, Volume};
 use ashlar_sim::SimWorld;
 use ashlar_store::lane::{Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, View};
-use ashlar_store::{Blocks, Checksum, Delta, Layer, SegmentId, ShardId};
+use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer, SegmentId, ShardId};
 
 use crate::audit;
 use crate::audit::StoredShard;
@@ -34,7 +34,7 @@ impl LayeredShard<'_> {
     /// Checks blocks of one extent, which starts at block `first` of the volume, in every snapshot and in the head.
     pub(crate) async fn check_views(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         first: u64,
         blocks: Blocks,
     ) -> Result<(), Box<dyn Error>> {
@@ -89,7 +89,11 @@ impl LayeredShard<'_> {
     }
 
     /// Checks that some view sees each of `blocks` that has data, and that the shard has no needless pack.
-    pub(crate) async fn check_space(&self, extent: u32, blocks: Blocks) -> Result<(), Box<dyn Error>> {
+    pub(crate) async fn check_space(
+        &self,
+        extent: ExtentIndex,
+        blocks: Blocks,
+    ) -> Result<(), Box<dyn Error>> {
         let Some(StoredShard { lane, slot }) = self.stored else { return Ok(()) };
         let history = &self.volume.history;
         let retention = Retention {

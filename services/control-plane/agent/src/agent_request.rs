@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::state::AbortCause;
+use ashlar_store::ExtentIndex;
 use serde::{Deserialize, Serialize};
 
 /// How long a cut waits for a volume to open and for its history to be persisted. Covers the removal of a dead replica.
@@ -47,7 +48,7 @@ pub(crate) enum Operation {
     /// Perform a step of the cut on these volumes, whose primary the recipient is.
     Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
     /// Verify and repair an extent of a volume whose primary the recipient is.
-    Verify { volume: VolumeId, segment: u32, extent: u32 },
+    Verify { volume: VolumeId, segment: u32, extent: ExtentIndex },
 }
 
 impl Operation {

@@ -63,7 +63,7 @@ impl ReplicaService for Api {
         let shards = opened.shards.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
             segment,
             replica: replica.to_string(),
-            shard,
+            shard: shard.0,
             core: core.into(),
         });
         Ok(Response::new(OpenReplicasResponse {

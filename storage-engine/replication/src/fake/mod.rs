@@ -10,7 +10,7 @@ use ashlar_io::{BLOCK_BYTES, Buffer, MembershipEpoch, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, SegmentId};
+use ashlar_store::{Blocks, ExtentIndex, SegmentId, ShardIndex};
 use uuid::Uuid;
 
 use crate::layout::Layout;
@@ -165,7 +165,7 @@ impl Mirror {
         self.epoch.set(self.epoch.get().next());
         let peers =
             || available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
-        let shards = (0..layout.shards()).map(|shard| (shard, peers())).collect();
+        let shards = ShardIndex::all(layout.shards()).map(|shard| (shard, peers())).collect();
         let open = OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards };
         let spec = VolumeSpec::plain(segment().volume, layout, self.epoch.get());
         Volume::open(self.world.clone(), Rc::default(), spec, &self.membership, vec![open]).await
@@ -181,12 +181,12 @@ impl Mirror {
     }
 
     pub(crate) async fn resync(&self, volume: &TestVolume, index: usize) {
-        let peers = vec![(0, Rc::clone(&self.peers[index]))];
+        let peers = vec![(ShardIndex(0), Rc::clone(&self.peers[index]))];
         volume.resync(0, replica(index), peers).await.expect("resync replica");
     }
 
     /// Asserts that all in-sync replicas agree on the first byte of a block, and returns that byte.
-    pub(crate) fn agreed_byte(&self, extent: u32, block: u32) -> u8 {
+    pub(crate) fn agreed_byte(&self, extent: ExtentIndex, block: u32) -> u8 {
         let bytes: Vec<u8> = self
             .members()
             .into_iter()
@@ -203,7 +203,7 @@ impl Mirror {
 pub(crate) type TestShard = Shard<SimWorld, MemoryPeer>;
 
 pub(crate) fn shard(volume: &TestVolume) -> TestShard {
-    volume.shard(0, 0).expect("shard is open").clone()
+    volume.shard(0, ShardIndex(0)).expect("shard is open").clone()
 }
 
 pub(crate) async fn data(world: &SimWorld, count: u32, fill: u8) -> SimData {
@@ -212,7 +212,7 @@ pub(crate) async fn data(world: &SimWorld, count: u32, fill: u8) -> SimData {
     buffer.freeze()
 }
 
-pub(crate) async fn write(world: &SimWorld, shard: &TestShard, extent: u32, range: Blocks, fill: u8) {
+pub(crate) async fn write(world: &SimWorld, shard: &TestShard, extent: ExtentIndex, range: Blocks, fill: u8) {
     let data = data(world, range.count(), fill).await;
     shard.write(extent, range, data).await.expect("write blocks");
 }

@@ -14,7 +14,9 @@ use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
     ViewUsage,
 };
-use ashlar_store::{Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, SegmentId, Version};
+use ashlar_store::{
+    Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, Version,
+};
 use uuid::Uuid;
 
 use crate::changes::ChangeTracker;
@@ -45,7 +47,7 @@ struct Extent {
 pub(crate) struct MemoryPeer {
     world: SimWorld,
     segment: SegmentId,
-    extents: RefCell<BTreeMap<u32, Extent>>,
+    extents: RefCell<BTreeMap<ExtentIndex, Extent>>,
     tail: RefCell<Vec<TailRecord>>,
     pub(crate) changes: RefCell<Option<ChangeTracker>>,
     pub(crate) committed: Cell<Version>,
@@ -60,7 +62,7 @@ pub(crate) struct MemoryPeer {
     pub(crate) suspect: Cell<bool>,
     pub(crate) provenance: Cell<Option<Provenance>>,
     /// Blocks that cannot be read until they are written, by extent and block.
-    pub(crate) bad_sectors: RefCell<BTreeSet<(u32, u32)>>,
+    pub(crate) bad_sectors: RefCell<BTreeSet<(ExtentIndex, u32)>>,
     pub(crate) location: Cell<Location>,
     pub(crate) is_volatile: Cell<bool>,
     /// Whether the lease has expired. Cleared by a successful renewal.
@@ -75,7 +77,7 @@ pub(crate) struct MemoryPeer {
     /// Notified when the behavior changes.
     changed: Notify,
     /// Ranges with updates in flight, used to assert that they never overlap.
-    in_flight: RefCell<Vec<(u32, Blocks)>>,
+    in_flight: RefCell<Vec<(ExtentIndex, Blocks)>>,
     sequences: RefCell<BTreeSet<u64>>,
 }
 
@@ -118,26 +120,26 @@ impl MemoryPeer {
     }
 
     /// Gives all blocks of an extent a checksum but no bytes, which saves memory. They cannot be read.
-    pub(crate) fn fill(&self, extent: u32) {
+    pub(crate) fn fill(&self, extent: ExtentIndex) {
         self.extents.borrow_mut().get_mut(&extent).expect("extent is allocated").sums.fill(Checksum(77));
     }
 
     /// Silently flips one bit in a block.
-    pub(crate) fn corrupt(&self, extent: u32, block: u32) {
+    pub(crate) fn corrupt(&self, extent: ExtentIndex, block: u32) {
         let mut extents = self.extents.borrow_mut();
         let bytes = extents.get_mut(&extent).and_then(|extent| extent.bytes.get_mut(&block));
         bytes.expect("block has data")[17] ^= 0x40;
     }
 
     /// Overwrites a block without a journal record or checksum update.
-    pub(crate) fn write_unjournaled(&self, extent: u32, block: u32, fill: u8) {
+    pub(crate) fn write_unjournaled(&self, extent: ExtentIndex, block: u32, fill: u8) {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.bytes.insert(block, vec![fill; BLOCK_BYTES]);
     }
 
     /// Replaces a block and its checksum, as a device that returns with older contents does.
-    pub(crate) fn roll_back(&self, extent: u32, block: u32, fill: u8) {
+    pub(crate) fn roll_back(&self, extent: ExtentIndex, block: u32, fill: u8) {
         self.write_unjournaled(extent, block, fill);
         let checksum = Checksummer::new(self.identity(extent)).checksum(block, &[fill; BLOCK_BYTES]);
         self.extents.borrow_mut().get_mut(&extent).expect("extent is allocated").sums[block as usize] =
@@ -145,7 +147,7 @@ impl MemoryPeer {
     }
 
     /// Simulates a lost journal record by giving the block a stale checksum.
-    pub(crate) fn lose_record(&self, extent: u32, block: u32) {
+    pub(crate) fn lose_record(&self, extent: ExtentIndex, block: u32) {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.sums[block as usize] = Checksum(77);
@@ -167,14 +169,14 @@ impl MemoryPeer {
     }
 
     /// Marks the block's checksum as lost.
-    pub(crate) fn lose_checksum(&self, extent: u32, block: u32) {
+    pub(crate) fn lose_checksum(&self, extent: ExtentIndex, block: u32) {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.sums[block as usize] = Checksum::LOST;
     }
 
     /// Returns the first byte of a block without verifying it.
-    pub(crate) fn first_byte(&self, extent: u32, block: u32) -> u8 {
+    pub(crate) fn first_byte(&self, extent: ExtentIndex, block: u32) -> u8 {
         let extents = self.extents.borrow();
         let Some(stored) = extents.get(&extent) else { return 0 };
         if !stored.sums[block as usize].has_data() {
@@ -183,7 +185,7 @@ impl MemoryPeer {
         stored.bytes.get(&block).map_or(0, |bytes| bytes[0])
     }
 
-    pub(crate) fn has_extent(&self, extent: u32) -> bool {
+    pub(crate) fn has_extent(&self, extent: ExtentIndex) -> bool {
         self.extents.borrow().contains_key(&extent)
     }
 
@@ -212,13 +214,13 @@ impl MemoryPeer {
         }
     }
 
-    fn sums(&self, extent: u32) -> Box<[Checksum; EXTENT_BLOCKS as usize]> {
+    fn sums(&self, extent: ExtentIndex) -> Box<[Checksum; EXTENT_BLOCKS as usize]> {
         let extents = self.extents.borrow();
         let stored = extents.get(&extent).map(|extent| extent.sums.clone());
         stored.unwrap_or_else(|| Box::new([Checksum::UNWRITTEN; EXTENT_BLOCKS as usize]))
     }
 
-    fn identity(&self, extent: u32) -> ExtentId {
+    fn identity(&self, extent: ExtentIndex) -> ExtentId {
         ExtentId { segment: self.segment, index: extent }
     }
 
@@ -286,7 +288,7 @@ impl Peer<SimWorld> for MemoryPeer {
     async fn report(&self) -> Result<ReplicaReport, PeerError> {
         let committed = self.committed.get();
         let extents = self.extents.borrow();
-        let report = |(&index, extent): (&u32, &Extent)| ExtentReport {
+        let report = |(&index, extent): (&ExtentIndex, &Extent)| ExtentReport {
             index,
             last: extent.last,
             suspect: self.suspect.get(),
@@ -328,7 +330,7 @@ impl Peer<SimWorld> for MemoryPeer {
     async fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<SimBuffer>,
     ) -> Result<ReadData<SimBuffer>, PeerError> {
@@ -367,7 +369,7 @@ impl Peer<SimWorld> for MemoryPeer {
     async fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(SimBuffer, Vec<Checksum>), PeerError> {
         assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
@@ -393,18 +395,18 @@ impl Peer<SimWorld> for MemoryPeer {
     async fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         assert_eq!(scope, Scope::Plain, "{PLAIN_ONLY}");
         self.inject_faults().await?;
         Ok(self.sums(extent))
     }
 
-    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+    async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         digest::compute(self, scope, extent, blocks).await
     }
 
-    async fn provenance(&self, _extent: u32, _block: u32) -> Result<Option<Provenance>, PeerError> {
+    async fn provenance(&self, _extent: ExtentIndex, _block: u32) -> Result<Option<Provenance>, PeerError> {
         Ok(self.provenance.get())
     }
 
@@ -420,7 +422,7 @@ impl Peer<SimWorld> for MemoryPeer {
         Ok(())
     }
 
-    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+    async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         Ok(self.changes.borrow().as_ref().and_then(|changes| changes.changed_blocks(extent)))
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use ashlar_io::World;
 use ashlar_store::lane::{self, BufferSource, LaneError, Lineage, ReadData, ShardCondition};
-use ashlar_store::{Blocks, Delta, Layer, SegmentId, ShardId};
+use ashlar_store::{Blocks, Delta, ExtentIndex, Layer, SegmentId, ShardId};
 
 use super::{LocalPeer, peer_error};
 use crate::peer::{Ancestor, Inventory, PeerError, Scope};
@@ -13,7 +13,7 @@ impl<W: World> LocalPeer<W> {
     pub(super) async fn read_scope(
         &self,
         scope: &Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {

@@ -13,7 +13,7 @@ use ashlar_store::lane::{
     ShardReport, ShardSlot, ViewUsage, Write,
 };
 use ashlar_store::qos::{Cost, FlowId, Permit, Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, ShardId, Version};
 
 use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
@@ -142,7 +142,7 @@ impl<W: World> LocalPeer<W> {
         self.lane.mark_repaired(self.id, update.delta, update.extent, blocks).await.map_err(peer_error)
     }
 
-    fn extent(&self, index: u32) -> ExtentId {
+    fn extent(&self, index: ExtentIndex) -> ExtentId {
         ExtentId { segment: self.id.segment, index }
     }
 }
@@ -261,7 +261,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
@@ -280,7 +280,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn read_internal(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         let started = self.world.now();
@@ -306,7 +306,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         let (buffer, checksums) = match scope.delta() {
@@ -332,7 +332,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     async fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         let checksums = match scope.delta() {
             Some(delta) => Box::pin(self.lane.delta_checksums(self.id, delta, extent)).await,
@@ -341,11 +341,11 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         checksums.map_err(peer_error)
     }
 
-    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+    async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         digest::compute(self, scope, extent, blocks).await
     }
 
-    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
         let recovered = self.recovered.borrow();
         let Some(recovered) = recovered.as_ref() else { return Ok(None) };
         let plain = recovered.tail.iter().filter(|record| record.origin == Origin::Shard);
@@ -373,7 +373,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(())
     }
 
-    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+    async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         Ok(self.changes.borrow().as_ref().and_then(|changes| changes.changed_blocks(extent)))
     }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{LayerUpdate, Origin, TailKind, TailRecord, Verdict};
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 
 use crate::block_set::BlockSet;
 use crate::peer::ReplicaReport;
@@ -28,7 +28,7 @@ pub(crate) enum Scope {
 pub(crate) fn find_blocks<'a>(
     reports: impl IntoIterator<Item = &'a ReplicaReport>,
     scope: Scope,
-) -> BTreeMap<u32, BlockSet> {
+) -> BTreeMap<ExtentIndex, BlockSet> {
     let mut extents = BTreeMap::<_, BlockSet>::new();
     for record in reports.into_iter().flat_map(|report| &report.tail) {
         let blocks = match &record.kind {
@@ -46,7 +46,7 @@ pub(crate) fn find_blocks<'a>(
 pub(crate) type BlockVersions = Vec<Option<Version>>;
 
 /// Returns the block versions of `extent` according to `report`.
-pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersions {
+pub(crate) fn block_versions(report: &ReplicaReport, extent: ExtentIndex) -> BlockVersions {
     let mut versions = vec![Some(report.committed); EXTENT_BLOCKS as usize];
     let mut records: Vec<_> = report.tail.iter().filter(|record| record.extent == extent).collect();
     records.sort_by_key(|record| record.version);
@@ -73,7 +73,7 @@ pub(crate) fn block_versions(report: &ReplicaReport, extent: u32) -> BlockVersio
 /// returns these blocks. Such a write was durable, so the replica has lost both its data and the proof that it landed.
 pub(crate) fn take_regressed(
     report: &ReplicaReport,
-    extent: u32,
+    extent: ExtentIndex,
     committed: Version,
     versions: &mut BlockVersions,
 ) -> BlockSet {
@@ -185,7 +185,7 @@ mod tests {
     fn write(sequence: u64, block: u32, verdict: Verdict) -> TailRecord {
         let blocks = Blocks::new(block, 1).expect("block range fits in an extent");
         let kind = TailKind::Write { blocks, checksums: vec![(Checksum(7), verdict)] };
-        TailRecord { extent: 0, version: version(sequence), origin: Origin::Shard, kind }
+        TailRecord { extent: ExtentIndex(0), version: version(sequence), origin: Origin::Shard, kind }
     }
 
     fn report(committed: u64, tail: Vec<TailRecord>) -> ReplicaReport {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     fn newest(reports: &[ReplicaReport], block: u32) -> Option<usize> {
-        let versions: Vec<_> = reports.iter().map(|report| block_versions(report, 0)).collect();
+        let versions: Vec<_> = reports.iter().map(|report| block_versions(report, ExtentIndex(0))).collect();
         rank_replicas(&versions, block).first().copied()
     }
 
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn zeroes_count_like_writes() {
         let zero = TailRecord {
-            extent: 0,
+            extent: ExtentIndex(0),
             version: version(6),
             origin: Origin::Shard,
             kind: TailKind::Zero { blocks: Blocks::ALL },
@@ -225,14 +225,14 @@ mod tests {
         let older = report(4, vec![write(5, 0, Verdict::Valid)]);
         let reports = [older, zeroed];
         assert_eq!(newest(&reports, 0), Some(1));
-        assert!(find_blocks(&reports, Scope::All)[&0].is_all());
-        assert!(!find_blocks(&reports, Scope::WritesOnly)[&0].contains(1));
+        assert!(find_blocks(&reports, Scope::All)[&ExtentIndex(0)].is_all());
+        assert!(!find_blocks(&reports, Scope::WritesOnly)[&ExtentIndex(0)].contains(1));
     }
 
     #[test]
     fn carried_forward_record_does_not_hide_newer_one() {
         let carried = TailRecord {
-            extent: 0,
+            extent: ExtentIndex(0),
             version: version(5),
             origin: Origin::Shard,
             kind: TailKind::Zero { blocks: Blocks::ALL },
@@ -245,8 +245,12 @@ mod tests {
     #[test]
     fn later_write_to_an_older_layer_does_not_beat_the_write_that_hides_it() {
         let update = |sequence, layer, checksum| {
-            let tag =
-                Tag { kind: TagKind::Data, layer: Layer(layer), index: 0, blocks: crate::fake::blocks(3, 1) };
+            let tag = Tag {
+                kind: TagKind::Data,
+                layer: Layer(layer),
+                index: ExtentIndex(0),
+                blocks: crate::fake::blocks(3, 1),
+            };
             LayerUpdate { version: version(sequence), tag, checksums: vec![Checksum(checksum)] }
         };
         let on_both =

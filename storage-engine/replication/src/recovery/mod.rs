@@ -33,7 +33,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Buffer, Bug, PrimaryEpoch, World};
 use ashlar_store::lane::{LayerUpdate, ReadData};
-use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ShardId, Version};
+use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardId, Version};
 use uuid::Uuid;
 
 use crate::block_set::BlockSet;
@@ -101,7 +101,7 @@ struct MemberReport<P> {
     /// With layers, its extents are those of all deltas.
     report: ReplicaReport,
     /// See [`Inventory::inherited`].
-    inherited: Vec<u32>,
+    inherited: Vec<ExtentIndex>,
     /// See [`Inventory::updates`].
     updates: Vec<LayerUpdate>,
 }
@@ -255,7 +255,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Takes an exclusive lock, which is uncontended because the shard is not open yet.
-    async fn lock_exclusive(self: &Rc<Self>, extent: u32, blocks: Blocks) -> RangeLock {
+    async fn lock_exclusive(self: &Rc<Self>, extent: ExtentIndex, blocks: Blocks) -> RangeLock {
         self.lock(extent, blocks, LockMode::Exclusive).await
     }
 }

@@ -8,7 +8,7 @@ use ashlar_io::{Buffer, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimData;
 use ashlar_store::lane::{Order, Origin};
-use ashlar_store::{Blocks, Checksummer, ExtentId, Version};
+use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, Version};
 
 use crate::fake::{Behavior, Mirror, assert_holds, blocks, first_byte, replica, run, segment, shard, write};
 use crate::peer::{Condition, Peer, Update, UpdateKind};
@@ -20,15 +20,21 @@ const MS: Duration = Duration::from_millis(1);
 /// Simulates an update that reached only one replica before a crash.
 async fn apply_to_one(mirror: &Mirror, index: usize, sequence: u64, kind: UpdateKind<SimData>) {
     let version = Version { epoch: mirror.epoch.get(), sequence };
-    let update =
-        Update { extent: 0, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind };
+    let update = Update {
+        extent: ExtentIndex(0),
+        delta: None,
+        version,
+        origin: Origin::Shard,
+        order: Order::Parallel,
+        kind,
+    };
     mirror.peers[index].apply(&update).await.expect("apply update");
 }
 
 async fn write_update(world: &SimWorld, range: Blocks, fill: u8) -> UpdateKind<SimData> {
     let mut buffer = world.buffer(range.count() as usize).await;
     buffer.fill(fill);
-    let checksummer = Checksummer::new(ExtentId { segment: segment(), index: 0 });
+    let checksummer = Checksummer::new(ExtentId { segment: segment(), index: ExtentIndex(0) });
     let checksums = checksummer.checksums(range.first(), &buffer).collect();
     UpdateKind::Write { blocks: range, checksums, data: buffer.freeze() }
 }
@@ -38,12 +44,12 @@ fn partially_replicated_writes_are_equalized_on_open() {
     run(async |world| {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         drop(volume);
         apply_to_one(&mirror, 1, 2, write_update(&world, blocks(2, 3), 2).await).await;
         apply_to_one(&mirror, 2, 3, UpdateKind::Zero(blocks(6, 1))).await;
         let volume = mirror.open().await;
-        let found: Vec<u8> = (0..8).map(|block| mirror.agreed_byte(0, block)).collect();
+        let found: Vec<u8> = (0..8).map(|block| mirror.agreed_byte(ExtentIndex(0), block)).collect();
         assert_eq!(found, [1, 1, 2, 2, 2, 1, 0, 1]);
         assert_eq!(shard(&volume).counters().equalized.get(), 4);
         let committed = shard(&volume).committed();
@@ -58,7 +64,7 @@ fn partially_replicated_writes_are_equalized_on_open() {
 fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
-        write(&world, &shard(&mirror.open().await), 0, blocks(0, 1), 1).await;
+        write(&world, &shard(&mirror.open().await), ExtentIndex(0), blocks(0, 1), 1).await;
         // Replica 0 has lost this write in a power failure.
         apply_to_one(&mirror, 1, 2, write_update(&world, blocks(0, 1), 2).await).await;
         mirror.peers[1].delay.set(10 * MS);
@@ -72,7 +78,7 @@ fn older_data_does_not_replace_that_of_a_failed_replica_that_must_stay() {
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.membership.set.borrow_mut().members = vec![replica(0), replica(1)];
         drop(mirror.open().await);
-        assert_eq!(mirror.agreed_byte(0, 0), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 2);
     });
 }
 
@@ -81,7 +87,7 @@ fn clean_shard_opens_without_writing() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 1).await;
         shard(&volume).flush().await.expect("flush");
         drop(volume);
         let epochs = || mirror.peers.iter().map(|peer| peer.committed.get().epoch).collect::<Vec<_>>();
@@ -113,11 +119,11 @@ fn watermark_does_not_advance_until_equalization_completes() {
         let mut in_doubt = true;
         while !opened.get() {
             world.sleep(MS / 2).await;
-            let equal = mirror.peers[1].first_byte(0, 8) == 3;
+            let equal = mirror.peers[1].first_byte(ExtentIndex(0), 8) == 3;
             let committed = mirror.peers.iter().any(|peer| peer.committed.get().sequence >= 2);
             in_doubt &= equal || !committed;
         }
-        assert_eq!((mirror.agreed_byte(0, 2), mirror.agreed_byte(0, 8)), (2, 3));
+        assert_eq!((mirror.agreed_byte(ExtentIndex(0), 2), mirror.agreed_byte(ExtentIndex(0), 8)), (2, 3));
         in_doubt
     });
 }
@@ -145,11 +151,11 @@ fn a_free_that_reached_one_replica_frees_all() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         drop(volume);
         apply_to_one(&mirror, 1, 2, UpdateKind::Free).await;
         let _volume = mirror.open().await;
-        assert!(mirror.peers.iter().all(|peer| !peer.has_extent(0)));
+        assert!(mirror.peers.iter().all(|peer| !peer.has_extent(ExtentIndex(0))));
     });
 }
 
@@ -158,11 +164,11 @@ fn zeroing_that_reached_one_replica_reaches_all() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 1).await;
         drop(volume);
         apply_to_one(&mirror, 1, 2, UpdateKind::Zero(blocks(0, 1))).await;
         let _volume = mirror.open().await;
-        assert_eq!(mirror.agreed_byte(0, 0), 0);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 0);
     });
 }
 
@@ -171,13 +177,13 @@ fn corrupt_newest_version_falls_back_to_older_one() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 2), 1).await;
         drop(volume);
         apply_to_one(&mirror, 1, 2, write_update(&world, blocks(0, 2), 2).await).await;
-        mirror.peers[1].corrupt(0, 0);
+        mirror.peers[1].corrupt(ExtentIndex(0), 0);
         let volume = mirror.open().await;
-        assert_eq!([mirror.agreed_byte(0, 0), mirror.agreed_byte(0, 1)], [1, 2]);
-        shard(&volume).verify(0).await.expect("all replicas verify");
+        assert_eq!([mirror.agreed_byte(ExtentIndex(0), 0), mirror.agreed_byte(ExtentIndex(0), 1)], [1, 2]);
+        shard(&volume).verify(ExtentIndex(0)).await.expect("all replicas verify");
     });
 }
 
@@ -185,14 +191,14 @@ fn corrupt_newest_version_falls_back_to_older_one() {
 fn corrupt_block_does_not_fall_back_below_a_commit_watermark() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
-        write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&mirror.open().await), ExtentIndex(0), blocks(0, 2), 1).await;
         mirror.peers[0].revert_writes();
-        mirror.peers[1].corrupt(0, 0);
+        mirror.peers[1].corrupt(ExtentIndex(0), 0);
         for _takeover in 0..2 {
             let volume = mirror.open().await;
-            let read = shard(&volume).read(0, blocks(0, 1)).await;
+            let read = shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await;
             assert!(matches!(read, Err(ShardError::Unrecovered { .. })));
-            assert_eq!((mirror.agreed_byte(0, 1), mirror.members().len()), (1, 2));
+            assert_eq!((mirror.agreed_byte(ExtentIndex(0), 1), mirror.members().len()), (1, 2));
         }
     });
 }
@@ -202,13 +208,16 @@ fn replica_with_truncated_journal_is_removed() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 2), 1).await;
         drop(volume);
         let lost = crate::fake::MemoryPeer::new(&world, segment());
         let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), lost], ..mirror };
         let volume = mirror.open().await;
         assert_eq!(mirror.members(), [replica(0)]);
-        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 2)).await.expect("read blocks")), 1);
+        assert_eq!(
+            first_byte(shard(&volume).read(ExtentIndex(0), blocks(0, 2)).await.expect("read blocks")),
+            1
+        );
     });
 }
 
@@ -242,7 +251,7 @@ fn missing_replica_is_removed_unless_last() {
 fn no_replica_is_removed_when_all_are_unusable() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
-        write(&world, &shard(&mirror.open().await), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&mirror.open().await), ExtentIndex(0), blocks(0, 2), 1).await;
         for available in [&[][..], &[0, 1]] {
             for peer in &mirror.peers {
                 peer.condition.set(Condition::Incomplete);
@@ -254,7 +263,10 @@ fn no_replica_is_removed_when_all_are_unusable() {
         // Both replicas are still in sync, so either one is enough.
         mirror.peers[1].condition.set(Condition::Intact);
         let volume = mirror.open_with(&[1]).await.expect("open with the recovered replica");
-        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read blocks")), 1);
+        assert_eq!(
+            first_byte(shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.expect("read blocks")),
+            1
+        );
     });
 }
 
@@ -263,7 +275,7 @@ fn epoch_cannot_be_reused() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 2), 1).await;
         drop(volume);
         mirror.epoch.set(PrimaryEpoch::ZERO);
         let rejected = mirror.open_with(&[0, 1]).await.err();
@@ -282,14 +294,17 @@ fn replica_failing_during_open_is_removed() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 2), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 2), 1).await;
         drop(volume);
         apply_to_one(&mirror, 0, 2, write_update(&world, blocks(0, 1), 2).await).await;
         mirror.peers[1].delay.set(Duration::from_millis(1));
         mirror.peers[1].set_behavior(Behavior::Hangs);
         let volume = mirror.open().await;
         assert_eq!(mirror.members(), [replica(0)]);
-        assert_eq!(first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read blocks")), 2);
+        assert_eq!(
+            first_byte(shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.expect("read blocks")),
+            2
+        );
     });
 }
 
@@ -298,7 +313,7 @@ fn abandoned_sequence_numbers_are_not_gaps() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         drop(volume);
         let before = mirror.peers[1].committed.get();
         apply_to_one(&mirror, 0, before.sequence + 1, write_update(&world, blocks(2, 1), 2).await).await;

@@ -2,7 +2,7 @@
 
 use ashlar_io::PrimaryEpoch;
 use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardIndex, Version};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
@@ -168,6 +168,26 @@ impl Codec for Digest {
     }
 }
 
+impl Codec for ShardIndex {
+    fn encode(&self, to: &mut Vec<u8>) {
+        self.0.encode(to);
+    }
+
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        u32::decode(from).map(Self)
+    }
+}
+
+impl Codec for ExtentIndex {
+    fn encode(&self, to: &mut Vec<u8>) {
+        self.0.encode(to);
+    }
+
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        u32::decode(from).map(Self)
+    }
+}
+
 impl Codec for Checksum {
     fn encode(&self, to: &mut Vec<u8>) {
         self.0.encode(to);
@@ -310,21 +330,21 @@ mod tests {
         let version = Version { epoch: PrimaryEpoch(3), sequence: 1 << 40 };
         let blocks = Blocks::new(5, 2).expect("block range fits in an extent");
         let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::Corrupt)];
-        let record = |kind| TailRecord { extent: 7, version, origin: Origin::Copy, kind };
+        let record = |kind| TailRecord { extent: ExtentIndex(7), version, origin: Origin::Copy, kind };
         ReplicaReport {
             condition: Condition::Intact,
             committed: version,
             base: Some(Version::ZERO),
             single: true,
             tail: vec![record(TailKind::Write { blocks, checksums: sums }), record(TailKind::Free)],
-            extents: vec![ExtentReport { index: 7, last: version, suspect: false }],
+            extents: vec![ExtentReport { index: ExtentIndex(7), last: version, suspect: false }],
         }
     }
 
     #[test]
     fn values_round_trip() {
         assert_eq!(decode_exact(&encoded(&report())), Some(report()));
-        let error = PeerError::Mismatch { extent: 4, blocks: vec![1, 1023], suspect: true };
+        let error = PeerError::Mismatch { extent: ExtentIndex(4), blocks: vec![1, 1023], suspect: true };
         assert_eq!(decode_exact(&encoded(&error)), Some(error));
         let sums = Box::new([Checksum(8); EXTENT_BLOCKS as usize]);
         assert_eq!(decode_exact(&encoded(&sums)), Some(sums));

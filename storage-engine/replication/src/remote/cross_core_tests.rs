@@ -13,7 +13,7 @@ use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_store::format::{DeviceId, Layout, Root};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, SlabMap};
-use ashlar_store::{Blocks, SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use futures_util::future::{Either, FutureExt as _, join_all, select};
 use uuid::Uuid;
 
@@ -25,8 +25,9 @@ use crate::peer::Scope;
 use crate::{LocalPeer, Peer, PeerError, ReplicaId};
 
 const DEVICE: DeviceId = DeviceId(Uuid::from_u128(8));
-const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: 0 };
-const LOCATION: ShardLocation = ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: 0, core: 2 };
+const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: ShardIndex(0) };
+const LOCATION: ShardLocation =
+    ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: ShardIndex(0), core: 2 };
 const VERSION: Version = Version { epoch: PrimaryEpoch(1), sequence: 5 };
 
 type Server = ReplicaServer<SimWorld, TestNode>;
@@ -160,7 +161,8 @@ fn read_fails_if_its_replica_is_removed_before_it_completes() {
     simulate(async |world: SimWorld| {
         let Fixture { node, peer, servers, .. } = fixture(&world).await;
         node.queues.pause((0, 2));
-        let mut read = pin!(peer.read_internal(Scope::Plain, 0, Blocks::new(0, 1).expect("valid range")));
+        let mut read =
+            pin!(peer.read_internal(Scope::Plain, ExtentIndex(0), Blocks::new(0, 1).expect("valid range")));
         assert!(is_blocked(&world, &mut read).await);
         // The lane's core still serves the request.
         servers[0].remove_replica(VOLUME, LOCATION.replica);

@@ -8,7 +8,7 @@ use ashlar_io::{Instant, PrimaryEpoch, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
 
 use super::cross_core::{LaneCaller, lane_closed};
 use super::fencing::Fence;
@@ -119,7 +119,7 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     async fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
@@ -129,7 +129,7 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     async fn read_internal(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         query!(self, peer => peer.read_internal(scope, extent, blocks))
@@ -142,7 +142,7 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     async fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         query!(self, peer => peer.read_unverified(scope, extent, blocks))
@@ -151,16 +151,16 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     async fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         query!(self, peer => peer.checksums(scope, extent))
     }
 
-    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+    async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         query!(self, peer => peer.digest(scope, extent, blocks))
     }
 
-    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
         query!(self, peer => peer.provenance(extent, block))
     }
 
@@ -168,7 +168,7 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         modify!(self, peer => peer.track_changes(tracking))
     }
 
-    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+    async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         query!(self, peer => peer.changed_blocks(extent))
     }
 

@@ -13,7 +13,7 @@ use ashlar_store::lane::{
     TailRecord, Verdict, ViewUsage,
 };
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, ShardIndex, Version};
 use smallvec::smallvec;
 use uuid::Uuid;
 
@@ -52,7 +52,7 @@ fn line<T: Codec + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, m
 
 fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
     let apply = |order, change| ShardRequest::Apply {
-        extent: 7,
+        extent: ExtentIndex(7),
         version: VERSION,
         origin: Origin::Shard,
         order,
@@ -65,15 +65,15 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("zero", apply(Order::RecordFirst, Change::Zero { blocks: blocks() })),
         ("free", apply(Order::Parallel, Change::Free)),
         ("empty", apply(Order::Parallel, Change::Empty)),
-        ("read", ShardRequest::Read { extent: 7, blocks: blocks() }),
-        ("read-unverified", ShardRequest::ReadUnverified { extent: 7, blocks: blocks() }),
-        ("checksums", ShardRequest::Checksums { extent: 7 }),
-        ("digest", ShardRequest::Digest { extent: 7, blocks: Blocks::ALL }),
+        ("read", ShardRequest::Read { extent: ExtentIndex(7), blocks: blocks() }),
+        ("read-unverified", ShardRequest::ReadUnverified { extent: ExtentIndex(7), blocks: blocks() }),
+        ("checksums", ShardRequest::Checksums { extent: ExtentIndex(7) }),
+        ("digest", ShardRequest::Digest { extent: ExtentIndex(7), blocks: Blocks::ALL }),
         ("set-base", ShardRequest::SetBase { base: Some(VERSION) }),
         ("set-single", ShardRequest::SetSingle { single: true }),
         ("flush", ShardRequest::Flush),
         ("forget", ShardRequest::Delete),
-        ("read-internal", ShardRequest::ReadInternal { extent: 7, blocks: blocks() }),
+        ("read-internal", ShardRequest::ReadInternal { extent: ExtentIndex(7), blocks: blocks() }),
         ("reserve-background", ShardRequest::ReserveBackground { bytes: 9 }),
     ]
 }
@@ -81,7 +81,7 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
 fn responses() -> Vec<(&'static str, Response)> {
     let failed = |error| Response::Failed { error };
     let cause = || "no".to_owned();
-    let record = |kind| TailRecord { extent: 7, version: VERSION, origin: Origin::Copy, kind };
+    let record = |kind| TailRecord { extent: ExtentIndex(7), version: VERSION, origin: Origin::Copy, kind };
     let sums = vec![(Checksum(9), Verdict::Valid), (Checksum(10), Verdict::NotLanded)];
     let report = ReplicaReport {
         condition: Condition::Incomplete,
@@ -89,15 +89,15 @@ fn responses() -> Vec<(&'static str, Response)> {
         base: None,
         single: true,
         tail: vec![record(TailKind::Write { blocks: blocks(), checksums: sums }), record(TailKind::Empty)],
-        extents: vec![ExtentReport { index: 7, last: VERSION, suspect: true }],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, suspect: true }],
     };
     vec![
         ("done", Response::Done),
-        ("no-space", failed(PeerError::NoSpace { extent: 7, is_temporary: true })),
+        ("no-space", failed(PeerError::NoSpace { extent: ExtentIndex(7), is_temporary: true })),
         ("full", failed(PeerError::Full { cause: cause() })),
         ("device", failed(PeerError::Device { cause: cause() })),
-        ("mismatch", failed(PeerError::Mismatch { extent: 7, blocks: vec![1], suspect: false })),
-        ("bad-page", failed(PeerError::BadPage { extent: 7 })),
+        ("mismatch", failed(PeerError::Mismatch { extent: ExtentIndex(7), blocks: vec![1], suspect: false })),
+        ("bad-page", failed(PeerError::BadPage { extent: ExtentIndex(7) })),
         ("stopped", failed(PeerError::Stopped { cause: cause() })),
         ("hung", failed(PeerError::TimedOut)),
         ("gone", failed(PeerError::Detached)),
@@ -122,12 +122,18 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
     let erase = |origin| {
         let change = Change::Erase { blocks: blocks() };
-        ShardRequest::Apply { extent: 7, version: VERSION, origin, order: Order::Parallel, change }
+        ShardRequest::Apply {
+            extent: ExtentIndex(7),
+            version: VERSION,
+            origin,
+            order: Order::Parallel,
+            change,
+        }
     };
     let live = retention(Head::Live(Layer(4)), Lineage::Clone);
     vec![
         ("erase", Scope::Delta(delta), erase(Origin::Copy)),
-        ("read-view", view, ShardRequest::Read { extent: 7, blocks: blocks() }),
+        ("read-view", view, ShardRequest::Read { extent: ExtentIndex(7), blocks: blocks() }),
         ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
         ("settle", Scope::Plain, ShardRequest::Settle),
         ("reclaim", Scope::Plain, ShardRequest::Reclaim { retention: live, from: ReclaimFrom::LastStep }),
@@ -138,10 +144,10 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
             ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
         ),
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
-        ("provenance", Scope::Plain, ShardRequest::Provenance { extent: 3, block: 4 }),
+        ("provenance", Scope::Plain, ShardRequest::Provenance { extent: ExtentIndex(3), block: 4 }),
         ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
         ("track-changes", Scope::Plain, ShardRequest::TrackChanges { tracking: Tracking::On }),
-        ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: 3 }),
+        ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: ExtentIndex(3) }),
         ("equalize", Scope::Delta(delta), erase(Origin::Equalization)),
     ]
 }
@@ -150,10 +156,10 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
     let failed = |error| Response::Failed { error };
     let volume = id(8);
     let layer = Layer(2);
-    let tag = Tag { kind: TagKind::Data, layer, index: 7, blocks: blocks() };
+    let tag = Tag { kind: TagKind::Data, layer, index: ExtentIndex(7), blocks: blocks() };
     let inventory = Inventory {
-        extents: vec![ExtentReport { index: 7, last: VERSION, suspect: true }],
-        inherited: vec![3],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, suspect: true }],
+        inherited: vec![ExtentIndex(3)],
         updates: vec![LayerUpdate { version: VERSION, tag, checksums: vec![Checksum(9), Checksum(10)] }],
     };
     let reclaimed = Reclaimed {
@@ -167,7 +173,10 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
     changes.blocks.add(blocks());
     let usage = vec![ViewUsage { layer, exclusive: 5, shared: 6 }];
     vec![
-        ("inherited-mismatch", failed(PeerError::InheritedMismatch { volume, layer, extent: 7 })),
+        (
+            "inherited-mismatch",
+            failed(PeerError::InheritedMismatch { volume, layer, extent: ExtentIndex(7) }),
+        ),
         ("layers-disabled", failed(PeerError::LayersDisabled)),
         ("missing-ancestor", failed(PeerError::MissingAncestor { volume })),
         ("inventory", Response::Inventory { inventory }),
@@ -196,7 +205,8 @@ fn encoding_matches_golden_file() {
     );
     line(&mut text, "welcome", &HelloResponse::Accepted { instance: id(3) });
     line(&mut text, "refused", &HelloResponse::Rejected { reason: "no".to_owned() });
-    let address = Address { volume: id(4), replica: ReplicaId(id(5)), shard: 6, epoch: PrimaryEpoch(3) };
+    let address =
+        Address { volume: id(4), replica: ReplicaId(id(5)), shard: ShardIndex(6), epoch: PrimaryEpoch(3) };
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request("ping", Request::Ping);
@@ -205,7 +215,7 @@ fn encoding_matches_golden_file() {
         Request::TakeOver {
             volume: id(4),
             epoch: PrimaryEpoch(4),
-            shards: vec![super::ShardLocation { replica: ReplicaId(id(5)), shard: 6, core: 7 }],
+            shards: vec![super::ShardLocation { replica: ReplicaId(id(5)), shard: ShardIndex(6), core: 7 }],
         },
     );
     add_request("release", Request::Release { volume: id(4), epoch: PrimaryEpoch(4) });

@@ -3,7 +3,7 @@
 use ashlar_io::PrimaryEpoch;
 use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ShardId, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact, impl_codec};
@@ -43,7 +43,7 @@ pub(crate) enum HelloResponse {
 pub struct ShardLocation {
     pub replica: ReplicaId,
     /// Index of the shard in its segment.
-    pub shard: u32,
+    pub shard: ShardIndex,
     /// Index of the core on the replica's node.
     pub core: u16,
 }
@@ -53,7 +53,7 @@ pub struct ShardLocation {
 pub(crate) struct ShardKey {
     pub(crate) replica: ReplicaId,
     /// Index of the shard in its segment.
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardIndex,
 }
 
 impl ShardKey {
@@ -73,7 +73,7 @@ impl ShardLocation {
 pub(crate) struct Address {
     pub(crate) volume: Uuid,
     pub(crate) replica: ReplicaId,
-    pub(crate) shard: u32,
+    pub(crate) shard: ShardIndex,
     /// The sender's primary epoch. Requests with any epoch but the current one are rejected.
     pub(crate) epoch: PrimaryEpoch,
 }
@@ -103,16 +103,16 @@ pub(crate) enum Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     Report,
-    Apply { extent: u32, version: Version, origin: Origin, order: Order, change: Change },
-    Read { extent: u32, blocks: Blocks },
-    ReadUnverified { extent: u32, blocks: Blocks },
-    Checksums { extent: u32 },
-    Digest { extent: u32, blocks: Blocks },
+    Apply { extent: ExtentIndex, version: Version, origin: Origin, order: Order, change: Change },
+    Read { extent: ExtentIndex, blocks: Blocks },
+    ReadUnverified { extent: ExtentIndex, blocks: Blocks },
+    Checksums { extent: ExtentIndex },
+    Digest { extent: ExtentIndex, blocks: Blocks },
     SetBase { base: Option<Version> },
     SetSingle { single: bool },
     Flush,
     Delete,
-    ReadInternal { extent: u32, blocks: Blocks },
+    ReadInternal { extent: ExtentIndex, blocks: Blocks },
     ReserveBackground { bytes: u32 },
     Inventory,
     Settle,
@@ -120,15 +120,15 @@ pub(crate) enum ShardRequest {
     ScrubMaps,
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
-    Provenance { extent: u32, block: u32 },
+    Provenance { extent: ExtentIndex, block: u32 },
     ReserveUrgent { bytes: u32, urgency: Urgency },
     TrackChanges { tracking: Tracking },
-    ChangedBlocks { extent: u32 },
+    ChangedBlocks { extent: ExtentIndex },
 }
 
 impl ShardRequest {
     /// Returns the index of the extent that the request addresses.
-    pub(crate) fn extent(&self) -> Option<u32> {
+    pub(crate) fn extent(&self) -> Option<ExtentIndex> {
         match *self {
             Self::Apply { extent, .. }
             | Self::Read { extent, .. }

@@ -3,7 +3,7 @@
 use ashlar_io::{Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
 
 use super::fenced_peer::FencedPeer;
 use super::peer::RemotePeer;
@@ -55,7 +55,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     async fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
@@ -65,7 +65,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     async fn read_internal(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         either!(self, peer => peer.read_internal(scope, extent, blocks).await)
@@ -78,7 +78,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     async fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         either!(self, peer => peer.read_unverified(scope, extent, blocks).await)
@@ -87,16 +87,16 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     async fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         either!(self, peer => peer.checksums(scope, extent).await)
     }
 
-    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+    async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         either!(self, peer => peer.digest(scope, extent, blocks).await)
     }
 
-    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
         either!(self, peer => peer.provenance(extent, block).await)
     }
 
@@ -104,7 +104,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.track_changes(tracking).await)
     }
 
-    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+    async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         either!(self, peer => peer.changed_blocks(extent).await)
     }
 

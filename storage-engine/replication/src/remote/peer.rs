@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_io::{BLOCK_BYTES, Dial, Instant, PrimaryEpoch, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
 use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, Recipient, ShardWatermark};
@@ -168,7 +168,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn read(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
@@ -180,7 +180,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn read_internal(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
@@ -201,7 +201,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn read_unverified(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
         match self.call_in(scope, ShardRequest::ReadUnverified { extent, blocks }, None).await? {
@@ -215,7 +215,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     async fn checksums(
         &self,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
         match self.call_in(scope, ShardRequest::Checksums { extent }, None).await? {
             (Response::Checksums { sums }, _) => Ok(sums),
@@ -223,14 +223,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn digest(&self, scope: Scope, extent: u32, blocks: Blocks) -> Result<Digest, PeerError> {
+    async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         match self.call_in(scope, ShardRequest::Digest { extent, blocks }, None).await? {
             (Response::Digest { digest }, _) => Ok(digest),
             _ => Err(unexpected_response()),
         }
     }
 
-    async fn provenance(&self, extent: u32, block: u32) -> Result<Option<Provenance>, PeerError> {
+    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
         match self.call(ShardRequest::Provenance { extent, block }).await? {
             (Response::Provenance { provenance }, _) => Ok(provenance),
             _ => Err(unexpected_response()),
@@ -241,7 +241,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         check_done::<W>(self.call(ShardRequest::TrackChanges { tracking }).await)
     }
 
-    async fn changed_blocks(&self, extent: u32) -> Result<Option<ChangedBlocks>, PeerError> {
+    async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         match self.call(ShardRequest::ChangedBlocks { extent }).await? {
             (Response::ChangedBlocks { changes }, _) => Ok(changes),
             _ => Err(unexpected_response()),

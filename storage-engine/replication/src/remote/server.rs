@@ -17,7 +17,7 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, PrimaryEpoch, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Urgency;
-use ashlar_store::{ExtentId, ShardId, Version};
+use ashlar_store::{ShardId, ShardIndex, Version};
 use futures_util::future::{FutureExt as _, OptionFuture, join_all, try_join_all};
 use uuid::Uuid;
 
@@ -546,7 +546,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         data: Option<W::Buffer>,
     ) -> Result<(Response, Option<DataOf<W>>), PeerError> {
         let peer = self.peer(address)?;
-        if let Some(extent) = request.extent().filter(|extent| *extent >= ExtentId::FIRST_PACK) {
+        if let Some(extent) = request.extent().filter(|extent| extent.is_pack()) {
             // Without a delta, the lane would treat a pack like any other extent.
             return Err(PeerError::Stopped { cause: format!("extent {extent} is outside every segment") });
         }
@@ -624,7 +624,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 }
 
 /// Returns the error for an unregistered shard, which must never be mistaken for an empty one (PROTOCOL R4).
-pub(super) fn shard_not_found(replica: ReplicaId, shard: u32) -> PeerError {
+pub(super) fn shard_not_found(replica: ReplicaId, shard: ShardIndex) -> PeerError {
     PeerError::Stopped { cause: format!("shard {shard} of replica {replica} was not found on its node") }
 }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use ashlar_io::{Dial, Link, LinkError, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
-use ashlar_store::Version;
 use ashlar_store::lane::{Order, Origin};
+use ashlar_store::{ExtentIndex, ShardIndex, Version};
 use futures_util::future::join;
 use uuid::Uuid;
 
@@ -50,7 +50,7 @@ impl ScriptedServer {
         let mut watermarks = Vec::new();
         self.0.receive(&mut header).await.expect("receive message");
         let request =
-            decode_request(&header, |mark| watermarks.push((mark.address.shard, mark.version.sequence)));
+            decode_request(&header, |mark| watermarks.push((mark.address.shard.0, mark.version.sequence)));
         (watermarks, request.expect("decode message").map(|request| request.id))
     }
 
@@ -82,7 +82,11 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
         let listener = network.listen(1, &world);
         let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), 0);
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
-        let shards = [0, 1].map(|shard| super::ShardLocation { replica: ReplicaId(VOLUME), shard, core: 0 });
+        let shards = [0, 1].map(|shard| super::ShardLocation {
+            replica: ReplicaId(VOLUME),
+            shard: ShardIndex(shard),
+            core: 0,
+        });
         let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(WriteCache::Durable); 2] };
         let (peers, _) =
             join(RemotePeer::take_over(&session, VOLUME, PrimaryEpoch(1), &shards), server.respond(found))
@@ -94,7 +98,7 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
 
 fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
     Update {
-        extent: 0,
+        extent: ExtentIndex(0),
         delta: None,
         version: version(sequence),
         origin: Origin::Shard,

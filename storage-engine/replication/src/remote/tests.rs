@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
+use ashlar_store::ShardIndex;
 use uuid::Uuid;
 
 use super::calls::Recipient;
@@ -161,7 +162,7 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let caller = Rc::clone(&session);
         let drained = Rc::new(Cell::new(false));
         local.spawn(async move {
-            let address = Address { volume: VOLUME, replica, shard: 0, epoch: PrimaryEpoch(1) };
+            let address = Address { volume: VOLUME, replica, shard: ShardIndex(0), epoch: PrimaryEpoch(1) };
             let request =
                 Request::Shard { address, scope: crate::Scope::Plain, request: ShardRequest::Flush };
             caller.call(Recipient::AnyInstance, request, None).await.expect_err("replica does not exist");
@@ -170,10 +171,13 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
         let waiting = Rc::clone(&session);
         let done = Rc::clone(&drained);
         local.spawn(async move {
-            waiting.calls.drain(ShardKey { replica, shard: 0 }, waiting.calls.next_sequence()).await;
+            waiting
+                .calls
+                .drain(ShardKey { replica, shard: ShardIndex(0) }, waiting.calls.next_sequence())
+                .await;
             done.set(true);
         });
-        session.calls.drain(ShardKey { replica, shard: 1 }, session.calls.next_sequence()).await;
+        session.calls.drain(ShardKey { replica, shard: ShardIndex(1) }, session.calls.next_sequence()).await;
         local.sleep(Duration::from_secs(1)).await;
         assert!(!drained.get(), "call is still outstanding");
         network.heal();

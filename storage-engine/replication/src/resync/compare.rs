@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::Urgency;
-use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer};
 use futures_util::future::{Either, join, join_all, select};
 
 use super::progress::Progress;
@@ -75,7 +75,7 @@ struct ExtentResync<'a, W: World, P> {
     layer: Layer,
     /// The extent in the delta that contained `layer` when the last lock was granted.
     extent: Cell<DeltaExtent>,
-    index: u32,
+    index: ExtentIndex,
     /// The blocks that either side has changed since they were identical, if that is known (PROTOCOL R34).
     changed: Option<BlockSet>,
     progress: &'a Progress,
@@ -100,7 +100,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
     layer: Layer,
-    index: u32,
+    index: ExtentIndex,
     own: Option<ChangedBlocks>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {

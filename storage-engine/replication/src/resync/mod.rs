@@ -41,7 +41,7 @@ use std::rc::Rc;
 use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_store::format::Tag;
 use ashlar_store::lane::{ExtentReport, Origin};
-use ashlar_store::{Layer, Version};
+use ashlar_store::{ExtentIndex, Layer, Version};
 use progress::Progress;
 
 use crate::changes::ChangeTracker;
@@ -137,8 +137,12 @@ fn record_history<P>(
 }
 
 /// Returns the extents that exist on both sides and have not changed above `base` on either.
-fn unchanged_extents(base: Version, source: &[ExtentReport], destination: &[ExtentReport]) -> BTreeSet<u32> {
-    let unchanged = |extents: &[ExtentReport]| -> BTreeSet<u32> {
+fn unchanged_extents(
+    base: Version,
+    source: &[ExtentReport],
+    destination: &[ExtentReport],
+) -> BTreeSet<ExtentIndex> {
+    let unchanged = |extents: &[ExtentReport]| -> BTreeSet<ExtentIndex> {
         extents.iter().filter(|extent| extent.last <= base).map(|extent| extent.index).collect()
     };
     &unchanged(source) & &unchanged(destination)
@@ -151,9 +155,9 @@ fn changed_extents<W: World>(
     base: Version,
     source: &[ExtentReport],
     destination: &[ExtentReport],
-    uncommitted: impl Iterator<Item = u32>,
-) -> BTreeSet<u32> {
-    let above = |extents: &[ExtentReport]| -> BTreeSet<u32> {
+    uncommitted: impl Iterator<Item = ExtentIndex>,
+) -> BTreeSet<ExtentIndex> {
+    let above = |extents: &[ExtentReport]| -> BTreeSet<ExtentIndex> {
         extents.iter().filter(|extent| extent.last > base).map(|extent| extent.index).collect()
     };
     let mut changed = above(source);
@@ -164,8 +168,9 @@ fn changed_extents<W: World>(
     changed.extend(uncommitted);
     // A suspect extent may contain a write that no journal recorded (PROTOCOL S2).
     changed.extend(destination.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
-    let indices =
-        |extents: &[ExtentReport]| -> BTreeSet<u32> { extents.iter().map(|extent| extent.index).collect() };
+    let indices = |extents: &[ExtentReport]| -> BTreeSet<ExtentIndex> {
+        extents.iter().map(|extent| extent.index).collect()
+    };
     let on_source = indices(source);
     let on_destination = indices(destination);
     if world.bug(Bug::KeepFreedExtents) {
@@ -270,7 +275,7 @@ async fn compare_changes<W: World, P: Peer<W>>(
 struct ChangedExtent {
     /// A layer of its delta.
     layer: Layer,
-    index: u32,
+    index: ExtentIndex,
     /// Whether either side may have data that no record describes (PROTOCOL S2).
     is_suspect: bool,
 }

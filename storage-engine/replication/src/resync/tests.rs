@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::{MembershipEpoch, World};
 use ashlar_sim::SimWorld;
-use ashlar_store::Blocks;
+use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 
 use crate::fake::{
     Behavior, MemoryPeer, Mirror, TestVolume, assert_holds, blocks, data, first_byte, replica, run, segment,
@@ -24,10 +24,10 @@ async fn degraded(world: &SimWorld) -> (Mirror, TestVolume) {
     let volume = mirror.open().await;
     let shard = shard(&volume);
     for extent in 0..3 {
-        write(world, &shard, extent, blocks(0, 8), 1).await;
+        write(world, &shard, ExtentIndex(extent), blocks(0, 8), 1).await;
     }
     mirror.peers[1].set_behavior(Behavior::Stopped);
-    write(world, &shard, 0, blocks(0, 1), 2).await;
+    write(world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
     assert_eq!(mirror.members(), [replica(0)]);
     shard.0.wait_for_tracking().await;
     (mirror, volume)
@@ -42,16 +42,16 @@ async fn wait_until_joining(world: &SimWorld, volume: &TestVolume) {
 fn assert_replicas_equal(mirror: &Mirror) {
     for extent in 0..6 {
         for block in 0..16 {
-            mirror.agreed_byte(extent, block);
+            mirror.agreed_byte(ExtentIndex(extent), block);
         }
-        let has: Vec<bool> = mirror.peers.iter().map(|peer| peer.has_extent(extent)).collect();
+        let has: Vec<bool> = mirror.peers.iter().map(|peer| peer.has_extent(ExtentIndex(extent))).collect();
         assert_eq!(has[0], has[1], "extent {extent}");
     }
 }
 
 fn content(peer: &MemoryPeer) -> Vec<u8> {
     let blocks = (0..3).flat_map(|extent| (0..8).map(move |block| (extent, block)));
-    blocks.map(|(extent, block)| peer.first_byte(extent, block)).collect()
+    blocks.map(|(extent, block)| peer.first_byte(ExtentIndex(extent), block)).collect()
 }
 
 #[test]
@@ -59,17 +59,24 @@ fn resync_applies_missed_writes_zeroes_and_frees() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(4, 2), 3).await;
-        shard.clear(1, Blocks::ALL).await.expect("free extent");
-        shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
-        write(&world, &shard, 4, blocks(9, 1), 4).await;
+        write(&world, &shard, ExtentIndex(0), blocks(4, 2), 3).await;
+        shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("free extent");
+        shard.clear(ExtentIndex(2), blocks(2, 3)).await.expect("zero blocks");
+        write(&world, &shard, ExtentIndex(4), blocks(9, 1), 4).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.resync(&volume, 1).await;
         assert_eq!(mirror.members().len(), 2);
         assert_replicas_equal(&mirror);
         assert_eq!(mirror.peers[1].base.get(), None, "the base follows the watermark again");
-        assert_eq!([mirror.agreed_byte(0, 4), mirror.agreed_byte(2, 2), mirror.agreed_byte(4, 9)], [3, 0, 4]);
-        assert!(!mirror.peers[1].has_extent(1), "extent is freed on the resynced replica");
+        assert_eq!(
+            [
+                mirror.agreed_byte(ExtentIndex(0), 4),
+                mirror.agreed_byte(ExtentIndex(2), 2),
+                mirror.agreed_byte(ExtentIndex(4), 9)
+            ],
+            [3, 0, 4]
+        );
+        assert!(!mirror.peers[1].has_extent(ExtentIndex(1)), "extent is freed on the resynced replica");
     });
 }
 
@@ -77,7 +84,7 @@ fn resync_applies_missed_writes_zeroes_and_frees() {
 fn full_replica_reports_failure_until_space_is_available() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
-        write(&world, &shard(&volume), 3, blocks(0, 1), 3).await;
+        write(&world, &shard(&volume), ExtentIndex(3), blocks(0, 1), 3).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].is_sparse.set(true);
         mirror.peers[1].capacity.set(3);
@@ -110,14 +117,14 @@ fn the_base_is_frozen_until_the_replica_is_in_sync() {
         };
         let watch = async {
             world.sleep(12 * MS).await;
-            write(&world, &shard(&volume), 5, blocks(0, 1), 9).await;
+            write(&world, &shard(&volume), ExtentIndex(5), blocks(0, 1), 9).await;
             while mirror.members().len() == 1 {
                 assert_eq!(mirror.peers[1].base.get().map(|base| base.sequence), Some(3));
                 world.sleep(MS).await;
             }
         };
         futures_util::future::join(resync, watch).await;
-        assert_eq!(mirror.agreed_byte(5, 0), 9, "resyncing replica receives new writes");
+        assert_eq!(mirror.agreed_byte(ExtentIndex(5), 0), 9, "resyncing replica receives new writes");
         assert_replicas_equal(&mirror);
     });
 }
@@ -129,11 +136,11 @@ fn extents_are_freed_before_copying() {
         let volume = mirror.open().await;
         let shard = shard(&volume);
         for extent in 4..6 {
-            write(&world, &shard, extent, blocks(0, 8), 1).await;
+            write(&world, &shard, ExtentIndex(extent), blocks(0, 8), 1).await;
         }
         mirror.peers[1].set_behavior(Behavior::Stopped);
-        shard.clear(5, Blocks::ALL).await.expect("free extent");
-        write(&world, &shard, 0, blocks(0, 1), 7).await;
+        shard.clear(ExtentIndex(5), Blocks::ALL).await.expect("free extent");
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 7).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].capacity.set(2);
         let started = world.now();
@@ -163,7 +170,7 @@ fn new_replica_is_fully_rebuilt() {
         let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
         mirror.resync(&volume, 1).await;
         assert_replicas_equal(&mirror);
-        assert_eq!(mirror.agreed_byte(2, 7), 1);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(2), 7), 1);
     });
 }
 
@@ -172,20 +179,20 @@ fn detached_replica_is_released_and_can_be_replaced() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         // With no I/O in flight, only the explicit detach can remove the replica.
-        volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+        volume.detach(0, replica(1), &[ShardIndex(0)], "a test").await.expect("another replica is in sync");
         assert_eq!(mirror.members(), [replica(0)]);
         world.sleep(5000 * MS).await;
         assert_eq!(Rc::strong_count(&mirror.peers[1]), 1, "volume no longer references the peer");
-        let last = volume.detach(0, replica(0), &[0], "a test").await;
+        let last = volume.detach(0, replica(0), &[ShardIndex(0)], "a test").await;
         assert_eq!(last, Err(MembershipError::LastMember(replica(0))));
-        write(&world, &shard(&volume), 1, blocks(0, 8), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 8), 2).await;
         let fresh = MemoryPeer::new(&world, segment());
         let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
         mirror.resync(&volume, 1).await;
         assert_replicas_equal(&mirror);
-        assert_eq!([mirror.agreed_byte(0, 7), mirror.agreed_byte(1, 0)], [1, 2]);
+        assert_eq!([mirror.agreed_byte(ExtentIndex(0), 7), mirror.agreed_byte(ExtentIndex(1), 0)], [1, 2]);
     });
 }
 
@@ -197,7 +204,10 @@ fn detaching_a_replica_ends_its_resync() {
         mirror.peers[1].delay.set(5 * MS);
         let detach = async {
             world.sleep(12 * MS).await;
-            volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+            volume
+                .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                .await
+                .expect("another replica is in sync");
         };
         futures_util::future::join(mirror.resync(&volume, 1), detach).await;
         assert_eq!(mirror.members(), [replica(0)]);
@@ -211,16 +221,19 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
             let mirror = Mirror::new(&world, 2);
             let volume = mirror.open().await;
             mirror.peers[1].set_behavior(Behavior::Hangs);
-            write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+            write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
             assert_eq!(mirror.members(), [replica(0)]);
             let peer =
                 if is_reopened { MemoryPeer::new(&world, segment()) } else { Rc::clone(&mirror.peers[1]) };
             let detach = async {
                 world.sleep(MS).await;
-                volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+                volume
+                    .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                    .await
+                    .expect("another replica is in sync");
                 mirror.peers[1].set_behavior(Behavior::Healthy);
             };
-            let resync = volume.resync(0, replica(1), vec![(0, peer)]);
+            let resync = volume.resync(0, replica(1), vec![(ShardIndex(0), peer)]);
             futures_util::future::join(resync, detach).await.0.expect("the resync ends");
             assert_eq!(mirror.membership.set.borrow().epoch.0, 2, "one removal and no addition");
             assert!(shard(&volume).0.member(replica(1)).is_none(), "the slot is free");
@@ -238,7 +251,10 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
             peer.set_behavior(behavior);
             peer
         });
-        volume.resync(0, replica(1), (0..).zip(peers).collect()).await.expect_err("a peer has stopped");
+        volume
+            .resync(0, replica(1), (0..).map(ShardIndex).zip(peers).collect())
+            .await
+            .expect_err("a peer has stopped");
         let member = shard(&volume).0.member(replica(1)).expect("the resync had started");
         assert_eq!(member.role(), Role::Out);
     });
@@ -249,10 +265,13 @@ fn resync_racing_with_removal_does_not_diverge() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         mirror.membership.delay.set(1000 * MS);
         let detach = async {
-            volume.detach(0, replica(1), &[0], "a test").await.expect("another replica is in sync");
+            volume
+                .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                .await
+                .expect("another replica is in sync");
         };
         let resync = async {
             world.sleep(MS).await;
@@ -264,7 +283,7 @@ fn resync_racing_with_removal_does_not_diverge() {
             mirror.resync(&volume, 1).await;
         };
         futures_util::future::join(detach, resync).await;
-        write(&world, &shard(&volume), 0, blocks(0, 8), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 2).await;
         shard(&volume).quiesce().await;
         if mirror.members().len() == 2 {
             assert_replicas_equal(&mirror);
@@ -278,20 +297,20 @@ fn reverted_write_is_resynced_from_source_that_missed_it() {
         let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 1).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
-        write(&world, &shard, 0, blocks(0, 1), 2).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
         mirror.peers[2].set_behavior(Behavior::Stopped);
-        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 1).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.resync(&volume, 1).await;
         // Replica 1 becomes the only resync source.
         mirror.peers[0].set_behavior(Behavior::Stopped);
-        write(&world, &shard, 3, blocks(0, 1), 3).await;
+        write(&world, &shard, ExtentIndex(3), blocks(0, 1), 3).await;
         mirror.peers[2].set_behavior(Behavior::Healthy);
         mirror.resync(&volume, 2).await;
         assert_eq!(mirror.members(), [replica(1), replica(2)]);
-        assert_eq!([1, 2].map(|index| mirror.peers[index].first_byte(0, 0)), [1, 1]);
+        assert_eq!([1, 2].map(|index| mirror.peers[index].first_byte(ExtentIndex(0), 0)), [1, 1]);
     });
 }
 
@@ -305,9 +324,9 @@ fn copies_never_overtake_writes() {
         let writes = async {
             for round in 0..60_u8 {
                 let block = u32::from(round) % 8;
-                write(&world, &shard, u32::from(round) % 3, blocks(block, 1), round + 50).await;
+                write(&world, &shard, ExtentIndex(u32::from(round) % 3), blocks(block, 1), round + 50).await;
                 if round % 20 == 7 {
-                    shard.clear(1, Blocks::ALL).await.expect("free extent");
+                    shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("free extent");
                 }
             }
         };
@@ -322,11 +341,11 @@ fn frees_never_overtake_writes() {
     assert_holds(async |world| {
         let (mirror, volume) = degraded(world).await;
         let shard = shard(&volume);
-        shard.clear(0, Blocks::ALL).await.expect("free extent");
+        shard.clear(ExtentIndex(0), Blocks::ALL).await.expect("free extent");
         mirror.peers[1].set_behavior(Behavior::Healthy);
         let writes = async {
             world.sleep(3 * MS).await;
-            write(world, &shard, 0, blocks(0, 1), 9).await;
+            write(world, &shard, ExtentIndex(0), blocks(0, 1), 9).await;
         };
         futures_util::future::join(mirror.resync(&volume, 1), writes).await;
         shard.quiesce().await;
@@ -362,7 +381,7 @@ fn hang_during_resync_delays_writes_without_failing_them() {
             world.sleep(5 * MS).await;
             mirror.peers[1].set_behavior(Behavior::Hangs);
             for fill in 0..4 {
-                write(&world, &shard(&volume), 0, blocks(0, 32), 100 + fill).await;
+                write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 32), 100 + fill).await;
             }
             assert!(world.now().as_ns() < 10_000_000_000);
             mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -389,10 +408,10 @@ fn corrupt_source_block_is_repaired_from_returning_replica() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
-        mirror.peers[0].corrupt(0, 5);
+        mirror.peers[0].corrupt(ExtentIndex(0), 5);
         mirror.resync(&volume, 1).await;
-        shard(&volume).verify(0).await.expect("all replicas verify");
-        assert_eq!(mirror.agreed_byte(0, 5), 1);
+        shard(&volume).verify(ExtentIndex(0)).await.expect("all replicas verify");
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 5), 1);
     });
 }
 
@@ -407,8 +426,11 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
         let rejected_write = async {
             world.sleep(12 * MS).await;
             let bytes = data(&world, 1, 9).await;
-            shard(&volume).write(5, blocks(0, 1), bytes).await.expect_err("in-sync replica is full");
-            assert!(mirror.peers[1].has_extent(5), "resyncing replica accepted the write");
+            shard(&volume)
+                .write(ExtentIndex(5), blocks(0, 1), bytes)
+                .await
+                .expect_err("in-sync replica is full");
+            assert!(mirror.peers[1].has_extent(ExtentIndex(5)), "resyncing replica accepted the write");
         };
         futures_util::future::join(mirror.resync(&volume, 1), rejected_write).await;
         assert_eq!(mirror.members().len(), 2);
@@ -423,7 +445,10 @@ fn copies_from_a_single_replica_do_not_wait_for_their_records() {
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].record_first_writes.set(0);
         mirror.resync(&volume, 1).await;
-        assert_eq!((mirror.agreed_byte(0, 0), mirror.peers[1].record_first_writes.get()), (2, 0));
+        assert_eq!(
+            (mirror.agreed_byte(ExtentIndex(0), 0), mirror.peers[1].record_first_writes.get()),
+            (2, 0)
+        );
     });
 }
 
@@ -435,7 +460,7 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
         let shard = shard(&volume);
         mirror.peers[2].set_behavior(Behavior::Stopped);
         for extent in 0..6 {
-            write(&world, &shard, extent, blocks(0, 8), 1).await;
+            write(&world, &shard, ExtentIndex(extent), blocks(0, 8), 1).await;
         }
         mirror.peers[2].set_behavior(Behavior::Healthy);
         mirror.peers[2].delay.set(10 * MS);
@@ -444,7 +469,7 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
                 world.sleep(MS / 10).await;
             }
             mirror.peers[1].set_behavior(Behavior::Stopped);
-            write(&world, &shard, 0, blocks(0, 1), 2).await;
+            write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
             while !mirror.peers[0].single.get() {
                 world.sleep(MS / 10).await;
             }
@@ -461,17 +486,20 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
         let (mirror, volume) = degraded(&world).await;
         let shard = shard(&volume);
         mirror.peers[1].set_behavior(Behavior::Healthy);
-        let read = async || shard.read(0, blocks(0, 1)).await.map(first_byte).ok();
+        let read = async || shard.read(ExtentIndex(0), blocks(0, 1)).await.map(first_byte).ok();
         let host = async {
             wait_until_joining(&world, &volume).await;
             // The addition is retried only after the write has failed.
             mirror.membership.outages.set(1);
             mirror.peers[0].set_behavior(Behavior::Stopped);
             shard
-                .write(0, blocks(0, 1), data(&world, 1, 9).await)
+                .write(ExtentIndex(0), blocks(0, 1), data(&world, 1, 9).await)
                 .await
                 .expect_err("last replica has stopped");
-            assert_eq!((mirror.peers[1].first_byte(0, 0), mirror.members()), (9, vec![replica(0)]));
+            assert_eq!(
+                (mirror.peers[1].first_byte(ExtentIndex(0), 0), mirror.members()),
+                (9, vec![replica(0)])
+            );
             assert_eq!(read().await, None);
             mirror.peers[0].set_behavior(Behavior::Healthy);
             assert_eq!(read().await, Some(2));
@@ -493,11 +521,14 @@ fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() 
             mirror.membership.outages.set(3);
             mirror.peers[0].set_behavior(Behavior::TransientErrors(3));
             let bytes = data(&world, 1, 9).await;
-            shard(&volume).write(0, blocks(0, 1), bytes).await.expect_err("last replica has failed");
+            shard(&volume)
+                .write(ExtentIndex(0), blocks(0, 1), bytes)
+                .await
+                .expect_err("last replica has failed");
         };
         futures_util::future::join(mirror.resync(&volume, 1), host).await;
         world.sleep(100 * MS).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 0)), (2, 2));
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 0)), (2, 2));
     });
 }
 
@@ -507,10 +538,13 @@ fn lost_block_does_not_revert_to_stale_data() {
         let (mirror, volume) = degraded(&world).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         // This block was written while replica 1 was offline, so replica 1 has an older version.
-        mirror.peers[0].corrupt(0, 0);
+        mirror.peers[0].corrupt(ExtentIndex(0), 0);
         mirror.resync(&volume, 1).await;
         for _ in 0..4 {
-            shard(&volume).read(0, blocks(0, 1)).await.expect_err("block is lost on both replicas");
+            shard(&volume)
+                .read(ExtentIndex(0), blocks(0, 1))
+                .await
+                .expect_err("block is lost on both replicas");
         }
         assert_eq!(mirror.members().len(), 2);
     });
@@ -521,13 +555,13 @@ fn resync_overwrites_unjournaled_data() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 1), 7).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
         drop(volume);
-        mirror.peers[1].write_unjournaled(0, 0, 5);
+        mirror.peers[1].write_unjournaled(ExtentIndex(0), 0, 5);
         mirror.peers[1].suspect.set(true);
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
         mirror.resync(&volume, 1).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 0)), (2, 7));
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 0)), (2, 7));
     });
 }
 
@@ -537,17 +571,17 @@ fn rolled_back_source_does_not_overwrite_newer_replica() {
         let mut mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         for fill in 1..4 {
-            write(&world, &shard(&volume), 0, blocks(0, 1), fill).await;
+            write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), fill).await;
         }
         drop(volume);
         // Roll the first device back to its initial state while the second is offline.
         mirror.peers[0] = MemoryPeer::new(&world, segment());
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
-        write(&world, &shard(&volume), 1, blocks(0, 1), 9).await;
-        let peers = vec![(0, Rc::clone(&mirror.peers[1]))];
+        write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 1), 9).await;
+        let peers = vec![(ShardIndex(0), Rc::clone(&mirror.peers[1]))];
         let rejected = volume.resync(0, replica(1), peers).await;
         assert!(matches!(rejected, Err(ResyncError::SourceRolledBack { .. })), "{rejected:?}");
-        assert_eq!((mirror.members(), mirror.peers[1].first_byte(0, 0)), (vec![replica(0)], 3));
+        assert_eq!((mirror.members(), mirror.peers[1].first_byte(ExtentIndex(0), 0)), (vec![replica(0)], 3));
     });
 }
 
@@ -560,7 +594,7 @@ fn status_reports_out_of_sync_and_resyncing_replicas() {
             state(&volume),
             ReplicaState::OutOfSync(Some(failure)) if failure.reason.contains("injected fault")
         ));
-        write(&world, &shard(&volume), 1, blocks(0, 1), 2).await;
+        write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 1), 2).await;
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].delay.set(2 * MS);
         let watch = async {
@@ -619,14 +653,14 @@ fn missed_discards_are_resynced_despite_a_later_update() {
     assert_holds(async |world| {
         let (mirror, volume) = degraded(world).await;
         let shard = shard(&volume);
-        shard.clear(1, Blocks::ALL).await.expect("free extent");
-        shard.clear(2, blocks(2, 3)).await.expect("zero blocks");
+        shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("free extent");
+        shard.clear(ExtentIndex(2), blocks(2, 3)).await.expect("zero blocks");
         mirror.peers[1].set_behavior(Behavior::Healthy);
         // Apply a later sequence number without the earlier ones.
         let version = shard.committed();
         let update = crate::peer::Update {
             delta: None,
-            extent: 5,
+            extent: ExtentIndex(5),
             version,
             origin: ashlar_store::lane::Origin::Shard,
             order: ashlar_store::lane::Order::Parallel,
@@ -644,7 +678,7 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
         run(async |world| {
             let mirror = Mirror::new(&world, 3);
             let volume = mirror.open_with(&[0]).await.expect("open with one replica");
-            write(&world, &shard(&volume), 0, blocks(0, 8), 1).await;
+            write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
             mirror.membership.delay.set(1000 * MS);
             let first = mirror.resync(&volume, 1);
             let second = mirror.resync(&volume, 2);
@@ -654,7 +688,7 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
                 first.await;
                 second.await;
             }
-            assert_eq!((mirror.members().len(), mirror.agreed_byte(0, 7)), (3, 1));
+            assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 7)), (3, 1));
             let reads: u32 = mirror.peers.iter().map(|peer| peer.reads.get()).sum();
             (reads, mirror.membership.set.borrow().epoch)
         })
@@ -673,10 +707,10 @@ fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
             mirror.membership.set.borrow_mut().epoch.advance();
             volume.apply_set(0, mirror.membership.set.borrow().clone());
             mirror.peers[1].set_behavior(Behavior::Stopped);
-            write(&world, &shard(&volume), 2, blocks(0, 1), 9).await;
+            write(&world, &shard(&volume), ExtentIndex(2), blocks(0, 1), 9).await;
             mirror.peers[1].set_behavior(Behavior::Healthy);
         };
         futures_util::future::join(mirror.resync(&volume, 1), miss_write).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(2, 0)), (2, 9));
+        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(2), 0)), (2, 9));
     });
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
 use ashlar_store::lane::{Order, Origin};
-use ashlar_store::{EXTENT_BLOCKS, Version};
+use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, Version};
 
 use crate::fake::{Behavior, Mirror, TestVolume, blocks, data, run, run_seed, shard, write};
 use crate::peer::{Peer as _, Update};
@@ -16,12 +16,12 @@ async fn missed_collision(world: &SimWorld, replicas: usize) -> (Mirror, TestVol
     let mirror = Mirror::new(world, replicas);
     let volume = mirror.open().await;
     let absent = &mirror.peers[replicas - 1];
-    write(world, &shard(&volume), 0, blocks(0, 32), 1).await;
+    write(world, &shard(&volume), ExtentIndex(0), blocks(0, 32), 1).await;
     absent.set_behavior(Behavior::Stopped);
-    write(world, &shard(&volume), 0, blocks(5, 1), 1).await;
+    write(world, &shard(&volume), ExtentIndex(0), blocks(5, 1), 1).await;
     // Makes the watermark pass the write.
     shard(&volume).flush().await.expect("flush shard");
-    absent.write_unjournaled(0, 5, 2);
+    absent.write_unjournaled(ExtentIndex(0), 5, 2);
     absent.set_behavior(Behavior::Healthy);
     (mirror, volume)
 }
@@ -30,7 +30,7 @@ async fn missed_collision(world: &SimWorld, replicas: usize) -> (Mirror, TestVol
 async fn resync_and_check(mirror: &Mirror, volume: &TestVolume) -> u32 {
     let last = mirror.peers.len() - 1;
     mirror.resync(volume, last).await;
-    assert_eq!(mirror.agreed_byte(0, 5), 1);
+    assert_eq!(mirror.agreed_byte(ExtentIndex(0), 5), 1);
     mirror.peers[last].blocks_read.get()
 }
 
@@ -68,10 +68,10 @@ fn tracking_that_began_too_late_is_not_used() {
 fn suspect_extent_is_compared_in_full() {
     run(async |world| {
         let (mirror, volume) = missed_collision(&world, 2).await;
-        mirror.peers[1].write_unjournaled(0, 9, 2);
+        mirror.peers[1].write_unjournaled(ExtentIndex(0), 9, 2);
         mirror.peers[1].suspect.set(true);
         resync_and_check(&mirror, &volume).await;
-        assert_eq!(mirror.agreed_byte(0, 9), 1);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 9), 1);
     });
 }
 
@@ -80,14 +80,20 @@ fn write_that_only_the_returning_replica_has_is_compared() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 32), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 32), 1).await;
         let data = data(&world, 1, 1).await;
-        let kind = shard(&volume).0.write_update(0, blocks(5, 1), data);
+        let kind = shard(&volume).0.write_update(ExtentIndex(0), blocks(5, 1), data);
         let version = Version { sequence: 2, ..shard(&volume).committed() };
-        let update =
-            Update { extent: 0, delta: None, version, origin: Origin::Shard, order: Order::Parallel, kind };
+        let update = Update {
+            extent: ExtentIndex(0),
+            delta: None,
+            version,
+            origin: Origin::Shard,
+            order: Order::Parallel,
+            kind,
+        };
         mirror.peers[1].apply(&update).await.expect("write to one replica");
-        mirror.peers[1].write_unjournaled(0, 5, 2);
+        mirror.peers[1].write_unjournaled(ExtentIndex(0), 5, 2);
         drop(volume);
         let volume = mirror.open_with(&[0]).await.expect("open volume");
         assert_eq!(resync_and_check(&mirror, &volume).await, 1);
@@ -104,16 +110,23 @@ fn read_amplification(shards: u32) -> f64 {
         let mut written = BTreeSet::new();
         let volume = mirror.open_shards(1).await;
         for extent in 0..EXTENTS {
-            write(&world, &shard(&volume), extent, blocks(0, 1), 1).await;
+            write(&world, &shard(&volume), ExtentIndex(extent), blocks(0, 1), 1).await;
             for peer in &mirror.peers {
-                peer.fill(extent);
+                peer.fill(ExtentIndex(extent));
             }
         }
         mirror.peers[1].set_behavior(Behavior::Stopped);
         for _ in 0..WRITES {
             let block = world.random() as u32 % (EXTENTS * EXTENT_BLOCKS);
             written.insert(block / EXTENT_BLOCKS);
-            write(&world, &shard(&volume), block / EXTENT_BLOCKS, blocks(block % EXTENT_BLOCKS, 1), 2).await;
+            write(
+                &world,
+                &shard(&volume),
+                ExtentIndex(block / EXTENT_BLOCKS),
+                blocks(block % EXTENT_BLOCKS, 1),
+                2,
+            )
+            .await;
         }
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.resync(&volume, 1).await;

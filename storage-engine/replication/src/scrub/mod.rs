@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::qos::{TokenBucket, Urgency};
-use ashlar_store::{Blocks, Layer};
+use ashlar_store::{Blocks, ExtentIndex, Layer};
 
 use crate::peer::Peer;
 use crate::shard::{Coverage, Shard, ShardError, ShardState};
@@ -94,7 +94,12 @@ impl<W: World> Scrub<W> {
     }
 
     /// Verifies an extent in all deltas on all in-sync replicas. Inherited data is left to the ancestor's scrub.
-    pub(crate) async fn extent<P: Peer<W>>(&self, shard: &Shard<W, P>, extent: u32, limit: &TokenBucket) {
+    pub(crate) async fn extent<P: Peer<W>>(
+        &self,
+        shard: &Shard<W, P>,
+        extent: ExtentIndex,
+        limit: &TokenBucket,
+    ) {
         debug_assert!(shard.0.owns(extent), "an extent is scrubbed by the shard that orders its writes");
         if shard.0.is_present(extent) {
             for layer in shard.0.views() {
@@ -103,7 +108,13 @@ impl<W: World> Scrub<W> {
         }
     }
 
-    async fn delta<P: Peer<W>>(&self, shard: &Shard<W, P>, layer: Layer, extent: u32, limit: &TokenBucket) {
+    async fn delta<P: Peer<W>>(
+        &self,
+        shard: &Shard<W, P>,
+        layer: Layer,
+        extent: ExtentIndex,
+        limit: &TokenBucket,
+    ) {
         let shard = &shard.0;
         let holes = shard.chunks_with_other_holes(layer, extent).await;
         let mut chunks = shard.chunks_to_verify(layer, extent, Coverage::Home).await;
@@ -130,7 +141,7 @@ impl<W: World> Scrub<W> {
         &self,
         shard: &Rc<ShardState<W, P>>,
         layer: Layer,
-        extent: u32,
+        extent: ExtentIndex,
         chunk: Blocks,
     ) {
         for member in shard.in_sync() {

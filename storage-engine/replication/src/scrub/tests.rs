@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
-use ashlar_store::Blocks;
+use ashlar_store::{Blocks, ExtentIndex};
 use futures_util::future::{Either, join, select};
 
 use super::Position;
@@ -13,7 +13,7 @@ use crate::fake::{Behavior, Mirror, TestVolume, blocks, run, shard, write};
 
 const MS: Duration = Duration::from_millis(1);
 const FAST: u64 = 1 << 40;
-const BEGIN: Position = Position { segment: 0, extent: 0 };
+const BEGIN: Position = Position { segment: 0, extent: ExtentIndex(0) };
 /// Size of one extent on two replicas, in bytes.
 const MIRRORED_EXTENT_BYTES: u64 = 2 * (4 << 20);
 
@@ -22,7 +22,7 @@ async fn filled(world: &SimWorld, extents: u32) -> (Mirror, TestVolume) {
     let mirror = Mirror::new(world, 2);
     let volume = mirror.open().await;
     for extent in 0..extents {
-        write(world, &shard(&volume), extent, blocks(0, 8), 1).await;
+        write(world, &shard(&volume), ExtentIndex(extent), blocks(0, 8), 1).await;
     }
     (mirror, volume)
 }
@@ -31,8 +31,8 @@ async fn filled(world: &SimWorld, extents: u32) -> (Mirror, TestVolume) {
 fn scrub_verifies_and_repairs_all_replicas() {
     run(async |world| {
         let (mirror, volume) = filled(&world, 3).await;
-        mirror.peers[0].corrupt(0, 3);
-        mirror.peers[1].corrupt(2, 7);
+        mirror.peers[0].corrupt(ExtentIndex(0), 3);
+        mirror.peers[1].corrupt(ExtentIndex(2), 7);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
         assert_eq!((status.counts.corrupted, status.counts.repaired, status.counts.lost), (2, 2, 0));
@@ -47,7 +47,7 @@ fn scrub_verifies_and_repairs_all_replicas() {
 fn unallocated_extents_are_skipped() {
     run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
-        shard(&volume).clear(0, Blocks::ALL).await.expect("free extent");
+        shard(&volume).clear(ExtentIndex(0), Blocks::ALL).await.expect("free extent");
         volume.scrub(BEGIN, FAST).await;
         assert_eq!(volume.status().scrub.verified_bytes, MIRRORED_EXTENT_BYTES);
         let reads: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
@@ -59,10 +59,10 @@ fn unallocated_extents_are_skipped() {
 fn lost_blocks_are_counted_and_the_rest_is_verified() {
     run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
-        mirror.peers[0].corrupt(0, 3);
-        mirror.peers[1].corrupt(0, 3);
-        mirror.peers[1].corrupt(0, 4);
-        mirror.peers[0].corrupt(1, 5);
+        mirror.peers[0].corrupt(ExtentIndex(0), 3);
+        mirror.peers[1].corrupt(ExtentIndex(0), 3);
+        mirror.peers[1].corrupt(ExtentIndex(0), 4);
+        mirror.peers[0].corrupt(ExtentIndex(1), 5);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
         assert_eq!((status.scrub.lost_blocks, status.counts.lost), (1, 1));
@@ -81,11 +81,11 @@ fn interrupted_pass_resumes() {
             assert!(matches!(select(pass, time).await, Either::Right(_)), "pass is still running");
         }
         let position = volume.status().scrub.position.expect("interrupted pass has a position");
-        assert_eq!(position, Position { segment: 0, extent: 2 });
+        assert_eq!(position, Position { segment: 0, extent: ExtentIndex(2) });
         drop(volume);
         let volume = mirror.open().await;
-        mirror.peers[1].corrupt(1, 0);
-        mirror.peers[1].corrupt(2, 0);
+        mirror.peers[1].corrupt(ExtentIndex(1), 0);
+        mirror.peers[1].corrupt(ExtentIndex(2), 0);
         volume.scrub(position, FAST).await;
         let status = volume.status().scrub;
         assert_eq!((status.verified_bytes, status.bad_blocks), (4 * MIRRORED_EXTENT_BYTES, 1));
@@ -112,14 +112,20 @@ fn concurrent_writes_are_not_reported_as_corruption() {
         mirror.peers[1].delay.set(2 * MS);
         let writes = async {
             for fill in 2..60 {
-                write(&world, &shard(&volume), u32::from(fill) % 2, blocks(u32::from(fill) % 8, 2), fill)
-                    .await;
+                write(
+                    &world,
+                    &shard(&volume),
+                    ExtentIndex(u32::from(fill) % 2),
+                    blocks(u32::from(fill) % 8, 2),
+                    fill,
+                )
+                .await;
             }
         };
         join(volume.scrub(BEGIN, FAST), writes).await;
         let status = volume.status();
         assert_eq!((status.counts.corrupted, status.scrub.bad_blocks), (0, 0));
-        assert_eq!(mirror.agreed_byte(1, 4), 59);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 4), 59);
     });
 }
 
@@ -128,7 +134,7 @@ fn scrub_continues_after_replica_failure() {
     run(async |world| {
         let (mirror, volume) = filled(&world, 2).await;
         mirror.peers[1].set_behavior(Behavior::Stopped);
-        mirror.peers[0].corrupt(1, 2);
+        mirror.peers[0].corrupt(ExtentIndex(1), 2);
         volume.scrub(BEGIN, FAST).await;
         // Wait for the removal to commit.
         world.sleep(10 * MS).await;

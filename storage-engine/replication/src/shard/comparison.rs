@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, Layer};
+use ashlar_store::{Blocks, ExtentIndex, Layer};
 
 use super::evidence::{BlockState, StoredBlock, is_filled_with};
 use super::inspection::Inspection;
@@ -46,7 +46,12 @@ fn agrees(left: &StoredBlock, right: &StoredBlock) -> bool {
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Reads blocks of the delta of `layer` from all in-sync replicas. Returns whether all are valid and identical.
-    pub(crate) async fn is_identical(self: &Rc<Self>, layer: Layer, index: u32, blocks: Blocks) -> bool {
+    pub(crate) async fn is_identical(
+        self: &Rc<Self>,
+        layer: Layer,
+        index: ExtentIndex,
+        blocks: Blocks,
+    ) -> bool {
         let lock = self.lock(index, blocks, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return true };
         let mut first = None;
@@ -66,7 +71,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the chunks in which one replica may inherit a block that another hides. Reads of the delta return zeroes
     /// for both.
-    pub(crate) async fn chunks_with_other_holes(self: &Rc<Self>, layer: Layer, index: u32) -> Vec<Blocks> {
+    pub(crate) async fn chunks_with_other_holes(
+        self: &Rc<Self>,
+        layer: Layer,
+        index: ExtentIndex,
+    ) -> Vec<Blocks> {
         let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
         let Some(extent) = self.in_layer(layer, index).filter(|extent| self.inherits(*extent)) else {
             return Vec::new();
@@ -85,7 +94,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn resolve_divergence(
         self: &Rc<Self>,
         layer: Layer,
-        index: u32,
+        index: ExtentIndex,
         range: Blocks,
     ) -> Result<Divergence, ShardError> {
         let lock = self.lock(index, range, LockMode::Exclusive).await;

@@ -7,7 +7,7 @@
 use std::rc::Rc;
 
 use ashlar_io::World;
-use ashlar_store::Delta;
+use ashlar_store::{Delta, ExtentIndex};
 
 use crate::history::DeltaExtent;
 use crate::member::Member;
@@ -56,7 +56,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns whether an in-sync replica may have had uncertain blocks in an extent. A lane can lose a pack map long
     /// after the takeover (SNAPSHOTS L6).
-    pub(super) async fn is_damaged(self: &Rc<Self>, lock: &RangeLock, extent: u32) -> bool {
+    pub(super) async fn is_damaged(self: &Rc<Self>, lock: &RangeLock, extent: ExtentIndex) -> bool {
         if !self.damaged.borrow().contains(&extent) {
             for member in self.in_sync() {
                 if let Ok(report) = self.report(&member, lock).await {

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_io::{Bug, World};
+use ashlar_store::ExtentIndex;
 use ashlar_store::lane::Origin;
 
 use super::request::{Job, Request, RequestFuture, SharedJob};
@@ -233,7 +234,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         }
         let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace { .. }));
         let error = if !without_space.is_empty() {
-            let extent = if let Job::Update(update) = &*job { update.extent } else { 0 };
+            let extent = if let Job::Update(update) = &*job { update.extent } else { ExtentIndex(0) };
             let full =
                 self.members_with(|state| matches!(state, RequestState::NoSpace { is_temporary: false }));
             ShardError::NoSpace { shard: shard.id, extent, is_temporary: full.is_empty() }

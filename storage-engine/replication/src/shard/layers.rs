@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use crate::history::{Cut, DeltaExtent};
 use crate::member::Member;
@@ -76,7 +76,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns where a host write goes. It must be assigned its version before the next await (SNAPSHOTS H1).
     #[inline]
-    pub(super) fn in_head(&self, index: u32) -> Result<DeltaExtent, ShardError> {
+    pub(super) fn in_head(&self, index: ExtentIndex) -> Result<DeltaExtent, ShardError> {
         let head = self.head.borrow();
         let Some(scope) = &*head else { return Err(ShardError::NoHead { shard: self.id }) };
         let extent = DeltaExtent { delta: scope.delta(), index };
@@ -86,13 +86,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns an extent in the delta of `layer`, or `None` if no view sees the layer. The result stays usable while a
     /// lock that was requested before the call is held (SNAPSHOTS H8).
-    pub(crate) fn in_layer(&self, layer: Layer, index: u32) -> Option<DeltaExtent> {
+    pub(crate) fn in_layer(&self, layer: Layer, index: ExtentIndex) -> Option<DeltaExtent> {
         let delta = self.group.history.delta_of(layer)?;
         Some(DeltaExtent { delta: (!self.is_plain()).then_some(delta), index })
     }
 
     /// Returns the indices of the extents that belong to the shard.
-    pub(crate) fn all_extents(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn all_extents(&self) -> impl Iterator<Item = ExtentIndex> {
         self.layout.shard_extents(self.id)
     }
 
@@ -232,7 +232,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Flattens a range, and returns the number of blocks that it had to read.
-    async fn flatten_blocks(self: &Rc<Self>, index: u32, blocks: Blocks) -> Result<u32, ShardError> {
+    async fn flatten_blocks(self: &Rc<Self>, index: ExtentIndex, blocks: Blocks) -> Result<u32, ShardError> {
         let lock = self.lock(index, blocks, LockMode::Exclusive).await;
         let Some(extent @ DeltaExtent { delta: Some(base), .. }) = self.in_layer(Layer::BASE, index) else {
             return Ok(0);

@@ -27,7 +27,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
-use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use super::evidence::{BlockState, StoredBlock, is_filled_with, looks_erased};
 use super::{Content, ShardError, ShardState};
@@ -68,7 +68,7 @@ struct LostExtent {
 pub(crate) struct LostRun {
     /// A layer of the delta that holds the blocks.
     pub(crate) layer: Layer,
-    pub(crate) extent: u32,
+    pub(crate) extent: ExtentIndex,
     pub(crate) blocks: Blocks,
 }
 
@@ -83,7 +83,7 @@ struct HealingState {
 /// The known lost blocks of a shard, by extent and by a layer of their delta.
 #[derive(Debug, Default)]
 pub(super) struct LostBlocks {
-    extents: RefCell<BTreeMap<(u32, Layer), LostExtent>>,
+    extents: RefCell<BTreeMap<(ExtentIndex, Layer), LostExtent>>,
     is_watched: Cell<bool>,
 }
 
@@ -146,11 +146,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Counts the blocks that a read could not provide, and returns its error.
-    pub(super) fn unrecovered(&self, extent: u32, blocks: Vec<u32>, loss: Loss) -> ShardError {
+    pub(super) fn unrecovered(&self, extent: ExtentIndex, blocks: Vec<u32>, loss: Loss) -> ShardError {
         if loss == Loss::Damage {
             self.group.counters.lost.add(blocks.len() as u64);
         }
-        tracing::debug!(shard = %self.id, extent, ?blocks, ?loss, "blocks are corrupt on all replicas");
+        tracing::debug!(shard = %self.id, extent = extent.0, ?blocks, ?loss, "blocks are corrupt on all replicas");
         ShardError::Unrecovered {
             shard: self.id,
             extent,
@@ -231,7 +231,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn recheck(
         self: &Rc<Self>,
         layer: Layer,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(), ShardError> {
         for chunk in chunks(blocks, max_read_blocks::<W>()) {
@@ -282,7 +282,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn accept(
         self: &Rc<Self>,
         layer: Layer,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         from: Option<ReplicaId>,
     ) -> Result<u64, ShardError> {

@@ -40,7 +40,7 @@ use std::rc::{Rc, Weak};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_store::lane::Order;
-use ashlar_store::{Blocks, Checksummer, ExtentId, Layer, ShardId, Version};
+use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, Layer, ShardId, Version};
 
 pub(crate) use fanout::Recipients;
 pub use group::CoreResources;
@@ -71,8 +71,7 @@ pub enum ShardError {
     #[error("no space for extent {extent} of shard {shard}")]
     NoSpace {
         shard: ShardId,
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
         /// Whether a shard move is expected to free space (PROTOCOL V6).
         is_temporary: bool,
     },
@@ -80,8 +79,7 @@ pub enum ShardError {
     #[error("blocks {blocks:?} of extent {extent} of shard {shard} are lost")]
     Unrecovered {
         shard: ShardId,
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
         /// Indices of the lost blocks in the extent.
         blocks: Vec<u32>,
         /// Whether a replica that is expected to return may still provide them (PROTOCOL R26).
@@ -97,8 +95,7 @@ pub enum ShardError {
     /// The comparison of a compare-and-write failed.
     #[error("miscompare at block {block} of extent {extent}")]
     Miscompare {
-        /// Index of the extent in the segment.
-        extent: u32,
+        extent: ExtentIndex,
         /// The first block that differs.
         block: u32,
     },
@@ -167,12 +164,12 @@ pub(crate) struct ShardState<W: World, P> {
     rollbacks: Cell<u64>,
     next_reader: Cell<usize>,
     /// The extents in which an in-sync replica had uncertain blocks when the shard opened (PROTOCOL S23).
-    pub(crate) damaged: RefCell<BTreeSet<u32>>,
+    pub(crate) damaged: RefCell<BTreeSet<ExtentIndex>>,
     /// Blocks that may differ between replicas after a crash (PROTOCOL S2).
     pub(crate) suspects: suspects::Suspects,
     lost: lost::LostBlocks,
     /// Extents whose checksums are being restored on some member.
-    restoring: RefCell<Vec<u32>>,
+    restoring: RefCell<Vec<ExtentIndex>>,
     /// Keeps the listener alive, because the segment holds only a weak reference.
     listener: RefCell<Option<Rc<dyn SetListener>>>,
 }
@@ -200,7 +197,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let shard = Rc::new(Self {
             world: group.world.clone(),
             id,
-            checksummer: Checksummer::accelerated::<W>(ExtentId { segment: id.segment, index: 0 }),
+            checksummer: Checksummer::accelerated::<W>(ExtentId {
+                segment: id.segment,
+                index: ExtentIndex(0),
+            }),
             layout,
             group: Rc::clone(group),
             slot: GroupSlot(shards.len() as u32),
@@ -236,7 +236,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         *self.listener.borrow_mut() = Some(listener);
     }
 
-    pub(crate) async fn lock(self: &Rc<Self>, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
+    pub(crate) async fn lock(
+        self: &Rc<Self>,
+        extent: ExtentIndex,
+        blocks: Blocks,
+        mode: LockMode,
+    ) -> RangeLock {
         let lock = self.enqueue(extent, blocks, mode);
         lock.granted().await;
         lock
@@ -245,31 +250,31 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns a lock for requests that need no blocks to stay unchanged. It excludes nothing, but lets the watchdog
     /// time the requests and [`Self::drain_requests`] wait for them.
     pub(crate) fn watch_lock(&self) -> RangeLock {
-        self.enqueue(0, Blocks::ALL, LockMode::Optimistic)
+        self.enqueue(ExtentIndex(0), Blocks::ALL, LockMode::Optimistic)
     }
 
     /// Requests a range lock without waiting for it.
     #[inline]
-    fn enqueue(&self, extent: u32, blocks: Blocks, mode: LockMode) -> RangeLock {
+    fn enqueue(&self, extent: ExtentIndex, blocks: Blocks, mode: LockMode) -> RangeLock {
         self.group.locks.enqueue(LockRange { shard: self.slot, extent, blocks }, mode)
     }
 
     /// Returns whether `lock` keeps all other requests from reading or changing the blocks.
     #[inline]
-    fn is_exclusive(&self, lock: &RangeLock, extent: u32, blocks: Blocks) -> bool {
+    fn is_exclusive(&self, lock: &RangeLock, extent: ExtentIndex, blocks: Blocks) -> bool {
         lock.mode_on(LockRange { shard: self.slot, extent, blocks }) == Some(LockMode::Exclusive)
     }
 
     /// Returns whether `lock` keeps other requests from changing the blocks.
-    fn is_stable(&self, lock: &RangeLock, extent: u32, blocks: Blocks) -> bool {
+    fn is_stable(&self, lock: &RangeLock, extent: ExtentIndex, blocks: Blocks) -> bool {
         let mode = lock.mode_on(LockRange { shard: self.slot, extent, blocks });
         matches!(mode, Some(LockMode::Exclusive | LockMode::Shared))
     }
 
     /// Returns whether an extent of the segment belongs to this shard.
     #[inline]
-    pub(crate) fn owns(&self, extent: u32) -> bool {
-        extent % self.layout.shards() == self.id.index
+    pub(crate) fn owns(&self, extent: ExtentIndex) -> bool {
+        extent.shard(self.layout.shards()) == self.id.index
     }
 
     /// Wakes the requests that are waiting for a replica, so that they notice a role change or a demotion.
@@ -278,8 +283,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Returns the position of an extent within the shard.
-    pub(crate) fn extent_slot(&self, extent: u32) -> usize {
-        (extent / self.layout.shards()) as usize
+    pub(crate) fn extent_slot(&self, extent: ExtentIndex) -> usize {
+        (extent.0 / self.layout.shards()) as usize
     }
 
     /// Adds `replica` as a member, reusing its previous slot if it has one. Returns `None` if all slots are in use.

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::Blocks;
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::{Blocks, ExtentIndex};
 
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
@@ -125,7 +125,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         member: &Member<P>,
         lock: &RangeLock,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         debug_assert!(
@@ -138,7 +138,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Completes a read under a lock, after an optimistic attempt.
     async fn read_locked(
         self: &Rc<Self>,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         attempt: Attempt<W::Buffer, P>,
     ) -> Result<ReadData<W::Buffer>, ShardError> {
@@ -179,7 +179,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Reads up to [`World::MAX_BUFFER_BLOCKS`] whole blocks from one of the shard's extents.
     #[inline]
-    pub async fn read(&self, extent: u32, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
+    pub async fn read(&self, extent: ExtentIndex, blocks: Blocks) -> Result<ReadData<W::Buffer>, ShardError> {
         let shard = &self.0;
         debug_assert!(shard.owns(extent), "a read is routed to the shard that orders its extent");
         shard.check_size(blocks)?;

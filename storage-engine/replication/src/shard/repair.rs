@@ -25,7 +25,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Layer};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use super::evidence::{self, BlockState, Mutability, Standing, StoredBlock};
 use super::inspection::Inspection;
@@ -156,7 +156,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         member: &Member<P>,
         lock: &RangeLock,
         scope: Scope,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         match self.read_from(member, lock, scope.clone(), extent, blocks).await {
@@ -302,7 +302,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 if self.apply_to_one(lock, &member, extent, kind).await.is_ok() {
                     self.group.counters.repaired.add(u64::from(range.count()));
                     tracing::debug!(
-                        shard = %self.id, extent = extent.index, blocks = %range, replica = %member.replica,
+                        shard = %self.id, extent = extent.index.0, blocks = %range, replica = %member.replica,
                         "repaired corrupt blocks"
                     );
                 }
@@ -326,7 +326,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Repairs a whole extent in the background after a replica lost its checksum page (PROTOCOL S4).
-    fn restore_extent(self: &Rc<Self>, extent: u32) {
+    fn restore_extent(self: &Rc<Self>, extent: ExtentIndex) {
         if self.restoring.borrow().contains(&extent) {
             return;
         }
@@ -334,7 +334,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let shard = Rc::clone(self);
         self.world.spawn(async move {
             let outcome = shard.verify(extent).await;
-            tracing::debug!(shard = %shard.id, extent, ok = outcome.is_ok(), "restored lost checksums");
+            tracing::debug!(shard = %shard.id, extent = extent.0, ok = outcome.is_ok(), "restored lost checksums");
             shard.restoring.borrow_mut().retain(|restoring| *restoring != extent);
         });
     }
@@ -344,7 +344,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         member: Rc<Member<P>>,
         layer: Layer,
-        index: u32,
+        index: ExtentIndex,
         range: Blocks,
     ) -> Verification {
         let lock = self.lock(index, range, LockMode::Shared).await;

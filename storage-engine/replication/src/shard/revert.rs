@@ -19,7 +19,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Head, ReadData};
-use ashlar_store::{Blocks, Checksum, Delta, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 
 use super::layers::ExtentChecksums;
 use crate::history::DeltaExtent;
@@ -77,7 +77,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         snapshot: Layer,
         head: Layer,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         changes: &ExtentChecksums,
     ) -> Result<u32, ShardError> {

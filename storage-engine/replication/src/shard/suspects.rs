@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::{Bug, World};
-use ashlar_store::{Blocks, Checksum, Delta, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 
 use crate::block_set::BlockSet;
 use crate::peer::{Peer, ReplicaReport};
@@ -34,7 +34,7 @@ pub(crate) enum Coverage {
 
 /// Suspect blocks that have not been verified since the shard opened, by extent.
 #[derive(Debug, Default)]
-pub(crate) struct Suspects(RefCell<BTreeMap<u32, Verified>>);
+pub(crate) struct Suspects(RefCell<BTreeMap<ExtentIndex, Verified>>);
 
 impl Suspects {
     /// Marks all blocks of the suspect extents in `report` as unverified.
@@ -43,18 +43,18 @@ impl Suspects {
         self.0.borrow_mut().extend(suspects.map(|extent| (extent.index, None)));
     }
 
-    fn extents(&self) -> Vec<u32> {
+    fn extents(&self) -> Vec<ExtentIndex> {
         self.0.borrow().keys().copied().collect()
     }
 
     #[inline]
-    pub(super) fn contains(&self, extent: u32, blocks: Blocks) -> bool {
+    pub(super) fn contains(&self, extent: ExtentIndex, blocks: Blocks) -> bool {
         let suspects = self.0.borrow();
         let Some(verified) = suspects.get(&extent) else { return false };
         verified.as_ref().is_none_or(|bits| blocks.indices().any(|block| !bits.contains(block as u32)))
     }
 
-    fn mark_verified(&self, extent: u32, blocks: Blocks) {
+    fn mark_verified(&self, extent: ExtentIndex, blocks: Blocks) {
         let mut suspects = self.0.borrow_mut();
         let Some(bits) = suspects.get_mut(&extent).map(Option::get_or_insert_default) else { return };
         bits.add(blocks);
@@ -67,7 +67,7 @@ impl Suspects {
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Makes suspect blocks identical on all replicas before their content is exposed. Errors are left for the caller's
     /// own read to report.
-    pub(super) async fn resolve_suspects(self: &Rc<Self>, extent: u32, blocks: Blocks) {
+    pub(super) async fn resolve_suspects(self: &Rc<Self>, extent: ExtentIndex, blocks: Blocks) {
         if self.suspects.contains(extent, blocks) && !self.world.bug(Bug::ReadSuspectFromOneReplica) {
             let _reported_by_read = self.verify_blocks(self.group.history.opened_in, extent, blocks).await;
         }
@@ -83,7 +83,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn verify_blocks(
         self: &Rc<Self>,
         layer: Layer,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(), ShardError> {
         // Continue after an error, so that the recoverable blocks are repaired on every replica.
@@ -104,7 +104,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn chunks_to_verify(
         self: &Rc<Self>,
         layer: Layer,
-        index: u32,
+        index: ExtentIndex,
         coverage: Coverage,
     ) -> Vec<Blocks> {
         let mut remaining = Vec::from_iter(chunks(Blocks::ALL, max_read_blocks::<W>()));
@@ -133,7 +133,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn verify_delta(
         self: &Rc<Self>,
         layer: Layer,
-        extent: u32,
+        extent: ExtentIndex,
         coverage: Coverage,
     ) -> Result<(), ShardError> {
         let mut outcome = Ok(());
@@ -151,7 +151,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         outcome
     }
 
-    pub(super) async fn verify(self: &Rc<Self>, extent: u32) -> Result<(), ShardError> {
+    pub(super) async fn verify(self: &Rc<Self>, extent: ExtentIndex) -> Result<(), ShardError> {
         let mut outcome = Ok(());
         for layer in self.views() {
             outcome = self.verify_delta(layer, extent, Coverage::Home).await.and(outcome);
@@ -173,13 +173,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Returns the extents that may still differ between replicas after a crash, including those that are in packs.
-    pub fn suspects(&self) -> Vec<u32> {
+    pub fn suspects(&self) -> Vec<ExtentIndex> {
         self.0.suspects.extents()
     }
 
     /// Verifies and repairs an extent in all deltas on all in-sync replicas, for example after a crash left it suspect.
     /// Returns an error if some blocks could not be repaired.
-    pub async fn verify(&self, extent: u32) -> Result<(), ShardError> {
+    pub async fn verify(&self, extent: ExtentIndex) -> Result<(), ShardError> {
         self.0.verify(extent).await
     }
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ashlar_io::{PrimaryEpoch, World};
 use ashlar_sim::{ProcessSettings, SimWorld};
-use ashlar_store::Blocks;
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::Order;
+use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 use uuid::Uuid;
 
 use crate::fake::{Behavior, Mirror, blocks, data, first_byte, replica, run, shard, write};
@@ -26,7 +26,7 @@ fn start(world: &SimWorld, shard: &crate::fake::TestShard, range: Blocks, fill: 
     let completed_at = Rc::clone(&done);
     world.spawn(async move {
         let data = data(&task_world, range.count(), fill).await;
-        shard.write(0, range, data).await.expect("write blocks");
+        shard.write(ExtentIndex(0), range, data).await.expect("write blocks");
         completed_at.set(Some(task_world.now().as_ns()));
     });
     done
@@ -40,9 +40,9 @@ fn write_completes_after_all_replicas_accept() {
         let shard = shard(&volume);
         mirror.peers[2].delay.set(50 * MS);
         let start = world.now();
-        write(&world, &shard, 0, blocks(3, 2), 7).await;
+        write(&world, &shard, ExtentIndex(0), blocks(3, 2), 7).await;
         assert!(world.now().since(start) >= 50 * MS);
-        assert_eq!(mirror.agreed_byte(0, 4), 7);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 4), 7);
         assert_eq!(shard.committed().sequence, 1);
         assert!(mirror.peers.iter().all(|peer| peer.committed.get().sequence == 1));
     });
@@ -62,7 +62,7 @@ fn overlapping_writes_apply_in_order_on_all_replicas() {
         while writes.iter().any(|done| done.get().is_none()) {
             world.sleep(MS).await;
         }
-        let last: Vec<u8> = (0..4).map(|block| mirror.agreed_byte(0, block)).collect();
+        let last: Vec<u8> = (0..4).map(|block| mirror.agreed_byte(ExtentIndex(0), block)).collect();
         assert_eq!(last, [18, 19, 20, 20]);
     });
 }
@@ -83,7 +83,7 @@ fn slow_write_does_not_block_other_ranges() {
         assert!(adjacent.get().is_some() && slow.get().is_none() && queued.get().is_none());
         world.sleep(200 * MS).await;
         assert!(queued.get().is_some());
-        assert_eq!(mirror.agreed_byte(0, 0), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 2);
     });
 }
 
@@ -96,15 +96,15 @@ fn dropped_write_runs_to_completion() {
         mirror.peers[0].delay.set(10 * MS);
         let bytes = data(&world, 1, 9).await;
         {
-            let mut write = std::pin::pin!(shard.write(0, blocks(0, 1), bytes));
+            let mut write = std::pin::pin!(shard.write(ExtentIndex(0), blocks(0, 1), bytes));
             std::future::poll_fn(|context| {
                 assert!(std::future::Future::poll(write.as_mut(), context).is_pending());
                 std::task::Poll::Ready(())
             })
             .await;
         }
-        write(&world, &shard, 0, blocks(0, 1), 10).await;
-        assert_eq!(mirror.agreed_byte(0, 0), 10);
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 10).await;
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 10);
         assert_eq!(shard.committed().sequence, 2, "dropped write was committed too");
     });
 }
@@ -115,9 +115,9 @@ fn transient_errors_do_not_remove_replica() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         mirror.peers[1].set_behavior(Behavior::TransientErrors(2));
-        write(&world, &shard(&volume), 0, blocks(0, 1), 5).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 5).await;
         assert_eq!(mirror.members().len(), 2);
-        assert_eq!(mirror.agreed_byte(0, 0), 5);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 5);
     });
 }
 
@@ -136,7 +136,7 @@ fn writes_wait_for_the_removal_of_a_failed_member_and_do_not_fail() {
         world.sleep(900 * MS).await;
         assert!(done.get().is_some());
         assert_eq!(mirror.members(), [replica(0)]);
-        assert_eq!(mirror.agreed_byte(0, 0), 5);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 5);
     });
 }
 
@@ -148,10 +148,10 @@ fn hung_replica_is_removed_within_five_seconds() {
         let shard = shard(&volume);
         mirror.peers[0].set_behavior(Behavior::Hangs);
         let start = world.now();
-        write(&world, &shard, 0, blocks(0, 1), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         assert!(world.now().since(start) < 5000 * MS);
         assert_eq!(mirror.members(), [replica(1)]);
-        let read = shard.read(0, blocks(0, 1)).await.expect("read from the remaining replica");
+        let read = shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read from the remaining replica");
         assert_eq!(first_byte(read), 5);
     });
 }
@@ -195,7 +195,7 @@ fn process_stall_does_not_time_out_replicas() {
         assert_eq!(mirror.members().len(), 2);
         // A real hang is still detected.
         mirror.peers[0].set_behavior(Behavior::Hangs);
-        write(&world, &shard, 0, blocks(0, 1), 6).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 6).await;
         assert_eq!(mirror.members(), [replica(1)]);
     });
 }
@@ -206,10 +206,10 @@ fn read_fails_over_from_hung_replica() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         mirror.peers[0].set_behavior(Behavior::Hangs);
         for _ in 0..4 {
-            assert_eq!(first_byte(shard.read(0, blocks(0, 1)).await.expect("read blocks")), 5);
+            assert_eq!(first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read blocks")), 5);
         }
         assert_eq!(mirror.members(), [replica(1)]);
     });
@@ -221,11 +221,11 @@ fn last_replica_is_never_removed() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         mirror.peers[0].set_behavior(Behavior::Stopped);
         mirror.peers[1].set_behavior(Behavior::Stopped);
         let bytes = data(&world, 1, 6).await;
-        let rejected = shard.write(0, blocks(0, 1), bytes).await;
+        let rejected = shard.write(ExtentIndex(0), blocks(0, 1), bytes).await;
         assert!(matches!(rejected, Err(ShardError::Failed { .. })), "{rejected:?}");
         assert_eq!(mirror.members().len(), 1);
     });
@@ -240,12 +240,14 @@ fn read_fails_if_last_replica_cannot_renew_lease() {
         let peer = &mirror.peers[0];
         peer.lease_expired.set(true);
         assert_eq!(
-            first_byte(shard(&volume).read(0, blocks(0, 1)).await.expect("read after lease renewal")),
+            first_byte(
+                shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.expect("read after lease renewal")
+            ),
             0
         );
         peer.lease_expired.set(true);
         peer.set_behavior(Behavior::Stopped);
-        let rejected = shard(&volume).read(0, blocks(0, 1)).await;
+        let rejected = shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await;
         assert!(matches!(rejected, Err(ShardError::Failed { .. })));
     });
 }
@@ -256,15 +258,22 @@ fn out_of_space_write_is_rolled_back() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         mirror.peers[1].capacity.set(1);
         let bytes = data(&world, 1, 6).await;
-        let rejected = shard.write(1, blocks(0, 1), bytes).await;
-        assert!(matches!(rejected, Err(ShardError::NoSpace { extent: 1, .. })), "{rejected:?}");
-        assert_eq!(first_byte(shard.read(1, blocks(0, 1)).await.expect("read blocks")), 0);
-        write(&world, &shard, 0, blocks(0, 1), 7).await;
+        let rejected = shard.write(ExtentIndex(1), blocks(0, 1), bytes).await;
+        assert!(matches!(rejected, Err(ShardError::NoSpace { extent: ExtentIndex(1), .. })), "{rejected:?}");
+        assert_eq!(first_byte(shard.read(ExtentIndex(1), blocks(0, 1)).await.expect("read blocks")), 0);
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 7).await;
         shard.quiesce().await;
-        assert_eq!((mirror.agreed_byte(1, 0), mirror.agreed_byte(0, 0), mirror.members().len()), (0, 7, 2));
+        assert_eq!(
+            (
+                mirror.agreed_byte(ExtentIndex(1), 0),
+                mirror.agreed_byte(ExtentIndex(0), 0),
+                mirror.members().len()
+            ),
+            (0, 7, 2)
+        );
         assert_eq!(
             mirror.peers[0].sequences(),
             mirror.peers[1].sequences(),
@@ -289,12 +298,16 @@ fn rollback_completes_if_full_replica_is_removed() {
             task.sleep(5 * MS).await;
             full.set_behavior(Behavior::Hangs);
         });
-        let rejected = shard.write(1, blocks(0, 1), bytes).await;
-        assert!(matches!(rejected, Err(ShardError::NoSpace { extent: 1, .. })), "{rejected:?}");
+        let rejected = shard.write(ExtentIndex(1), blocks(0, 1), bytes).await;
+        assert!(matches!(rejected, Err(ShardError::NoSpace { extent: ExtentIndex(1), .. })), "{rejected:?}");
         assert_eq!(mirror.members(), [replica(0)]);
-        assert_eq!(mirror.peers[0].first_byte(1, 0), 0, "write is rolled back before the error is returned");
+        assert_eq!(
+            mirror.peers[0].first_byte(ExtentIndex(1), 0),
+            0,
+            "write is rolled back before the error is returned"
+        );
         world.sleep(100 * MS).await;
-        assert!(!mirror.peers[0].has_extent(1), "rollback frees the extent");
+        assert!(!mirror.peers[0].has_extent(ExtentIndex(1)), "rollback frees the extent");
     });
 }
 
@@ -304,23 +317,23 @@ fn full_file_system_removes_replica_or_fails_allocating_writes() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 5).await;
         for peer in &mirror.peers {
             peer.is_sparse.set(true);
         }
         mirror.peers[1].capacity.set(1);
-        write(&world, &shard, 1, blocks(0, 1), 6).await;
+        write(&world, &shard, ExtentIndex(1), blocks(0, 1), 6).await;
         assert_eq!(mirror.members(), [replica(0)]);
         mirror.peers[0].capacity.set(2);
         let bytes = data(&world, 1, 7).await;
-        let rejected = shard.write(2, blocks(0, 1), bytes).await;
+        let rejected = shard.write(ExtentIndex(2), blocks(0, 1), bytes).await;
         let full = matches!(rejected, Err(ShardError::Failed { cause: PeerError::Full { .. }, .. }));
         assert!(full, "{rejected:?}");
-        assert_eq!(first_byte(shard.read(2, blocks(0, 1)).await.expect("read while full")), 0);
-        write(&world, &shard, 1, blocks(0, 1), 8).await;
+        assert_eq!(first_byte(shard.read(ExtentIndex(2), blocks(0, 1)).await.expect("read while full")), 0);
+        write(&world, &shard, ExtentIndex(1), blocks(0, 1), 8).await;
         mirror.peers[0].capacity.set(3);
-        write(&world, &shard, 2, blocks(0, 1), 9).await;
-        assert_eq!(first_byte(shard.read(2, blocks(0, 1)).await.expect("read blocks")), 9);
+        write(&world, &shard, ExtentIndex(2), blocks(0, 1), 9).await;
+        assert_eq!(first_byte(shard.read(ExtentIndex(2), blocks(0, 1)).await.expect("read blocks")), 9);
     });
 }
 
@@ -334,8 +347,8 @@ fn a_read_waits_for_the_write_that_it_overlaps() {
         let done = start(&world, &shard, blocks(0, 1), 5);
         world.sleep(10 * MS).await;
         // The write has reached only the first replica.
-        assert_eq!(mirror.peers[0].first_byte(0, 0), 5);
-        assert_eq!(first_byte(shard.read(0, blocks(0, 1)).await.expect("read blocks")), 5);
+        assert_eq!(mirror.peers[0].first_byte(ExtentIndex(0), 0), 5);
+        assert_eq!(first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read blocks")), 5);
         assert!(done.get().is_some_and(|at| at <= world.now().as_ns()));
     });
 }
@@ -354,7 +367,7 @@ fn concurrent_read_does_not_expose_incomplete_write() {
             let shard = shard.clone();
             let seen = Rc::clone(&seen);
             world.spawn(async move {
-                let byte = first_byte(shard.read(0, blocks(0, 1)).await.expect("read blocks"));
+                let byte = first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read blocks"));
                 seen.borrow_mut().push((task_world.now().as_ns(), byte));
             });
         }
@@ -377,10 +390,10 @@ fn reads_are_balanced_across_replicas() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 8), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 8), 5).await;
         let before: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
         for block in 0..8 {
-            shard.read(0, blocks(block, 1)).await.expect("read blocks");
+            shard.read(ExtentIndex(0), blocks(block, 1)).await.expect("read blocks");
         }
         let after: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
         assert_eq!((after[0] - before[0], after[1] - before[1]), (4, 4));
@@ -399,8 +412,13 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
             peer.delay.set(MS / 2);
         }
         let reads_at_depth = async |depth, rounds| {
-            let read =
-                async |index| volume.shard(0, index).expect("shard is open").read(index, blocks(0, 1)).await;
+            let read = async |index| {
+                volume
+                    .shard(0, ShardIndex(index))
+                    .expect("shard is open")
+                    .read(ExtentIndex(index), blocks(0, 1))
+                    .await
+            };
             for _ in 0..rounds {
                 futures_util::future::try_join_all((0..depth).map(read)).await.expect("read blocks");
             }
@@ -429,7 +447,14 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
             let volume = mirror.open_shards(96).await;
             let flag = crate::DirtyFlag::default();
             volume.publish_dirty(flag.clone());
-            write(&world, volume.shard(0, 7).expect("shard is open"), 7, blocks(0, 1), 1).await;
+            write(
+                &world,
+                volume.shard(0, ShardIndex(7)).expect("shard is open"),
+                ExtentIndex(7),
+                blocks(0, 1),
+                1,
+            )
+            .await;
             assert_eq!(flag.is_set(), is_volatile);
             for _ in 0..2 {
                 volume.flush().await.expect("flush volume");
@@ -446,11 +471,11 @@ fn shard_stays_dirty_after_a_concurrent_write_or_a_failed_flush() {
         let peer = &mirror.peers[0];
         peer.is_volatile.set(true);
         let volume = mirror.open().await;
-        write(&world, &shard(&volume), 0, blocks(0, 1), 1).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 1).await;
         peer.delay.set(10 * MS);
         let overtake = async {
             peer.delay.set(MS);
-            write(&world, &shard(&volume), 0, blocks(0, 1), 2).await;
+            write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
         };
         futures_util::future::join(volume.flush(), overtake).await.0.expect("flush volume");
         peer.set_behavior(Behavior::Stopped);
@@ -466,14 +491,15 @@ fn read_repairs_corrupt_blocks() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 8), 5).await;
-        mirror.peers[0].corrupt(0, 2);
-        mirror.peers[1].corrupt(0, 5);
-        let read = shard.read(0, blocks(0, 8)).await.expect("each block is valid on some replica");
+        write(&world, &shard, ExtentIndex(0), blocks(0, 8), 5).await;
+        mirror.peers[0].corrupt(ExtentIndex(0), 2);
+        mirror.peers[1].corrupt(ExtentIndex(0), 5);
+        let read =
+            shard.read(ExtentIndex(0), blocks(0, 8)).await.expect("each block is valid on some replica");
         assert_eq!(first_byte(read), 5);
         assert_eq!((shard.counters().corrupted.get(), shard.counters().repaired.get()), (2, 2));
         assert_eq!(shard.committed().sequence, 1, "repairs consume no sequence numbers");
-        shard.verify(0).await.expect("all replicas verify");
+        shard.verify(ExtentIndex(0)).await.expect("all replicas verify");
         assert_eq!(shard.counters().corrupted.get(), 2);
     });
 }
@@ -484,17 +510,25 @@ fn read_error_lists_exactly_the_lost_blocks() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 8), 5).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 8), 5).await;
         for peer in &mirror.peers {
-            peer.corrupt(0, 2);
+            peer.corrupt(ExtentIndex(0), 2);
         }
-        mirror.peers[0].corrupt(0, 3);
-        let lost = shard.read(0, blocks(0, 8)).await;
-        let Err(ShardError::Unrecovered { extent: 0, blocks: lost, .. }) = lost else { panic!("{lost:?}") };
+        mirror.peers[0].corrupt(ExtentIndex(0), 3);
+        let lost = shard.read(ExtentIndex(0), blocks(0, 8)).await;
+        let Err(ShardError::Unrecovered { extent: ExtentIndex(0), blocks: lost, .. }) = lost else {
+            panic!("{lost:?}")
+        };
         assert_eq!(lost, [2]);
-        assert_eq!(first_byte(shard.read(0, blocks(3, 5)).await.expect("read recoverable blocks")), 5);
-        write(&world, &shard, 0, blocks(2, 1), 6).await;
-        assert_eq!(first_byte(shard.read(0, blocks(2, 1)).await.expect("read overwritten block")), 6);
+        assert_eq!(
+            first_byte(shard.read(ExtentIndex(0), blocks(3, 5)).await.expect("read recoverable blocks")),
+            5
+        );
+        write(&world, &shard, ExtentIndex(0), blocks(2, 1), 6).await;
+        assert_eq!(
+            first_byte(shard.read(ExtentIndex(0), blocks(2, 1)).await.expect("read overwritten block")),
+            6
+        );
     });
 }
 
@@ -504,18 +538,18 @@ fn sub_block_writes_are_atomic() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 2), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 2), 1).await;
         let writes = (0..16).map(|sector: usize| {
             let shard = shard.clone();
             async move {
                 let first = u32::try_from(sector / 8).expect("value is in range");
                 let range = ByteRange { blocks: blocks(first, 1), skip: sector % 8 * 512, len: 512 };
                 let fill = u8::try_from(sector + 10).expect("value is in range");
-                shard.write_unaligned(0, range, &[fill; 512]).await.expect("write blocks");
+                shard.write_unaligned(ExtentIndex(0), range, &[fill; 512]).await.expect("write blocks");
             }
         });
         futures_util::future::join_all(writes).await;
-        let read = shard.read(0, blocks(0, 2)).await.expect("read blocks");
+        let read = shard.read(ExtentIndex(0), blocks(0, 2)).await.expect("read blocks");
         let ashlar_store::lane::ReadData::Buffer(read) = read else { panic!("expected data, got zeroes") };
         let found: Vec<u8> = read.chunks(512).map(|sector| sector[511]).collect();
         assert_eq!(found, (10..26).collect::<Vec<u8>>());
@@ -528,13 +562,16 @@ fn compare_and_write_has_no_effect_on_miscompare() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 2), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 2), 1).await;
         let new = data(&world, 2, 2).await;
-        let miscompare = shard.compare_and_write(0, blocks(0, 2), &[3; 8192], new.clone()).await;
-        assert_eq!(miscompare, Err(ShardError::Miscompare { extent: 0, block: 0 }));
-        assert_eq!(mirror.agreed_byte(0, 0), 1);
-        shard.compare_and_write(0, blocks(0, 2), &[1; 8192], new).await.expect("comparison succeeds");
-        assert_eq!(mirror.agreed_byte(0, 1), 2);
+        let miscompare = shard.compare_and_write(ExtentIndex(0), blocks(0, 2), &[3; 8192], new.clone()).await;
+        assert_eq!(miscompare, Err(ShardError::Miscompare { extent: ExtentIndex(0), block: 0 }));
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 1);
+        shard
+            .compare_and_write(ExtentIndex(0), blocks(0, 2), &[1; 8192], new)
+            .await
+            .expect("comparison succeeds");
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 1), 2);
     });
 }
 
@@ -544,17 +581,24 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 1, blocks(0, 8), 1).await;
+        write(&world, &shard, ExtentIndex(1), blocks(0, 8), 1).await;
         let allocation = crate::AllocationCounter::default();
         volume.publish_allocation(allocation.clone());
-        write(&world, &shard, 1, blocks(8, 1), 1).await;
-        shard.clear(1, blocks(2, 2)).await.expect("clear blocks");
+        write(&world, &shard, ExtentIndex(1), blocks(8, 1), 1).await;
+        shard.clear(ExtentIndex(1), blocks(2, 2)).await.expect("clear blocks");
         assert_eq!(allocation.bytes(), crate::layout::EXTENT_BYTES);
-        assert_eq!([mirror.agreed_byte(1, 1), mirror.agreed_byte(1, 2), mirror.agreed_byte(1, 4)], [1, 0, 1]);
-        shard.clear(1, Blocks::ALL).await.expect("clear blocks");
-        assert!(mirror.peers.iter().all(|peer| !peer.has_extent(1)));
+        assert_eq!(
+            [
+                mirror.agreed_byte(ExtentIndex(1), 1),
+                mirror.agreed_byte(ExtentIndex(1), 2),
+                mirror.agreed_byte(ExtentIndex(1), 4)
+            ],
+            [1, 0, 1]
+        );
+        shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("clear blocks");
+        assert!(mirror.peers.iter().all(|peer| !peer.has_extent(ExtentIndex(1))));
         let used = shard.committed().sequence;
-        shard.clear(1, Blocks::ALL).await.expect("clear unallocated extent");
+        shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("clear unallocated extent");
         assert_eq!(shard.committed().sequence, used, "clearing an unallocated extent is a no-op");
         assert_eq!(allocation.bytes(), 0);
     });
@@ -567,11 +611,11 @@ fn demoted_primary_fails_no_op_requests() {
         mirror.peers[1].is_volatile.set(true);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        shard.clear(1, Blocks::ALL).await.expect("clear unallocated extent");
+        shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("clear unallocated extent");
         shard.flush().await.expect("flush clean shard");
         shard.0.demote(PrimaryEpoch(2));
         let demoted = Err(ShardError::Demoted { shard: shard.id(), epoch: PrimaryEpoch(2) });
-        assert_eq!(shard.clear(1, Blocks::ALL).await, demoted);
+        assert_eq!(shard.clear(ExtentIndex(1), Blocks::ALL).await, demoted);
         assert_eq!(shard.flush().await, demoted);
     });
 }
@@ -582,10 +626,10 @@ fn single_replica_mode_tracks_in_sync_set_size() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 1).await;
         assert_eq!(shard.0.order.get(), Order::Parallel);
         mirror.peers[1].set_behavior(Behavior::Stopped);
-        write(&world, &shard, 0, blocks(0, 1), 2).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
         assert_eq!(shard.0.order.get(), Order::RecordFirst);
         world.sleep(MS).await;
         assert!(mirror.peers[0].single.get());
@@ -604,14 +648,14 @@ fn volatile_replicas_commit_on_flush() {
         mirror.peers[1].is_volatile.set(true);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(0, 1), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 1).await;
         assert_eq!(shard.committed().sequence, 0);
         mirror.peers[1].flushes.set(0);
         volume.flush().await.expect("flush volume");
         assert_eq!((shard.committed().sequence, mirror.peers[1].flushes.get()), (1, 1));
         volume.flush().await.expect("flush clean volume");
         assert_eq!(mirror.peers[1].flushes.get(), 1);
-        write(&world, &shard, 0, blocks(0, 1), 2).await;
+        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
         world.sleep(1100 * MS).await;
         assert_eq!(shard.committed().sequence, 2, "background flush runs within a second");
     });
@@ -623,18 +667,21 @@ fn buffer_wait_does_not_count_toward_replica_timeout() {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
-        write(&world, &shard, 0, blocks(8, 1), 1).await;
+        write(&world, &shard, ExtentIndex(0), blocks(8, 1), 1).await;
         mirror.peers[1].set_behavior(Behavior::Hangs);
         let bytes = data(&world, 1, 2).await;
         // Simulate all buffers being held by requests that wait for the hung replica.
         let held =
             Vec::from_iter((0..ProcessSettings::named("").buffer_blocks).map(|_| world.spare_buffer(1)));
         let writing = async {
-            shard.write(0, blocks(0, 1), bytes).await.expect("one replica is left");
+            shard.write(ExtentIndex(0), blocks(0, 1), bytes).await.expect("one replica is left");
             drop(held);
         };
         let reads = (0..4).map(|_| async {
-            assert_eq!(first_byte(shard.read(0, blocks(8, 1)).await.expect("one replica is left")), 1);
+            assert_eq!(
+                first_byte(shard.read(ExtentIndex(0), blocks(8, 1)).await.expect("one replica is left")),
+                1
+            );
         });
         futures_util::future::join(writing, futures_util::future::join_all(reads)).await;
         assert_eq!(mirror.members(), [replica(0)]);

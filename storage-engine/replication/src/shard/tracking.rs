@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
-use ashlar_store::Version;
+use ashlar_store::{ExtentIndex, Version};
 
 use crate::block_set::BlockSet;
 use crate::peer::{Peer, Tracking};
@@ -68,7 +68,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) async fn changed_since(
         self: &Rc<Self>,
         lock: &RangeLock,
-        extent: u32,
+        extent: ExtentIndex,
         version: Version,
     ) -> Option<BlockSet> {
         for member in self.in_sync() {

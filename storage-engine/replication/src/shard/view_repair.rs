@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, Delta};
+use ashlar_store::{Blocks, Delta, ExtentIndex};
 
 use super::lost::Loss;
 use crate::history::{CorruptAncestor, DeltaExtent};
@@ -21,7 +21,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(super) async fn read_head(
         self: &Rc<Self>,
         lock: RangeLock,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
@@ -39,7 +39,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         mut lock: RangeLock,
         view: Scope,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
@@ -96,7 +96,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Returns the volume's own deltas that may have caused `error`, and records corruption of an ancestor.
-    fn damaged_deltas(&self, view: &Scope, extent: u32, error: &PeerError) -> Vec<Delta> {
+    fn damaged_deltas(&self, view: &Scope, extent: ExtentIndex, error: &PeerError) -> Vec<Delta> {
         let history = &self.group.history;
         let segment = self.id.segment;
         let Some(own) = view.delta() else { return Vec::new() };
@@ -130,7 +130,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         self: &Rc<Self>,
         lock: &RangeLock,
         view: &Scope,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         members: &[Rc<Member<P>>],
     ) -> (W::Buffer, Vec<u32>) {

@@ -32,7 +32,7 @@ use std::rc::Rc;
 use ashlar_io::trace::Stage;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::{Order, Origin, ReadData};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, Version};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Version};
 use futures_util::future::join_all;
 
 use super::evidence::{is_filled_with, looks_erased};
@@ -91,7 +91,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns the error of an update once its blocks are restored.
     async fn wait_for_rollback(
         self: &Rc<Self>,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         error: ShardError,
     ) -> ShardError {
@@ -130,7 +130,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Like [`Self::in_head`], after any cut that is in progress.
-    async fn writable_head(&self, extent: u32) -> Result<DeltaExtent, ShardError> {
+    async fn writable_head(&self, extent: ExtentIndex) -> Result<DeltaExtent, ShardError> {
         self.wait_for_cut().await;
         self.in_head(extent)
     }
@@ -165,7 +165,12 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Builds a write update, computing its checksums.
     #[inline]
-    pub(crate) fn write_update(&self, extent: u32, blocks: Blocks, data: DataOf<W>) -> UpdateKind<DataOf<W>> {
+    pub(crate) fn write_update(
+        &self,
+        extent: ExtentIndex,
+        blocks: Blocks,
+        data: DataOf<W>,
+    ) -> UpdateKind<DataOf<W>> {
         debug_assert_eq!(
             data.len(),
             blocks.count() as usize * BLOCK_BYTES,
@@ -250,7 +255,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Frees an extent that contains no data after a rollback.
-    async fn free_if_zero(self: &Rc<Self>, extent: u32) {
+    async fn free_if_zero(self: &Rc<Self>, extent: ExtentIndex) {
         let lock = self.lock(extent, Blocks::ALL, LockMode::Exclusive).await;
         let plain = DeltaExtent { delta: None, index: extent };
         for member in self.in_sync() {
@@ -272,7 +277,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Records that some view may have data in an extent.
-    pub(crate) fn mark_present(&self, extent: u32) {
+    pub(crate) fn mark_present(&self, extent: ExtentIndex) {
         let slot = self.extent_slot(extent);
         let mut present = self.present.borrow_mut();
         if present.len() <= slot {
@@ -284,14 +289,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    fn mark_freed(&self, extent: u32) {
+    fn mark_freed(&self, extent: ExtentIndex) {
         if self.is_present(extent) {
             self.present.borrow_mut()[self.extent_slot(extent)] = false;
             self.group.allocation.borrow().remove_extent();
         }
     }
 
-    pub(crate) fn is_present(&self, extent: u32) -> bool {
+    pub(crate) fn is_present(&self, extent: ExtentIndex) -> bool {
         self.present.borrow().get(self.extent_slot(extent)).copied().unwrap_or(false)
     }
 
@@ -307,7 +312,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     #[inline]
     pub async fn write(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         data: DataOf<W>,
     ) -> Result<Option<Traced>, ShardError> {
@@ -343,7 +348,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     /// wait for their record, which takes a flush.
     async fn write_around_zeroes(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         data: DataOf<W>,
     ) -> Result<(), ShardError> {
@@ -372,7 +377,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Writes an unaligned range by read-modify-write. Each block is updated atomically.
     pub async fn write_unaligned(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         range: ByteRange,
         bytes: &[u8],
     ) -> Result<Option<Traced>, ShardError> {
@@ -393,7 +398,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Atomically writes `data` if the blocks contain `expected`.
     pub async fn compare_and_write(
         &self,
-        extent: u32,
+        extent: ExtentIndex,
         blocks: Blocks,
         expected: &[u8],
         data: DataOf<W>,
@@ -422,7 +427,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     }
 
     /// Zeroes blocks, or frees the extent if the range covers all of it.
-    pub async fn clear(&self, extent: u32, blocks: Blocks) -> Result<(), ShardError> {
+    pub async fn clear(&self, extent: ExtentIndex, blocks: Blocks) -> Result<(), ShardError> {
         debug_assert!(self.0.owns(extent), "a discard is routed to the shard that orders its extent");
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         if !self.0.is_present(extent) {

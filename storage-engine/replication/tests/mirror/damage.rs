@@ -2,7 +2,7 @@
 
 use ashlar_io::{Buffer, World};
 use ashlar_replication::{LostRange, ShardError};
-use ashlar_store::{Blocks, Layer};
+use ashlar_store::{Blocks, ExtentIndex, Layer, ShardIndex};
 
 use crate::mirror::devices;
 use crate::mirror::fixture::{EXTENTS, Fixture, OpenVolume, fill_byte, replica, run};
@@ -15,15 +15,21 @@ const EXPECTED: [Option<u8>; 4] = [Some(1), Some(2), Some(3), Some(4)];
 async fn write(fixture: &Fixture, open: &OpenVolume, extent: u32, value: u8) {
     let mut buffer = fixture.world.borrow().spare_buffer(1);
     buffer.fill(value);
-    let shard = open.volume.shard(0, extent % 2).expect("shard is open");
-    shard.write(extent, FIRST, buffer.freeze()).await.expect("write block");
+    let shard = open.volume.shard(0, ShardIndex(extent % 2)).expect("shard is open");
+    shard.write(ExtentIndex(extent), FIRST, buffer.freeze()).await.expect("write block");
 }
 
 async fn contents(open: &OpenVolume) -> Vec<Option<u8>> {
     let mut contents = Vec::new();
     for extent in 0..EXTENTS {
         contents.push(
-            match open.volume.shard(0, extent % 2).expect("shard is open").read(extent, FIRST).await {
+            match open
+                .volume
+                .shard(0, ShardIndex(extent % 2))
+                .expect("shard is open")
+                .read(ExtentIndex(extent), FIRST)
+                .await
+            {
                 Ok(data) => Some(fill_byte(data)),
                 Err(ShardError::Unrecovered { .. }) => None,
                 Err(error) => panic!("unexpected error: {error}"),
@@ -56,7 +62,7 @@ async fn populate(fixture: &Fixture) {
 fn damaged_shards(open: &OpenVolume) -> usize {
     open.peers
         .iter()
-        .filter(|(shard, ..)| *shard == 0)
+        .filter(|(shard, ..)| *shard == ShardIndex(0))
         .map(|(.., peer)| peer.lane().damage().shards.len())
         .sum()
 }
@@ -99,10 +105,13 @@ fn only_replica_serves_the_rest_and_accepts_writes() {
         crash(&fixture, open);
         let open = fixture.open(&[0]).await;
         assert_eq!(contents(&open).await, EXPECTED);
-        let shard = open.volume.shard(0, 0).expect("shard is open");
-        assert!(shard.read(4, FIRST).await.is_err(), "the page may have described any missing extent");
-        shard.clear(4, Blocks::ALL).await.expect("deallocate extent");
-        assert_eq!(shard.read(4, FIRST).await.map(fill_byte), Ok(0));
+        let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open");
+        assert!(
+            shard.read(ExtentIndex(4), FIRST).await.is_err(),
+            "the page may have described any missing extent"
+        );
+        shard.clear(ExtentIndex(4), Blocks::ALL).await.expect("deallocate extent");
+        assert_eq!(shard.read(ExtentIndex(4), FIRST).await.map(fill_byte), Ok(0));
     });
 }
 
@@ -127,7 +136,8 @@ fn damaged_source_never_erases_a_returning_replica() {
         assert_eq!(fixture.members(), [replica(0), replica(1)]);
         assert_eq!(contents(&open).await, EXPECTED);
         assert_eq!(damaged_shards(&open), 0);
-        let hole = open.volume.shard(0, 0).expect("shard is open").read(4, FIRST).await;
+        let hole =
+            open.volume.shard(0, ShardIndex(0)).expect("shard is open").read(ExtentIndex(4), FIRST).await;
         assert_eq!(hole.map(fill_byte), Ok(0), "the returning replica knows that the extent is unwritten");
     });
 }

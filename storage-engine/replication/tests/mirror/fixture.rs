@@ -19,7 +19,7 @@ use ashlar_sim::random::Random;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Root, Slab, Slot};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
-use ashlar_store::{Blocks, ExtentId, SegmentId, ShardId};
+use ashlar_store::{Blocks, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
 
 const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
@@ -106,7 +106,7 @@ pub(crate) struct Fixture {
 #[derive(Clone)]
 pub(crate) struct OpenVolume {
     pub(crate) volume: Rc<MirrorVolume>,
-    pub(crate) peers: Vec<(u32, usize, Rc<Peer>)>,
+    pub(crate) peers: Vec<(ShardIndex, usize, Rc<Peer>)>,
 }
 
 pub(crate) fn replica(index: usize) -> ReplicaId {
@@ -189,10 +189,10 @@ impl Fixture {
     }
 
     /// Opens a new peer for `shard` on `lane`.
-    pub(crate) async fn peer(&self, lane: &Lane<SimWorld>, shard: u32) -> Peer {
+    pub(crate) async fn peer(&self, lane: &Lane<SimWorld>, shard: ShardIndex) -> Peer {
         let world = self.world.borrow().clone();
         let id = ShardId { segment: SEGMENT, index: shard };
-        lane.limit_damaged_extents(id, (shard..16).step_by(SHARDS as usize));
+        lane.limit_damaged_extents(id, shard.extents(16, SHARDS));
         Peer::open(world, lane.clone(), id).await.expect("open peer")
     }
 
@@ -210,7 +210,7 @@ impl Fixture {
         let mut peers = Vec::new();
         for (index, lane) in lanes {
             let index = *index;
-            for shard in 0..SHARDS {
+            for shard in ShardIndex::all(SHARDS) {
                 peers.push((shard, index, Rc::new(self.peer(lane, shard).await)));
             }
         }
@@ -219,7 +219,7 @@ impl Fixture {
             (shard, peers.map(|(_, index, peer)| (replica(*index), Rc::clone(peer))).collect())
         };
         let set = self.membership.0.borrow().clone();
-        let open = OpenSegment { index: 0, set, shards: (0..SHARDS).map(shard_peers).collect() };
+        let open = OpenSegment { index: 0, set, shards: ShardIndex::all(SHARDS).map(shard_peers).collect() };
         self.epoch.set(self.epoch.get().next());
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
         let spec = VolumeSpec::plain(SEGMENT.volume, layout, self.epoch.get());
@@ -267,22 +267,22 @@ impl Fixture {
         let extent = random.below(u64::from(EXTENTS)) as u32;
         let block = random.below(u64::from(BLOCKS / workers)) as u32 * workers + worker;
         let range = Blocks::new(block, 1).expect("block range fits in an extent");
-        let shard = open.volume.shard(0, extent % SHARDS).expect("shard is open").clone();
+        let shard = open.volume.shard(0, ShardIndex(extent % SHARDS)).expect("shard is open").clone();
         let value = (1 + random.below(250)) as u8;
         match random.below(10) {
             0..=5 => {
                 let mut buffer = world.buffer(1).await;
                 buffer.fill(value);
                 self.record_start(extent, block, value);
-                shard.write(extent, range, buffer.freeze()).await.expect("write blocks");
+                shard.write(ExtentIndex(extent), range, buffer.freeze()).await.expect("write blocks");
                 self.record_ack(extent, block, value);
             }
             6 => {
                 self.record_start(extent, block, 0);
-                shard.clear(extent, range).await.expect("clear blocks");
+                shard.clear(ExtentIndex(extent), range).await.expect("clear blocks");
                 self.record_ack(extent, block, 0);
             }
-            _ => match shard.read(extent, range).await {
+            _ => match shard.read(ExtentIndex(extent), range).await {
                 Ok(data) => self.check_read(extent, block, fill_byte(data)),
                 Err(error) => {
                     let is_interrupted = self.model.borrow()[&(extent, block)].len() > 1;
@@ -314,30 +314,30 @@ impl Fixture {
     /// Checks every block of every in-sync replica against the model.
     pub(crate) async fn check(&self, open: &OpenVolume) {
         for extent in 0..EXTENTS {
-            let shard = open.volume.shard(0, extent % SHARDS).expect("shard is open");
+            let shard = open.volume.shard(0, ShardIndex(extent % SHARDS)).expect("shard is open");
             shard.quiesce().await;
             // Accepting such a block must give one of the interrupted write's two versions.
-            if self.may_lose_blocks.get() && shard.verify(extent).await.is_err() {
+            if self.may_lose_blocks.get() && shard.verify(ExtentIndex(extent)).await.is_err() {
                 for range in open.volume.lost_ranges() {
                     open.volume.accept(range, None).await.expect("accept lost blocks");
                 }
             }
             // Verify suspect extents, as the node does in the background (PROTOCOL S2).
-            shard.verify(extent).await.expect("every block is valid on some replica");
+            shard.verify(ExtentIndex(extent)).await.expect("every block is valid on some replica");
             for block in 0..BLOCKS {
                 let range = Blocks::new(block, 1).expect("block range fits in an extent");
                 self.check_read(
                     extent,
                     block,
-                    fill_byte(shard.read(extent, range).await.expect("read blocks")),
+                    fill_byte(shard.read(ExtentIndex(extent), range).await.expect("read blocks")),
                 );
             }
             let members = self.members();
             for (peer_shard, index, peer) in &open.peers {
-                if *peer_shard != extent % SHARDS || !members.contains(&replica(*index)) {
+                if *peer_shard != ShardIndex(extent % SHARDS) || !members.contains(&replica(*index)) {
                     continue;
                 }
-                let id = ExtentId { segment: SEGMENT, index: extent };
+                let id = ExtentId { segment: SEGMENT, index: ExtentIndex(extent) };
                 for block in 0..BLOCKS {
                     let range = Blocks::new(block, 1).expect("block range fits in an extent");
                     let found =
@@ -354,7 +354,7 @@ impl Fixture {
         let mut peers = open.peers.clone();
         if peers.iter().all(|(_, device, _)| *device != index) {
             let lane = self.lane(index).await;
-            for shard in 0..SHARDS {
+            for shard in ShardIndex::all(SHARDS) {
                 peers.push((shard, index, Rc::new(self.peer(&lane, shard).await)));
             }
         }

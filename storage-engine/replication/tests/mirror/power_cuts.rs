@@ -7,7 +7,7 @@ use std::rc::Rc;
 use ashlar_io::{Buffer, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::random::Random;
-use ashlar_store::Blocks;
+use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 
 use crate::mirror::fixture::{Fixture, OpenVolume, fill_byte, try_run};
 use crate::mirror::{DEVICE_BLOCKS, sleep_random};
@@ -43,14 +43,14 @@ fn spawn_writers(
         let world = fixture.world.borrow().clone();
         let allowed = Rc::clone(allowed);
         let mut random = random.fork();
-        let shard = open.volume.shard(0, 0).expect("shard is open").clone();
+        let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open").clone();
         fixture.world.borrow().spawn(async move {
             loop {
                 let mut buffer = world.buffer(1).await;
                 let fill = *random.pick(fills);
                 buffer.fill(fill);
                 allowed.borrow_mut()[index as usize].push(fill);
-                shard.write(0, block(index), buffer.freeze()).await.expect("write block");
+                shard.write(ExtentIndex(0), block(index), buffer.freeze()).await.expect("write block");
                 if !is_volatile {
                     allowed.borrow_mut()[index as usize] = vec![fill];
                 }
@@ -81,8 +81,8 @@ async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
             }
         };
         for index in 0..BLOCKS {
-            let shard = open.volume.shard(0, 0).expect("shard is open");
-            match shard.read(0, block(index)).await.map(fill_byte) {
+            let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open");
+            match shard.read(ExtentIndex(0), block(index)).await.map(fill_byte) {
                 Ok(fill) if allowed.borrow()[index as usize].contains(&fill) => {
                     allowed.borrow_mut()[index as usize] = vec![fill];
                 }

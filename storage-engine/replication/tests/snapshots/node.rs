@@ -20,7 +20,7 @@ use ashlar_sim::network::{Network, SimDial};
 use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::format::Superblock;
 use ashlar_store::lane::{self, BufferSource, Head, Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
-use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, Layer, SegmentId, ShardId};
+use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
 
 use crate::snapshots::cluster::{
@@ -80,7 +80,7 @@ fn identity(device: usize) -> Identity {
 }
 
 pub(crate) fn shard_id(volume: usize, index: u32) -> ShardId {
-    ShardId { segment: SegmentId { volume: volume_id(volume), index: 0 }, index }
+    ShardId { segment: SegmentId { volume: volume_id(volume), index: 0 }, index: ShardIndex(index) }
 }
 
 pub(crate) fn blocks(first: usize, count: usize) -> Blocks {
@@ -218,7 +218,11 @@ impl Node {
         for shard in 0..SHARDS {
             let peer = LocalPeer::open(self.world.clone(), lane.clone(), shard_id(volume, shard)).await?;
             servers[core].register(replica(device), shard_id(volume, shard), Rc::new(peer));
-            locations.push(ShardLocation { replica: replica(device), shard, core: core as u16 });
+            locations.push(ShardLocation {
+                replica: replica(device),
+                shard: ShardIndex(shard),
+                core: core as u16,
+            });
         }
         let id = volume_id(volume);
         let peers: Result<Vec<_>, _> = if device == self.local {
@@ -242,14 +246,14 @@ impl Node {
         for device in (0..2).filter(|device| self.lane(*device).is_some()) {
             peers.insert(device, self.connect(index, epoch, device).await?);
         }
-        let of_shard = |shard| {
-            peers.iter().map(|(device, all)| (replica(*device), Rc::clone(&all[shard as usize]))).collect()
+        let of_shard = |shard: ShardIndex| {
+            peers.iter().map(|(device, all)| (replica(*device), Rc::clone(&all[shard.position()]))).collect()
         };
         let Record { history, ancestors, set, .. } = self.cluster.record(index);
         let segment = OpenSegment {
             index: 0,
             set,
-            shards: (0..SHARDS).map(|shard| (shard, of_shard(shard))).collect(),
+            shards: ShardIndex::all(SHARDS).map(|shard| (shard, of_shard(shard))).collect(),
         };
         let bytes = u64::from(EXTENTS * EXTENT_BLOCKS) * BLOCK_BYTES as u64;
         let layout = Layout::new(bytes, bytes, SHARDS)?;
@@ -271,7 +275,7 @@ impl Node {
     }
 
     pub(crate) fn shard(&self, volume: usize, extent: u32) -> Shard<SimWorld, TestPeer> {
-        self.volume(volume).shard(0, extent % SHARDS).expect("shard is open").clone()
+        self.volume(volume).shard(0, ShardIndex(extent % SHARDS)).expect("shard is open").clone()
     }
 
     pub(crate) async fn peers(&self, volume: usize, device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
@@ -303,7 +307,7 @@ impl Node {
     }
 
     pub(crate) async fn resync(&self, volume: usize, device: usize) -> Outcome {
-        let peers = (0..).zip(self.peers(volume, device).await?).collect();
+        let peers = (0..).map(ShardIndex).zip(self.peers(volume, device).await?).collect();
         Ok(self.volume(volume).resync(0, replica(device), peers).await?)
     }
 
@@ -320,11 +324,14 @@ impl Node {
         blocks: Blocks,
         value: u8,
     ) -> Result<(), ShardError> {
-        self.shard(volume, extent).write(extent, blocks, self.filled(blocks, value)).await.map(drop)
+        self.shard(volume, extent)
+            .write(ExtentIndex(extent), blocks, self.filled(blocks, value))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn read(&self, volume: usize, extent: u32) -> Outcome<Image> {
-        decode(self.shard(volume, extent).read(extent, blocks(0, WINDOW)).await?)
+        decode(self.shard(volume, extent).read(ExtentIndex(extent), blocks(0, WINDOW)).await?)
     }
 
     /// Changes the history of a volume, and passes it to the primary.
@@ -387,13 +394,13 @@ impl Node {
             for extent in 0..EXTENTS {
                 let shard = shard_id(volume, extent % SHARDS);
                 let in_lane = |&Ancestor { volume, layer }| lane::Ancestor {
-                    shard: shard_id(volume.as_u128() as usize, shard.index),
+                    shard: shard_id(volume.as_u128() as usize, shard.index.0),
                     layer,
                 };
                 let ancestors = Vec::from_iter(ancestors.iter().map(in_lane));
                 let view = lane::View { shard, delta: Delta::through(layer), ancestors: &ancestors };
                 images.push(decode(
-                    lane.read_view(view, extent, blocks(0, WINDOW), BufferSource::Spare).await?,
+                    lane.read_view(view, ExtentIndex(extent), blocks(0, WINDOW), BufferSource::Spare).await?,
                 )?);
             }
             found.push(images);

@@ -9,7 +9,7 @@ use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, SnapshotError};
 use ashlar_store::format::{PackMap, Slab, Slot};
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
-use ashlar_store::{ExtentId, Layer};
+use ashlar_store::{ExtentIndex, Layer};
 
 use crate::snapshots::cluster::{AMPLE, Setup, WINDOW, run, volume_id};
 use crate::snapshots::node::{Node, blocks};
@@ -68,8 +68,15 @@ fn partial_and_conditional_writes_of_a_clone_start_from_inherited_data() {
         for volume in [0, clone] {
             let shard = node.shard(volume, 0);
             let range = ByteRange { blocks: blocks(0, 1), skip: half, len: half };
-            shard.write_unaligned(0, range, &vec![2; half]).await?;
-            shard.compare_and_write(0, blocks(1, 1), &[1; BLOCK_BYTES], node.filled(blocks(1, 1), 3)).await?;
+            shard.write_unaligned(ExtentIndex(0), range, &vec![2; half]).await?;
+            shard
+                .compare_and_write(
+                    ExtentIndex(0),
+                    blocks(1, 1),
+                    &[1; BLOCK_BYTES],
+                    node.filled(blocks(1, 1), 3),
+                )
+                .await?;
             assert_eq!(node.read(volume, 0).await?[..3], [[1, 2], [3; 2], [1; 2]]);
         }
         node.check_snapshots().await
@@ -102,9 +109,9 @@ fn clone_reads_around_a_corrupt_ancestor_and_leaves_the_repair_to_it() {
         assert_eq!((cluster.corrupt(0, 2), cluster.corrupt(1, 1)), (1, WINDOW));
         assert_eq!(node.read(clone, 0).await?, expected);
         assert!(node.check_snapshots().await.is_err());
-        let corrupt = CorruptAncestor { volume: volume_id(0), segment: 0, extent: 0 };
+        let corrupt = CorruptAncestor { volume: volume_id(0), segment: 0, extent: ExtentIndex(0) };
         assert_eq!(node.volume(clone).take_corrupt_ancestors(), BTreeSet::from([corrupt]));
-        node.shard(0, 0).verify(0).await?;
+        node.shard(0, 0).verify(ExtentIndex(0)).await?;
         node.check_snapshots().await
     });
 }
@@ -120,13 +127,13 @@ fn seal_resolves_suspect_blocks_that_no_host_has_read() {
         node.lose_power();
         assert_eq!(cluster.overwrite_unrecorded(3), 2);
         let node = Node::start(&cluster).await?;
-        assert_eq!(node.shard(0, 0).suspects(), [0]);
+        assert_eq!(node.shard(0, 0).suspects(), [ExtentIndex(0)]);
         let layer = node.begin_snapshot(0);
         let volume = node.volume(0);
         volume.hold(layer).and_then(|()| volume.switch(layer))?;
         volume.seal(layer).await?;
         assert_eq!((volume.counts().arbitrated, node.shard(0, 0).suspects()), (1, Vec::new()));
-        Ok(node.shard(0, 0).read(0, blocks(0, 1)).await.map(drop)?)
+        Ok(node.shard(0, 0).read(ExtentIndex(0), blocks(0, 1)).await.map(drop)?)
     });
 }
 
@@ -156,17 +163,21 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
         let node = with_snapshot(&cluster).await?;
         node.write(0, 0, blocks(1, 2), 2).await?;
         node.snapshot(0).await?;
-        node.shard(0, 0).clear(0, blocks(5, 1)).await?;
+        node.shard(0, 0).clear(ExtentIndex(0), blocks(5, 1)).await?;
         let last = node.snapshot(0).await?;
         let shard = node.shard(0, 0);
         node.write(0, 0, blocks(7, 1), 3).await?;
         // Leaves only the remote replica to answer.
         node.suspend(0, 0).await?;
-        let changed = [blocks(1, 2), blocks(5, 1)].map(|blocks| ChangedRange { extent: 0, blocks });
-        assert_eq!(shard.changed_ranges(Some(Layer(0)), last, 0..1).await?, changed);
-        assert_eq!(shard.changed_ranges(Some(Layer(0)), last, 1..2).await?, []);
+        let changed =
+            [blocks(1, 2), blocks(5, 1)].map(|blocks| ChangedRange { extent: ExtentIndex(0), blocks });
         assert_eq!(
-            shard.changed_ranges(None, Layer(3), 0..1).await,
+            shard.changed_ranges(Some(Layer(0)), last, ExtentIndex(0)..ExtentIndex(1)).await?,
+            changed
+        );
+        assert_eq!(shard.changed_ranges(Some(Layer(0)), last, ExtentIndex(1)..ExtentIndex(2)).await?, []);
+        assert_eq!(
+            shard.changed_ranges(None, Layer(3), ExtentIndex(0)..ExtentIndex(1)).await,
             Err(SnapshotError::NotFound { layer: Layer(3) })
         );
         let views = [(0, 2, 1022), (1, 0, 1024), (2, 0, 1023), (3, 1, 1022)];
@@ -185,7 +196,7 @@ fn flattened_clone_outlives_its_ancestor() {
         let node = with_snapshot(&cluster).await?;
         let clone = node.add_clone(0, Layer::BASE);
         node.open_volume(clone).await?;
-        node.shard(clone, 0).clear(0, blocks(0, 1)).await?;
+        node.shard(clone, 0).clear(ExtentIndex(0), blocks(0, 1)).await?;
         node.snapshot(clone).await?;
         node.write(clone, 0, blocks(1, 1), 2).await?;
         let expected = node.read(clone, 0).await?;
@@ -222,7 +233,7 @@ fn remote_request_cannot_address_a_pack() {
     run(Setup::DURABLE, async |cluster| {
         let node = with_snapshot(&cluster).await?;
         node.write(0, 0, blocks(0, 1), 2).await?;
-        let checksums = node.peers(0, 1).await?[0].checksums(Scope::Plain, ExtentId::FIRST_PACK).await;
+        let checksums = node.peers(0, 1).await?[0].checksums(Scope::Plain, ExtentIndex::FIRST_PACK).await;
         assert!(matches!(checksums, Err(PeerError::Stopped { .. })));
         Ok(())
     });

@@ -9,6 +9,7 @@ use ashlar_replication::ShardError;
 use ashlar_replication::snapshots::HOLD_TIMEOUT;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::tiny_layout::zone;
+use ashlar_store::ExtentIndex;
 use ashlar_store::lane::Head;
 use futures_util::future::{Either, join, select};
 
@@ -107,7 +108,7 @@ fn clone_discards_extent_that_its_damaged_source_cannot_list() {
         let clone = node.add_clone(0, ashlar_store::Layer::BASE);
         node.open_volume(clone).await?;
         ensure!(node.read(clone, 0).await.is_err(), "the source is not damaged");
-        node.shard(clone, 0).clear(0, blocks(0, WINDOW)).await?;
+        node.shard(clone, 0).clear(ExtentIndex(0), blocks(0, WINDOW)).await?;
         ensure!(node.read(clone, 0).await?[0] == [0; 2], "the discard was dropped");
         Ok(())
     });
@@ -119,7 +120,7 @@ fn clone_discards_inherited_extent() {
         let node = with_snapshot(&cluster).await?;
         let clone = node.add_clone(0, ashlar_store::Layer::BASE);
         node.open_volume(clone).await?;
-        node.shard(clone, 0).clear(0, blocks(0, 1)).await?;
+        node.shard(clone, 0).clear(ExtentIndex(0), blocks(0, 1)).await?;
         ensure!(node.read(clone, 0).await?[..2] == [[0; 2], [1; 2]], "the discard was dropped");
         node.check_snapshots().await
     });
@@ -213,7 +214,7 @@ fn corrupt_snapshot_block_is_lost_even_after_a_crash() {
         node.lose_power();
         let node = Node::start(&cluster).await?;
         ensure!(cluster.overwrite_unrecorded(2) == 2, "the block was not found");
-        let read = node.shard(0, 0).read(0, blocks(0, 1)).await.map(drop);
+        let read = node.shard(0, 0).read(ExtentIndex(0), blocks(0, 1)).await.map(drop);
         ensure!(matches!(read, Err(ShardError::Unrecovered { .. })), "the read returned {read:?}");
         Ok(())
     });

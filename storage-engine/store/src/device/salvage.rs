@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::read_only::{ReadOnlyDisk, ReadOnlyWorld};
 use crate::format::Superblock;
-use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, Layer, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
 use crate::lane::{
     Ancestor, Lane, LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap, View,
 };
@@ -80,7 +80,7 @@ struct Source<'a, W: World> {
     newest: Version,
     is_outdated: bool,
     /// The extents in which it or an ancestor has anything, or `None` if an ancestor is missing.
-    extents: Option<BTreeSet<u32>>,
+    extents: Option<BTreeSet<ExtentIndex>>,
 }
 
 /// A shard of the view, and its copies from best to worst.
@@ -147,13 +147,15 @@ impl<W: World> Salvage<W> {
             let id = SegmentId { volume: plan.volume, index };
             let end = plan.blocks.min(first + segment_blocks);
             let segment = plan.segments.get(index as usize).unwrap_or(&unknown);
-            let ids =
-                (0..plan.shards.min(plan.segment_extents).max(1)).map(|index| ShardId { segment: id, index });
+            let ids = ShardIndex::all(plan.shards.min(plan.segment_extents).max(1))
+                .map(|index| ShardId { segment: id, index });
             let shards = Vec::from_iter(ids.map(|id| self.sources(plan, segment, id)));
             let is_complete =
                 segment.has_all_devices && segment.ancestors.is_empty() && !self.may_lack_shards(id);
-            for ((extent, first), shard) in
-                (0..).zip((first..end).step_by(EXTENT_BLOCKS as usize)).zip(shards.iter().cycle())
+            for ((extent, first), shard) in (0..)
+                .map(ExtentIndex)
+                .zip((first..end).step_by(EXTENT_BLOCKS as usize))
+                .zip(shards.iter().cycle())
             {
                 let count = (end - first).min(EXTENT_BLOCKS.into()) as u32;
                 let is_empty = |source: &Source<'_, W>| {
@@ -193,7 +195,7 @@ impl<W: World> Salvage<W> {
             let stage = lane.stage(id).expect("the lane has the shard");
             let levels = ancestors.iter().map(|ancestor| (ancestor.shard, ancestor.layer));
             let extents = levels.chain([(id, delta.last())]).map(|(shard, last)| {
-                let indices = (id.index..plan.segment_extents).step_by(plan.shards.max(1) as usize);
+                let indices = id.index.extents(plan.segment_extents, plan.shards.max(1));
                 lane.limit_damaged_extents(shard, indices);
                 lane.view_extents(shard, last).ok()
             });
@@ -221,7 +223,7 @@ impl<W: World> ShardSources<'_, W> {
     /// Reads the first `count` blocks of an extent that starts at block `first` of the volume.
     async fn read_extent<E>(
         &self,
-        index: u32,
+        index: ExtentIndex,
         first: u64,
         count: u32,
         write: &mut impl FnMut(u64, &[u8]) -> Result<(), E>,
@@ -269,7 +271,7 @@ impl<W: World> ShardSources<'_, W> {
         &self,
         chunk: &mut Chunk,
         source: &Source<'_, W>,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(), LaneError> {
         let view = View { shard: self.id, delta: self.delta, ancestors: &self.ancestors };

@@ -4,7 +4,7 @@ use smallvec::{SmallVec, smallvec};
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::ids::{ExtentId, Layer};
+use crate::ids::{ExtentIndex, Layer};
 use crate::lane::ShardSlot;
 
 /// Maximum size of a bitmap in words. The 256 extents of a shard take eight.
@@ -21,7 +21,8 @@ pub struct ExtentSet {
 
 impl ExtentSet {
     /// Collects extent indices in any order. Returns `None` if they span more than 8,192 strides.
-    pub fn new(indices: impl Iterator<Item = u32> + Clone) -> Option<Self> {
+    pub fn new(indices: impl Iterator<Item = ExtentIndex> + Clone) -> Option<Self> {
+        let indices = indices.map(|index| index.0);
         let Some(first) = indices.clone().min() else { return Some(Self::default()) };
         let last = indices.clone().fold(first, u32::max);
         let stride = indices.clone().fold(0, |stride, index| gcd(index - first, stride)).max(1);
@@ -37,10 +38,10 @@ impl ExtentSet {
     }
 
     /// Iterates over the indices in ascending order.
-    pub fn iter(&self) -> impl Iterator<Item = u32> {
+    pub fn iter(&self) -> impl Iterator<Item = ExtentIndex> {
         let is_set = |bit: &u32| self.words[(bit / u32::BITS) as usize] >> (bit % u32::BITS) & 1 == 1;
         let bits = (0..self.words.len() as u32 * u32::BITS).filter(is_set);
-        bits.map(|bit| self.first.saturating_add(bit.saturating_mul(self.stride)))
+        bits.map(|bit| ExtentIndex(self.first.saturating_add(bit.saturating_mul(self.stride))))
     }
 }
 
@@ -105,7 +106,7 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<Vec<(ShardSlot, CellSummary)>> 
         let (words, rest) = <[U32]>::ref_from_prefix_with_elems(rest, count).ok()?;
         let words = words.iter().map(|word| word.get()).collect();
         let extents = ExtentSet { first: raw.first.get(), stride: raw.stride.get(), words };
-        if extents.iter().any(|index| index >= ExtentId::FIRST_PACK) {
+        if extents.iter().any(ExtentIndex::is_pack) {
             return None;
         }
         let oldest = Layer(raw.oldest.get());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 use uuid::Uuid;
 
-use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
 
 const WORDS: usize = EXTENT_BLOCKS as usize / 64;
 
@@ -36,7 +36,7 @@ pub struct ShardDamage {
     /// Whether `extents` has all extents with uncertain blocks. Until then, those that it lacks are uncertain too.
     pub is_listed: bool,
     /// The repairs of each extent, from the highest layer down.
-    pub extents: BTreeMap<u32, Vec<Repair>>,
+    pub extents: BTreeMap<ExtentIndex, Vec<Repair>>,
 }
 
 /// Blocks of an extent that are certain again in some layers.
@@ -84,7 +84,7 @@ impl LaneDamage {
         put(out, [self.shards.len() as u32]);
         for (shard, damage) in &self.shards {
             put_segment(out, shard.segment);
-            put(out, [shard.index]);
+            put(out, [shard.index.0]);
             damage.encode(out);
         }
     }
@@ -95,7 +95,10 @@ impl LaneDamage {
         let may_lack_shards = input.u32()? != 0;
         let segments = input.list(Input::segment)?;
         let shards = input.list(|input| {
-            Some((ShardId { segment: input.segment()?, index: input.u32()? }, ShardDamage::decode(input)?))
+            Some((
+                ShardId { segment: input.segment()?, index: ShardIndex(input.u32()?) },
+                ShardDamage::decode(input)?,
+            ))
         })?;
         input.0.is_empty().then_some(Self { shards, may_lack_shards, segments })
     }
@@ -114,7 +117,7 @@ impl ShardDamage {
         put(out, [0]);
         put(out, [self.extents.len() as u32]);
         for (index, repairs) in &self.extents {
-            put(out, [*index, repairs.len() as u32]);
+            put(out, [index.0, repairs.len() as u32]);
             for Repair { delta, words } in repairs {
                 let is_partial = words.iter().any(|word| *word != u64::MAX);
                 put(out, [delta.first().0, delta.last().0, is_partial.into()]);
@@ -140,7 +143,7 @@ impl ShardDamage {
             }
             Some(Repair { delta, words })
         };
-        let index = |input: &mut Input<'_>| input.u32().filter(|index| *index < ExtentId::FIRST_PACK);
+        let index = |input: &mut Input<'_>| input.u32().map(ExtentIndex).filter(|index| !index.is_pack());
         let _reserved: Vec<u32> = input.list(Input::u32)?;
         Some(Self {
             since,

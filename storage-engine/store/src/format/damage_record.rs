@@ -4,7 +4,7 @@ use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::ids::{Blocks, Delta, ExtentId, Layer, SegmentId, ShardId};
+use crate::ids::{Blocks, Delta, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex};
 
 /// Encodes an unknown [`Repaired::top`].
 const TOP_UNKNOWN: u32 = u32::MAX;
@@ -13,8 +13,7 @@ const TOP_UNKNOWN: u32 = u32::MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Repaired {
     pub shard: ShardId,
-    /// Logical extent index within the segment.
-    pub index: u32,
+    pub index: ExtentIndex,
     pub blocks: Blocks,
     pub delta: Delta,
     /// See [`super::ShardDamage::top`].
@@ -31,14 +30,14 @@ pub(super) struct RawShardId {
 
 impl From<ShardId> for RawShardId {
     fn from(ShardId { segment, index }: ShardId) -> Self {
-        Self { volume: segment.volume.into_bytes(), segment: segment.index.into(), shard: index.into() }
+        Self { volume: segment.volume.into_bytes(), segment: segment.index.into(), shard: index.0.into() }
     }
 }
 
 impl RawShardId {
     pub(super) fn get(&self) -> ShardId {
         let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
-        ShardId { segment, index: self.shard.get() }
+        ShardId { segment, index: ShardIndex(self.shard.get()) }
     }
 }
 
@@ -58,7 +57,7 @@ impl From<Repaired> for RawRepaired {
     fn from(Repaired { shard, index, blocks, delta, top }: Repaired) -> Self {
         Self {
             shard: shard.into(),
-            index: index.into(),
+            index: index.0.into(),
             first: (blocks.first() as u16).into(),
             count: (blocks.count() as u16).into(),
             first_layer: delta.first().0.into(),
@@ -73,7 +72,7 @@ impl RawRepaired {
     pub(super) fn get(&self) -> Option<Repaired> {
         Some(Repaired {
             shard: self.shard.get(),
-            index: Some(self.index.get()).filter(|index| *index < ExtentId::FIRST_PACK)?,
+            index: Some(ExtentIndex(self.index.get())).filter(|index| !index.is_pack())?,
             blocks: Blocks::new(self.first.get().into(), self.count.get().into())?,
             delta: Delta::new(
                 self.first_layer.get().checked_sub(1).map(Layer),

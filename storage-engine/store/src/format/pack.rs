@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::block::{BadBlock, bad_field};
 use super::layout::{Layout, PhysicalExtent, Slot};
 use crate::checksum::Checksum;
-use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Layer, LogicalBlock};
+use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, LogicalBlock};
 
 /// Number of cells per pack. The remaining blocks hold two copies of both map slots.
 pub const PACK_CELLS: u32 = EXTENT_BLOCKS - 4 * PackMap::BLOCKS as u32;
@@ -55,15 +55,16 @@ pub struct Tag {
     /// What the blocks hold.
     pub kind: TagKind,
     pub layer: Layer,
-    /// Index of the logical extent within the segment.
-    pub index: u32,
+    /// The logical extent, never a pack.
+    pub index: ExtentIndex,
     /// The blocks within that extent.
     pub blocks: Blocks,
 }
 
 impl Tag {
     /// The tag of a free cell.
-    pub const FREE: Self = Self { kind: TagKind::Absent, layer: Layer::BASE, index: 0, blocks: Blocks::ALL };
+    pub const FREE: Self =
+        Self { kind: TagKind::Absent, layer: Layer::BASE, index: ExtentIndex::FIRST, blocks: Blocks::ALL };
 
     /// Returns the address with which the checksum of a cell's data is seeded (PROTOCOL S7).
     pub const fn address(self) -> LogicalBlock {
@@ -103,7 +104,7 @@ impl From<Tag> for RawTag {
     fn from(tag: Tag) -> Self {
         Self {
             layer: tag.layer.0.into(),
-            index: tag.index.into(),
+            index: tag.index.0.into(),
             first: (tag.blocks.first() as u16).into(),
             kind_and_count: ((tag.kind as u16) << KIND_SHIFT | tag.blocks.count() as u16).into(),
         }
@@ -116,7 +117,7 @@ impl RawTag {
     fn is_block(&self) -> bool {
         self.kind_and_count.get() == (TagKind::Data as u16) << KIND_SHIFT | 1
             && u32::from(self.first.get()) < EXTENT_BLOCKS
-            && self.index.get() < ExtentId::FIRST_PACK
+            && !ExtentIndex(self.index.get()).is_pack()
     }
 
     #[inline]
@@ -130,8 +131,8 @@ impl RawTag {
         };
         let blocks = Blocks::new(self.first.get().into(), bits % (1 << KIND_SHIFT))?;
         let layer = Layer(self.layer.get());
-        let index = self.index.get();
-        (index < ExtentId::FIRST_PACK).then_some(Tag { kind, layer, index, blocks })
+        let index = ExtentIndex(self.index.get());
+        (!index.is_pack()).then_some(Tag { kind, layer, index, blocks })
     }
 }
 
@@ -358,5 +359,5 @@ impl PackMap {
 fn crc(tags: &[u8], pack: ExtentId) -> u32 {
     let crc = crc32c::crc32c_append(crc32c::crc32c(tags), pack.segment.volume.as_bytes());
     let crc = crc32c::crc32c_append(crc, &pack.segment.index.to_le_bytes());
-    crc32c::crc32c_append(crc, &pack.index.to_le_bytes())
+    crc32c::crc32c_append(crc, &pack.index.0.to_le_bytes())
 }

@@ -11,7 +11,7 @@ use super::pack::{RawTag, Tag, TagKind};
 use super::record_checksums::RecordChecksums;
 use super::root::ShardEntry;
 use crate::checksum::Checksum;
-use crate::ids::{Blocks, COUNTER_MAX, ExtentId, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, COUNTER_MAX, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use crate::lane::{Origin, ShardSlot};
 
 /// Record flag: the change applies to this replica only (PROTOCOL S3).
@@ -29,7 +29,7 @@ pub struct ChangeSubject {
     pub shard: ShardSlot,
     /// Logical extent index within the segment. Recorded because the physical extent may be reused before the record is
     /// replayed.
-    pub index: u32,
+    pub index: ExtentIndex,
     pub version: Version,
     /// Origin of the change. Resync copies and repairs are exempt from sequence contiguity (PROTOCOL R5).
     pub origin: Origin,
@@ -40,7 +40,14 @@ pub struct ChangeSubject {
 impl ChangeSubject {
     /// Creates the subject of an empty record. Only `shard` and `version` are meaningful.
     pub const fn empty(shard: ShardSlot, version: Version) -> Self {
-        Self { extent: PhysicalExtent(0), shard, index: 0, version, origin: Origin::Shard, carried: false }
+        Self {
+            extent: PhysicalExtent(0),
+            shard,
+            index: ExtentIndex::FIRST,
+            version,
+            origin: Origin::Shard,
+            carried: false,
+        }
     }
 }
 
@@ -413,7 +420,7 @@ impl<'a> Record<'a> {
                     extent: subject.extent.0.into(),
                     volume: extent_id.segment.volume.into_bytes(),
                     segment: extent_id.segment.index.into(),
-                    index: extent_id.index.into(),
+                    index: extent_id.index.0.into(),
                     shard: subject.shard.0.into(),
                     version: subject.version.into(),
                 };
@@ -423,7 +430,7 @@ impl<'a> Record<'a> {
                 let raw = RawFree {
                     extent: subject.extent.0.into(),
                     shard: subject.shard.0.into(),
-                    index: subject.index.into(),
+                    index: subject.index.0.into(),
                     version: subject.version.into(),
                 };
                 out.copy_from_slice(raw.as_bytes());
@@ -531,7 +538,7 @@ fn raw_blocks(subject: &ChangeSubject, blocks: Blocks) -> RawBlocks {
     RawBlocks {
         extent: subject.extent.0.into(),
         shard: subject.shard.0.into(),
-        index: subject.index.into(),
+        index: subject.index.0.into(),
         first: (blocks.first() as u16).into(),
         count: (blocks.count() as u16).into(),
         version: subject.version.into(),
@@ -551,7 +558,7 @@ fn raw_shard(entry: &ShardEntry) -> RawShard {
         slot: entry.slot.0.into(),
         volume: entry.shard.segment.volume.into_bytes(),
         segment: entry.shard.segment.index.into(),
-        shard: entry.shard.index.into(),
+        shard: entry.shard.index.0.into(),
         flags: entry.flags().into(),
         committed: entry.committed.into(),
         base: entry.base.into(),
@@ -587,7 +594,7 @@ impl<'a> Body<'a, '_> {
                 let raw: &RawAllocate = self.exact()?;
                 let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
                 let subject = self.subject(raw.extent, raw.shard, raw.index, raw.version)?;
-                Record::Allocate { subject, extent_id: ExtentId { segment, index: raw.index.get() } }
+                Record::Allocate { subject, extent_id: ExtentId { segment, index: subject.index } }
             }
             kind::FREE => {
                 let raw: &RawFree = self.exact()?;
@@ -664,7 +671,7 @@ impl<'a> Body<'a, '_> {
         Ok(ChangeSubject {
             extent: self.extent(extent)?,
             shard: ShardSlot(shard.get()),
-            index: index.get(),
+            index: ExtentIndex(index.get()),
             version: version.get(),
             origin: if self.flags & FLAG_COPY != 0 { Origin::Copy } else { Origin::Shard },
             carried: self.flags & FLAG_CARRIED != 0,
@@ -726,7 +733,7 @@ impl<'a> Body<'a, '_> {
         let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
         Ok(Record::Shard(ShardEntry {
             slot: ShardSlot(raw.slot.get()),
-            shard: ShardId { segment, index: raw.shard.get() },
+            shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },
             single,
             stage,
             committed: raw.committed.get(),

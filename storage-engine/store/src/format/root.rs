@@ -13,7 +13,7 @@ use super::cell_summary::{self, CellSummary};
 use super::damage::LaneDamage;
 use super::journal_anchor::JournalAnchor;
 use super::layout::{Area, Layout, Slab, Slot};
-use crate::ids::{SegmentId, ShardId, Version};
+use crate::ids::{SegmentId, ShardId, ShardIndex, Version};
 use crate::lane::{ShardSlot, ShardStage};
 
 /// Shard flag: single-replica mode, in which records are durable before their data (PROTOCOL S2).
@@ -361,7 +361,7 @@ fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: ExtentCounts) {
     let raw = RawShard {
         volume: entry.shard.segment.volume.into_bytes(),
         segment: entry.shard.segment.index.into(),
-        shard: entry.shard.index.into(),
+        shard: entry.shard.index.0.into(),
         slot: entry.slot.0.into(),
         flags: entry.flags().into(),
         committed: RawVersion::new(entry.committed, counts.homes),
@@ -509,7 +509,7 @@ fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
     let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
     Ok(ShardEntry {
         slot: ShardSlot(raw.slot.get()),
-        shard: ShardId { segment, index: raw.shard.get() },
+        shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },
         single,
         stage,
         committed: raw.committed.get(),

@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::block::{self, BadBlock, BlockKind, BlockLocation, HEADER_BYTES, PageRef, bad_field};
 use super::layout::{ENTRIES_PER_PAGE, Layout, Slot, TablePage};
 use super::pack::MapRef;
-use crate::ids::{ExtentId, SegmentId, Version};
+use crate::ids::{ExtentId, ExtentIndex, SegmentId, Version};
 use crate::lane::ShardSlot;
 
 /// Size of an entry in bytes.
@@ -98,7 +98,7 @@ impl From<&Entry> for RawEntry {
         if let Some(allocation) = &entry.allocation {
             raw.volume = allocation.extent.segment.volume.into_bytes();
             raw.segment = allocation.extent.segment.index.into();
-            raw.index = allocation.extent.index.into();
+            raw.index = allocation.extent.index.0.into();
             raw.shard = allocation.shard.0.into();
             raw.epoch = allocation.last.epoch.0.into();
             raw.sequence = allocation.last.sequence.into();
@@ -132,7 +132,7 @@ impl RawEntry {
                 let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
                 let slot = if self.flags & FLAG_MAP_ODD != 0 { Slot::Odd } else { Slot::Even };
                 Some(Allocation {
-                    extent: ExtentId { segment, index: self.index.get() },
+                    extent: ExtentId { segment, index: ExtentIndex(self.index.get()) },
                     shard: ShardSlot(self.shard.get()),
                     last: Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() },
                     open: self.flags & FLAG_OPEN != 0,

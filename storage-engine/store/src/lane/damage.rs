@@ -26,7 +26,9 @@ use super::{Head, Inner, Lane, Retention};
 use crate::checksum::Checksum;
 use crate::format::damage::Repair;
 use crate::format::{LaneDamage, Record, Repaired, ShardDamage};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, SegmentId, ShardId, Version};
+use crate::ids::{
+    Blocks, Delta, ExtentId, ExtentIndex, Layer, LogicalBlock, SegmentId, ShardId, ShardIndex, Version,
+};
 
 /// The only layer of a volume that never had a snapshot.
 pub(super) const PLAIN: Delta = Delta::single(Layer::BASE);
@@ -70,7 +72,7 @@ impl ShardDamage {
         layers.contains(&layer).then_some(layer)
     }
 
-    fn is_uncertain(&self, index: u32, blocks: Blocks, delta: Delta) -> bool {
+    fn is_uncertain(&self, index: ExtentIndex, blocks: Blocks, delta: Delta) -> bool {
         let is_uncertain = |block| {
             let address = LogicalBlock { extent: index, block };
             self.uncertain_layer(address, delta.first()..=delta.last()).is_some()
@@ -79,8 +81,8 @@ impl ShardDamage {
         (blocks.first()..blocks.end()).rev().any(is_uncertain)
     }
 
-    pub(super) fn repair(&mut self, index: u32, blocks: Blocks, delta: Delta) {
-        debug_assert!(index < ExtentId::FIRST_PACK, "uncertainty is tracked for logical extents");
+    pub(super) fn repair(&mut self, index: ExtentIndex, blocks: Blocks, delta: Delta) {
+        debug_assert!(!index.is_pack(), "uncertainty is tracked for logical extents");
         if self.is_listed && !self.extents.contains_key(&index) {
             return;
         }
@@ -97,7 +99,7 @@ impl ShardDamage {
     }
 
     /// Removes an extent from the list if it has no uncertain blocks.
-    fn prune(&mut self, index: u32) {
+    fn prune(&mut self, index: ExtentIndex) {
         if self.is_listed && !self.is_uncertain(index, Blocks::ALL, Delta::through(Layer(u32::MAX))) {
             self.extents.remove(&index);
         }
@@ -225,7 +227,7 @@ impl<W: World> Inner<W> {
     fn damaged_shard_of(&self, id: ExtentId) -> Option<ShardId> {
         let state = self.damage.state.borrow();
         let shard = |index| ShardId { segment: id.segment, index };
-        let mut shards = state.shards.range(shard(0)..=shard(u32::MAX));
+        let mut shards = state.shards.range(shard(ShardIndex::FIRST)..=shard(ShardIndex::MAX));
         let owner = {
             let tables = self.tables.borrow();
             tables.find(id).map(|extent| tables.info(extent).shard)
@@ -322,7 +324,7 @@ impl<W: World> Inner<W> {
     pub(super) fn damage_cells(
         &self,
         slot: ShardSlot,
-        extents: BTreeSet<u32>,
+        extents: BTreeSet<ExtentIndex>,
         layers: RangeInclusive<Layer>,
     ) {
         let (oldest, top) = layers.into_inner();
@@ -383,7 +385,7 @@ impl<W: World> Lane<W> {
     }
 
     /// Tells a damaged shard the indices of all extents that it can have. Only the first call has an effect.
-    pub fn limit_damaged_extents(&self, shard: ShardId, extents: impl IntoIterator<Item = u32>) {
+    pub fn limit_damaged_extents(&self, shard: ShardId, extents: impl IntoIterator<Item = ExtentIndex>) {
         if self.condition(shard) != ShardCondition::Unlisted {
             return;
         }
@@ -413,7 +415,7 @@ impl<W: World> Lane<W> {
         &self,
         shard: ShardId,
         delta: Option<Delta>,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(), LaneError> {
         let inner = &self.0;

@@ -17,7 +17,7 @@ use super::types::{DataOf, ExtentReport, LaneError, ShardMarks, ShardSlot, TailK
 use super::{Inner, Lane, ShardCondition};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{PhysicalExtent, Tag, TagKind};
-use crate::ids::{Blocks, ExtentId, LogicalBlock, ShardId};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, LogicalBlock, ShardId};
 
 /// Blocks per read (128 KiB). Fits the largest buffer of every [`World`].
 const CHUNK_BLOCKS: u32 = 32;
@@ -73,7 +73,7 @@ pub struct ExportProgress {
 /// Consecutive blocks that all hold data or are all zeroed, or cells of a pack that one tag describes.
 #[derive(Debug)]
 pub(super) struct Run<D> {
-    pub(super) extent: u32,
+    pub(super) extent: ExtentIndex,
     pub(super) blocks: Blocks,
     pub(super) data: Option<(D, Vec<Checksum>)>,
     /// Set if the extent is a pack.
@@ -84,7 +84,7 @@ pub(super) struct Run<D> {
 #[derive(Debug)]
 pub struct Batch<D> {
     /// Extents to free before the runs are applied.
-    pub(super) freed: BTreeSet<u32>,
+    pub(super) freed: BTreeSet<ExtentIndex>,
     pub(super) runs: Vec<Run<D>>,
 }
 
@@ -108,7 +108,7 @@ pub struct ShardMetadata {
 /// An aligned range of [`CHUNK_BLOCKS`] blocks of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Chunk {
-    extent: u32,
+    extent: ExtentIndex,
     number: u32,
 }
 
@@ -125,14 +125,14 @@ pub(super) struct Export {
     slot: ShardSlot,
     /// The blocks of each chunk that have yet to be read. No range is empty.
     pending: BTreeMap<Chunk, Range<u32>>,
-    freed: BTreeSet<u32>,
+    freed: BTreeSet<ExtentIndex>,
     /// The next chunk, so that a hot range does not starve the others.
     cursor: Chunk,
     passes: u32,
 }
 
 impl Export {
-    fn add(&mut self, extent: u32, blocks: Blocks) {
+    fn add(&mut self, extent: ExtentIndex, blocks: Blocks) {
         for number in blocks.first() / CHUNK_BLOCKS..blocks.end().div_ceil(CHUNK_BLOCKS) {
             let first = blocks.first().max(number * CHUNK_BLOCKS);
             let end = blocks.end().min((number + 1) * CHUNK_BLOCKS);
@@ -142,7 +142,7 @@ impl Export {
     }
 
     /// Removes the ranges of the next batch.
-    fn take(&mut self, may_have_data: impl Fn(u32, Blocks) -> bool) -> Vec<(u32, Blocks)> {
+    fn take(&mut self, may_have_data: impl Fn(ExtentIndex, Blocks) -> bool) -> Vec<(ExtentIndex, Blocks)> {
         let mut ranges = Vec::new();
         let mut blocks = 0;
         while blocks < BATCH_BLOCKS && ranges.len() < BATCH_READS {
@@ -375,7 +375,12 @@ impl<W: World> Lane<W> {
 }
 
 /// Splits a range into runs, omitting blocks that were never written (PROTOCOL S14).
-fn split<D: Data>(extent: u32, range: Blocks, checksums: &[Checksum], data: Option<&D>) -> Vec<Run<D>> {
+fn split<D: Data>(
+    extent: ExtentIndex,
+    range: Blocks,
+    checksums: &[Checksum],
+    data: Option<&D>,
+) -> Vec<Run<D>> {
     debug_assert_eq!(checksums.len(), range.count() as usize, "each block has a checksum");
     let mut runs = Vec::new();
     let mut start = 0;

@@ -19,10 +19,10 @@ use super::tables::{OpenState, Uncommitted, UncommittedKind};
 use super::types::{Change, DataOf, ExtentReport, LaneError, Order, Origin, ShardSlot, ShardStage, Write};
 use super::{Lane, POLL_INTERVAL, ShardCondition};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
-use crate::ids::{Blocks, ExtentId, ShardId, Version};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, ShardId, Version};
 use crate::qos::Cost;
 
-fn change(id: ShardId, shard: ShardSlot, index: u32) -> Change {
+fn change(id: ShardId, shard: ShardSlot, index: ExtentIndex) -> Change {
     Change {
         shard,
         extent: ExtentId { segment: id.segment, index },

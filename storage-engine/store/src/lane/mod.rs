@@ -370,7 +370,7 @@ impl<W: World> Lane<W> {
     /// Returns the extents allocated to a shard, without its packs, and those with uncertain blocks (PROTOCOL S22).
     pub fn extents(&self, shard: ShardSlot) -> Vec<ExtentReport> {
         let mut extents = self.extents_and_packs(shard);
-        extents.retain(|extent| extent.index < crate::ids::ExtentId::FIRST_PACK);
+        extents.retain(|extent| !extent.index.is_pack());
         self.0.add_uncertain_extents(shard, Delta::through(Layer(u32::MAX)), &mut extents);
         extents
     }

@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
+use uuid::Uuid;
 
 use super::census::{Census, Listing};
 use super::pack_maps::PackMaps;
@@ -14,7 +15,7 @@ use crate::checksum::Checksum;
 use crate::format::{
     Allocation, ChangeSubject, Entry, Layout, MapRef, PageRef, PhysicalExtent, ShardEntry, Slab, TagKind,
 };
-use crate::ids::{Blocks, ExtentId, Layer, ShardId, Version};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, Version};
 
 /// Maximum number of checksum vectors kept for reuse by large writes.
 const SPARE_CHECKSUM_VECTORS: usize = 1024;
@@ -84,7 +85,7 @@ pub(super) struct ExtentInfo {
 impl ExtentInfo {
     fn from_entry(entry: &Entry) -> Self {
         let nil_id =
-            ExtentId { segment: crate::ids::SegmentId { volume: uuid::Uuid::nil(), index: 0 }, index: 0 };
+            ExtentId { segment: SegmentId { volume: Uuid::nil(), index: 0 }, index: ExtentIndex::FIRST };
         let allocation = entry.allocation;
         Self {
             state: if allocation.is_some() { ExtentState::Allocated } else { ExtentState::Free },
@@ -818,10 +819,9 @@ impl Tables {
 #[cfg(test)]
 mod tests {
     use ashlar_io::PrimaryEpoch;
-    use uuid::Uuid;
 
     use super::*;
-    use crate::ids::SegmentId;
+    use crate::ids::ShardIndex;
 
     #[test]
     fn slab_with_page_write_in_flight_is_not_released() {
@@ -835,7 +835,7 @@ mod tests {
     #[test]
     fn out_of_order_records_are_kept_until_committed() {
         let segment = SegmentId { volume: Uuid::nil(), index: 0 };
-        let mut shard = ShardState::new(ShardId { segment, index: 0 });
+        let mut shard = ShardState::new(ShardId { segment, index: ShardIndex(0) });
         let version = |sequence| Version { epoch: PrimaryEpoch(1), sequence };
         for sequence in [1, 3, 4, 2] {
             let subject = ChangeSubject::empty(ShardSlot(0), version(sequence));

@@ -6,7 +6,7 @@ use ashlar_io::{Buffer, DiskError, DiskFull, World};
 
 use crate::checksum::Checksum;
 use crate::format::{DeviceId, Layout};
-use crate::ids::{Blocks, ExtentId, Layer, SegmentId, ShardId, Version};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, Version};
 
 /// Immutable data type of a [`World`].
 pub(super) type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
@@ -198,8 +198,8 @@ pub enum TailKind {
 /// A record above its shard's commit watermark (PROTOCOL S1, R5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailRecord {
-    /// Extent index within the segment. Meaningless for [`TailKind::Empty`].
-    pub extent: u32,
+    /// Meaningless for [`TailKind::Empty`].
+    pub extent: ExtentIndex,
     /// Version of the change.
     pub version: Version,
     /// Whether the change is replicated or local to this replica.
@@ -240,8 +240,7 @@ pub struct ShardMarks {
 /// An extent allocated to a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExtentReport {
-    /// Index in the segment.
-    pub index: u32,
+    pub index: ExtentIndex,
     /// Version of its last change.
     pub last: Version,
     /// Open at a crash and not verified since (S2).

@@ -17,7 +17,10 @@ use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severit
 use ashlar_store::lane::{
     Change, Lane, LaneConfig, LaneError, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write,
 };
-use ashlar_store::{Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{
+    Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex,
+    Version,
+};
 use uuid::Uuid;
 
 use crate::device::format::{BLOCKS, options};
@@ -47,7 +50,7 @@ async fn writer(
     writer: u32,
     sequences: Sequences,
 ) -> Result<(), LaneError> {
-    let extent = ExtentId { segment: SEGMENT, index: writer * LANES + number };
+    let extent = ExtentId { segment: SEGMENT, index: ExtentIndex(writer * LANES + number) };
     let sequence = &sequences[number as usize];
     loop {
         let first = (world.random() % u64::from(EXTENT_BLOCKS)) as u32;
@@ -106,7 +109,7 @@ async fn open(world: &SimWorld, disk: &SimDisk, sequences: &Sequences) -> Vec<(L
         let slabs = Arc::clone(&slabs);
         let opened = Lane::open(world.clone(), disk.clone(), site, slabs, LaneConfig::default()).await;
         let opened = opened.expect("open lane");
-        let shard = ShardId { segment: SEGMENT, index: lane };
+        let shard = ShardId { segment: SEGMENT, index: ShardIndex(lane) };
         let shard = opened.shard(shard).await.expect("add shard");
         // There is no replication in this test, so treat interrupted changes as committed.
         let mut sequence = sequences[lane as usize].borrow_mut();

@@ -11,7 +11,9 @@ use ashlar_store::format::{
     Superblock, TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
-use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{
+    Blocks, Checksum, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version,
+};
 use uuid::Uuid;
 
 use crate::device::disk::{TestDisk, blank_disk};
@@ -50,7 +52,7 @@ struct JournalEnd {
 }
 
 pub(crate) fn id(index: u32) -> ExtentId {
-    ExtentId { segment: SEGMENT, index }
+    ExtentId { segment: SEGMENT, index: ExtentIndex(index) }
 }
 
 /// Returns block contents that are unique to the extent, block and version.
@@ -72,7 +74,7 @@ pub(crate) fn version(sequence: u64) -> Version {
 fn shard() -> ShardEntry {
     ShardEntry {
         slot: SHARD,
-        shard: ShardId { segment: SEGMENT, index: 0 },
+        shard: ShardId { segment: SEGMENT, index: ShardIndex(0) },
         single: false,
         stage: ShardStage::Live,
         committed: version(4),
@@ -84,7 +86,7 @@ fn subject(extent: PhysicalExtent, index: u32, sequence: u64) -> ChangeSubject {
     ChangeSubject {
         extent,
         shard: SHARD,
-        index,
+        index: ExtentIndex(index),
         version: version(sequence),
         origin: Origin::Shard,
         carried: false,

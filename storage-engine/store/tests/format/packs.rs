@@ -8,7 +8,7 @@ use ashlar_store::format::{
     RootHeader, Slot, Tag, TagKind,
 };
 use ashlar_store::lane::{Origin, ShardSlot};
-use ashlar_store::{Blocks, Checksum, ExtentId, Layer, SegmentId, Version};
+use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, Layer, SegmentId, Version};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ use crate::format::{golden, samples};
 
 const PACK: ExtentId = ExtentId {
     segment: SegmentId { volume: Uuid::from_u128(0x1112_1314), index: 7 },
-    index: ExtentId::FIRST_PACK + 5,
+    index: ExtentIndex(ExtentIndex::FIRST_PACK.0 + 5),
 };
 const CHECKSUMS: [Checksum; 2] = [Checksum(0xa1a2_a3a4), Checksum(0xb1b2_b3b4)];
 
@@ -25,7 +25,7 @@ fn blocks(first: u32, count: u32) -> Blocks {
 }
 
 fn tag(kind: TagKind, blocks: Blocks) -> Tag {
-    Tag { kind, layer: Layer(0x0102_0304), index: 8191, blocks }
+    Tag { kind, layer: Layer(0x0102_0304), index: ExtentIndex(8191), blocks }
 }
 
 fn records() -> [Record<'static>; 5] {
@@ -36,7 +36,7 @@ fn records() -> [Record<'static>; 5] {
         ..ChangeSubject::empty(ShardSlot(4), version)
     };
     let copy = ChangeSubject { origin: Origin::Copy, ..subject };
-    let logical = ChangeSubject { index: 8191, ..subject };
+    let logical = ChangeSubject { index: ExtentIndex(8191), ..subject };
     let data = tag(TagKind::Data, blocks(1022, 2));
     let zero = tag(TagKind::Zero, Blocks::ALL);
     let checksums = CHECKSUMS[..].into();
@@ -82,7 +82,10 @@ fn golden_map_round_trips_and_detects_damage() {
     bytes.extend(expected.crc.to_le_bytes());
     let mut golden = golden::check("pack-map", &bytes);
     assert_eq!(PackMap::decode(&golden, PACK, expected), Ok(map));
-    assert!(PackMap::decode(&golden, ExtentId { index: PACK.index + 1, ..PACK }, expected).is_err());
+    assert!(
+        PackMap::decode(&golden, ExtentId { index: ExtentIndex(PACK.index.0 + 1), ..PACK }, expected)
+            .is_err()
+    );
     assert!(PackMap::decode(&golden[..4096], PACK, expected).is_err());
     golden[PACK_CELLS as usize * 12 - 1] ^= 0x10;
     assert!(PackMap::decode(&golden, PACK, expected).is_err());
@@ -110,7 +113,8 @@ fn data_tag_must_match_its_cells() {
 /// Returns a root whose shards have cells in the given extents.
 fn summarized_root(shards: impl IntoIterator<Item = Vec<u32>>) -> Root {
     let summaries = (0..).zip(shards).map(|(slot, extents)| {
-        let extents = ExtentSet::new(extents.into_iter()).expect("the extents are close enough");
+        let extents =
+            ExtentSet::new(extents.into_iter().map(ExtentIndex)).expect("the extents are close enough");
         (ShardSlot(slot), CellSummary { extents, oldest: Layer(2), newest: Layer(7), entries: 5000 })
     });
     Root { summaries: summaries.collect(), ..Root::empty(0) }
@@ -141,7 +145,7 @@ fn summaries_that_do_not_fit_are_omitted() {
     let root = summarized_root(vec![vec![0, 1, 8191]; Root::capacity(&samples::layout()) as usize / 1024]);
     let decoded = decode_root(&encoded_root(&root)).expect("decode root").summaries;
     assert!(root.summaries.starts_with(&decoded) && (1..root.summaries.len()).contains(&decoded.len()));
-    assert_eq!(ExtentSet::new([0, 1, 8192].into_iter()), None);
+    assert_eq!(ExtentSet::new([0, 1, 8192].into_iter().map(ExtentIndex)), None);
 }
 
 proptest! {
@@ -150,7 +154,7 @@ proptest! {
         (first, stride) in (0..32_u32, 1..64_u32),
         steps in prop::collection::btree_set(0..256_u32, 0..40),
     ) {
-        let indices = steps.iter().map(|step| first + step * stride);
+        let indices = steps.iter().map(|step| ExtentIndex(first + step * stride));
         let set = ExtentSet::new(indices.clone().rev()).expect("the extents are close enough");
         prop_assert!(set.iter().eq(indices));
     }

@@ -8,7 +8,10 @@ use ashlar_store::format::{
     ShardEntry, Slab,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
-use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{
+    Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex,
+    Version,
+};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -55,7 +58,7 @@ fn subject() -> impl Strategy<Value = ChangeSubject> {
         |(extent, shard, index, version, copy, carried)| ChangeSubject {
             extent,
             shard: ShardSlot(shard),
-            index,
+            index: ExtentIndex(index),
             version,
             origin: if copy { Origin::Copy } else { Origin::Shard },
             carried,
@@ -74,7 +77,7 @@ fn shard() -> impl Strategy<Value = ShardEntry> {
     (any::<u32>(), segment(), any::<u32>(), any::<bool>(), version(), version()).prop_map(
         |(slot, segment, index, single, committed, base)| ShardEntry {
             slot: ShardSlot(slot),
-            shard: ShardId { segment, index },
+            shard: ShardId { segment, index: ShardIndex(index) },
             single,
             stage: [ShardStage::Live, ShardStage::Incoming, ShardStage::Retired][index as usize % 3],
             committed,
@@ -96,8 +99,8 @@ fn record() -> impl Strategy<Value = OwnedRecord> {
         1 => (subject(), blocks(EXTENT_BLOCKS))
             .prop_map(move |(subject, blocks)| plain(Record::Zero { subject, blocks })),
         1 => (subject(), segment(), any::<u32>()).prop_map(move |(subject, segment, index)| {
-            let subject = ChangeSubject { index, ..subject };
-            plain(Record::Allocate { subject, extent_id: ExtentId { segment, index } })
+            let subject = ChangeSubject { index: ExtentIndex(index), ..subject };
+            plain(Record::Allocate { subject, extent_id: ExtentId { segment, index: ExtentIndex(index) } })
         }),
         1 => subject().prop_map(move |subject| plain(Record::Free { subject })),
         1 => (extent(), blocks(EXTENT_BLOCKS)).prop_map(move |(extent, blocks)| {

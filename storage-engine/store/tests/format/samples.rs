@@ -10,7 +10,7 @@ use ashlar_store::format::{
     checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
-use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
 /// A device of 64 GiB: 64 extents in a slab, so that there is a second table page with one entry.
@@ -104,7 +104,7 @@ fn open_catalog(bytes: &[u8]) -> Decoded {
 pub(crate) fn shard_entry(slot: u32) -> ShardEntry {
     ShardEntry {
         slot: ShardSlot(slot),
-        shard: ShardId { segment: SEGMENT, index: slot % 32 },
+        shard: ShardId { segment: SEGMENT, index: ShardIndex(slot % 32) },
         single: slot.is_multiple_of(2),
         stage: ShardStage::Live,
         committed: Version { epoch: PrimaryEpoch(4), sequence: 1000 + u64::from(slot) },
@@ -172,7 +172,7 @@ fn table_location() -> BlockLocation {
 fn entries() -> Vec<Entry> {
     let allocation = |index: u32| Allocation {
         map: None,
-        extent: ExtentId { segment: SEGMENT, index },
+        extent: ExtentId { segment: SEGMENT, index: ExtentIndex(index) },
         shard: ShardSlot(index % 32),
         last: Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0000 + u64::from(index) },
         open: index.is_multiple_of(2),
@@ -223,7 +223,7 @@ fn subject(origin: Origin, carried: bool) -> ChangeSubject {
     ChangeSubject {
         extent: PhysicalExtent(70),
         shard: ShardSlot(3),
-        index: 8000,
+        index: ExtentIndex(8000),
         version: Version { epoch: PrimaryEpoch(4), sequence: 77 },
         origin,
         carried,
@@ -247,7 +247,7 @@ pub(crate) fn records() -> Vec<Record<'static>> {
         Record::Zero { subject: subject(Origin::Copy, false), blocks: Blocks::ALL },
         Record::Allocate {
             subject: subject(Origin::Shard, true),
-            extent_id: ExtentId { segment: SEGMENT, index: 8000 },
+            extent_id: ExtentId { segment: SEGMENT, index: ExtentIndex(8000) },
         },
         Record::Free { subject: subject(Origin::Copy, true) },
         Record::Open { extent },

@@ -9,7 +9,7 @@ use ashlar_store::format::{JournalBlock, PhysicalExtent, Record, Root, RootHeade
 use ashlar_store::lane::{
     JournalPosition, Lane, LaneConfig, LaneError, ReadData, ShardCondition, ShardSlot, TransferError,
 };
-use ashlar_store::{Blocks, Checksum, ExtentId, SegmentId, ShardId};
+use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use futures_util::future::join_all;
 
 use crate::lane::blocks;
@@ -20,11 +20,11 @@ const EXTENTS: std::ops::Range<u32> = 0..3;
 const EXPECTED: [Option<u8>; 3] = [Some(1), Some(0), Some(0)];
 
 fn shard(number: u32) -> ShardId {
-    ShardId { segment: SegmentId { index: number, ..extent(0).segment }, index: 0 }
+    ShardId { segment: SegmentId { index: number, ..extent(0).segment }, index: ShardIndex(0) }
 }
 
 fn id(number: u32, index: u32) -> ExtentId {
-    ExtentId { segment: shard(number).segment, index }
+    ExtentId { segment: shard(number).segment, index: ExtentIndex(index) }
 }
 
 /// Returns the first byte of each extent of a shard, or `None` where the read fails.
@@ -63,7 +63,9 @@ impl Fixture {
     async fn reopen_at(&self, lane: impl Sized, reached: JournalPosition) -> Lane<SimWorld> {
         self.kill(lane).await;
         let lane = self.open_with(LaneConfig { reached, ..LaneConfig::default() }).await;
-        lane.shards().into_values().for_each(|shard| lane.limit_damaged_extents(shard, EXTENTS));
+        lane.shards()
+            .into_values()
+            .for_each(|shard| lane.limit_damaged_extents(shard, EXTENTS.map(ExtentIndex)));
         lane
     }
 
@@ -201,7 +203,7 @@ fn shard_that_is_lost_with_its_records_is_recreated_as_damaged() {
         assert_eq!(contents(&lane, 2).await, [Some(0); 3]);
 
         // A shard without extents has lost nothing, even if it has gained some by the next restart.
-        let empty = ShardId { index: 1, ..shard(1) };
+        let empty = ShardId { index: ShardIndex(1), ..shard(1) };
         lane.shard(empty).await.expect("add shard");
         lane.limit_damaged_extents(empty, []);
         fixture.world().sleep(Duration::from_secs(1)).await;
@@ -236,7 +238,7 @@ fn repairs_survive_restarts_but_not_further_damage() {
         let lane = fixture.reopen(()).await;
         let slot = lane.slot(shard(0)).expect("shard exists");
         fixture.write(&lane, slot, id(0, 0), blocks(0, 1), 9).await.expect("overwrite block");
-        lane.mark_repaired(shard(0), None, 0, blocks(0, 1)).await.expect("repair block");
+        lane.mark_repaired(shard(0), None, ExtentIndex(0), blocks(0, 1)).await.expect("repair block");
         let mut lane = lane;
         for _ in 0..2 {
             lane = fixture.reopen(lane).await;
@@ -246,7 +248,7 @@ fn repairs_survive_restarts_but_not_further_damage() {
         fixture.lose_table_page(lane).await;
         let lane = fixture.reopen(()).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
-        for index in EXTENTS {
+        for index in EXTENTS.map(ExtentIndex) {
             lane.mark_repaired(shard(0), None, index, Blocks::ALL).await.expect("repair extent");
         }
         let lane = fixture.reopen(lane).await;
@@ -325,7 +327,7 @@ fn lane_with_older_contents_exposes_no_older_data() {
             fixture.device.roll_back(image);
             let lane = fixture.reopen_at((), reached).await;
             assert_eq!(contents(&lane, 0).await, [None; 3]);
-            lane.mark_repaired(shard(0), None, 0, Blocks::ALL).await.expect("repair extent");
+            lane.mark_repaired(shard(0), None, ExtentIndex(0), Blocks::ALL).await.expect("repair extent");
             let lane = fixture.reopen_at(lane, reached).await;
             assert_eq!(contents(&lane, 0).await, [Some(1), None, None]);
         });

@@ -15,7 +15,9 @@ use ashlar_store::format::{DeviceId, JournalBlock, Layout, Record, Root, RootHea
 use ashlar_store::lane::{
     Change, Lane, LaneConfig, LaneError, LaneLocation, OpenError, Order, Origin, ShardSlot, SlabMap, Write,
 };
-use ashlar_store::{Blocks, Checksum, Checksummer, ExtentId, SegmentId, ShardId, Version};
+use ashlar_store::{
+    Blocks, Checksum, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version,
+};
 use uuid::Uuid;
 
 pub(crate) const DEVICE: DeviceId = DeviceId(Uuid::from_u128(77));
@@ -25,7 +27,7 @@ const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
 pub(crate) const DEVICE_BLOCKS: u64 = 1 << 18;
 
 pub(crate) fn extent(index: u32) -> ExtentId {
-    ExtentId { segment: SEGMENT, index }
+    ExtentId { segment: SEGMENT, index: ExtentIndex(index) }
 }
 
 /// Returns `count` blocks filled with `byte`.
@@ -147,7 +149,7 @@ impl Fixture {
     }
 
     pub(crate) async fn shard(&self, lane: &Lane<SimWorld>) -> ShardSlot {
-        lane.shard(ShardId { segment: SEGMENT, index: 0 }).await.expect("add shard")
+        lane.shard(ShardId { segment: SEGMENT, index: ShardIndex(0) }).await.expect("add shard")
     }
 
     pub(crate) fn change(&self, shard: ShardSlot, extent: ExtentId) -> Change {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::format::{Slab, Slot};
 use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
-use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, Version};
+use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, ShardIndex, Version};
 use fixture::{Fixture, extent, filled, run, run_sparse};
 use futures_util::future::{Either, join_all, select};
 use uuid::Uuid;
@@ -569,7 +569,7 @@ fn shards_beyond_root_capacity_are_rejected() {
         let mut added = 0;
         let rejected = loop {
             let segment = SegmentId { volume: Uuid::from_u128(1000 + u128::from(added)), index: 0 };
-            match lane.shard(ShardId { segment, index: 0 }).await {
+            match lane.shard(ShardId { segment, index: ShardIndex(0) }).await {
                 Ok(_) => added += 1,
                 Err(rejected) => break rejected,
             }

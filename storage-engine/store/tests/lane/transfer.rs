@@ -3,8 +3,8 @@
 use ashlar_sim::Simulation;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, Lane, LaneConfig, LaneError, ReadData, ShardStage, TransferError};
+use ashlar_store::{ShardId, ShardIndex};
 
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
@@ -12,7 +12,7 @@ use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
 type Lanes = [Lane<SimWorld>; 2];
 
 fn id() -> ShardId {
-    ShardId { segment: extent(0).segment, index: 0 }
+    ShardId { segment: extent(0).segment, index: ShardIndex(0) }
 }
 
 async fn open(fixture: &Fixture) -> Lanes {

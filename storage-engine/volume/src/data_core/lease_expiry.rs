@@ -12,6 +12,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_replication::remote::NodePeer;
 use ashlar_replication::{Peer as _, PeerError};
+use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
@@ -91,7 +92,7 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
         true
     });
     let probes = expired.into_iter().map(|((segment, replica), peer)| async move {
-        let shards = (0..volume.shards.layout().shards()).collect();
+        let shards = ShardIndex::all(volume.shards.layout().shards()).collect();
         if is_refused::<C>(&peer) {
             let reason = "the replica's node refuses connections".to_owned();
             return Some((Eviction { segment, replica, shards, reason }, PeerError::TimedOut));

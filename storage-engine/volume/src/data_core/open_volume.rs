@@ -9,6 +9,7 @@ use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
 use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
+use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
 
@@ -31,7 +32,7 @@ pub type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dia
 pub type Shards<C> = Volume<<C as CorePlatform>::World, Peer<C>, CoreMembership>;
 
 /// Segment index, replica ID and shard index.
-pub(super) type PeerKey = (u32, ReplicaId, u32);
+pub(super) type PeerKey = (u32, ReplicaId, ShardIndex);
 
 /// A key can repeat, because a shard keeps its old peer until a resync replaces it.
 pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
@@ -42,7 +43,7 @@ pub struct Eviction {
     pub segment: u32,
     pub replica: ReplicaId,
     /// The shards that are unavailable.
-    pub shards: Vec<u32>,
+    pub shards: Vec<ShardIndex>,
     /// The cause, shown in the volume's status.
     pub reason: String,
 }

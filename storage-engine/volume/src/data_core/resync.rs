@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_replication::{InSyncSet, PeerError, ReplicaId, ResyncError, ShardError};
-use ashlar_store::SegmentId;
+use ashlar_store::{SegmentId, ShardIndex};
 
 use super::open_volume::{Eviction, Resync};
 use super::state::{CoreCalls, CoreError, DataCore};
@@ -21,7 +21,7 @@ impl<C: CoreCalls> DataCore<C> {
         SegmentId { volume: id, index: segment }: SegmentId,
         set: InSyncSet,
         replica: ReplicaId,
-        shards: Vec<(u32, ReplicaLocation)>,
+        shards: Vec<(ShardIndex, ReplicaLocation)>,
     ) -> Result<(), CoreError> {
         let Some(volume) = self.volume(id) else { return Ok(()) };
         // All cores must vote on the same in-sync set for the replica to be added.

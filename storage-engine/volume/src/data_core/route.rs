@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ashlar_replication::{AllocationCounter, DirtyFlag, Layout};
+use ashlar_store::ShardIndex;
 use smallvec::SmallVec;
 
 use crate::ids::CoreId;
@@ -64,7 +65,7 @@ impl ShardRoute {
 
     /// Returns the core that owns a shard.
     #[inline]
-    pub fn owner(&self, segment: u32, shard: u32) -> Option<CoreId> {
+    pub fn owner(&self, segment: u32, shard: ShardIndex) -> Option<CoreId> {
         self.cores.get(self.layout.shard_position(segment, shard)).copied()
     }
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use ashlar_io::{Link, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
-use ashlar_store::ShardId;
 use ashlar_store::lane::Lane;
+use ashlar_store::{ShardId, ShardIndex};
 use futures_util::FutureExt as _;
 use futures_util::future::{OptionFuture, join_all};
 use uuid::Uuid;
@@ -32,7 +32,7 @@ const VOLUMES_PER_YIELD: usize = 16;
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reachable replicas of each shard, by segment and shard index.
-pub(super) type ShardPeers<C> = BTreeMap<(u32, u32), Vec<(ReplicaId, Rc<Peer<C>>)>>;
+pub(super) type ShardPeers<C> = BTreeMap<(u32, ShardIndex), Vec<(ReplicaId, Rc<Peer<C>>)>>;
 
 type PeerSession<C> = Rc<Session<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>>;
 

@@ -26,6 +26,7 @@ use std::time::Duration;
 use ashlar_io::{PrimaryEpoch, World};
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
 use ashlar_replication::{OpenSegment, PeerError, ReplicaId, Volume, VolumeSpec};
+use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -45,7 +46,7 @@ use crate::task::until;
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Replica ID and shard index.
-type ReplicaShard = (ReplicaId, u32);
+type ReplicaShard = (ReplicaId, ShardIndex);
 
 /// A fenced shard replica and the instance ID of the process that serves it.
 type FenceResult<C> = Result<(Uuid, Peer<C>), PeerError>;
@@ -63,7 +64,7 @@ pub enum ReplicaLocation {
 #[derive(Debug, Clone)]
 pub struct ShardPlan {
     pub segment: u32,
-    pub shard: u32,
+    pub shard: ShardIndex,
     /// The in-sync replicas that were located.
     pub replicas: Vec<(ReplicaId, ReplicaLocation)>,
 }
@@ -143,7 +144,7 @@ impl<C: CoreCalls> DataCore<C> {
                     }
                     Err(error @ PeerError::Fenced { .. }) => return Err(error.into()),
                     Err(error) => {
-                        tracing::debug!(%volume, segment, shard, %replica, %error, "failed to fence replica")
+                        tracing::debug!(%volume, segment, %shard, %replica, %error, "failed to fence replica")
                     }
                 }
             }

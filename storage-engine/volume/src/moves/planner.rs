@@ -194,7 +194,7 @@ impl Planner {
             .zip(device.headroom())
             .filter(|(_, room)| *room >= shard.quota);
         // Shards without a quota may grow later, so they are spread by their index.
-        let rotation = |index: LaneIndex| (index.0 + shard.id.index) % device.lanes.len() as u32;
+        let rotation = |index: LaneIndex| (index.0 + shard.id.index.0) % device.lanes.len() as u32;
         let best = lanes.min_by_key(|((index, lane), _)| {
             (if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) }, rotation(*index))
         });
@@ -273,8 +273,8 @@ impl Planner {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_store::SegmentId;
     use ashlar_store::ShardId;
+    use ashlar_store::{SegmentId, ShardIndex};
 
     use uuid::Uuid;
 
@@ -294,7 +294,7 @@ mod tests {
                 let quota = (extents - number / 32 * 8192).min(8192).saturating_sub(number % 32).div_ceil(32);
                 let id = ShardId {
                     segment: SegmentId { volume: Uuid::nil(), index: 0 },
-                    index: self.shards.len() as u32,
+                    index: ShardIndex(self.shards.len() as u32),
                 };
                 let lane =
                     LaneId::new(Uuid::from_u64_pair(0, number % devices), (number / devices % 4) as u32);
@@ -331,7 +331,7 @@ mod tests {
                     return moved;
                 }
                 for next in moves {
-                    self.shards[next.shard.id.index as usize].lane = next.to;
+                    self.shards[next.shard.id.index.position()].lane = next.to;
                     moved += next.shard.used;
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_io::Bug;
-use ashlar_store::SegmentId;
+use ashlar_store::{SegmentId, ShardIndex};
 
 use super::policy::MovePolicy;
 use crate::data_core::ShardSize;
@@ -44,7 +44,7 @@ impl LayeredQuotas {
             return Ok(());
         }
         let sizes = if policy.layered.is_empty() { Vec::new() } else { shard_sizes(platform).await? };
-        let mut used = BTreeMap::<SegmentId, BTreeMap<u32, u64>>::new();
+        let mut used = BTreeMap::<SegmentId, BTreeMap<ShardIndex, u64>>::new();
         for ShardSize { shard, extents, .. } in sizes {
             if policy.layered.contains_key(&shard.segment) {
                 let largest = used.entry(shard.segment).or_default().entry(shard.index).or_default();

@@ -9,7 +9,7 @@ use std::ops::{RangeBounds, RangeInclusive};
 
 use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::lane::ShardStage;
-use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
+use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId, ShardIndex};
 
 use crate::error::EngineError;
 use crate::ids::{CoreId, DeviceId, LaneAddress, LaneId, LaneIndex, PoolId, VolumeId};
@@ -71,7 +71,7 @@ impl ShardCounts {
 }
 
 fn shards_of(volume: VolumeId) -> RangeInclusive<ShardId> {
-    let shard = |index| ShardId { segment: SegmentId { volume, index }, index };
+    let shard = |index| ShardId { segment: SegmentId { volume, index }, index: ShardIndex(index) };
     shard(0)..=shard(u32::MAX)
 }
 
@@ -144,7 +144,9 @@ impl PlacementMap {
     /// Returns whether any device, attached or not, is known to have a shard of a segment.
     pub(crate) fn has_segment(&self, segment: SegmentId) -> bool {
         self.lanes
-            .range(ShardId { segment, index: 0 }..=ShardId { segment, index: u32::MAX })
+            .range(
+                ShardId { segment, index: ShardIndex::FIRST }..=ShardId { segment, index: ShardIndex::MAX },
+            )
             .next()
             .is_some()
             || self.remnants.keys().any(|(shard, _)| shard.segment == segment)
@@ -423,7 +425,8 @@ impl PlacementMap {
         self.remnants
             .retain(|(shard, lane), _| !(shards.contains(shard) && matches(shard.segment, lane.device)));
         self.incomplete.retain(|&(segment, lane)| {
-            !(shards.contains(&ShardId { segment, index: 0 }) && matches(segment, lane.device))
+            !(shards.contains(&ShardId { segment, index: ShardIndex::FIRST })
+                && matches(segment, lane.device))
         });
         for (shard, lane) in self.placements(shards) {
             if matches(shard.segment, lane.device) {
@@ -512,7 +515,7 @@ mod tests {
     }
 
     fn shard(index: u32) -> ShardId {
-        ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index }
+        ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: ShardIndex(index) }
     }
 
     /// Takes the pool, lane cores and free extents of devices 0, 1 and so on. Returns one replica per pool.

@@ -98,12 +98,14 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_store::ShardIndex;
+
     use super::*;
 
     const POOL: Uuid = Uuid::max();
 
     fn shard(volume: u128) -> ShardId {
-        ShardId { segment: SegmentId { volume: Uuid::from_u128(volume), index: 0 }, index: 0 }
+        ShardId { segment: SegmentId { volume: Uuid::from_u128(volume), index: 0 }, index: ShardIndex(0) }
     }
 
     /// Records a volume while `devices` are attached. Returns the devices of its replica.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use ashlar_io::PrimaryEpoch;
+use ashlar_store::ExtentIndex;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -138,7 +139,7 @@ pub struct ScrubState {
     /// End time of the last completed pass.
     pub ended_s: Option<u64>,
     /// Segment and extent at which an unfinished pass resumes.
-    pub position: Option<(u32, u32)>,
+    pub position: Option<(u32, ExtentIndex)>,
 }
 
 /// A replica of a segment.

@@ -2,6 +2,7 @@
 
 use ashlar_io::PrimaryEpoch;
 use ashlar_sim::world::SimWorld;
+use ashlar_store::ExtentIndex;
 use ashlar_store::ids::{Blocks, Version};
 use ashlar_store::lane::{Lane, Order, ShardReport, TailKind, TailRecord, Verdict};
 
@@ -111,11 +112,11 @@ fn is_bad(record: &TailRecord) -> bool {
 /// order.
 fn is_superseded(tail: &[TailRecord], version: Version, extent: u32, block: u32) -> bool {
     let within = |blocks: &Blocks| (blocks.first()..blocks.end()).contains(&block);
-    tail.iter().filter(|record| record.extent == extent && record.version > version).any(|record| {
-        match &record.kind {
+    tail.iter().filter(|record| record.extent == ExtentIndex(extent) && record.version > version).any(
+        |record| match &record.kind {
             TailKind::Write { blocks, .. } | TailKind::Zero { blocks } => within(blocks),
             TailKind::Free => true,
             TailKind::Empty => false,
-        }
-    })
+        },
+    )
 }

@@ -9,6 +9,7 @@ use ashlar_io::sync::Notify;
 use ashlar_sim::random::Random;
 use ashlar_store::ids::{Blocks, ExtentId, ShardId, Version};
 use ashlar_store::lane::{Order, ShardSlot};
+use ashlar_store::{ExtentIndex, ShardIndex};
 
 use super::addresses::{SEGMENT, SHARDS};
 use super::media_faults::Medium;
@@ -61,7 +62,7 @@ impl Shard {
     pub(super) fn new(index: u32, lanes: u32, medium: Medium, random: &mut Random) -> Self {
         let always_single = medium == Medium::BadSectors || random.one_in(3);
         Self {
-            id: ShardId { segment: SEGMENT, index },
+            id: ShardId { segment: SEGMENT, index: ShardIndex(index) },
             lane: (index % lanes) as usize,
             slot: ShardSlot(0),
             order: if always_single { Order::RecordFirst } else { Order::Parallel },
@@ -83,7 +84,7 @@ impl Shard {
     }
 
     pub(super) fn extent(index: u32) -> ExtentId {
-        ExtentId { segment: SEGMENT, index }
+        ExtentId { segment: SEGMENT, index: ExtentIndex(index) }
     }
 
     /// Chooses whether the next process runs the shard in single-replica mode.

@@ -10,7 +10,7 @@ use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use ashlar_store::lane::ShardStage;
-use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId};
+use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId, ShardIndex};
 use ashlar_volume::OnOtherPool;
 use futures_util::future::join_all;
 
@@ -100,7 +100,7 @@ pub(super) async fn fill(h: &Harness) {
 
 /// Returns the drive and the stage of each copy of a volume's first shard.
 pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(uuid::Uuid, ShardStage)> {
-    let shard = ShardId { segment: SegmentId { volume: volume.0, index: 0 }, index: 0 };
+    let shard = ShardId { segment: SegmentId { volume: volume.0, index: 0 }, index: ShardIndex(0) };
     let process = h.cluster.machine(node).process().expect("the node is running");
     process.platform.cores.iter().flat_map(|core| core.shard_stages(shard)).collect()
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
 use ashlar_control::state::{State, Volume};
+use ashlar_store::ExtentIndex;
 use futures_util::future::join_all;
 
 use crate::agent_request::{AgentRequest, CallError, CutStep, Operation};
@@ -181,12 +182,12 @@ async fn step_volume<E: Environment>(
 async fn verify_extent<E: Environment>(
     session: &Session<'_, E>,
     segment: u32,
-    extent: u32,
+    extent: ExtentIndex,
 ) -> Result<(), AgentError> {
     let verified = session.on_cores(async move |shards| {
         let layout = shards.layout();
-        match shards.shard(segment, extent % layout.shards()) {
-            Some(shard) if extent < layout.extents(segment) => Ok(shard.verify(extent).await?),
+        match shards.shard(segment, extent.shard(layout.shards())) {
+            Some(shard) if extent.0 < layout.extents(segment) => Ok(shard.verify(extent).await?),
             _ => Ok(()),
         }
     });

@@ -7,6 +7,7 @@ use ashlar_control::ids::Layer;
 use ashlar_control::state::EXTENT_BYTES;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_replication::snapshots::ChangedRange;
+use ashlar_store::{ExtentIndex, ShardIndex};
 use futures_util::future::try_join_all;
 
 use crate::conversions::store_layer;
@@ -101,16 +102,20 @@ pub(crate) async fn changed_ranges<E: Environment>(
     let limit = (window.end - base).min(record.segment_bytes).div_ceil(EXTENT_BYTES) as u32;
     let last = limit.min(first.saturating_add(WINDOW_EXTENTS_MAX));
     let cores = session.on_cores(async move |shards| {
-        let own = (0..shards.layout().shards()).filter_map(|index| shards.shard(segment, index));
-        try_join_all(
-            own.map(|shard| shard.changed_ranges(from.map(store_layer), store_layer(to), first..last)),
-        )
+        let own = ShardIndex::all(shards.layout().shards()).filter_map(|index| shards.shard(segment, index));
+        try_join_all(own.map(|shard| {
+            shard.changed_ranges(
+                from.map(store_layer),
+                store_layer(to),
+                ExtentIndex(first)..ExtentIndex(last),
+            )
+        }))
         .await
     });
     let shards = Vec::from_iter(cores.await?.into_iter().flatten());
-    let offset = |extent: u32| base + u64::from(extent) * EXTENT_BYTES;
+    let offset = |extent: ExtentIndex| base + u64::from(extent.0) * EXTENT_BYTES;
     // An unwritten segment is skipped as a whole.
-    let end = offset(if shards.is_empty() { limit } else { last }).min(window.end);
+    let end = offset(ExtentIndex(if shards.is_empty() { limit } else { last })).min(window.end);
     let ranges = shards.into_iter().flatten().map(|ChangedRange { extent, blocks }| {
         offset(extent) + bytes(blocks.first())..offset(extent) + bytes(blocks.end())
     });

@@ -13,6 +13,7 @@ use ashlar_control::ids::{self, Instance, VolumeId};
 use ashlar_control::state::Segment;
 use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 use ashlar_replication::{InSyncSet, MembershipError, RemovalReason, ReplicaId};
+use ashlar_store::ShardIndex;
 use ashlar_volume::data_core::{CoreId, MemberChange, MembershipRequest, ShardRoute};
 use ashlar_volume::task::CancelSignal;
 use futures_util::{StreamExt as _, stream};
@@ -160,7 +161,7 @@ impl<E: Environment> Proposer<E> {
             MemberChange::Add(core, instance) => {
                 let route = self.route.borrow().clone();
                 let voters: BTreeSet<_> =
-                    (0..route.layout.shards()).map(|shard| route.owner(segment, shard)).collect();
+                    ShardIndex::all(route.layout.shards()).map(|shard| route.owner(segment, shard)).collect();
                 let required = if self.node.bug(Bug::AddReplicaOnFirstVote) { 1 } else { voters.len() };
                 let vote = Vote { core, basis: Basis { instance, epoch: expected_epoch }, reply };
                 let replies = self.ballots.borrow_mut().vote(segment, replica, vote, required);

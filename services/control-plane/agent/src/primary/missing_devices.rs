@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
 use ashlar_replication::ReplicaId;
+use ashlar_store::ShardIndex;
 use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
 
@@ -59,8 +60,8 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
             segment.replicas.iter().filter(|(_, replica)| replica.pool == pool && replica.in_sync.is_some());
         for (id, _) in in_pool {
             let replica = ReplicaId(id.0);
-            let is_missing = |shard: &u32| !stored.contains_key(&(index, replica, *shard));
-            let shards: Vec<u32> = (0..volume.shards).filter(is_missing).collect();
+            let is_missing = |shard: &ShardIndex| !stored.contains_key(&(index, replica, *shard));
+            let shards: Vec<ShardIndex> = ShardIndex::all(volume.shards).filter(is_missing).collect();
             if !shards.is_empty() {
                 let reason = "a device is missing on the replica's node".to_owned();
                 evictions.push(Eviction { segment: index, replica, shards, reason });
@@ -77,7 +78,7 @@ fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
         segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).all(|(id, replica)| {
             let is_located = |shard| locations.shards.contains_key(&(index, ReplicaId(id.0), shard));
             let is_certain = |node| locations.nodes.contains_key(&node) || state.is_down(node);
-            !(0..volume.shards).all(is_located)
+            !ShardIndex::all(volume.shards).all(is_located)
                 && !locations.unwritten.contains_key(&ReplicaId(id.0))
                 && state.node_of(replica.pool).is_none_or(is_certain)
         })
@@ -171,7 +172,7 @@ mod tests {
         let state = State::new(Uuid::nil());
         let volume = volume(segments);
         let mut locations = Locations::default();
-        for shard in 0..volume.shards {
+        for shard in ShardIndex::all(volume.shards) {
             assert!(lacks_shards(&state, &volume, &locations));
             locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(0));
         }
@@ -273,12 +274,12 @@ mod tests {
             });
         }
         let volume = volume(segments);
-        let stored = ShardCores::from([((0, ReplicaId(id(10)), 1), 0)]);
+        let stored = ShardCores::from([((0, ReplicaId(id(10)), ShardIndex(1)), 0)]);
         let evictions = incomplete_replicas(&volume, PoolId(id(1)), &stored);
         let evictions: Vec<_> = evictions
             .iter()
             .map(|eviction| (eviction.segment, eviction.replica, &eviction.shards[..]))
             .collect();
-        assert_eq!(evictions, [(0, ReplicaId(id(10)), &[0, 2][..])]);
+        assert_eq!(evictions, [(0, ReplicaId(id(10)), &[0, 2].map(ShardIndex)[..])]);
     }
 }

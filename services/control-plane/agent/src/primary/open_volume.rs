@@ -10,6 +10,7 @@ use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use ashlar_volume::data_core::{CoreId, Eviction, MembershipRequest, ShardPlan, ShardRoute};
 use ashlar_volume::{Platform, RateLimit};
@@ -144,7 +145,7 @@ impl<E: Environment> OpenVolume<E> {
         let mut sets = Vec::new();
         for (segment, (before, after)) in (0..).zip(before.segments.iter().zip(&volume.segments)) {
             for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
-                let shards = (0..volume.shards).collect();
+                let shards = ShardIndex::all(volume.shards).collect();
                 let reason = "replica was removed by the control plane".to_owned();
                 evictions.push(Eviction { segment, replica: ReplicaId(removed.0), shards, reason });
                 sets.push((segment, in_sync_set_of(after)));

@@ -8,7 +8,7 @@ use ashlar_control::ids::PoolId;
 use ashlar_control::state::Replica;
 use ashlar_io::Bug;
 use ashlar_replication::{ReplicaId, ResyncError};
-use ashlar_store::SegmentId;
+use ashlar_store::{SegmentId, ShardIndex};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreError, CoreId, ReplicaLocation, ShardRoute};
 use futures_util::future::join_all;
@@ -23,12 +23,12 @@ use crate::primary::unwritten::UnwrittenSegments;
 use crate::replicas::locator::{Locations, ReplicaLocator};
 
 /// Each owner core's shards of a replica, with their locations.
-type ResyncPlan = BTreeMap<CoreId, Vec<(u32, ReplicaLocation)>>;
+type ResyncPlan = BTreeMap<CoreId, Vec<(ShardIndex, ReplicaLocation)>>;
 
 /// Returns `None` if some shard is unavailable (PROTOCOL R4).
 fn plan(route: &ShardRoute, locations: &Locations, segment: u32, replica: ReplicaId) -> Option<ResyncPlan> {
     let mut by_core = ResyncPlan::new();
-    for shard in 0..route.layout.shards() {
+    for shard in ShardIndex::all(route.layout.shards()) {
         let location = *locations.shards.get(&(segment, replica, shard))?;
         by_core.entry(route.owner(segment, shard)?).or_default().push((shard, location));
     }

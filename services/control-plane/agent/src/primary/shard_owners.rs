@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ashlar_control::ids::{self, VolumeId};
 use ashlar_control::state::Segment;
 use ashlar_replication::{Layout, ReplicaId};
+use ashlar_store::ShardIndex;
 use ashlar_volume::data_core::{CoreId, ReplicaLocation, ShardPlan, ShardRoute};
 
 use crate::replicas::locator::Locations;
@@ -24,7 +25,7 @@ pub(crate) fn assign_shards<'a>(
     let mut plans = BTreeMap::<_, Vec<_>>::new();
     let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
     for (index, segment) in segments {
-        for shard in 0..layout.shards() {
+        for shard in ShardIndex::all(layout.shards()) {
             let locate = |id: ids::ReplicaId| {
                 Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
             };
@@ -53,7 +54,7 @@ pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<Sh
 pub(crate) fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
     let mut first = vec![0; layout.shards() as usize];
     for (core, plans) in plans {
-        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard as usize] = *core);
+        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard.position()] = *core);
     }
     let mut route = ShardRoute::new(layout, first.clone());
     route.cores = first.repeat(layout.segments() as usize).into();

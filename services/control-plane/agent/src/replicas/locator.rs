@@ -10,6 +10,7 @@ use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
 use ashlar_replication::ReplicaId;
+use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
 use futures_util::future::join_all;
@@ -44,7 +45,7 @@ pub(crate) struct UnwrittenReplica {
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     /// Keyed by (segment, replica, shard).
-    pub(crate) shards: BTreeMap<(u32, ReplicaId, u32), ReplicaLocation>,
+    pub(crate) shards: BTreeMap<(u32, ReplicaId, ShardIndex), ReplicaLocation>,
     /// The node of each unwritten replica (PROTOCOL R21).
     pub(crate) unwritten: BTreeMap<ReplicaId, NodeId>,
     pub(crate) nodes: BTreeMap<NodeId, Responder>,
@@ -53,7 +54,8 @@ pub(crate) struct Locations {
 impl Locations {
     /// Returns the number of available shards of a replica.
     pub(crate) fn shard_count(&self, segment: u32, replica: ReplicaId) -> u32 {
-        self.shards.range((segment, replica, 0)..=(segment, replica, u32::MAX)).count() as u32
+        self.shards.range((segment, replica, ShardIndex::FIRST)..=(segment, replica, ShardIndex::MAX)).count()
+            as u32
     }
 }
 

@@ -7,7 +7,7 @@ use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_store::device::inspect::{BlockHistory, EventKind, LaneReport};
 use ashlar_store::device::{DeviceReport, history, inspect};
-use ashlar_store::{Checksum, EXTENT_BLOCKS, ExtentId, SegmentId};
+use ashlar_store::{Checksum, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId};
 use clap::Args;
 use serde::Serialize;
 use uuid::Uuid;
@@ -39,7 +39,7 @@ pub(crate) fn run(args: &InspectArgs, format: Format) -> Outcome {
     let action = format!("inspecting {}", args.path.display());
     if let (Some(volume), Some(block)) = (args.volume, args.block) {
         let segment = SegmentId { volume, index: args.segment };
-        let extent = ExtentId { segment, index: block / EXTENT_BLOCKS };
+        let extent = ExtentId { segment, index: ExtentIndex(block / EXTENT_BLOCKS) };
         let found = {
             let action = action.clone();
             with_disk(&args.path, "inspecting", move |disk| async move {

@@ -9,6 +9,7 @@ use ashlar_io::{LinkSecurity, PrimaryEpoch};
 use ashlar_reactor::world::{AnyDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_replication::ReplicaId;
+use ashlar_store::ShardIndex;
 use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation, ShardPlan};
 use uuid::Uuid;
@@ -35,7 +36,11 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
             assert!(opened.is_ok_and(|shards| shards.is_empty()));
             let remote =
                 ReplicaLocation::Remote(CoreAddress { address: ([127, 0, 0, 1], 1).into(), core: 0 });
-            let plan = ShardPlan { segment: 0, shard: 0, replicas: vec![(ReplicaId(Uuid::nil()), remote)] };
+            let plan = ShardPlan {
+                segment: 0,
+                shard: ShardIndex(0),
+                replicas: vec![(ReplicaId(Uuid::nil()), remote)],
+            };
             assert!(core.fence(Uuid::nil(), PrimaryEpoch(1), vec![plan]).await.is_err());
         });
     };

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::entry::{Entry, Location};
 use crate::format::TagKind;
-use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, Layer};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 /// Mean number of entries per bucket at which all buckets are split.
 const MEAN_BUCKET_ENTRIES_MAX: usize = 12;
@@ -19,7 +19,7 @@ type Bucket = SmallVec<[DataEntry; 15]>;
 struct DataEntry {
     block: u16,
     layer: Layer,
-    pack: u32,
+    pack: ExtentIndex,
     cell: u16,
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     fn entry(block: u32, layer: u32) -> Entry {
-        DataEntry { block: block as u16, layer: Layer(layer), pack: 0, cell: 0 }.entry()
+        DataEntry { block: block as u16, layer: Layer(layer), pack: ExtentIndex::FIRST_PACK, cell: 0 }.entry()
     }
 
     #[test]

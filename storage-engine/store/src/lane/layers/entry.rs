@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use crate::format::{CellRun, Tag, TagKind};
-use crate::ids::{Blocks, Layer};
+use crate::ids::{Blocks, ExtentIndex, Layer};
 
 /// One value for each block of a request. Requests of up to 32 KiB need no allocation.
 pub(super) type PerBlock<T> = SmallVec<[T; 8]>;
@@ -12,7 +12,7 @@ pub(super) type PerBlock<T> = SmallVec<[T; 8]>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Location {
     /// Extent index of the pack or home.
-    pub(super) index: u32,
+    pub(super) index: ExtentIndex,
     pub(super) block: u32,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct Entry {
 
 impl Entry {
     /// Returns one entry for a whole run of `pack`. It has the same order relative to others as each of its cells.
-    pub(super) fn of_run(pack: u32, CellRun { first, tag }: CellRun) -> Self {
+    pub(super) fn of_run(pack: ExtentIndex, CellRun { first, tag }: CellRun) -> Self {
         Self {
             layer: tag.layer,
             kind: tag.kind,
@@ -66,7 +66,7 @@ impl Entry {
     }
 
     /// Returns the cell's tag, given the index of the logical extent.
-    pub(super) fn tag(self, index: u32) -> Tag {
+    pub(super) fn tag(self, index: ExtentIndex) -> Tag {
         Tag { kind: self.kind, layer: self.layer, index, blocks: self.blocks }
     }
 }

@@ -18,7 +18,7 @@ use super::packs::Packs;
 use super::types::Retention;
 use super::versions::{Versions, entry_count};
 use crate::format::{CellRun, CellSummary, ExtentSet, PackMap, TagKind};
-use crate::ids::{Blocks, Delta, Layer};
+use crate::ids::{Blocks, Delta, ExtentIndex, Layer};
 use crate::lane::ShardSlot;
 
 /// Typical memory of an entry and its part of a map, and of an extent that has any, in bytes.
@@ -34,7 +34,7 @@ pub(super) struct Totals {
     /// No cell has a higher layer.
     pub(super) newest_layer: Option<Layer>,
     /// The logical extents that had cells in a pack when that became suspect (PROTOCOL S2).
-    pub(super) suspects: BTreeSet<u32>,
+    pub(super) suspects: BTreeSet<ExtentIndex>,
 }
 
 impl Totals {
@@ -90,14 +90,14 @@ pub(super) struct ShardCells {
     /// The number of maps that turned out to be lost when they were loaded.
     pub(super) lost_maps: u64,
     /// The entries of the loaded packs, by logical extent.
-    extents: FxHashMap<u32, Versions>,
+    extents: FxHashMap<ExtentIndex, Versions>,
     /// The sum of [`Versions::heap_bytes`].
     heap_bytes: usize,
-    unloaded_packs: BTreeSet<u32>,
+    unloaded_packs: BTreeSet<ExtentIndex>,
     /// The logical extents in which the unloaded packs may have cells, and the oldest layer of those.
-    unloaded_extents: FxHashMap<u32, Layer>,
+    unloaded_extents: FxHashMap<ExtentIndex, Layer>,
     /// The unloaded packs that are missing from `totals`, because their maps have not been read yet.
-    unread_packs: BTreeSet<u32>,
+    unread_packs: BTreeSet<ExtentIndex>,
     /// The number of entries that the root has recorded. Used while any pack is unread.
     recorded_entries: u32,
     /// The last result of [`Self::cell_summary`], and whether it is still valid.
@@ -110,7 +110,7 @@ pub(super) struct ShardCells {
 impl ShardCells {
     fn bytes(&self) -> usize {
         // A hash table is at most seven eighths full.
-        self.heap_bytes + self.extents.capacity() * (size_of::<(u32, Versions)>() + 1) * 8 / 7
+        self.heap_bytes + self.extents.capacity() * (size_of::<(ExtentIndex, Versions)>() + 1) * 8 / 7
     }
 
     /// Estimates the memory that the entries and maps take when all are loaded, in bytes.
@@ -142,7 +142,7 @@ impl ShardCells {
     }
 
     /// Adds a map to the totals and the free cells, if it is read for the first time.
-    fn count(&mut self, pack: u32, map: &PackMap) {
+    fn count(&mut self, pack: ExtentIndex, map: &PackMap) {
         if self.unread_packs.remove(&pack) {
             map.iter().for_each(|run| self.totals.add(Entry::of_run(pack, run)));
             self.packs.insert(pack);
@@ -151,7 +151,7 @@ impl ShardCells {
     }
 
     #[inline]
-    fn insert(&mut self, pack: u32, run: CellRun) {
+    fn insert(&mut self, pack: ExtentIndex, run: CellRun) {
         let mut before = 0;
         let versions =
             self.extents.entry(run.tag.index).and_modify(|old| before = old.heap_bytes()).or_default();
@@ -160,7 +160,7 @@ impl ShardCells {
         self.heap_bytes -= before;
     }
 
-    fn remove(&mut self, pack: u32, run: CellRun) {
+    fn remove(&mut self, pack: ExtentIndex, run: CellRun) {
         let Some(versions) = self.extents.get_mut(&run.tag.index) else { return };
         versions.remove(Entry::of_run(pack, run));
         if versions.is_empty() {
@@ -170,14 +170,14 @@ impl ShardCells {
     }
 
     #[inline]
-    fn list_unloaded(&mut self, index: u32, layer: Layer) {
+    fn list_unloaded(&mut self, index: ExtentIndex, layer: Layer) {
         match self.unloaded_extents.get_mut(&index) {
             Some(oldest) => *oldest = layer.min(*oldest),
             None => _ = self.unloaded_extents.insert(index, layer),
         }
     }
 
-    fn mark_loaded(&mut self, pack: u32) -> bool {
+    fn mark_loaded(&mut self, pack: ExtentIndex) -> bool {
         let was_unloaded = self.unloaded_packs.remove(&pack);
         if self.unloaded_packs.is_empty() {
             self.unloaded_extents = FxHashMap::default();
@@ -186,7 +186,7 @@ impl ShardCells {
     }
 
     /// Iterates over the logical extents that may have cells and the oldest layer of those, with duplicates.
-    fn oldest_layers(&self) -> impl Iterator<Item = (u32, Layer)> + Clone {
+    fn oldest_layers(&self) -> impl Iterator<Item = (ExtentIndex, Layer)> + Clone {
         let loaded = self.extents.iter().map(|(index, versions)| (*index, versions.oldest));
         loaded.chain(self.unloaded_extents.iter().map(|(index, oldest)| (*index, *oldest)))
     }
@@ -197,12 +197,12 @@ impl ShardCells {
     }
 
     /// Returns the logical extents that may have a cell in a layer up to `last`. Needs no entries.
-    pub(super) fn extents_through(&self, last: Layer) -> BTreeSet<u32> {
+    pub(super) fn extents_through(&self, last: Layer) -> BTreeSet<ExtentIndex> {
         self.oldest_layers().filter(|(_, oldest)| *oldest <= last).map(|(index, _)| index).collect()
     }
 
     /// Prefetches the memory that tagging a cell with a block of the logical extent `index` will touch.
-    pub(super) fn prefetch<W: World>(&self, index: u32, block: u32) {
+    pub(super) fn prefetch<W: World>(&self, index: ExtentIndex, block: u32) {
         if let Some(versions) = self.extents.get(&index) {
             versions.prefetch::<W>(block);
         }
@@ -254,12 +254,17 @@ impl Index {
     }
 
     /// Adds a pack whose cells are all free.
-    pub(super) fn add_empty_pack(&mut self, shard: ShardSlot, pack: u32) {
+    pub(super) fn add_empty_pack(&mut self, shard: ShardSlot, pack: ExtentIndex) {
         self.shards.entry(shard).or_default().packs.insert(pack);
     }
 
     /// Adds a pack of a lane that opens. Without a summary that covers it, its map must be counted next.
-    pub(super) fn add_unread_pack(&mut self, shard: ShardSlot, pack: u32, summary: Option<&CellSummary>) {
+    pub(super) fn add_unread_pack(
+        &mut self,
+        shard: ShardSlot,
+        pack: ExtentIndex,
+        summary: Option<&CellSummary>,
+    ) {
         let index = self.shards.entry(shard).or_default();
         index.packs.insert_full(pack);
         index.unloaded_packs.insert(pack);
@@ -274,7 +279,7 @@ impl Index {
     }
 
     /// Takes the map of an unread pack into account, without loading its entries.
-    pub(super) fn count_unloaded_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+    pub(super) fn count_unloaded_pack(&mut self, shard: ShardSlot, pack: ExtentIndex, map: &PackMap) {
         self.update(shard, |index| {
             index.count(pack, map);
             map.iter().for_each(|run| index.list_unloaded(run.tag.index, run.tag.layer));
@@ -282,7 +287,7 @@ impl Index {
     }
 
     /// Removes a pack. Without its map, the pack must be empty or the shard about to be deleted.
-    pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: u32, map: Option<&PackMap>) {
+    pub(super) fn remove_pack(&mut self, shard: ShardSlot, pack: ExtentIndex, map: Option<&PackMap>) {
         self.update(shard, |index| {
             let is_loaded = !index.mark_loaded(pack);
             let is_counted = !index.unread_packs.remove(&pack);
@@ -309,7 +314,7 @@ impl Index {
     pub(super) fn retag(
         &mut self,
         shard: ShardSlot,
-        pack: u32,
+        pack: ExtentIndex,
         cells: Range<u32>,
         old: &[CellRun],
         new: &[CellRun],
@@ -332,7 +337,7 @@ impl Index {
     }
 
     /// Returns the packs that must be loaded before the entries of a shard can be looked up.
-    pub(super) fn unloaded_packs(&self, shard: ShardSlot) -> Vec<u32> {
+    pub(super) fn unloaded_packs(&self, shard: ShardSlot) -> Vec<ExtentIndex> {
         Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.unloaded_packs.iter().copied()))
     }
 
@@ -341,12 +346,12 @@ impl Index {
         self.get(shard).is_some_and(|index| index.unloaded_packs.is_empty())
     }
 
-    pub(super) fn is_unloaded(&self, shard: ShardSlot, pack: u32) -> bool {
+    pub(super) fn is_unloaded(&self, shard: ShardSlot, pack: ExtentIndex) -> bool {
         self.get(shard).is_some_and(|index| index.unloaded_packs.contains(&pack))
     }
 
     /// Adds the entries of a pack, unless it is loaded.
-    pub(super) fn load_pack(&mut self, shard: ShardSlot, pack: u32, map: &PackMap) {
+    pub(super) fn load_pack(&mut self, shard: ShardSlot, pack: ExtentIndex, map: &PackMap) {
         self.update(shard, |index| {
             if index.mark_loaded(pack) {
                 index.count(pack, map);
@@ -386,7 +391,13 @@ impl Index {
 
     /// Returns how `delta` holds `blocks`, or `None` if [`Versions::run`] does or the shard is not loaded.
     #[inline]
-    pub(super) fn run(&self, shard: ShardSlot, extent: u32, delta: Delta, blocks: Blocks) -> Option<Run> {
+    pub(super) fn run(
+        &self,
+        shard: ShardSlot,
+        extent: ExtentIndex,
+        delta: Delta,
+        blocks: Blocks,
+    ) -> Option<Run> {
         let Some(index) = self.get(shard) else { return Some(Run::Absent) };
         if !self.touch(index) {
             return None;
@@ -398,26 +409,26 @@ impl Index {
     }
 
     /// Returns the entries of a loaded shard by logical extent, if it has packs.
-    fn loaded(&self, shard: ShardSlot) -> Option<&FxHashMap<u32, Versions>> {
+    fn loaded(&self, shard: ShardSlot) -> Option<&FxHashMap<ExtentIndex, Versions>> {
         let index = self.get(shard)?;
         debug_assert!(index.unloaded_packs.is_empty(), "the shard is loaded before lookups");
         Some(&index.extents)
     }
 
     /// Returns the logical extents of a loaded shard that have entries, in ascending order.
-    pub(super) fn extents(&self, shard: ShardSlot) -> Vec<u32> {
+    pub(super) fn extents(&self, shard: ShardSlot) -> Vec<ExtentIndex> {
         let mut indices = Vec::from_iter(self.loaded(shard).into_iter().flat_map(|all| all.keys().copied()));
         indices.sort_unstable();
         indices
     }
 
     /// Returns whether a logical extent of a loaded shard has any entry.
-    pub(super) fn contains(&self, shard: ShardSlot, index: u32) -> bool {
+    pub(super) fn contains(&self, shard: ShardSlot, index: ExtentIndex) -> bool {
         self.loaded(shard).is_some_and(|extents| extents.contains_key(&index))
     }
 
     /// Iterates over the entries of all cells of a logical extent of a loaded shard.
-    pub(super) fn entries(&self, shard: ShardSlot, index: u32) -> impl Iterator<Item = Entry> {
+    pub(super) fn entries(&self, shard: ShardSlot, index: ExtentIndex) -> impl Iterator<Item = Entry> {
         self.loaded(shard).and_then(|extents| extents.get(&index)).into_iter().flat_map(Versions::iter)
     }
 
@@ -425,7 +436,7 @@ impl Index {
     pub(super) fn newest(
         &self,
         shard: ShardSlot,
-        index: u32,
+        index: ExtentIndex,
         delta: Delta,
         blocks: Blocks,
     ) -> PerBlock<Option<Entry>> {

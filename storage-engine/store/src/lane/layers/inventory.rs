@@ -9,7 +9,7 @@ use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
 use crate::format::Tag;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
+use crate::ids::{Blocks, Delta, ExtentId, ExtentIndex, Layer, ShardId, Version};
 use crate::lane::checksum_cache::PageChecksums;
 use crate::lane::tables::{Uncommitted, UncommittedKind};
 use crate::lane::{ExtentReport, Lane, LaneError, ShardSlot};
@@ -36,7 +36,7 @@ impl<W: World> Lane<W> {
             self.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
         let mut reports = BTreeMap::new();
         if delta.is_base() {
-            reports.extend(physical.range(..ExtentId::FIRST_PACK).map(|(index, home)| (*index, *home)));
+            reports.extend(physical.range(..ExtentIndex::FIRST_PACK).map(|(index, home)| (*index, *home)));
         }
         let layers = self.0.layers.index.borrow();
         for index in layers.extents(slot) {
@@ -64,7 +64,7 @@ impl<W: World> Lane<W> {
     pub fn view_extents(&self, shard: ShardId, last: Layer) -> Result<Vec<ExtentReport>, LaneError> {
         let slot = self.0.require_shard(shard)?;
         let (homes, packs): (Vec<_>, Vec<_>) =
-            self.extents_and_packs(slot).into_iter().partition(|extent| extent.index < ExtentId::FIRST_PACK);
+            self.extents_and_packs(slot).into_iter().partition(|extent| !extent.index.is_pack());
         let newest = packs.iter().map(|pack| pack.last).max().unwrap_or(Version::ZERO);
         let has_suspect_pack = packs.iter().any(|pack| pack.suspect);
         let mut reports: BTreeMap<_, _> = homes.into_iter().map(|home| (home.index, home)).collect();
@@ -90,7 +90,7 @@ impl<W: World> Lane<W> {
         &self,
         shard: ShardId,
         delta: Delta,
-        index: u32,
+        index: ExtentIndex,
     ) -> Result<PageChecksums, LaneError> {
         let _guard = self.0.layers.locks.lock(super::logical_extent(shard, index)?, Blocks::ALL).await;
         let search = Search::delta(shard, delta, index, Blocks::ALL);
@@ -124,7 +124,7 @@ impl<W: World> Lane<W> {
         &self,
         shard: ShardId,
         layers: Delta,
-        index: u32,
+        index: ExtentIndex,
     ) -> Result<Vec<Blocks>, LaneError> {
         let search = Search::delta(shard, layers, index, Blocks::ALL);
         let mut sources = self.0.locate(&search, LastHome::Checked).await?;

@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 
 use crate::checksum::Checksum;
 use crate::format::{BadBlock, CellSummary, MapRef, PackMap, PhysicalExtent, Slot, Tag, TagKind};
-use crate::ids::{Blocks, ExtentId, ShardId};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, ShardId};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::pack_maps::MapState;
 use crate::lane::tables::{ExtentInfo, OpenState, Tables};
@@ -62,7 +62,7 @@ impl<W: World> Inner<W> {
     }
 
     /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
-    pub(super) fn extents_in(&self, pack: PhysicalExtent) -> Vec<u32> {
+    pub(super) fn extents_in(&self, pack: PhysicalExtent) -> Vec<ExtentIndex> {
         let tables = self.tables.borrow();
         tables.maps.get(pack).into_iter().flat_map(PackMap::iter).map(|run| run.tag.index).collect()
     }

@@ -50,7 +50,7 @@ use super::journal::SpaceClass;
 use super::types::{LaneError, ShardSlot};
 use super::{Inner, Lane, POLL_INTERVAL};
 use crate::format::Superblock;
-use crate::ids::{ExtentId, ShardId};
+use crate::ids::{ExtentId, ExtentIndex, ShardId};
 
 pub(super) use self::deletions::DeletedSnapshots;
 pub use self::loading::IndexUsage;
@@ -163,9 +163,9 @@ impl<W: World> Inner<W> {
 }
 
 /// Returns the ID of a logical extent of `shard`.
-fn logical_extent(shard: ShardId, index: u32) -> Result<ExtentId, LaneError> {
+fn logical_extent(shard: ShardId, index: ExtentIndex) -> Result<ExtentId, LaneError> {
     let extent = ExtentId { segment: shard.segment, index };
-    match extent.is_pack() || shard.index >= packs::SHARDS_MAX {
+    match extent.is_pack() || shard.index.0 >= packs::SHARDS_MAX {
         true => Err(LaneError::OutOfRange { extent }),
         false => Ok(extent),
     }

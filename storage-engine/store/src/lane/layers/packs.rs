@@ -6,20 +6,21 @@ use std::ops::Range;
 use super::entry::{Location, PerBlock};
 use super::types::PackUsage;
 use crate::format::pack::PACK_CELLS;
-use crate::ids::{ExtentId, ShardId};
+use crate::ids::{ExtentId, ExtentIndex, ShardId};
 
 /// The low bits of a pack's extent index number the packs of a shard. The bits above hold the shard index, so that a
 /// pack keeps its ID when it moves to a lane with other shards of the segment.
 const PACK_NUMBER_BITS: u32 = 24;
 
 /// Shard indices that fit in a pack's extent index. Segments have 32 shards.
-pub(super) const SHARDS_MAX: u32 = ExtentId::FIRST_PACK >> PACK_NUMBER_BITS;
+pub(super) const SHARDS_MAX: u32 = ExtentIndex::FIRST_PACK.0 >> PACK_NUMBER_BITS;
 
 /// Iterates over the IDs that the packs of a shard may have, in ascending order.
 pub(super) fn pack_ids(shard: ShardId) -> impl Iterator<Item = ExtentId> {
-    assert!(shard.index < SHARDS_MAX, "the packs of different shards have different IDs");
-    let first = ExtentId::FIRST_PACK | shard.index << PACK_NUMBER_BITS;
-    (0..1 << PACK_NUMBER_BITS).map(move |number| ExtentId { segment: shard.segment, index: first | number })
+    assert!(shard.index.0 < SHARDS_MAX, "the packs of different shards have different IDs");
+    let first = ExtentIndex::FIRST_PACK.0 | shard.index.0 << PACK_NUMBER_BITS;
+    (0..1 << PACK_NUMBER_BITS)
+        .map(move |number| ExtentId { segment: shard.segment, index: ExtentIndex(first | number) })
 }
 
 /// The size of a bitmap of cells.
@@ -65,26 +66,26 @@ impl FreeCells {
 /// The packs of one shard, by extent index.
 #[derive(Debug, Default)]
 pub(super) struct Packs {
-    packs: BTreeSet<u32>,
+    packs: BTreeSet<ExtentIndex>,
     /// The packs that have free cells.
-    with_space: BTreeMap<u32, FreeCells>,
+    with_space: BTreeMap<ExtentIndex, FreeCells>,
     /// A pack that is being emptied, whose cells are not handed out.
-    pub(super) draining: Option<u32>,
+    pub(super) draining: Option<ExtentIndex>,
 }
 
 impl Packs {
     /// Adds a pack, or frees all its cells.
-    pub(super) fn insert(&mut self, pack: u32) {
+    pub(super) fn insert(&mut self, pack: ExtentIndex) {
         self.packs.insert(pack);
         self.with_space.insert(pack, FreeCells::all());
     }
 
     /// Adds a pack without free cells.
-    pub(super) fn insert_full(&mut self, pack: u32) {
+    pub(super) fn insert_full(&mut self, pack: ExtentIndex) {
         self.packs.insert(pack);
     }
 
-    pub(super) fn remove(&mut self, pack: u32) {
+    pub(super) fn remove(&mut self, pack: ExtentIndex) {
         self.packs.remove(&pack);
         self.with_space.remove(&pack);
     }
@@ -94,7 +95,7 @@ impl Packs {
     }
 
     /// Marks cells as in use.
-    pub(super) fn take(&mut self, pack: u32, cells: impl IntoIterator<Item = u32>) {
+    pub(super) fn take(&mut self, pack: ExtentIndex, cells: impl IntoIterator<Item = u32>) {
         let Some(free) = self.with_space.get_mut(&pack) else { return };
         cells.into_iter().for_each(|cell| free.0[cell as usize / 64] &= !(1 << (cell % 64)));
         if free.0.iter().all(|word| *word == 0) {
@@ -103,7 +104,7 @@ impl Packs {
     }
 
     /// Makes cells available again.
-    pub(super) fn release(&mut self, pack: u32, cells: Range<u32>) {
+    pub(super) fn release(&mut self, pack: ExtentIndex, cells: Range<u32>) {
         assert!(cells.end <= PACK_CELLS, "the blocks of the map are never handed out");
         if self.packs.contains(&pack) {
             let free = self.with_space.entry(pack).or_default();
@@ -114,7 +115,7 @@ impl Packs {
         }
     }
 
-    fn available_packs(&self) -> impl Iterator<Item = (u32, &FreeCells)> {
+    fn available_packs(&self) -> impl Iterator<Item = (ExtentIndex, &FreeCells)> {
         self.with_space
             .iter()
             .map(|(pack, free)| (*pack, free))
@@ -146,7 +147,7 @@ impl Packs {
     }
 
     /// Iterates over the packs and their numbers of free cells.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (ExtentIndex, u32)> {
         self.packs.iter().map(|pack| (*pack, self.with_space.get(pack).map_or(0, FreeCells::count)))
     }
 

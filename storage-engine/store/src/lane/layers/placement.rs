@@ -15,7 +15,7 @@ use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::pack::PACK_CELLS;
 use crate::format::{ChangeSubject, Record, Tag, TagKind};
-use crate::ids::{Blocks, ExtentId, Layer, ShardId};
+use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, ShardId};
 use crate::lane::export::ExportChange;
 use crate::lane::journal::{SpaceClass, Ticket};
 use crate::lane::types::DataOf;
@@ -29,7 +29,7 @@ const MARKS_PER_BATCH: usize = 224;
 #[derive(Debug, Clone, Copy)]
 pub(in crate::lane) struct Mark {
     /// Extent index of the pack or home.
-    pub(in crate::lane) index: u32,
+    pub(in crate::lane) index: ExtentIndex,
     pub(in crate::lane) blocks: Blocks,
     pub(in crate::lane) tag: Tag,
 }
@@ -97,7 +97,7 @@ impl Recorder for Tag {
 }
 
 /// Returns `change` for another extent of the same segment.
-pub(super) fn redirect(change: Change, index: u32) -> Change {
+pub(super) fn redirect(change: Change, index: ExtentIndex) -> Change {
     Change { extent: ExtentId { index, ..change.extent }, ..change }
 }
 

@@ -21,7 +21,7 @@ use super::types::{Head, Lineage, Reclaimed, Retention};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::pack::PACK_CELLS;
 use crate::format::{Tag, TagKind};
-use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, ShardId, Version};
+use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, ShardId, Version};
 use crate::lane::journal::SpaceClass;
 use crate::lane::tables::ExtentState;
 use crate::lane::{
@@ -72,7 +72,7 @@ struct StepGuard<'a, W: World> {
 }
 
 impl<'a, W: World> StepGuard<'a, W> {
-    fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<u32>) -> Self {
+    fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<ExtentIndex>) -> Self {
         debug_assert!(inner.import_lock.is_locked(), "a step excludes imports and deletions");
         debug_assert!(inner.layers.reclaiming.get().is_none(), "one step runs at a time");
         debug_assert!(!inner.is_exporting(slot), "no step starts during an export");
@@ -192,8 +192,8 @@ impl<W: World> Reclaimer<'_, W> {
     /// Processes logical extents, then frees the packs that are empty.
     async fn pass(
         &mut self,
-        extents: impl IntoIterator<Item = u32>,
-        draining: Option<u32>,
+        extents: impl IntoIterator<Item = ExtentIndex>,
+        draining: Option<ExtentIndex>,
         pace: &mut impl AsyncFnMut(u64),
     ) -> Result<(), LaneError> {
         for index in extents {
@@ -224,7 +224,7 @@ impl<W: World> Reclaimer<'_, W> {
         Ok((!must_wait).then_some(slot))
     }
 
-    fn change(&self, slot: ShardSlot, index: u32) -> Change {
+    fn change(&self, slot: ShardSlot, index: ExtentIndex) -> Change {
         let extent = ExtentId { segment: self.shard.segment, index };
         Change { shard: slot, extent, version: Version::ZERO, origin: Origin::Copy }
     }
@@ -254,7 +254,7 @@ impl<W: World> Reclaimer<'_, W> {
         Ok(true)
     }
 
-    fn pack_to_drain(&mut self, drained: &BTreeSet<u32>) -> Result<Option<u32>, LaneError> {
+    fn pack_to_drain(&mut self, drained: &BTreeSet<ExtentIndex>) -> Result<Option<ExtentIndex>, LaneError> {
         let Some(slot) = self.available_slot()? else { return Ok(None) };
         let usage = self.lane.pack_usage(slot);
         let tolerated =
@@ -277,7 +277,7 @@ impl<W: World> Reclaimer<'_, W> {
         }
     }
 
-    fn plan(&self, slot: ShardSlot, index: u32) -> Plan {
+    fn plan(&self, slot: ShardSlot, index: ExtentIndex) -> Plan {
         let layers = self.lane.0.layers.index.borrow();
         let mut deltas: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
         layers
@@ -313,7 +313,7 @@ impl<W: World> Reclaimer<'_, W> {
         plan
     }
 
-    async fn step(&mut self, index: u32, draining: Option<u32>) -> Result<(), LaneError> {
+    async fn step(&mut self, index: ExtentIndex, draining: Option<ExtentIndex>) -> Result<(), LaneError> {
         let lane = self.lane;
         let inner = &self.lane.0;
         let _serial = inner.import_lock.lock().await;

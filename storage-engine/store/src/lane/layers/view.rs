@@ -9,7 +9,7 @@ use super::logical_extent;
 use super::types::{Ancestor, DeltaData, View};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::{PhysicalExtent, TagKind};
-use crate::ids::{Blocks, Delta, ExtentId, Layer, LogicalBlock, ShardId};
+use crate::ids::{Blocks, Delta, ExtentId, ExtentIndex, Layer, LogicalBlock, ShardId};
 use crate::lane::read::RawRead;
 use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
 
@@ -19,13 +19,13 @@ pub(super) struct Search<'a> {
     shard: ShardId,
     delta: Delta,
     ancestors: &'a [Ancestor],
-    index: u32,
+    index: ExtentIndex,
     blocks: Blocks,
 }
 
 impl Search<'_> {
     /// Searches one delta only.
-    pub(super) fn delta(shard: ShardId, delta: Delta, index: u32, blocks: Blocks) -> Self {
+    pub(super) fn delta(shard: ShardId, delta: Delta, index: ExtentIndex, blocks: Blocks) -> Self {
         Self { shard, delta, ancestors: &[], index, blocks }
     }
 
@@ -38,7 +38,7 @@ impl Search<'_> {
     }
 
     /// Returns the ID of an extent of the shard at `depth`.
-    fn extent(&self, depth: usize, index: u32) -> ExtentId {
+    fn extent(&self, depth: usize, index: ExtentIndex) -> ExtentId {
         ExtentId { segment: self.level(depth).0.segment, index }
     }
 }
@@ -126,7 +126,7 @@ impl<W: World> Lane<W> {
     pub async fn read_view(
         &self,
         view: View<'_>,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
         mut source: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, LaneError> {
@@ -172,7 +172,7 @@ impl<W: World> Lane<W> {
         &self,
         shard: ShardId,
         delta: Delta,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
     ) -> Result<DeltaData<W::Buffer>, LaneError> {
         self.read_unverified_search(&Search::delta(shard, delta, index, blocks)).await
@@ -182,7 +182,7 @@ impl<W: World> Lane<W> {
     pub(crate) async fn read_view_unverified(
         &self,
         View { shard, delta, ancestors }: View<'_>,
-        index: u32,
+        index: ExtentIndex,
         blocks: Blocks,
     ) -> Result<DeltaData<W::Buffer>, LaneError> {
         let delta = Delta::through(delta.last());

@@ -6,7 +6,7 @@ use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
 use ashlar_store::lane::LaneConfig;
-use ashlar_store::{EXTENT_BLOCKS, ExtentId, Layer, Version};
+use ashlar_store::{EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, Version};
 
 use super::replica::resync;
 use super::volume::{SimLane, Volume, chunks};
@@ -141,7 +141,7 @@ fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
         let layer = source.snapshot();
         let clone = source.clone_at(layer, 1);
         let slot = lane.shard(clone.shard).await.expect("add shard");
-        let homes = || Vec::from_iter(lane.extents(slot).iter().map(|home| home.index));
+        let homes = || Vec::from_iter(lane.extents(slot).iter().map(|home| home.index.0));
         for index in 0..40 {
             clone.write(&fixture, &lane, index, blocks(index * 25, 1), 2).await.expect("write block");
         }
@@ -184,7 +184,7 @@ fn usage_reads_no_checksums() {
             assert_eq!(usage, [(8 * 1024 + 2, 8 * 1024 - 2), (2, 8 * 1024 - 2)]);
         };
         assert_eq!(measure(&fixture, count).await[0], 0);
-        let home = ExtentId { segment: volume.shard.segment, index: EXTENTS - 1 };
+        let home = ExtentId { segment: volume.shard.segment, index: ExtentIndex(EXTENTS - 1) };
         let load = async { drop(lane.checksums(home).await.expect("load checksums")) };
         assert_eq!(measure(&fixture, load).await[0], 1, "the cache was cold");
     });

@@ -9,7 +9,7 @@ use ashlar_sim::executor::Simulation;
 use ashlar_store::device::Severity;
 use ashlar_store::format::{PackMap, PhysicalExtent, Slot, Superblock};
 use ashlar_store::lane::{BufferSource, LaneConfig, LaneError, View};
-use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, Layer, Version};
+use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, Version};
 use futures_util::future::{join_all, poll_immediate};
 
 use super::replica::resync;
@@ -89,7 +89,7 @@ fn write_without_space_changes_nothing() {
         fill_device(&fixture, &lane).await;
         let refused = volume.write(&fixture, &lane, 0, blocks(0, 4), 4).await;
         assert!(
-            matches!(refused, Err(LaneError::NoSpace { extent, .. }) if extent.index == 0),
+            matches!(refused, Err(LaneError::NoSpace { extent, .. }) if extent.index == ExtentIndex(0)),
             "{refused:?}"
         );
         assert!(matches!(
@@ -270,7 +270,7 @@ fn corrupt_inherited_block_is_not_blamed_on_a_crash() {
         fixture.device.corrupt(fixture.layout.extent_block(PACK, 0));
         let lane = fixture.layered_lane().await;
         let read = volume.read(&lane, volume.head(), 0, blocks(0, 8)).await;
-        let extent = ExtentId { segment: volume.shard.segment, index: 0 };
+        let extent = ExtentId { segment: volume.shard.segment, index: ExtentIndex(0) };
         assert_eq!(read, Err(LaneError::InheritedMismatch { extent, layer, blocks: vec![2] }));
     });
 }
@@ -338,15 +338,17 @@ fn lost_pack_map_never_exposes_older_versions() {
         let lane = fixture.layered_lane().await;
         let shard = volume.shard;
         let block = blocks(0, 1);
-        lane.limit_damaged_extents(shard, [0]);
+        lane.limit_damaged_extents(shard, [ExtentIndex(0)]);
         lane.limit_damaged_layers(shard, Layer(1));
         let is_readable = async |layer| {
             let view = View { shard, delta: Delta::single(Layer(layer)), ancestors: &[] };
-            lane.read_view(view, 0, block, BufferSource::Spare).await.is_ok()
+            lane.read_view(view, ExtentIndex(0), block, BufferSource::Spare).await.is_ok()
         };
         // The snapshot had no cells. The head must not inherit from it, because its own version may be lost.
         assert_eq!([is_readable(0).await, is_readable(1).await, is_readable(2).await], [true, false, false]);
-        lane.mark_repaired(shard, Some(Delta::single(Layer(1))), 0, Blocks::ALL).await.expect("repair");
+        lane.mark_repaired(shard, Some(Delta::single(Layer(1))), ExtentIndex(0), Blocks::ALL)
+            .await
+            .expect("repair");
         assert!(is_readable(2).await && lane.damage().shards.is_empty());
     });
 }
@@ -361,10 +363,10 @@ fn read_that_overlaps_the_repair_of_an_ancestor_returns_the_repaired_data() {
         clone.write(&fixture, &lane, 0, blocks(2, 1), 2).await.expect("write block");
         fixture.lose_table_page(lane).await;
         let lane = fixture.layered_lane().await;
-        lane.limit_damaged_extents(source.shard, [0]);
+        lane.limit_damaged_extents(source.shard, [ExtentIndex(0)]);
         let repair = async |block| {
             source.write(&fixture, &lane, 0, block, 1).await.expect("write block");
-            lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), 0, block)
+            lane.mark_repaired(source.shard, Some(source.delta(Layer::BASE)), ExtentIndex(0), block)
                 .await
                 .expect("repair");
         };

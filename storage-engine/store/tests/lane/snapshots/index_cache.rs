@@ -178,7 +178,7 @@ fn lane_opens_without_reading_maps_and_lists_all_extents() {
         lane = reopen(&fixture, lane).await;
         assert!(lane.damage().shards.is_empty(), "no map was read");
         let listed = lane.view_extents(volume.shard, volume.head()).expect("list extents");
-        assert_eq!(Vec::from_iter(listed.iter().map(|extent| extent.index)), [0, 1, 2, 3, 9]);
+        assert_eq!(Vec::from_iter(listed.iter().map(|extent| extent.index.0)), [0, 1, 2, 3, 9]);
         let read = volume.read(&lane, volume.head(), 9, blocks(0, 1)).await;
         assert!(matches!(read, Err(LaneError::Mismatch { .. })), "{read:?}");
     });

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_sim::random::Random;
 use ashlar_store::lane::{Head, LaneError, Retention, ViewUsage};
-use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, Layer, Version};
+use ashlar_store::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 
 use super::volume::{SimLane, Volume, chunks};
 use super::{Outcome, ensure};
@@ -253,7 +253,7 @@ impl Model {
                     ends[blocks.first() as usize..blocks.end() as usize].fill(view);
                 }
             }
-            let values = &oldest[self.positions(home.index, Blocks::ALL)];
+            let values = &oldest[self.positions(home.index.0, Blocks::ALL)];
             for (block, end) in ends.into_iter().enumerate() {
                 match &mut usage[..end] {
                     _ if values.get(block).is_some_and(|value| is_written_by(*value, number)) => {}
@@ -281,7 +281,8 @@ impl Model {
                 let Some((_, previous)) = views.range(..layer).next_back() else { continue };
                 let mut reported = BTreeSet::new();
                 for index in 0..EXTENTS {
-                    let ranges = lane.changed_ranges(volume.shard, volume.delta(layer), index).await?;
+                    let ranges =
+                        lane.changed_ranges(volume.shard, volume.delta(layer), ExtentIndex(index)).await?;
                     reported.extend(ranges.into_iter().flat_map(|blocks| self.positions(index, blocks)));
                 }
                 for (position, (old, new)) in previous.iter().zip(view).enumerate() {
@@ -302,7 +303,7 @@ impl Model {
             {
                 // A clone keeps the blocks of sparse extents in cells (L14).
                 let sparse =
-                    (0..EXTENTS).filter(|index| lane.extents(slot).iter().all(|home| home.index != *index));
+                    (0..EXTENTS).filter(|index| lane.extents(slot).iter().all(|home| home.index.0 != *index));
                 let positions = sparse.flat_map(|index| self.positions(index, Blocks::ALL));
                 redirected +=
                     positions.filter(|position| is_written_by(oldest[*position], number)).count() as u64;

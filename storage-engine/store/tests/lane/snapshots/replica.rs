@@ -27,7 +27,7 @@ pub(super) async fn resync(
         let mut extents: BTreeMap<u32, Vec<Version>> = BTreeMap::new();
         for lane in [source, destination] {
             for report in lane.delta_extents(volume.shard, delta).await? {
-                extents.entry(report.index).or_default().push(report.last);
+                extents.entry(report.index.0).or_default().push(report.last);
             }
         }
         extents.retain(|_, versions| versions.len() == 1 || versions.iter().any(|last| *last > base));
@@ -92,14 +92,14 @@ pub(super) async fn scrub(fixture: &Fixture, lane: &SimLane, model: &Model) -> O
             for report in lane.delta_extents(volume.shard, delta).await? {
                 for range in chunks(model.window) {
                     for block in lane.read_delta(volume.shard, delta, report.index, range).await?.corrupt {
-                        let values = &views[&delta.last()][model.positions(report.index, blocks(block, 1))];
+                        let values = &views[&delta.last()][model.positions(report.index.0, blocks(block, 1))];
                         ensure!(
                             model.corrupted.contains(&values[0]),
                             "scrub found undamaged value {values:x?}"
                         );
                         let change = Change {
                             origin: Origin::Copy,
-                            ..volume.change(fixture, lane, report.index).await
+                            ..volume.change(fixture, lane, report.index.0).await
                         };
                         write_values(fixture, lane, delta, change, blocks(block, 1), values).await?;
                     }

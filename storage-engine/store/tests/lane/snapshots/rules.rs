@@ -2,7 +2,7 @@
 
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
-use ashlar_store::ExtentId;
+use ashlar_store::ExtentIndex;
 use ashlar_store::lane::{Head, LaneConfig, LaneError};
 
 use super::replica::copy_shard;
@@ -29,7 +29,7 @@ fn plain_write_allocates_no_pack_without_the_feature() {
     run(async |fixture: Fixture| {
         let lane = fixture.open().await;
         let shard = fixture.shard(&lane).await;
-        let written = fixture.write(&lane, shard, extent(ExtentId::FIRST_PACK), blocks(0, 1), 1).await;
+        let written = fixture.write(&lane, shard, extent(ExtentIndex::FIRST_PACK.0), blocks(0, 1), 1).await;
         assert!(matches!(written, Err(LaneError::LayersDisabled { .. })), "{written:?}");
     });
 }

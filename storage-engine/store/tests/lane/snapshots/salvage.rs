@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_store::Layer;
 use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
 use ashlar_store::format::{PhysicalExtent, Slab, Slot};
+use ashlar_store::{Layer, ShardIndex};
 
 use super::volume::{Volume, decode};
 use crate::lane::blocks;
@@ -14,7 +14,7 @@ use crate::lane::fixture::{Fixture, run};
 
 /// Makes a volume use shard 0, which has all extents of a segment with one shard.
 fn unsharded(mut volume: Volume) -> Volume {
-    volume.shard.index = 0;
+    volume.shard.index = ShardIndex(0);
     volume
 }
 

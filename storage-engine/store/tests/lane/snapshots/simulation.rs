@@ -13,7 +13,7 @@ use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
 use ashlar_store::device::Severity;
 use ashlar_store::lane::{LaneConfig, LaneError, Order, ShardSlot, ShardStage};
-use ashlar_store::{EXTENT_BLOCKS, Version};
+use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, Version};
 
 use super::model::{EXTENTS, Model};
 use super::replica::{copy_shard, resync, scrub};
@@ -298,7 +298,7 @@ impl Run {
                 for (index, blocks) in
                     (0..EXTENTS).flat_map(|index| chunks(EXTENT_BLOCKS).map(move |all| (index, all)))
                 {
-                    lane.read_delta(volume.shard, delta, index, blocks).await?;
+                    lane.read_delta(volume.shard, delta, ExtentIndex(index), blocks).await?;
                 }
             }
             for delta in volume.retention.deltas() {

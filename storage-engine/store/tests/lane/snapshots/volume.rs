@@ -11,7 +11,9 @@ use ashlar_store::lane::{
     Ancestor, BufferSource, Change, Head, Lane, LaneConfig, LaneError, Lineage, ReadData, Reclaimed,
     Retention, View, Write,
 };
-use ashlar_store::{Blocks, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, Layer, SegmentId, ShardId};
+use ashlar_store::{
+    Blocks, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex,
+};
 use uuid::Uuid;
 
 use super::Outcome;
@@ -138,7 +140,7 @@ impl Volume {
             head: Head::Live(Layer::BASE),
             lineage: Lineage::Original,
         };
-        Self { shard: ShardId { segment, index: 3 }, ancestors: Vec::new(), retention }
+        Self { shard: ShardId { segment, index: ShardIndex(3) }, ancestors: Vec::new(), retention }
     }
 
     /// Returns a new volume that is a clone of a snapshot of this one.
@@ -169,7 +171,7 @@ impl Volume {
     pub(super) async fn change(&self, fixture: &Fixture, lane: &SimLane, index: u32) -> Change {
         let slot = lane.shard(self.shard).await.expect("add shard");
         lane.set_lineage(slot, self.retention.lineage);
-        fixture.change(slot, ExtentId { segment: self.shard.segment, index })
+        fixture.change(slot, ExtentId { segment: self.shard.segment, index: ExtentIndex(index) })
     }
 
     /// Writes `value` to blocks of the head.
@@ -211,7 +213,7 @@ impl Volume {
         blocks: Blocks,
     ) -> Result<Vec<u64>, LaneError> {
         let view = View { shard: self.shard, delta: self.delta(view), ancestors: &self.ancestors };
-        Ok(match lane.read_view(view, index, blocks, BufferSource::Pool).await? {
+        Ok(match lane.read_view(view, ExtentIndex(index), blocks, BufferSource::Pool).await? {
             ReadData::Zeroes => vec![0; blocks.count() as usize],
             ReadData::Buffer(buffer) => buffer.chunks_exact(BLOCK_BYTES).map(decode).collect(),
         })
