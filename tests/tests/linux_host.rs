@@ -71,28 +71,16 @@ impl Fixture {
         Ok(guest.start()?.finish(TIMEOUT, |words| self.handle_request(words))?)
     }
 
-    /// Handles a guest request. Errors are returned to the guest, where they fail its check.
+    /// Handles a guest request.
     fn handle_request(&mut self, words: &[&str]) -> String {
-        let result = match words {
-            ["resize", bytes] => {
-                succeed(&mut self.node.cli(&["volume", "resize", "db", bytes]));
-                Ok(())
-            }
-            ["cut"] => {
-                self.second_path.cut();
-                Ok(())
-            }
-            ["restore"] => {
-                self.second_path.restore();
-                Ok(())
-            }
-            ["restart"] => self.node.crash_and_restart().map_err(|error| error.to_string()),
-            other => Err(format!("unknown request {other:?}")),
-        };
-        match result {
-            Ok(()) => "done".to_owned(),
-            Err(problem) => problem.replace('\n', " | "),
+        match words {
+            ["resize", bytes] => drop(succeed(&mut self.node.cli(&["volume", "resize", "db", bytes]))),
+            ["cut"] => self.second_path.cut(),
+            ["restore"] => self.second_path.restore(),
+            ["restart"] => self.node.crash_and_restart().expect("restart node"),
+            other => panic!("unknown request {other:?}"),
         }
+        "done".to_owned()
     }
 }
 

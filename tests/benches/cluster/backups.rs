@@ -10,7 +10,7 @@ use ashlar_tests::statistics::median;
 use ashlar_tests::testbed::json;
 
 use crate::Settings;
-use crate::fixture::{form, timed};
+use crate::fixture::{Deployment, form, timed};
 
 const VOLUME_BYTES: u64 = 1 << 30;
 
@@ -30,6 +30,12 @@ struct Bench {
     cluster: Cluster,
     minio: Minio,
     backups: usize,
+}
+
+/// The size of an incremental backup.
+struct BackupBytes {
+    changed: f64,
+    uploaded: f64,
 }
 
 impl Bench {
@@ -63,15 +69,18 @@ impl Bench {
         seconds
     }
 
-    /// Changes about `count` random blocks and makes a backup. Returns the changed and the uploaded bytes.
-    fn change_and_back_up(&mut self, count: u64) -> (f64, f64) {
+    /// Changes about `count` random blocks and makes a backup.
+    fn change_and_back_up(&mut self, count: u64) -> BackupBytes {
         self.backups += 1;
         let options = format!("--order random --size 4k --rate {RATE} --time {}ms", count * 1000 / RATE);
         let written =
             json(&mut self.command(&format!("io verify --volume db --phase write {options} --yes -o json")));
         let created = json(&mut self.command(&format!("backup create b{} db -o json", self.backups)));
         let number = |value: &serde_json::Value| value.as_f64().expect("value is a number");
-        (number(&written["write"]["bytes"]), number(&created["backups"][0]["stored_bytes"]))
+        BackupBytes {
+            changed: number(&written["write"]["bytes"]),
+            uploaded: number(&created["backups"][0]["stored_bytes"]),
+        }
     }
 
     /// Returns by how many MiB the memory of all nodes grows at most during `operation`.
@@ -118,7 +127,7 @@ impl Bench {
 }
 
 pub(crate) fn run(settings: Settings) {
-    let (cluster, ..) = form("false", |directory| {
+    let Deployment { cluster, .. } = form("false", |directory| {
         let device = device(directory).display().to_string();
         succeed(ashlar().args(["device", "format", "--create", "6g", &device]));
         device
@@ -148,21 +157,22 @@ pub(crate) fn run(settings: Settings) {
     );
     let merged = bench.memory_growth(|| _ = bench.restore_seconds(&newest));
     println!("| added memory of all nodes: restore after {INCREMENTALS} backups | {merged:.0} MiB |");
-    let percent = sizes.iter().map(|(changed, _)| changed).sum::<f64>() * 100.0 / VOLUME_BYTES as f64;
+    let percent = sizes.iter().map(|size| size.changed).sum::<f64>() * 100.0 / VOLUME_BYTES as f64;
     let ratio = median(&ratios, |ratio| *ratio);
     println!(
         "| restore time after {INCREMENTALS} backups with changes of {percent:.0}% ÷ after one | {ratio:.2} |"
     );
 
-    let (changed, uploaded) = bench.change_and_back_up(LARGE_CHANGE);
+    let BackupBytes { changed, uploaded } = bench.change_and_back_up(LARGE_CHANGE);
     let mib = changed as u64 >> 20;
     let ratio = uploaded / changed;
     println!("| uploaded ÷ changed bytes, {mib} MiB of random 4 KiB writes | {ratio:.2} |");
-    sizes.push((changed, uploaded));
-    while sizes.last().is_some_and(|(_, uploaded)| *uploaded < VOLUME_BYTES as f64 / 2.0) {
+    sizes.push(BackupBytes { changed, uploaded });
+    while sizes.last().is_some_and(|size| size.uploaded < VOLUME_BYTES as f64 / 2.0) {
         sizes.push(bench.change_and_back_up(LARGE_CHANGE));
     }
-    let (changed, uploaded) = sizes.iter().fold((0.0, 0.0), |sum, size| (sum.0 + size.0, sum.1 + size.1));
+    let changed: f64 = sizes.iter().map(|size| size.changed).sum();
+    let uploaded: f64 = sizes.iter().map(|size| size.uploaded).sum();
     println!("| the same, up to and including the next full backup | {:.2} |", uploaded / changed);
     let [longest, full] = [2, 1].map(|back| format!("b{}", bench.backups + 1 - back));
     let ratios = Vec::from_iter(

@@ -8,12 +8,16 @@ use ashlar_tests::cluster::{Cluster, NAMES, configuration_with, with_insecure};
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
 
-/// Starts three nodes and returns the cluster, its portals and its metrics addresses. `insecure` is the value of
-/// `cluster.insecure`; `device` creates a device in a node's directory and returns its path.
-pub(crate) fn form(
-    insecure: &str,
-    device: impl Fn(&Path) -> String,
-) -> (Cluster, Vec<SocketAddr>, Vec<SocketAddr>) {
+/// A cluster, and the addresses of its nodes.
+pub(crate) struct Deployment {
+    pub(crate) cluster: Cluster,
+    pub(crate) portals: Vec<SocketAddr>,
+    pub(crate) metrics: Vec<SocketAddr>,
+}
+
+/// Starts three nodes. `insecure` is the value of `cluster.insecure`; `device` creates a device in a node's directory
+/// and returns its path.
+pub(crate) fn form(insecure: &str, device: impl Fn(&Path) -> String) -> Deployment {
     let ports = free_ports(9).expect("reserve ports");
     let (portals, rest) = ports.split_at(3);
     let (peers, metrics) = rest.split_at(3);
@@ -26,7 +30,11 @@ pub(crate) fn form(
             };
             Node::start(&[portal], configure).expect("start process")
         });
-    (Cluster::form(nodes.collect()), portals.to_vec(), metrics.to_vec())
+    Deployment {
+        cluster: Cluster::form(nodes.collect()),
+        portals: portals.to_vec(),
+        metrics: metrics.to_vec(),
+    }
 }
 
 /// Returns the time taken by `operation`.

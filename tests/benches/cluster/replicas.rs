@@ -12,7 +12,7 @@ use ashlar_tests::ports::free_ports;
 use ashlar_tests::statistics::median;
 
 use crate::Settings;
-use crate::fixture::form;
+use crate::fixture::{Deployment, form};
 
 /// Round trips per round.
 const TRIPS: u32 = 20_000;
@@ -44,8 +44,8 @@ impl Endpoint {
         Self { address: portals[cluster.primary(name)], subsystem }
     }
 
-    /// Runs random writes of `kib` KiB. Returns IOPS and the median latency in microseconds.
-    fn write(&self, settings: Settings, kib: u32, depth: u32) -> (f64, f64) {
+    /// Runs random writes of `kib` KiB.
+    fn write(&self, settings: Settings, kib: u32, depth: u32) -> WriteResult {
         let mut perf = ashlar();
         perf.args([
             "perf",
@@ -72,8 +72,13 @@ impl Endpoint {
         let number = |pointer: &str| {
             report.pointer(pointer).and_then(serde_json::Value::as_f64).expect("value is a number")
         };
-        (number("/total/all/iops"), number("/total/all/latency_ns/p50") / 1e3)
+        WriteResult { iops: number("/total/all/iops"), median_us: number("/total/all/latency_ns/p50") / 1e3 }
     }
+}
+
+struct WriteResult {
+    iops: f64,
+    median_us: f64,
 }
 
 /// Starts a one-node cluster with two local replicas.
@@ -123,20 +128,25 @@ fn round_trip() -> f64 {
 /// Runs the benchmark and prints its tables.
 pub(crate) fn run(settings: Settings) {
     let (_node, local) = local();
-    let (cluster, portals, _) = form("\"data\"", |_| "memory:2 GiB".to_owned());
+    let Deployment { cluster, portals, .. } = form("\"data\"", |_| "memory:2 GiB".to_owned());
     let [two, three] = [("two", "2"), ("three", "3")]
         .map(|(name, replicas)| Endpoint::create(&cluster, &portals, name, replicas));
-    let (encrypting, encrypted_portals, _) = form("false", |_| "memory:2 GiB".to_owned());
+    let Deployment { cluster: encrypting, portals: encrypted_portals, .. } =
+        form("false", |_| "memory:2 GiB".to_owned());
     let encrypted = Endpoint::create(&encrypting, &encrypted_portals, "two", "2");
     let mut depth_1 = Vec::new();
     let mut depth_128 = Vec::new();
     let mut encryption_ratios = Vec::new();
     for _ in 0..settings.rounds {
-        depth_1.push((local.write(settings, 4, 1).1, round_trip(), two.write(settings, 4, 1).1));
-        depth_128.push((two.write(settings, 4, 128).0, three.write(settings, 4, 128).0));
+        depth_1.push((
+            local.write(settings, 4, 1).median_us,
+            round_trip(),
+            two.write(settings, 4, 1).median_us,
+        ));
+        depth_128.push((two.write(settings, 4, 128).iops, three.write(settings, 4, 128).iops));
         encryption_ratios.push(ENCRYPTED.map(|(kib, depth)| {
             let [clear, encrypted] =
-                [&two, &encrypted].map(|endpoint| endpoint.write(settings, kib, depth).0);
+                [&two, &encrypted].map(|endpoint| endpoint.write(settings, kib, depth).iops);
             encrypted / clear
         }));
     }

@@ -14,7 +14,7 @@ use ashlar_tests::statistics::median;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::fixture::{form, percentile, timed};
+use crate::fixture::{Deployment, form, percentile, timed};
 
 /// Sampling period for idle CPU usage.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
@@ -227,7 +227,7 @@ fn kill_primary(cluster: &mut Cluster, settings: Settings) {
 pub(crate) fn run(settings: Settings) {
     // Space is allocated on first write, so most of the file stays sparse.
     let size = format!("{}m", 64 * settings.volumes + 8_192);
-    let (mut cluster, portals, metrics) = form("false", |directory| {
+    let Deployment { mut cluster, portals, metrics } = form("false", |directory| {
         let device = ashlar_tests::cluster::device(directory);
         succeed(ashlar().args(["device", "format", "--create", &size, "--sparse"]).arg(&device));
         device.display().to_string()

@@ -48,11 +48,17 @@ impl BlockPicker {
     }
 }
 
-/// Returns this thread's user and total CPU time, in seconds. User time has a resolution of 10 ms.
-fn times() -> (f64, f64) {
+/// The CPU time of a thread.
+struct CpuTime {
+    /// Has a resolution of 10 ms.
+    user_s: f64,
+    total_s: f64,
+}
+
+fn times() -> CpuTime {
     let ticks = Stat::from_file("/proc/thread-self/stat").map_or(0, |stat| stat.utime);
     let ns = Schedstat::from_file("/proc/thread-self/schedstat").map_or(0, |stat| stat.sum_exec_runtime);
-    (ticks as f64 / 100.0, ns as f64 / 1e9)
+    CpuTime { user_s: ticks as f64 / 100.0, total_s: ns as f64 / 1e9 }
 }
 
 /// Marks the start of the region counted by callgrind. `ops/scripts/bench instructions` refers to both markers by name.
@@ -74,7 +80,7 @@ pub(crate) async fn run<W: OpenDevice>(
     until: Until,
 ) -> Result<Point, String> {
     let start_time = now();
-    let (user, cpu) = times();
+    let start_cpu = times();
     let (journal, tables) = fixture.metadata_writes();
     measuring_begins();
     let done = Rc::new(Cell::new(0u64));
@@ -105,13 +111,13 @@ pub(crate) async fn run<W: OpenDevice>(
         worker.await.map_err(|error| error.to_string())??;
     }
     measuring_ends();
-    let (user_end, cpu_end) = times();
+    let end_cpu = times();
     let (journal_end, tables_end) = fixture.metadata_writes();
     Ok(Point {
         operations: done.get() as f64,
         seconds: (now() - start_time).as_secs_f64(),
-        user_seconds: user_end - user,
-        cpu_seconds: cpu_end - cpu,
+        user_seconds: end_cpu.user_s - start_cpu.user_s,
+        cpu_seconds: end_cpu.total_s - start_cpu.total_s,
         journal_writes: journal_end - journal,
         metadata: tables_end - tables,
     })

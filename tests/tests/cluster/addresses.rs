@@ -25,9 +25,12 @@ fn advertise(node: &mut Node, listen: &str, advertised: &str) {
     let file = node.directory().join("ashlar.toml");
     let text = fs::read_to_string(&file).expect("read configuration");
     let lines = text.lines().filter(|line| !line.starts_with("advertise"));
-    let lines = lines.map(|line| match line == format!("listen = \"{listen}\"") {
-        true => format!("{line}\nadvertise = \"{advertised}\"\n"),
-        false => format!("{line}\n"),
+    let lines = lines.map(|line| {
+        if line == format!("listen = \"{listen}\"") {
+            format!("{line}\nadvertise = \"{advertised}\"\n")
+        } else {
+            format!("{line}\n")
+        }
     });
     fs::write(&file, lines.collect::<String>()).expect("write file");
     node.restart().expect("start process");

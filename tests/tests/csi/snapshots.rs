@@ -160,11 +160,9 @@ fn ranges(
         let mut client = SnapshotMetadataClient::new(channel);
         let snapshot_id = target.to_owned();
         let response = if let Some(base) = base {
-            let base_snapshot_id = base.to_owned();
-            let target_snapshot_id = snapshot_id;
             let request = GetMetadataDeltaRequest {
-                base_snapshot_id,
-                target_snapshot_id,
+                base_snapshot_id: base.to_owned(),
+                target_snapshot_id: snapshot_id,
                 starting_offset,
                 max_results: 1,
             };

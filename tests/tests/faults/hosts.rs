@@ -229,9 +229,8 @@ impl Worker {
     }
 
     fn record(&mut self, block: u64, action: Action, value: Value, start_us: u64, end_us: u64) {
-        let host = self.host;
         let register = (self.volume, block);
-        self.history.push(Operation { host, register, action, value, start_us, end_us });
+        self.history.push(Operation { host: self.host, register, action, value, start_us, end_us });
     }
 
     async fn write(&mut self, blocks: Range<u64>, writers: Writers) {

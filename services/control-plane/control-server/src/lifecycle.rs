@@ -211,8 +211,11 @@ fn open_member(
         bootstrap(&mut disk, identity, &[(identity.id, first_member)].into())?;
     }
     let (seed, _) = identity.disk.0.as_u64_pair();
-    let request_timeout_ticks = REQUEST_TIMEOUT_TICKS;
-    let raft_settings = ashlar_control::raft::Settings { seed, request_timeout_ticks, ..Default::default() };
+    let raft_settings = ashlar_control::raft::Settings {
+        seed,
+        request_timeout_ticks: REQUEST_TIMEOUT_TICKS,
+        ..Default::default()
+    };
     let member = Member::start(identity, disk, raft_settings)?;
     if !membership.is_initialized {
         // Record this before the member votes or acknowledges any entry.

@@ -119,8 +119,7 @@ impl ControlPlane {
                 raft.stop();
             }
         });
-        let stopped = stopped.await;
-        if let Err(error) = stopped {
+        if let Err(error) = stopped.await {
             tracing::error!(%error, "control thread did not shut down cleanly");
         }
     }

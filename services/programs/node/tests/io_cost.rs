@@ -64,6 +64,15 @@ async fn eventually<T>(description: &str, mut attempt: impl AsyncFnMut() -> Opti
     }
 }
 
+/// Heap allocations on the data cores.
+#[derive(Default)]
+struct Allocations {
+    /// Those of management requests.
+    management: u64,
+    /// All others.
+    io: u64,
+}
+
 struct Server {
     node: Node,
     portal: SocketAddr,
@@ -241,41 +250,42 @@ impl Testbed {
         counts
     }
 
-    /// Returns the allocations on the data cores of all nodes: those of management requests, and all others.
-    async fn allocations(&self) -> (u64, u64) {
-        let mut sums = (0, 0);
+    /// Returns the allocations on the data cores of all nodes.
+    async fn allocations(&self) -> Allocations {
+        let mut sums = Allocations::default();
         for cores in self.servers.iter().map(|server| server.node.cores()) {
             for core in cores.ids() {
                 let counts =
                     cores.run_on(core, async || (allocations::management_count(), allocations::count()));
                 let (management, all) = counts.await.expect("run on core");
-                sums = (sums.0 + management, sums.1 + all - management);
+                sums.management += management;
+                sums.io += all - management;
             }
         }
         sums
     }
 
     /// Runs [`ALLOCATION_ROUND`] several times and returns the increase of [`Self::allocations`].
-    async fn count_allocations(&self, rounds: u64) -> (u64, u64) {
+    async fn count_allocations(&self, rounds: u64) -> Allocations {
         let before = self.allocations().await;
         for load in (0..rounds).flat_map(|_| ALLOCATION_ROUND) {
             self.run(load).await;
         }
         let after = self.allocations().await;
-        (after.0 - before.0, after.1 - before.1)
+        Allocations { management: after.management - before.management, io: after.io - before.io }
     }
 
     async fn assert_allocation_free(&self, case: &str) {
         let mut counts = Vec::new();
         while counts.last() != Some(&0) {
             assert!(counts.len() < ALLOCATION_ROUNDS_MAX, "every round of {case} I/O allocated: {counts:?}");
-            counts.push(self.count_allocations(1).await.1);
+            counts.push(self.count_allocations(1).await.io);
         }
         println!("allocations in the first rounds: {counts:?}");
         if std::env::var_os("ASHLAR_BENCH").is_some() {
             self.count_allocations(ROUNDS).await;
             let start = Instant::now();
-            let (management, io) = self.count_allocations(ROUNDS).await;
+            let Allocations { management, io } = self.count_allocations(ROUNDS).await;
             let writes =
                 ALLOCATION_ROUND.iter().filter(|load| !matches!(load.0, Command::Read | Command::Flush));
             let writes: u64 = writes.map(|(_, count, _)| ROUNDS * count).sum();
@@ -353,9 +363,9 @@ fn commit_flushes_each_device_once_and_a_clean_flush_none() {
         }
         let flush_all_shards = async || {
             testbed.run((Command::Write, EXTENTS, DEPTH)).await;
-            let before = testbed.allocations().await.1;
+            let before = testbed.allocations().await.io;
             testbed.run((Command::Flush, 1, 1)).await;
-            testbed.allocations().await.1 - before
+            testbed.allocations().await.io - before
         };
         let counts: Vec<_> = stream::iter(0..ROUNDS).then(|_| flush_all_shards()).collect().await;
         assert!(counts.contains(&0), "every flush of several shards allocated: {counts:?}");
