@@ -11,6 +11,7 @@ mod clock;
 mod disk;
 mod drive;
 mod epoch;
+mod ids;
 mod index;
 pub mod latency;
 mod link;
@@ -26,6 +27,7 @@ pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
+pub use ids::{CoreId, DeviceId, NodeId, PoolId, ReplicaId};
 pub use index::{ExtentIndex, ShardIndex};
 pub use link::{Dial, Link, LinkError, LinkSecurity};
 

@@ -3,19 +3,9 @@
 use std::fmt;
 use std::future::Future;
 
+pub use ashlar_io::ReplicaId;
 use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use ashlar_store::SegmentId;
-use uuid::Uuid;
-
-/// Identifies one replica of one segment. Never reused (PROTOCOL R10).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReplicaId(pub Uuid);
-
-impl fmt::Display for ReplicaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// The in-sync set of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,11 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, CoreId, DeviceId, NodeId};
 use parking_lot::Mutex;
-use uuid::Uuid;
-
-use crate::ids::CoreId;
 
 /// Index of a NUMA node, or `None` if it is unknown.
 pub type NumaNode = Option<u16>;
@@ -22,8 +19,8 @@ impl ConnectionKey {
     /// The bits that hold the source core. The others are taken from the source node's ID.
     const CORE_MASK: u16 = 0xff;
 
-    pub(crate) fn new(node: Uuid, core: CoreId) -> Self {
-        Self(node.as_u128() as u16 & !Self::CORE_MASK | core & Self::CORE_MASK)
+    pub(crate) fn new(node: NodeId, core: CoreId) -> Self {
+        Self(node.0.as_u128() as u16 & !Self::CORE_MASK | core.0 & Self::CORE_MASK)
     }
 }
 
@@ -32,7 +29,7 @@ struct CoreLoad {
     id: CoreId,
     numa_node: NumaNode,
     /// The device of each lane.
-    lanes: Vec<Uuid>,
+    lanes: Vec<DeviceId>,
     connections: usize,
 }
 
@@ -52,7 +49,7 @@ pub struct CoreAllocator(Arc<Mutex<Assignments>>);
 impl CoreAllocator {
     /// Creates an allocator for at least one core, given the NUMA node of each and the injected bugs.
     pub fn new(cores: impl IntoIterator<Item = NumaNode>, bug: impl Fn(Bug) -> bool) -> Self {
-        let cores = (0..).zip(cores).map(|(id, numa_node)| CoreLoad {
+        let cores = (0..).map(CoreId).zip(cores).map(|(id, numa_node)| CoreLoad {
             id,
             numa_node,
             lanes: Vec::new(),
@@ -67,7 +64,7 @@ impl CoreAllocator {
     }
 
     /// Assigns a lane of `device` to a core with the fewest lanes, preferably on the device's NUMA node.
-    pub(crate) fn assign_lane(&self, device: Uuid, numa_node: NumaNode) -> CoreId {
+    pub(crate) fn assign_lane(&self, device: DeviceId, numa_node: NumaNode) -> CoreId {
         let mut state = self.0.lock();
         let best = state.cores.iter_mut().min_by_key(|core| {
             let is_remote = numa_node.is_some() && core.numa_node != numa_node;
@@ -84,7 +81,7 @@ impl CoreAllocator {
     }
 
     /// Removes the assignments of a device's lanes.
-    pub(crate) fn release_lanes(&self, device: Uuid) {
+    pub(crate) fn release_lanes(&self, device: DeviceId) {
         self.0.lock().cores.iter_mut().for_each(|core| core.lanes.retain(|id| *id != device));
     }
 
@@ -106,7 +103,7 @@ impl CoreAllocator {
         let best = state.cores.iter_mut().min_by_key(|core| {
             let is_remote = numa_node.is_some() && core.numa_node != numa_node;
             // Identical nodes place shards alike, so the core with the source's index often has the right lanes.
-            let differs = core.id != key.0 & ConnectionKey::CORE_MASK;
+            let differs = core.id.0 != key.0 & ConnectionKey::CORE_MASK;
             (core.lanes.len() + core.connections, core.lanes.len(), is_remote, differs)
         });
         let core = best.expect("a node has at least one core");
@@ -119,6 +116,8 @@ impl CoreAllocator {
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
 
     /// Four NUMA nodes with eight cores each.
@@ -126,8 +125,8 @@ mod tests {
         CoreAllocator::new((0..32).map(|core| Some(core / 8)), |_| false)
     }
 
-    fn attach(allocator: &CoreAllocator, device: u16, numa_node: u16) -> [CoreId; 4] {
-        [(); 4].map(|()| allocator.assign_lane(Uuid::from_u128(device.into()), Some(numa_node)))
+    fn attach(allocator: &CoreAllocator, device: u16, numa_node: u16) -> [u16; 4] {
+        [(); 4].map(|()| allocator.assign_lane(DeviceId(Uuid::from_u128(device.into())), Some(numa_node)).0)
     }
 
     #[test]
@@ -147,7 +146,7 @@ mod tests {
     fn replacement_device_gets_the_released_cores() {
         let allocator = four_sockets();
         let cores: Vec<_> = (0..8).map(|device| attach(&allocator, device, 0)).collect();
-        allocator.release_lanes(Uuid::from_u128(5));
+        allocator.release_lanes(DeviceId(Uuid::from_u128(5)));
         assert_eq!(attach(&allocator, 8, 0), cores[5]);
     }
 
@@ -155,7 +154,9 @@ mod tests {
     fn connections_prefer_idle_cores_near_the_interface_and_never_move() {
         let allocator = four_sockets();
         assert_eq!(attach(&allocator, 0, 1), [8, 9, 10, 11]);
-        let connect = |core| allocator.connection_core(ConnectionKey::new(Uuid::max(), core), Some(1));
+        let connect = |core| {
+            allocator.connection_core(ConnectionKey::new(NodeId(Uuid::max()), CoreId(core)), Some(1)).0
+        };
         assert_eq!([0, 1, 2, 3, 4].map(connect), [12, 13, 14, 15, 4]);
         attach(&allocator, 1, 1);
         assert_eq!([4, 3, 2, 1, 0].map(connect), [4, 15, 14, 13, 12]);

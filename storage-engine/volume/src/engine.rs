@@ -5,6 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_io::{NodeId, PoolId};
+
 use crate::admin::{DeviceAdmin, PoolImports, Rebuilds};
 use crate::backup::{Backups, load_state};
 use crate::data_core::DataCore;
@@ -12,7 +14,6 @@ use crate::devices::{Devices, Discovery, Pools, Prober};
 use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
 use crate::hotplug::{Attacher, DevicePoller, Recovery};
-use crate::ids::NodeId;
 use crate::lanes::{Lanes, PositionRecorder};
 use crate::layers::Layers;
 use crate::moves::{MoveTracker, Mover};
@@ -162,7 +163,7 @@ impl<P: Platform> Engine<P> {
         });
 
         for name in settings.pools.keys() {
-            engine.pools.register(name, engine.platform.new_id()).await?;
+            engine.pools.register(name, PoolId(engine.platform.new_id())).await?;
         }
         attacher.attach_devices(discovery.discover().await?).await?;
         if let Some(interval) = settings.scrub.interval {

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
+use ashlar_io::{DeviceId, NodeId};
 use ashlar_replication::PeerError;
 use ashlar_store::ShardId;
 use ashlar_store::device::{GrowError, OpenError};
 use ashlar_store::format::catalog::CatalogTooLarge;
-use uuid::Uuid;
 
 use crate::data_core::CoreError;
 use crate::platform::CoreStopped;
@@ -36,10 +36,10 @@ pub enum EngineError {
     Device(#[from] DeviceError),
     /// The device is unknown or has already been removed.
     #[error("device {0} not found")]
-    UnknownDevice(Uuid),
+    UnknownDevice(DeviceId),
     /// The device is attached or holds data.
     #[error("device {0} is in use")]
-    DeviceInUse(Uuid),
+    DeviceInUse(DeviceId),
     /// The lane in which a clone's shard must be has reached its shard limit.
     #[error(
         "failed to create shard {shard}: its family's lane on device {device} has reached the limit of {max} shards; \
@@ -49,7 +49,7 @@ pub enum EngineError {
         /// The new shard.
         shard: ShardId,
         /// The device that stores its family.
-        device: Uuid,
+        device: DeviceId,
         /// Maximum number of shards per lane on that device.
         max: u64,
     },
@@ -58,7 +58,7 @@ pub enum EngineError {
         "the node state does not fit device {0} even when compressed: {1}; delete snapshots or volumes, because the \
          backup on this device is outdated until it fits"
     )]
-    BackupTooLarge(Uuid, #[source] CatalogTooLarge),
+    BackupTooLarge(DeviceId, #[source] CatalogTooLarge),
     /// No device has accepted the backup of the node state.
     #[error("failed to write the backup of the node state to any device; check the node's devices")]
     BackupFailed,
@@ -67,7 +67,7 @@ pub enum EngineError {
     Busy,
     /// Deleting data from the device failed.
     #[error("failed to free space on device {0}: {1}")]
-    Free(Uuid, #[source] PeerError),
+    Free(DeviceId, #[source] PeerError),
 }
 
 /// Failure of a shard move.
@@ -78,13 +78,13 @@ pub enum MoveError {
     Transfer(#[from] ashlar_store::lane::TransferError),
     /// A device failed during the commit.
     #[error("device {0} failed")]
-    DeviceFailed(Uuid),
+    DeviceFailed(DeviceId),
     /// No pause was long enough to complete the copy.
     #[error("the destination is too slow to catch up with the writes")]
     TooBusy,
     /// Shards must move off a device, but none can.
     #[error("device {0}: {1}")]
-    Blocked(Uuid, String),
+    Blocked(DeviceId, String),
     /// The node state could not be written.
     #[error(transparent)]
     State(#[from] StateError),
@@ -113,26 +113,26 @@ pub enum DeviceError {
         "device {0} belongs to node {1}; to use it here with its data, run `ashlar device import`; to restore that \
          node after a reinstall, start ashlard with an empty state directory and --restore-from"
     )]
-    OtherNode(Uuid, Uuid),
+    OtherNode(DeviceId, NodeId),
     /// The device was retired or marked lost.
     #[error(
         "device {0} was removed, or its data was rebuilt elsewhere while it was missing; to reuse it, format it \
          with --force"
     )]
-    Removed(Uuid),
+    Removed(DeviceId),
     /// The device's pool is no longer configured.
     #[error(
         "device {0} belongs to pool {1}, which is not configured; restore the pool's name if it was renamed, or, if \
          the pool has moved to another node without this device, format the device with --force"
     )]
-    OtherPool(Uuid, String),
+    OtherPool(DeviceId, String),
     /// The device was formatted for another pool than the requested one.
     #[error(
         "device {device} belongs to pool {pool}, not {requested}; to change its pool, run `ashlar device remove` if it \
          is still listed, then reformat it with `ashlar device add --force --pool {requested} PATH`"
     )]
     PoolMismatch {
-        device: Uuid,
+        device: DeviceId,
         /// The pool in its superblock.
         pool: String,
         /// The pool in the request.
@@ -140,10 +140,10 @@ pub enum DeviceError {
     },
     /// The device's lanes could not be opened.
     #[error("device {0} cannot be used: {1}")]
-    Unusable(Uuid, String),
+    Unusable(DeviceId, String),
     /// The devices at two paths have the same ID.
     #[error("{} and {} have the same device ID {}; detach one of them", .1.display(), .2.display(), .0)]
-    DuplicateId(Uuid, PathBuf, PathBuf),
+    DuplicateId(DeviceId, PathBuf, PathBuf),
     /// The node is shutting down.
     #[error(transparent)]
     Stopped(#[from] CoreStopped),
@@ -157,20 +157,20 @@ pub enum RecoverError {
         "no node state found, and the configured devices belong to different nodes ({0} and {1}); restore the state \
          from a backup, or configure the devices of only one node"
     )]
-    MultipleNodes(Uuid, Uuid),
+    MultipleNodes(NodeId, NodeId),
     /// No device of the node has a valid backup.
     #[error(
         "no node state found, and the devices of node {0} have no valid backup of it; restore the state directory, or \
          reformat the devices, which erases their data"
     )]
-    NoBackup(Uuid),
+    NoBackup(NodeId),
     /// The node's state has changed since the newest backup that fit a device.
     #[error(
         "no node state found, and the backup on the devices of node {0} is outdated, because the state had outgrown \
          them. Restore the state directory, or start once with --accept-missing-devices; unless the control plane or \
          another node has newer records, volumes and snapshots may then return old or wrong data"
     )]
-    Outdated(Uuid),
+    Outdated(NodeId),
     /// A device that the operator named cannot be used for the restore.
     #[error(
         "cannot restore from {}: the device is unreadable, was formatted by Ashlar 0.2 or earlier, or has \

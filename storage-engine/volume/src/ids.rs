@@ -1,18 +1,11 @@
-//! Identifiers of the cores and lanes of a node.
+//! Identifiers of the lanes of a node.
 
 use std::fmt;
 use std::ops::RangeInclusive;
 
+use ashlar_io::{CoreId, DeviceId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
-
-pub(crate) type DeviceId = Uuid;
-pub(crate) type NodeId = Uuid;
-pub(crate) type PoolId = Uuid;
-pub(crate) type VolumeId = Uuid;
-
-/// Index of a data core on its node.
-pub type CoreId = u16;
 
 /// Position of a lane on its device, from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -44,8 +37,8 @@ pub(crate) struct LaneId {
 }
 
 impl LaneId {
-    pub(crate) const MIN: Self = Self::new(Uuid::nil(), 0);
-    pub(crate) const MAX: Self = Self::new(Uuid::max(), u32::MAX);
+    pub(crate) const MIN: Self = Self::new(DeviceId(Uuid::nil()), 0);
+    pub(crate) const MAX: Self = Self::new(DeviceId(Uuid::max()), u32::MAX);
 
     pub(crate) const fn new(device: DeviceId, index: u32) -> Self {
         Self { device, index: LaneIndex(index) }

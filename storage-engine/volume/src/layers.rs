@@ -6,14 +6,14 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use ashlar_io::Bug;
+use ashlar_io::{Bug, DeviceId};
 use ashlar_store::device::enable_layers;
 use ashlar_store::lane::{LaneError, TransferError};
 use futures_util::future::join_all;
 
 use crate::devices::{Device, Devices};
 use crate::error::EngineError;
-use crate::ids::{DeviceId, LaneId};
+use crate::ids::LaneId;
 use crate::lanes::stop_lanes;
 use crate::placement::{Placement, PlacementMap};
 use crate::platform::{CoreStopped, Platform};

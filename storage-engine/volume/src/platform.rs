@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, DriveInfo, Instant};
+use ashlar_io::{Bug, CoreId, DriveInfo, Instant};
 use ashlar_store::format::Superblock;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::core_allocator::{CoreAllocator, NumaNode};
 use crate::data_core::{CoreCalls, CorePlatform, DataCore};
-use crate::ids::CoreId;
 
 /// The locked device type of a platform.
 pub type DeviceOf<P> = <<P as Platform>::Core as CorePlatform>::Device;
@@ -30,7 +29,7 @@ pub trait Platform: Clone + 'static {
     type Core: CoreCalls;
 
     /// Returns the number of data cores, which is at least 1.
-    fn core_count(&self) -> CoreId;
+    fn core_count(&self) -> u16;
 
     /// Returns the process's allocator, with which the platform must also route incoming replication connections.
     fn core_allocator(&self) -> &CoreAllocator;
@@ -58,7 +57,7 @@ pub trait Platform: Clone + 'static {
         Fut: Future<Output = T> + 'static,
     {
         async move {
-            let tasks = (0..self.core_count()).map(|core| self.run_on(core, task.clone()));
+            let tasks = CoreId::all(self.core_count()).map(|core| self.run_on(core, task.clone()));
             join_all(tasks).await.into_iter().collect()
         }
     }

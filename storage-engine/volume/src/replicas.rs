@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::Bug;
-use ashlar_replication::{Layout, ReplicaId};
+use ashlar_io::{Bug, CoreId, DeviceId, PoolId, ReplicaId};
+use ashlar_replication::Layout;
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use futures_util::future::join_all;
 use uuid::Uuid;
 
 use crate::data_core::Deletion;
 use crate::error::EngineError;
-use crate::ids::{CoreId, DeviceId, LaneAddress, PoolId, VolumeId};
+use crate::ids::LaneAddress;
 use crate::lanes::free_on_device;
 use crate::placement::{Clones, LinkedReplica, Placement, PlacementMap};
 use crate::platform::Platform;
@@ -33,12 +33,12 @@ pub struct OpenedReplicas {
 #[derive(Debug, Clone)]
 pub struct Assignment {
     pub layout: Layout,
-    /// (replica ID, pool ID) of the local replicas of each segment.
-    pub segments: Vec<Vec<(Uuid, Uuid)>>,
+    /// The local replicas of each segment.
+    pub segments: Vec<Vec<(ReplicaId, PoolId)>>,
     /// The nearest ancestor of each segment that has any.
-    pub parents: BTreeMap<u32, VolumeId>,
-    /// The clones of each local replica that has any, by replica ID.
-    pub clones: BTreeMap<Uuid, Clones>,
+    pub parents: BTreeMap<u32, Uuid>,
+    /// The clones of each local replica that has any.
+    pub clones: BTreeMap<ReplicaId, Clones>,
     /// Devices that must not receive new replicas.
     pub excluded_devices: BTreeSet<DeviceId>,
 }
@@ -62,7 +62,7 @@ impl<P: Platform> Replicas<P> {
     /// Fails if the node state cannot be written or a shard cannot be opened.
     pub async fn open_replicas(
         &self,
-        volume: VolumeId,
+        volume: Uuid,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
         let Assignment { layout, segments, mut parents, mut clones, excluded_devices } = assignment;
@@ -93,7 +93,7 @@ impl<P: Platform> Replicas<P> {
                 || self.platform.bug(Bug::MissingShardsAreUnwritten)
         };
         let unwritten = empty.iter().flat_map(|(_, replicas)| replicas).filter(is_complete);
-        let unwritten = unwritten.map(|replica| ReplicaId(replica.id)).collect();
+        let unwritten = unwritten.map(|replica| replica.id).collect();
         let shards = self.open_shards(&mut map, volume, layout, used, clones).await?;
         Ok(OpenedReplicas { shards, unwritten })
     }
@@ -105,7 +105,7 @@ impl<P: Platform> Replicas<P> {
     /// Fails if a shard cannot be opened.
     pub async fn create_shards(
         &self,
-        volume: VolumeId,
+        volume: Uuid,
         layout: Layout,
         replicas: &BTreeMap<ReplicaId, u32>,
     ) -> Result<ShardCores, EngineError> {
@@ -113,7 +113,7 @@ impl<P: Platform> Replicas<P> {
         let state = self.metadata.state()?;
         let segments = BTreeSet::from_iter(replicas.values()).into_iter().filter_map(|&index| {
             let mut stored = state.replicas.get(&volume)?.get(index as usize)?.clone();
-            stored.retain(|replica| replicas.contains_key(&ReplicaId(replica.id)));
+            stored.retain(|replica| replicas.contains_key(&replica.id));
             Some((index, stored))
         });
         self.open_shards(&mut map, volume, layout, segments.collect(), BTreeMap::new()).await
@@ -123,10 +123,10 @@ impl<P: Platform> Replicas<P> {
     async fn open_shards(
         &self,
         map: &mut PlacementMap,
-        volume: VolumeId,
+        volume: Uuid,
         layout: Layout,
         segments: Vec<(u32, Vec<ReplicaState>)>,
-        mut clones: BTreeMap<Uuid, Clones>,
+        mut clones: BTreeMap<ReplicaId, Clones>,
     ) -> Result<ShardCores, EngineError> {
         let mut cores = ShardCores::new();
         let mut by_core = BTreeMap::<CoreId, Vec<_>>::new();
@@ -208,7 +208,7 @@ impl<P: Platform> Replicas<P> {
     ///
     /// # Errors
     /// Fails if a device fails or the node state cannot be written.
-    pub async fn free_replica(&self, segment: SegmentId, id: Uuid) -> Result<bool, EngineError> {
+    pub async fn free_replica(&self, segment: SegmentId, id: ReplicaId) -> Result<bool, EngineError> {
         // The lock prevents a new replica of this segment from being opened meanwhile. The record is read under it,
         // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
@@ -217,9 +217,7 @@ impl<P: Platform> Replicas<P> {
         let Some(replica) = state.segment_replicas(segment).iter().find(|replica| replica.id == id) else {
             return Ok(true);
         };
-        self.platform
-            .on_all_cores(move |core| async move { core.close_replica(volume, ReplicaId(id)) })
-            .await?;
+        self.platform.on_all_cores(move |core| async move { core.close_replica(volume, id) }).await?;
         if !replica.devices.iter().all(|device| map.is_usable(device)) {
             return Ok(false);
         }
@@ -236,7 +234,7 @@ impl<P: Platform> Replicas<P> {
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn delete_volumes(&self, volumes: BTreeSet<VolumeId>) -> Result<(), EngineError> {
+    pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
         // The lock keeps `create_shards` and shard moves from using a replica before its record is removed.
         let _map = self.placement.lock().await;
         let ids = volumes.clone();

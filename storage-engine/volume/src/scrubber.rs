@@ -7,13 +7,14 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::CoreId;
 use ashlar_replication::scrub::{Position, ScrubOutcome};
 use ashlar_store::ExtentIndex;
 use ashlar_store::qos::TokenBucket;
 use tokio::sync::{Semaphore, SemaphorePermit};
+use uuid::Uuid;
 
 use crate::error::EngineError;
-use crate::ids::VolumeId;
 use crate::platform::{CoreStopped, Platform};
 use crate::state::{MetadataStore, ScrubState, StateError};
 use crate::task::until;
@@ -91,7 +92,8 @@ impl<P: Platform> Scrubber<P> {
 
     /// Scrubs the least recently scrubbed open volume, if a pass is due.
     async fn scrub_next(&self, interval: Duration) -> Result<(), EngineError> {
-        let open = self.platform.run_on(0, |core| async move { core.map_volumes(|_| ()).await }).await?;
+        let open =
+            self.platform.run_on(CoreId::FIRST, |core| async move { core.map_volumes(|_| ()).await }).await?;
         let state = self.metadata.state()?;
         let now_s = self.platform.unix_time_s();
         // Include volumes with another primary, so that a failover to this node does not restart the interval.
@@ -115,13 +117,13 @@ impl<P: Platform> Scrubber<P> {
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn request_scrub(&self, volume: VolumeId) -> Result<(), StateError> {
+    pub async fn request_scrub(&self, volume: Uuid) -> Result<(), StateError> {
         self.update_scrub(volume, |scrub| scrub.started_s = None).await
     }
 
     async fn update_scrub(
         &self,
-        volume: VolumeId,
+        volume: Uuid,
         change: impl FnOnce(&mut ScrubState) + Send + 'static,
     ) -> Result<(), StateError> {
         self.metadata.update(move |state| state.scrubs.get_mut(&volume).map_or((), change)).await
@@ -130,7 +132,7 @@ impl<P: Platform> Scrubber<P> {
     async fn scrub_periodically(
         &self,
         permit: &ScrubPermit<'_>,
-        id: VolumeId,
+        id: Uuid,
         from: Position,
     ) -> Result<(), EngineError> {
         if from == START {
@@ -166,7 +168,7 @@ impl<P: Platform> Scrubber<P> {
     pub async fn scrub(
         &self,
         _: &ScrubPermit<'_>,
-        id: VolumeId,
+        id: Uuid,
         from: Position,
         must_stop: impl Fn() -> bool,
         checkpoint: impl AsyncFn(Position),
@@ -221,7 +223,7 @@ impl<P: Platform> Scrubber<P> {
     }
 
     /// Returns the position of the slowest core, or `None` unless the volume is working and a pass is running.
-    async fn scrub_position(&self, id: VolumeId) -> Result<Option<Position>, CoreStopped> {
+    async fn scrub_position(&self, id: Uuid) -> Result<Option<Position>, CoreStopped> {
         let cores = self.platform.on_all_cores(move |core| async move {
             core.volume(id)
                 .filter(|open| !open.needs_takeover())

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::{DriveInfo, Instant, PrimaryEpoch};
+use ashlar_io::{DeviceId, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId};
+use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
-use ashlar_replication::{Layout, ReplicaId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{DamageReport, IndexUsage, LaneCounters};
 use uuid::Uuid;
@@ -14,7 +14,6 @@ use uuid::Uuid;
 use crate::data_core::{CorePlatform as _, OperationCounts};
 use crate::devices::Devices;
 use crate::error::EngineError;
-use crate::ids::{DeviceId, PoolId, VolumeId};
 use crate::moves::{MoveProgress, MoveTracker};
 use crate::platform::Platform;
 use crate::space::EXTENT_BYTES;
@@ -139,7 +138,7 @@ pub struct DeviceStatus {
     /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
     pub damaged_shards: u64,
     /// The volumes of these shards.
-    pub damaged_volumes: BTreeSet<VolumeId>,
+    pub damaged_volumes: BTreeSet<Uuid>,
     /// The latest report of the drive, if it is attached and gives any.
     pub drive: Option<DriveInfo>,
     /// Whether each block is written twice, because the device could tear it (PROTOCOL S9).
@@ -170,7 +169,7 @@ struct LaneStatus {
 /// The control plane's description of a volume.
 #[derive(Debug)]
 pub struct VolumeSpec {
-    pub id: VolumeId,
+    pub id: Uuid,
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -189,7 +188,7 @@ pub struct VolumeSpec {
 #[derive(Debug)]
 pub struct ReplicaSpec {
     pub segment: u32,
-    pub id: Uuid,
+    pub id: ReplicaId,
     /// Display name of the pool.
     pub pool: String,
     /// Whether the replica is in the in-sync set.
@@ -241,11 +240,11 @@ impl<P: Platform> StatusReporter<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<Uuid, u64>, EngineError> {
+    pub async fn replica_usage(&self, volume: Uuid) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
         let cores = self.platform.on_all_cores(move |core| async move { core.extent_counts(volume) }).await?;
         let mut bytes = BTreeMap::new();
         for (replica, extents) in cores.into_iter().flatten() {
-            *bytes.entry(replica.0).or_default() += extents * EXTENT_BYTES;
+            *bytes.entry(replica).or_default() += extents * EXTENT_BYTES;
         }
         Ok(bytes)
     }
@@ -263,10 +262,10 @@ impl<P: Platform> StatusReporter<P> {
                 id: id.to_string(),
                 path: device.path.display().to_string(),
                 pool: state.pool_name(device.pool),
-                pool_id: device.pool,
                 moves: self.tracker.due_or_paused(id),
                 moved_bytes: self.tracker.copied_bytes(id),
                 failure: self.devices.fault(id),
+                pool_id: device.pool,
                 ..DeviceStatus::default()
             };
             if let Some(attached) = self.devices.attached().get(&id) {
@@ -347,7 +346,7 @@ impl VolumeSpec {
     fn extents(&self, cores: &[&CoreReport]) -> u64 {
         let mut by_segment = BTreeMap::<u32, (bool, u64)>::new();
         for replica in &self.replicas {
-            let counts = cores.iter().filter_map(|core| core.extents.get(&ReplicaId(replica.id)).copied());
+            let counts = cores.iter().filter_map(|core| core.extents.get(&replica.id).copied());
             if let Some(count) = counts.reduce(|sum, count| sum + count) {
                 let best = by_segment.entry(replica.segment).or_default();
                 *best = (replica.in_sync, count).max(*best);
@@ -368,8 +367,7 @@ impl VolumeSpec {
                 core.segments
                     .get(core.segments.binary_search_by_key(&replica.segment, |segment| segment.index).ok()?)
             });
-            let states: Vec<_> =
-                segments.filter_map(|segment| segment.replicas.get(&ReplicaId(replica.id))).collect();
+            let states: Vec<_> = segments.filter_map(|segment| segment.replicas.get(&replica.id)).collect();
             let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
             let in_sync = in_sync_counts.entry(replica.segment).or_default();
             if replica.in_sync && !is_leaving {

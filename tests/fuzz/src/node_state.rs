@@ -63,7 +63,7 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
     {
         state.forget_volume(segment.volume);
     }
-    state.set_cluster(state.node);
+    state.set_cluster(state.node.0);
     Outcome::Accepted
 }
 

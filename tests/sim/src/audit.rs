@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 
-use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Volume};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::SimWorld;
@@ -58,7 +58,7 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     }
     // A node never frees a shard that it does not know, because its own state may be the outdated one (PROTOCOL R22).
     for drive in cluster.drives().iter().filter(|drive| drive.may_revive_shards.get()) {
-        let pool = state.devices.get(&DeviceId(drive.id)).map(|device| device.pool);
+        let pool = state.devices.get(&drive.id).map(|device| device.pool);
         shards.retain(|(other, _), _| Some(*other) != pool);
     }
     let is_accepted = |volume, block, values: Vec<Value>| cluster.is_accepted(volume, block, || values);
@@ -180,9 +180,9 @@ async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
     let state = cluster.state();
     let mut shards = Shards::new();
     for drive in cluster.machines().iter().flat_map(|machine| machine.drives.borrow().clone()) {
-        let Some(pool) = state.devices.get(&DeviceId(drive.id)).map(|device| device.pool) else { continue };
+        let Some(pool) = state.devices.get(&drive.id).map(|device| device.pool) else { continue };
         let disk = drive.device.open(world)?;
-        let device = ashlar_store::format::DeviceId(drive.id);
+        let device = drive.id;
         let layout = drive.layout;
         let slabs = Arc::new(SlabMap::read(world, &disk, device, &layout).await?);
         for lane in 0..layout.lanes() {

@@ -4,13 +4,14 @@ use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use ashlar_control::ids::DeviceId;
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::value::Value;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{CatalogImage, DeviceId, Layout, Root, Superblock};
+use ashlar_store::format::{CatalogImage, Layout, Root, Superblock};
 use uuid::Uuid;
 
 use crate::inventory::Inventory;
@@ -27,7 +28,7 @@ pub(crate) struct DriveGeometry {
 
 #[derive(Clone)]
 pub(crate) struct Drive {
-    pub(crate) id: Uuid,
+    pub(crate) id: DeviceId,
     pub(crate) path: PathBuf,
     pub(crate) pool: String,
     pub(crate) device: Device,
@@ -92,7 +93,7 @@ impl Drive {
             }
         }
         Self {
-            id: id.0,
+            id,
             path: name.into(),
             pool: pool.to_owned(),
             device,

@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{AgentError, ImportError, ImportOptions};
-use ashlar_control::ids::DeviceId;
 use ashlar_io::World;
 use futures_util::future::join;
 
@@ -24,10 +23,7 @@ impl Operator {
         // Faults and operations need a drive to pick.
         self.cluster.insert_drive(from, "unused");
         let moved = Vec::from_iter(removed.iter().map(|drive| {
-            let pool = format!(
-                "imported-{:.8}",
-                self.cluster.state().devices[&DeviceId(drive.id)].pool.0.to_string()
-            );
+            let pool = format!("imported-{:.8}", self.cluster.state().devices[&drive.id].pool.0.to_string());
             Rc::new(Drive { path: to.next_drive_name().into(), pool, ..Drive::clone(drive) })
         }));
         to.drives.borrow_mut().extend(moved.clone());
@@ -68,7 +64,7 @@ impl Operator {
             return;
         }
         let state = self.cluster.state();
-        let pool_of = |drive: &Drive| state.devices.get(&DeviceId(drive.id)).map(|device| device.pool);
+        let pool_of = |drive: &Drive| state.devices.get(&drive.id).map(|device| device.pool);
         let Some(pool) = pool_of(drive) else { return };
         // A drive that is leaving the pool may not be importable.
         if state
@@ -89,9 +85,7 @@ impl Operator {
             // The old node removes the missing drives of a pool that has no replicas.
             let registered = || {
                 let state = self.cluster.state();
-                Vec::from_iter(
-                    moved.iter().filter(|drive| state.devices.contains_key(&DeviceId(drive.id))).cloned(),
-                )
+                Vec::from_iter(moved.iter().filter(|drive| state.devices.contains_key(&drive.id)).cloned())
             };
             let options = ImportOptions { discard_obsolete: true, ..ImportOptions::default() };
             while !self.import(to, &registered(), options).await {

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_io::World;
 use ashlar_volume::{SharingPolicy, VolumeSet};
 use futures_util::future::join_all;
-use uuid::Uuid;
 
 use crate::cluster::{Cluster, Machine};
 use crate::host_log::FullPeriods;
@@ -17,7 +16,7 @@ use crate::rpc::run_in;
 /// Interval at which the limits are lowered again, because agents keep resetting them.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-async fn set_policies(machine: &Machine, policies: BTreeMap<Uuid, SharingPolicy>) {
+async fn set_policies(machine: &Machine, policies: BTreeMap<PoolId, SharingPolicy>) {
     let Some(process) = machine.process() else { return };
     let Some(agent) = process.agent.get().cloned() else { return };
     run_in(
@@ -37,7 +36,7 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
         let volumes = state.volumes.iter().filter(|(_, volume)| volume.history.uses_shared_space());
         let thin = VolumeSet { volumes: volumes.map(|(id, _)| id.0).collect(), provisioned_bytes: 0 };
         let policy = SharingPolicy { limit_bytes: 0, thin, formerly_thin: VolumeSet::default() };
-        let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (pool.0, policy.clone())));
+        let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (*pool, policy.clone())));
         join_all(machines.iter().map(|machine| set_policies(machine, policies.clone()))).await;
         cluster.world.sleep(INTERVAL).await;
     }

@@ -90,7 +90,7 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
             drives
                 .iter()
                 .filter(|drive| !drive.device.is_healthy())
-                .map(|drive| Fault::Drive(node, DeviceId(drive.id))),
+                .map(|drive| Fault::Drive(node, drive.id)),
         );
         let cut = nodes.iter().filter(|(_, to)| !cluster.network.is_open(machine.index, to.index));
         faults.extend(cut.map(|(to, _)| Fault::Link(node, *to)));

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::ids::DeviceId;
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_sim::Random;
 use ashlar_sim::disk::{Content, Image};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::value::Value;
 use ashlar_volume::JournalPositions;
-use uuid::Uuid;
 
 use crate::cluster::{Cluster, Machine};
 use crate::drive::Drive;
@@ -43,7 +43,7 @@ pub(crate) struct Media {
     lost_writes: RefCell<BTreeSet<(u64, Value)>>,
     /// The blocks that have taken the place of each version on some replica.
     substitutes: RefCell<Vec<((u64, Value), Content)>>,
-    images: RefCell<BTreeMap<Uuid, (Image, Inventory)>>,
+    images: RefCell<BTreeMap<DeviceId, (Image, Inventory)>>,
 }
 
 /// Returns an element, most likely an early one.

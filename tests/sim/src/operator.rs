@@ -453,13 +453,13 @@ impl Operator {
     }
 
     fn has_drive(&self, drive: &Drive) -> bool {
-        self.cluster.state().devices.contains_key(&DeviceId(drive.id))
+        self.cluster.state().devices.contains_key(&drive.id)
     }
 
     pub(crate) async fn remove_drive(&self, machine: &Machine, drive: &Drive) {
         let id = drive.id;
         if self.on_agent(machine, async move |agent| agent.remove_device(id).await).await {
-            while self.has_drive(drive) && !self.is_drain_blocked(DeviceId(id)).await {
+            while self.has_drive(drive) && !self.is_drain_blocked(id).await {
                 self.pause().await;
             }
         }
@@ -476,7 +476,7 @@ impl Operator {
 
     pub(crate) async fn replace_drive(&self, machine: &Machine, drive: &Drive) {
         let id = drive.id;
-        let Some(pool) = self.cluster.state().devices.get(&DeviceId(id)).map(|device| device.pool) else {
+        let Some(pool) = self.cluster.state().devices.get(&id).map(|device| device.pool) else {
             return;
         };
         drive.is_broken.set(true);
@@ -489,7 +489,7 @@ impl Operator {
             let state = self.cluster.state();
             let drives = self.cluster.drives();
             let unusable = drives.iter().filter(|other| other.is_unusable());
-            let lost = unusable.filter_map(|other| Some(state.devices.get(&DeviceId(other.id))?.pool));
+            let lost = unusable.filter_map(|other| Some(state.devices.get(&other.id)?.pool));
             let broken = BTreeSet::from_iter(lost.chain([pool]));
             if !is_dead && is_indispensable(&state, |other| broken.contains(&other)) {
                 drive.is_broken.set(false);

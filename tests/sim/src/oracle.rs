@@ -41,7 +41,6 @@ use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
 use ashlar_store::{EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId};
-use uuid::Uuid;
 
 use crate::drive::Drive;
 use crate::history::History;
@@ -280,7 +279,7 @@ pub(crate) struct Oracle {
     used_blocks: u64,
     clock: u64,
     volumes: BTreeMap<VolumeId, Versions>,
-    drives: BTreeMap<Uuid, DriveLog>,
+    drives: BTreeMap<DeviceId, DriveLog>,
     /// When a drive of each pool was last disrupted.
     disrupted: BTreeMap<PoolId, u64>,
     /// The blocks to which each value was written.
@@ -352,7 +351,6 @@ impl Oracle {
     /// Records a committed cluster state.
     pub(crate) fn observe(&mut self, state: &State, histories: &Histories) {
         for (id, device) in &state.devices {
-            let DeviceId(id) = id;
             let log = self.drives.entry(*id).or_default();
             log.pool = Some(device.pool);
             log.is_missing = device.is_missing;

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, Dial, DriveInfo, Instant, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Bug, CoreId, Dial, DriveInfo, Instant, Link, LinkError, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
-use ashlar_volume::data_core::{CoreCalls, CoreId, CorePlatform, DataCore, OperationCounts};
+use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
@@ -66,8 +66,8 @@ impl CorePlatform for SimCore {
         &self.node.world
     }
 
-    fn core_count(&self) -> CoreId {
-        self.cores.borrow().len() as CoreId
+    fn core_count(&self) -> u16 {
+        self.cores.borrow().len() as u16
     }
 
     fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
@@ -96,8 +96,8 @@ impl CoreCalls for SimCore {
         F: FnOnce(Rc<DataCore<Self>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let state = Weak::clone(&self.cores.borrow()[usize::from(core)]);
-        self.queues.call((self.id, core), async move { Some(task(state.upgrade()?).await) })
+        let state = Weak::clone(&self.cores.borrow()[core.index()]);
+        self.queues.call((self.id.0, core.0), async move { Some(task(state.upgrade()?).await) })
     }
 }
 
@@ -127,12 +127,12 @@ pub(crate) struct SimPlatform {
 
 impl SimPlatform {
     /// Starts the data cores and accepts replication connections for them.
-    pub(crate) fn start(node: SimNode, cores: CoreId) -> Self {
+    pub(crate) fn start(node: SimNode, cores: u16) -> Self {
         let queues = CoreQueues::new(node.world.clone());
         let registry = Rc::new(RefCell::new(Vec::new()));
         let platform =
             |id| SimCore { node: node.clone(), id, cores: Rc::clone(&registry), queues: Rc::clone(&queues) };
-        let cores: Rc<[_]> = (0..cores).map(|id| DataCore::new(id, platform(id))).collect();
+        let cores: Rc<[_]> = CoreId::all(cores).map(|id| DataCore::new(id, platform(id))).collect();
         registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
         let allocator = CoreAllocator::new(cores.iter().map(|_| None), |bug| node.world.bug(bug));
@@ -152,7 +152,7 @@ impl SimPlatform {
         let key = ConnectionKey(u16::from_le_bytes([preamble[0], preamble[1]]));
         let core = self.allocator.connection_core(key, None);
         self.connection_cores.borrow_mut().push(core);
-        self.cores[usize::from(core)].serve(link).await;
+        self.cores[core.index()].serve(link).await;
     }
 
     fn find(&self, path: &Path) -> Option<(usize, Rc<Drive>)> {
@@ -163,8 +163,8 @@ impl SimPlatform {
 impl Platform for SimPlatform {
     type Core = SimCore;
 
-    fn core_count(&self) -> CoreId {
-        self.cores.len() as CoreId
+    fn core_count(&self) -> u16 {
+        self.cores.len() as u16
     }
 
     fn core_allocator(&self) -> &CoreAllocator {
@@ -177,7 +177,7 @@ impl Platform for SimPlatform {
         F: FnOnce(Rc<DataCore<SimCore>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let core = Rc::clone(&self.cores[usize::from(id)]);
+        let core = Rc::clone(&self.cores[id.index()]);
         run_in(&self.node.world, async move { task(core).await }).await.ok_or(CoreStopped(id))
     }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::health::{Condition, Kind, Object, Severity};
-use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::operator::Request;
 use ashlar_control::state::{Segment, State, Volume};
 use ashlar_sim::Random;
@@ -111,8 +111,7 @@ impl Operator {
     fn replace_unusable_drives(self: &Rc<Self>, state: &State) {
         for machine in self.cluster.machines() {
             for drive in machine.drives.borrow().clone() {
-                let is_missing =
-                    state.devices.get(&DeviceId(drive.id)).is_some_and(|device| device.is_missing);
+                let is_missing = state.devices.get(&drive.id).is_some_and(|device| device.is_missing);
                 if is_missing && drive.is_unusable() && !drive.is_broken.replace(true) {
                     let machine = Rc::clone(&machine);
                     self.spawn(format!("replace {}", drive.path.display()), async move |operator| {
@@ -147,7 +146,7 @@ impl Operator {
         };
         let drives = self.cluster.drives().into_iter().filter(|drive| drive.is_broken.get());
         let dead = drives.filter(|drive| faults.has(FaultClass::DeadDrive) || drive.is_unusable());
-        let damaged = dead.filter_map(|drive| Some(state.devices.get(&DeviceId(drive.id))?.pool));
+        let damaged = dead.filter_map(|drive| Some(state.devices.get(&drive.id)?.pool));
         damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
     }
 

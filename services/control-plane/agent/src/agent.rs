@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_cipher::Keyring;
-use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::ids::{DeviceId, Layer, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_nvme::Status;
@@ -329,7 +329,7 @@ impl<E: Environment> Agent<E> {
         path: &Path,
         pool: &str,
         on_other_pool: OnOtherPool,
-    ) -> Result<Uuid, AgentError> {
+    ) -> Result<DeviceId, AgentError> {
         self.devices.add_device(path, pool, on_other_pool).await
     }
 
@@ -338,7 +338,7 @@ impl<E: Environment> Agent<E> {
     /// # Errors
     /// Fails if the device is unknown or holds a last in-sync replica, if capacity is insufficient, or without a
     /// quorum.
-    pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+    pub async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
         self.devices.remove_device(device).await
     }
 
@@ -350,7 +350,7 @@ impl<E: Environment> Agent<E> {
         &self,
         paths: &[PathBuf],
         options: ImportOptions,
-    ) -> Result<Vec<Uuid>, AgentError> {
+    ) -> Result<Vec<DeviceId>, AgentError> {
         self.importer.import_devices(paths, options).await
     }
 

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use ashlar_cipher::Entropy;
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Admission, BlockSize, Revision, State};
 use ashlar_nvme::reservation::{Effects, Reservations};
-use ashlar_replication::ReplicaId;
 use ashlar_volume::{OpenedReplicas, Platform};
 
 use crate::agent_request::{AgentRequest, CallError};

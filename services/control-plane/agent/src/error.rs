@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_cipher::CipherError;
 use ashlar_control::apply::Rejection;
-use ashlar_control::ids::NodeId;
+use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::operator::PlanError;
 use ashlar_control::state::AbortCause;
 use ashlar_control::takeover::TakeoverBlocked;
@@ -14,7 +14,6 @@ use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
 use ashlar_volume::data_core::{CoreError, IoError};
 use ashlar_volume::state::StateError;
 use ashlar_volume::{CoreStopped, EngineError, MoveError};
-use uuid::Uuid;
 
 use crate::agent_request::CallError;
 use crate::environment::{ControlError, ExportError};
@@ -222,10 +221,12 @@ pub enum ImportError {
     Recovering(String),
     /// These devices of the named pool were not given.
     #[error(
-        "cannot import pool {0} without its devices {1:?}; import them together, or pass --accept-missing-devices \
-         with at least one device that was working when its node failed"
+        "cannot import pool {} without its devices {}; import them together, or pass --accept-missing-devices \
+         with at least one device that was working when its node failed",
+        .0,
+        Vec::from_iter(.1.iter().map(DeviceId::to_string)).join(", ")
     )]
-    Incomplete(String, BTreeSet<Uuid>),
+    Incomplete(String, BTreeSet<DeviceId>),
     /// The named pool has replicas that these volumes no longer use.
     #[error(
         "importing pool {0} would erase its replicas of volumes {1:?}, which were rebuilt elsewhere or abandoned by \

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use ashlar_cipher::Keyring;
-use ashlar_control::ids::{Layer, VolumeId};
+use ashlar_control::ids::{DeviceId, Layer, ReplicaId, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_io::PrimaryEpoch;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
@@ -39,12 +39,12 @@ enum Request {
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
-    ReplicaUsage(VolumeId, Reply<BTreeMap<Uuid, u64>>),
+    ReplicaUsage(VolumeId, Reply<BTreeMap<ReplicaId, u64>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
-    AddDevice(PathBuf, String, OnOtherPool, Reply<Uuid>),
-    ImportDevices(Vec<PathBuf>, ImportOptions, Reply<Vec<Uuid>>),
-    RemoveDevice(Uuid, Reply<()>),
+    AddDevice(PathBuf, String, OnOtherPool, Reply<DeviceId>),
+    ImportDevices(Vec<PathBuf>, ImportOptions, Reply<Vec<DeviceId>>),
+    RemoveDevice(DeviceId, Reply<()>),
 }
 
 /// Calls the [`Agent`] methods of the same names. A request runs to completion even if its caller is canceled. In
@@ -142,7 +142,7 @@ impl AgentHandle {
     }
 
     /// See [`ashlar_volume::status::StatusReporter::replica_usage`].
-    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<Uuid, u64>, AgentError> {
+    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<ReplicaId, u64>, AgentError> {
         self.call(|reply| Request::ReplicaUsage(volume, reply)).await
     }
 
@@ -162,7 +162,7 @@ impl AgentHandle {
         path: PathBuf,
         pool: String,
         on_other_pool: OnOtherPool,
-    ) -> Result<Uuid, AgentError> {
+    ) -> Result<DeviceId, AgentError> {
         self.call(|reply| Request::AddDevice(path, pool, on_other_pool, reply)).await
     }
 
@@ -171,12 +171,12 @@ impl AgentHandle {
         &self,
         paths: Vec<PathBuf>,
         options: ImportOptions,
-    ) -> Result<Vec<Uuid>, AgentError> {
+    ) -> Result<Vec<DeviceId>, AgentError> {
         self.call(|reply| Request::ImportDevices(paths, options, reply)).await
     }
 
     /// See [`Agent::remove_device`].
-    pub async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+    pub async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
         self.call(|reply| Request::RemoveDevice(device, reply)).await
     }
 }

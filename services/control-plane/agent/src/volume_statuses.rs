@@ -31,7 +31,7 @@ pub(crate) async fn volume_statuses<E: Environment>(
         let replicas = (0..).zip(&volume.segments).flat_map(|(index, segment)| {
             segment.replicas.iter().map(move |(id, replica)| ReplicaSpec {
                 segment: index,
-                id: id.0,
+                id: *id,
                 pool: state.pool_name(replica.pool),
                 in_sync: replica.in_sync.is_some(),
             })

@@ -79,7 +79,7 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<Owner>
 }
 
 impl Api {
-    async fn format_and_add(&self, request: AddDeviceRequest) -> Result<Uuid, Status> {
+    async fn format_and_add(&self, request: AddDeviceRequest) -> Result<DeviceId, Status> {
         let AddDeviceRequest { path, pool, force, non_atomic_writes, lanes } = request;
         if lanes > MAX_LANES {
             return Err(
@@ -186,7 +186,7 @@ impl DeviceService for Api {
         let added =
             run_to_completion(async move { api.format_and_add(request.into_inner()).await }).await??;
         // Without a quorum, the device is still added, and is registered later.
-        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(DeviceId(added))).await;
+        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(added)).await;
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let device = local.into_iter().find(|device| device.id == added.to_string()).map(to_proto);
         Ok(Response::new(AddDeviceResponse { device }))
@@ -203,7 +203,8 @@ impl DeviceService for Api {
         }
         let options = ImportOptions { accept_missing_devices, discard_obsolete };
         let imported = self.agent.import_devices(paths.into_iter().map(Into::into).collect(), options).await;
-        let ids = Vec::from_iter(imported.map_err(|error| to_status(&error))?.iter().map(Uuid::to_string));
+        let ids =
+            Vec::from_iter(imported.map_err(|error| to_status(&error))?.iter().map(DeviceId::to_string));
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let devices = local.into_iter().filter(|device| ids.contains(&device.id)).map(to_proto).collect();
         Ok(Response::new(ImportDevicesResponse { devices }))
@@ -220,7 +221,7 @@ impl DeviceService for Api {
         if self.origin == RequestOrigin::Local
             && plane.identity().is_some()
             && let Some(Owner { name: node, address }) =
-                plane.read_local(move |state| remote_owner(state, DeviceId(device), local.node)).await?
+                plane.read_local(move |state| remote_owner(state, device, local.node)).await?
         {
             let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
                 let text = format!(
@@ -249,7 +250,7 @@ impl DeviceService for Api {
         request: Request<CancelDeviceRemovalRequest>,
     ) -> Result<Response<CancelDeviceRemovalResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let device = DeviceId(device_id(&request.get_ref().name)?);
+        let device = device_id(&request.get_ref().name)?;
         let refusal = |cause| Err(Reason::DeviceUnusable.status(format!("device {device} {cause}")));
         let Some(found) = self.plane.read(move |state| state.devices.get(&device).cloned()).await? else {
             return Err(Reason::NoSuchResource.status(format!("device {device} not found")));
@@ -265,9 +266,10 @@ impl DeviceService for Api {
     }
 }
 
-fn device_id(name: &str) -> Result<Uuid, Status> {
+fn device_id(name: &str) -> Result<DeviceId, Status> {
     let text = resource_id("devices", name)?;
     Uuid::parse_str(text)
+        .map(DeviceId)
         .map_err(|_| Reason::InvalidField.status(format!("invalid name: device ID {text:?} is not a UUID")))
 }
 

@@ -64,7 +64,7 @@ impl ReplicaService for Api {
             segment,
             replica: replica.to_string(),
             shard: shard.0,
-            core: core.into(),
+            core: core.0.into(),
         });
         Ok(Response::new(OpenReplicasResponse {
             shards: shards.collect(),

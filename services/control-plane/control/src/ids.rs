@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+pub use ashlar_io::{DeviceId, NodeId, PoolId, ReplicaId};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
@@ -41,18 +42,10 @@ macro_rules! ids {
 }
 
 ids! {
-    /// Identifies a machine that runs `ashlard`.
-    NodeId,
     /// Identifies one run of a node's process. Every restart creates a new instance (PROTOCOL R3).
     Instance,
-    /// Identifies a pool: a group of devices of one class on one node.
-    PoolId,
-    /// Identifies a device, as recorded in its superblock.
-    DeviceId,
     /// Identifies a volume.
     VolumeId,
-    /// Identifies one replica of one segment.
-    ReplicaId,
     /// Identifies a snapshot, or a group of snapshots that were taken together.
     SnapshotId,
     /// Identifies the backups that one control plane has made of one volume in one target.

@@ -72,9 +72,9 @@ impl CorePlatform for ReactorCore {
         &self,
         dialer: CoreDialer,
         identity: Identity,
-        core: u16,
+        core: CoreId,
     ) -> Rc<Session<ReactorWorld, CoreDialer>> {
-        Session::new(ReactorWorld, dialer, identity, core)
+        Session::new(ReactorWorld, dialer, identity, core.0)
     }
 
     fn cpu_time(&self) -> Duration {
@@ -95,7 +95,7 @@ impl CorePlatform for ReactorCore {
 impl CoreCalls for ReactorCore {
     fn call<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
     where
@@ -104,7 +104,7 @@ impl CoreCalls for ReactorCore {
         Fut: Future<Output = T> + 'static,
     {
         let start = move || OptionFuture::from(current_core().map(task));
-        ashlar_reactor::call(CoreId(core), start).map(|result| result.ok()?)
+        ashlar_reactor::call(core, start).map(|result| result.ok()?)
     }
 }
 
@@ -119,7 +119,7 @@ pub fn current_core() -> Option<Rc<DataCore<ReactorCore>>> {
 
 /// Creates the calling core's state. A task owns it, so that it is dropped while the reactor is still running.
 pub fn start(id: CoreId, connector: PeerConnector) {
-    let core = DataCore::new(id.0, ReactorCore(connector));
+    let core = DataCore::new(id, ReactorCore(connector));
     CURRENT.set(Rc::downgrade(&core));
     ashlar_reactor::spawn(async move {
         ashlar_reactor::stop_requested().await;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use ashlar_io::BLOCK_BYTES;
+pub use ashlar_io::DeviceId;
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -14,16 +15,6 @@ pub const HEADER_BYTES: usize = size_of::<RawHeader>();
 
 /// Byte range of the CRC field.
 const CRC_BYTES: std::ops::Range<usize> = 4..8;
-
-/// Identifies a formatted device. Reformatting assigns a new ID, so leftover blocks fail verification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DeviceId(pub Uuid);
-
-impl fmt::Display for DeviceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Kinds of metadata blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,10 +4,11 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 
+use ashlar_io::{DeviceId, NodeId, PoolId};
+
 use crate::devices::{BUSY_TIMEOUT, Devices, Discovery, Pools, lock};
 use crate::error::{DeviceError, EngineError};
 use crate::hotplug::Attacher;
-use crate::ids::DeviceId;
 use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::state::{MetadataStore, Presence, State};
@@ -57,11 +58,11 @@ impl<P: Platform> DeviceAdmin<P> {
         };
         let Some(superblock) = superblock else { return Ok(()) };
         let state = self.metadata.state()?;
-        let pool = state.pool_name(superblock.pool);
-        if superblock.node != state.node || pool == requested {
+        let pool = state.pool_name(PoolId(superblock.pool));
+        if NodeId(superblock.node) != state.node || pool == requested {
             return Ok(());
         }
-        Err(DeviceError::PoolMismatch { device: superblock.device.0, pool, requested: requested.to_owned() }
+        Err(DeviceError::PoolMismatch { device: superblock.device, pool, requested: requested.to_owned() }
             .into())
     }
 
@@ -83,7 +84,7 @@ impl<P: Platform> DeviceAdmin<P> {
             return Ok(id);
         }
         let _reservation = self.discovery.reserve(path);
-        let pool = self.pools.register(pool, self.platform.new_id()).await?;
+        let pool = self.pools.register(pool, PoolId(self.platform.new_id())).await?;
         let mut rules = self.pools.claim_rules()?;
         let state = self.metadata.state()?;
         rules.pools.insert(pool);
@@ -91,7 +92,7 @@ impl<P: Platform> DeviceAdmin<P> {
         rules.removed.retain(|id| !is_retired(&state, id));
         let device = self.discovery.open_device(path, Some(pool), &rules, self.platform.now()).await?;
         let id = device.id();
-        let pool = device.superblock.pool;
+        let pool = device.pool();
         let path = path.to_owned();
         if let Some(duplicate) = self.devices.get(id) {
             return Err(DeviceError::DuplicateId(id, duplicate.path, path).into());

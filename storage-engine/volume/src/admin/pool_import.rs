@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use ashlar_io::{CoreId, DeviceId, NodeId, PoolId};
 use ashlar_store::SegmentId;
 use ashlar_store::device::{open, restore};
 use ashlar_store::format::Superblock;
@@ -14,7 +15,6 @@ use crate::data_core::CorePlatform as _;
 use crate::devices::{BUSY_TIMEOUT, Devices, Pools, lock};
 use crate::error::{DeviceError, EngineError};
 use crate::hotplug::Attacher;
-use crate::ids::{DeviceId, NodeId, PoolId};
 use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::settings::EngineSettings;
@@ -104,13 +104,13 @@ impl<P: Platform> PoolImports<P> {
             return Ok(());
         }
         let device = lock(&self.platform, &found.path, self.platform.now() + BUSY_TIMEOUT).await?;
-        let written = self.platform.run_on(0, move |core| async move {
+        let written = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
             let superblock = open(core.world(), &disk).await?.superblock;
-            if (superblock.device.0, superblock.node) != expected {
-                return Err(DeviceError::OtherNode(superblock.device.0, superblock.node));
+            if (superblock.device, NodeId(superblock.node)) != expected {
+                return Err(DeviceError::OtherNode(superblock.device, NodeId(superblock.node)));
             }
-            restore(core.world(), &disk, &Superblock { node, ..superblock }).await?;
+            restore(core.world(), &disk, &Superblock { node: node.0, ..superblock }).await?;
             Ok(())
         });
         written.await?
@@ -146,7 +146,7 @@ impl<P: Platform> PoolImports<P> {
     pub async fn release_pool(&self, pool: PoolId) -> Result<(), EngineError> {
         let mut map = self.placement.lock().await;
         let name = self.metadata.state()?.pool_name(pool);
-        let successor = self.pools.is_configured(&name).then(|| (name, self.platform.new_id()));
+        let successor = self.pools.is_configured(&name).then(|| (name, PoolId(self.platform.new_id())));
         let forget = move |state: &mut State| {
             let devices = state.forget_pool(pool);
             state.pools.extend(successor);

@@ -3,13 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::Instant;
+use ashlar_io::{DeviceId, Instant};
 use ashlar_store::SegmentId;
 
 use crate::backup::Backups;
 use crate::devices::Devices;
 use crate::error::EngineError;
-use crate::ids::DeviceId;
 use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::state::{DeviceState, LostReplicas, MetadataStore, Presence, StateError};

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
+use ashlar_io::CoreId;
 use ashlar_store::device::{CatalogError, extend_catalog, read_catalog, write_catalog};
 use ashlar_store::format::CatalogHeader;
 
@@ -32,7 +33,7 @@ pub(super) async fn write_update<P: Platform>(
     generation: Option<u64>,
     update: Update,
 ) -> Option<Result<CatalogHeader, Box<dyn Error + Send + Sync>>> {
-    let write = platform.run_on(0, move |core| async move {
+    let write = platform.run_on(CoreId::FIRST, move |core| async move {
         let world = core.world();
         let disk = core.platform.open_disk(&handle)?;
         let read = async || match read_catalog(world, &disk, &superblock).await {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
+use ashlar_io::{CoreId, DeviceId, NodeId, PoolId};
 use ashlar_store::device::{open, read_catalog};
 
 use crate::data_core::CorePlatform as _;
 use crate::devices::{BUSY_TIMEOUT, lock};
 use crate::error::{EngineError, RecoverError};
-use crate::ids::{DeviceId, NodeId, PoolId};
 use crate::platform::Platform;
 use crate::settings::{EngineSettings, MissingDevices};
 use crate::state;
@@ -72,7 +72,7 @@ pub(crate) async fn load_state<P: Platform>(
                 }
                 restored => restored?,
             };
-            restored.or(unused).unwrap_or_else(|| State::new(platform.new_id()))
+            restored.or(unused).unwrap_or_else(|| State::new(NodeId(platform.new_id())))
         }
     };
     state::save(store, &initial).await?;
@@ -91,7 +91,7 @@ pub(crate) async fn read_all<P: Platform>(
     for path in configured.chain(added.iter().copied()).collect::<BTreeSet<_>>() {
         let Ok(device) = lock(platform, path, deadline).await else { continue };
         let path = path.clone();
-        let read = platform.run_on(0, move |core| async move {
+        let read = platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device).ok()?;
             let superblock = open(core.world(), &disk).await.ok()?.superblock;
             let catalog = read_catalog(core.world(), &disk, &superblock).await.ok();
@@ -99,14 +99,14 @@ pub(crate) async fn read_all<P: Platform>(
             let state = decode(backup).map(|state| State { is_restored: true, ..state });
             Some(DeviceBackup {
                 path,
-                device: superblock.device.0,
-                node: superblock.node,
-                pool: superblock.pool,
+                device: superblock.device,
+                node: NodeId(superblock.node),
+                pool: PoolId(superblock.pool),
                 state,
                 outdated_by,
             })
         });
-        found.extend(read.await.ok().flatten().filter(|backup| !backup.node.is_nil()));
+        found.extend(read.await.ok().flatten().filter(|backup| !backup.node.0.is_nil()));
     }
     found
 }

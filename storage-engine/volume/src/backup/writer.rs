@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Bug, Instant};
+use ashlar_io::{BLOCK_BYTES, Bug, DeviceId, Instant};
 use ashlar_store::format::CatalogHeader;
 use ashlar_store::format::catalog::CatalogTooLarge;
 use futures_util::FutureExt as _;
@@ -16,7 +16,6 @@ use futures_util::future::{join, join_all};
 use super::catalog::{Update, WRITE_TIMEOUT, write_update};
 use crate::devices::{Device, Devices};
 use crate::error::EngineError;
-use crate::ids::DeviceId;
 use crate::platform::Platform;
 use crate::state::backup_format::{capacity, compress, encode_changes};
 use crate::state::{MetadataStore, State};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, DiskOperation, World};
+use ashlar_io::{BLOCK_BYTES, DeviceId, DiskOperation, World};
 use ashlar_replication::remote::SessionActivity;
 use uuid::Uuid;
 
@@ -28,8 +28,8 @@ pub struct CoreActivity {
     pub scheduling_delay: Duration,
     /// CPU time used.
     pub cpu_time: Duration,
-    /// The lanes, with their device IDs.
-    pub lanes: Vec<(Uuid, LaneActivity)>,
+
+    pub lanes: Vec<(DeviceId, LaneActivity)>,
     /// The sessions, with the instance IDs of their remote processes.
     pub sessions: Vec<(Uuid, SessionActivity)>,
 }

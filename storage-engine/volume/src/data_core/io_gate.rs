@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
@@ -26,7 +26,6 @@ use super::platform::{BufferOf, DataOf, RequestOf, RequestStage};
 use super::request::{Durability, IoError, ShardRequest, ShardResponse, is_demoted};
 use super::route::{INLINE_FLUSH_CALLS, ShardRoute};
 use super::server_node::ServerCalls;
-use crate::ids::{CoreId, VolumeId};
 use crate::rate_limiter::RateLimiter;
 use crate::task::until;
 
@@ -66,7 +65,7 @@ pub trait GateCalls: ServerCalls {
     fn call_gate<T, F, Fut>(
         &self,
         core: CoreId,
-        volume: VolumeId,
+        volume: Uuid,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
     where

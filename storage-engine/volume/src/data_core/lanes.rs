@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{DiskError, DiskOperation, World};
-use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, ReplicaId};
+use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, World};
+use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError};
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
     SpaceLimit,
@@ -15,11 +15,12 @@ use ashlar_store::lane::{
 use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
+use uuid::Uuid;
 
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
 use super::state::{CoreCalls, CoreError, DataCore};
-use crate::ids::{DeviceId, LaneId, VolumeId};
+use crate::ids::LaneId;
 use crate::task::until;
 
 /// Timeout of a device health probe.
@@ -40,7 +41,7 @@ pub(crate) struct ShardSize {
 /// The shards to delete from a device.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Deletion {
-    Volume(VolumeId),
+    Volume(Uuid),
     Segment(SegmentId),
 }
 
@@ -71,7 +72,7 @@ impl<C: CoreCalls> DataCore<C> {
         let lane = Lane::open(self.world().clone(), disk, location, slabs, config).await?;
         let shards = lane.shards().into_values().filter_map(|id| Some((id, lane.stage(id)?))).collect();
         lane.set_expects_space(true);
-        self.lanes.borrow_mut().insert(LaneId::new(location.device.0, location.lane), lane);
+        self.lanes.borrow_mut().insert(LaneId::new(location.device, location.lane), lane);
         if self.stopped.is_canceled() {
             self.close_lanes().await;
         }
@@ -196,13 +197,13 @@ impl<C: CoreCalls> DataCore<C> {
     pub(crate) fn detach_device(&self, device: DeviceId, reason: &str) {
         self.lanes.borrow_mut().retain(|lane, _| lane.device != device);
         if let Ok(server) = self.server() {
-            server.remove_device(ashlar_store::format::DeviceId(device));
+            server.remove_device(device);
         }
         for gate in self.gates.borrow().values() {
             let Some(volume) = gate.volume() else { continue };
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
-                if peer.device().0 == device {
+                if peer.device() == device {
                     let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
                     evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
                 }
@@ -247,19 +248,19 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
-    pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
+    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
         self.server().map(|server| server.extent_counts(volume)).unwrap_or_default()
     }
 
     /// Stops serving one replica of a volume.
-    pub(crate) fn close_replica(&self, volume: VolumeId, replica: ReplicaId) {
+    pub(crate) fn close_replica(&self, volume: Uuid, replica: ReplicaId) {
         if let Ok(server) = self.server() {
             server.remove_replica(volume, replica);
         }
     }
 
     /// Stops serving all replicas of a deleted volume.
-    pub(crate) fn close_replicas(&self, volume: VolumeId) {
+    pub(crate) fn close_replicas(&self, volume: Uuid) {
         if let Ok(server) = self.server() {
             server.remove_volume(volume);
         }

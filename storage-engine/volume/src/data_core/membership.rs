@@ -3,13 +3,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_io::{MembershipEpoch, PrimaryEpoch};
-use ashlar_replication::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
+use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch, ReplicaId};
+use ashlar_replication::{InSyncSet, Membership, MembershipError, RemovalReason};
 use ashlar_store::SegmentId;
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
-
-use crate::ids::CoreId;
 
 /// A requested change to a replica's membership.
 #[derive(Debug, Clone)]

@@ -40,7 +40,6 @@ mod symptoms;
 mod takeover;
 mod unwritten;
 
-pub use crate::ids::CoreId;
 pub use activity::{CoreActivity, LaneActivity};
 pub use encryption::Protection;
 pub use io_gate::{GateCalls, IoGate};

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, ReplicaId, ResyncError, Volume};
+use ashlar_replication::{InSyncSet, MembershipError, ResyncError, Volume};
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};

@@ -7,12 +7,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::latency::Histogram;
-use ashlar_io::{Buffer, Dial, DiskOperation, World};
+use ashlar_io::{Buffer, CoreId, Dial, DiskOperation, World};
 use ashlar_replication::remote::{Identity, Session};
 
 use super::request::ShardRequest;
 use crate::core_allocator::ConnectionKey;
-use crate::ids::CoreId;
 
 /// A data core of another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +80,7 @@ pub trait CorePlatform: Sized + 'static {
     fn world(&self) -> &Self::World;
 
     /// Returns the number of data cores of the node.
-    fn core_count(&self) -> CoreId;
+    fn core_count(&self) -> u16;
 
     /// Opens a device for I/O on this core.
     ///
@@ -99,7 +98,7 @@ pub trait CorePlatform: Sized + 'static {
         identity: Identity,
         core: CoreId,
     ) -> Rc<Session<Self::World, Self::Dialer>> {
-        Session::new(self.world().clone(), dialer, identity, core)
+        Session::new(self.world().clone(), dialer, identity, core.0)
     }
 
     /// Returns the CPU time that this core's thread has used, if the platform measures it.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_replication::{InSyncSet, PeerError, ReplicaId, ResyncError, ShardError};
+use ashlar_io::ReplicaId;
+use ashlar_replication::{InSyncSet, PeerError, ResyncError, ShardError};
 use ashlar_store::{SegmentId, ShardIndex};
 
 use super::open_volume::{Eviction, Resync};

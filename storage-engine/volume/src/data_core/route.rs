@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ashlar_io::CoreId;
 use ashlar_replication::{AllocationCounter, DirtyFlag, Layout};
 use ashlar_store::ShardIndex;
 use smallvec::SmallVec;
-
-use crate::ids::CoreId;
 
 /// Number of other cores that a Flush calls without allocating: all owners of a mirror of two devices.
 pub(super) const INLINE_FLUSH_CALLS: usize = 8;
@@ -36,8 +35,8 @@ impl ShardRoute {
     }
 
     /// Allows any of `core_count` cores to be assigned in [`Self::cores`] (PROTOCOL R21). Call this before cloning.
-    pub fn add_spare_owners(&mut self, core_count: CoreId) {
-        let spare = (0..core_count).filter(|core| self.dirty_flag(*core).is_none());
+    pub fn add_spare_owners(&mut self, core_count: u16) {
+        let spare = CoreId::all(core_count).filter(|core| self.dirty_flag(*core).is_none());
         self.owners =
             self.owners.iter().cloned().chain(spare.map(|core| (core, DirtyFlag::default()))).collect();
     }
@@ -58,7 +57,8 @@ impl ShardRoute {
         let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
         let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
         if cores.is_empty() {
-            cores.extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.into())));
+            cores
+                .extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.index())));
         }
         cores
     }

@@ -3,13 +3,12 @@
 
 use std::rc::Rc;
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{CoreId, NodeId, PrimaryEpoch};
 use ashlar_replication::PeerError;
 use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
 use uuid::Uuid;
 
 use super::platform::CorePlatform;
-use crate::ids::CoreId;
 use crate::state::{MetadataStore, TakeoverState};
 
 /// The replica server of one core.
@@ -44,17 +43,17 @@ impl<C> Clone for CoreNode<C> {
 }
 
 impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
-    fn core(&self) -> CoreId {
-        self.id
+    fn core(&self) -> u16 {
+        self.id.0
     }
 
-    fn core_count(&self) -> CoreId {
+    fn core_count(&self) -> u16 {
         self.platform.core_count()
     }
 
     fn call<T, F, Fut>(
         &self,
-        core: CoreId,
+        core: u16,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
     where
@@ -62,7 +61,7 @@ impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
         F: FnOnce(Rc<ReplicaServer<C::World, Self>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        self.platform.call_server(core, task)
+        self.platform.call_server(CoreId(core), task)
     }
 }
 
@@ -72,14 +71,16 @@ impl<C: CorePlatform> TakeoverLedger for CoreNode<C> {
         state
             .takeovers
             .get(&volume)
-            .map(|takeover| TakeoverRecord { epoch: takeover.epoch, node: takeover.node })
+            .map(|takeover| TakeoverRecord { epoch: takeover.epoch, node: takeover.node.0 })
     }
 
     async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
         let update = self.metadata.update(move |state| {
             let last = state.takeovers.get(&volume).map_or(PrimaryEpoch::ZERO, |last| last.epoch);
             if last < takeover.epoch {
-                state.takeovers.insert(volume, TakeoverState { epoch: takeover.epoch, node: takeover.node });
+                state
+                    .takeovers
+                    .insert(volume, TakeoverState { epoch: takeover.epoch, node: NodeId(takeover.node) });
             }
         });
         update.await.map_err(|error| PeerError::Stopped { cause: error.to_string() })

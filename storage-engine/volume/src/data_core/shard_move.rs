@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
-use ashlar_replication::{LocalPeer, ReplicaId};
+use ashlar_io::{Bug, CoreId, ReplicaId, World};
+use ashlar_replication::LocalPeer;
 use ashlar_store::ShardId;
 use ashlar_store::lane::{BadSectors, ExportProgress, Lane, LaneError, ShardStage, TransferError};
 use ashlar_store::qos::Urgency;
@@ -172,7 +172,8 @@ impl<C: CoreCalls> DataCore<C> {
                 server.pause(&shards).await;
             }
         };
-        let paused = join_all((0..self.platform.core_count()).map(|core| self.call(core, pause.clone())));
+        let paused =
+            join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, pause.clone())));
         if until(&mut expired, paused).await.is_none() {
             self.resume().await;
             return Ok(Cutover::TimedOut);
@@ -265,6 +266,6 @@ impl<C: CoreCalls> DataCore<C> {
                 server.resume();
             }
         };
-        join_all((0..self.platform.core_count()).map(|core| self.call(core, resume))).await;
+        join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, resume))).await;
     }
 }

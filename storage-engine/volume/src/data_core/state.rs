@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Link, World};
+use ashlar_io::{CoreId, Link, ReplicaId, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
-use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ReplicaId, ResyncError};
+use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ResyncError};
 use ashlar_store::lane::Lane;
 use ashlar_store::{ShardId, ShardIndex};
 use futures_util::FutureExt as _;
@@ -21,7 +21,7 @@ use super::open_volume::{OpenVolume, Peer};
 use super::platform::{BufferOf, CorePlatform, OperationCounts};
 use super::route::ShardRoute;
 use super::server_node::{CoreNode, Server, ServerCalls};
-use crate::ids::{CoreId, LaneId, VolumeId};
+use crate::ids::LaneId;
 use crate::state::MetadataStore;
 use crate::task::{CancelSignal, until};
 
@@ -105,7 +105,7 @@ impl<C: CoreCalls> GateCalls for C {
     fn call_gate<T, F, Fut>(
         &self,
         core: CoreId,
-        volume: VolumeId,
+        volume: Uuid,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
     where
@@ -183,7 +183,7 @@ impl<C: CoreCalls> DataCore<C> {
                 server.drain(..).await;
             }
         };
-        let drains = join_all((0..self.platform.core_count()).map(|core| self.call(core, drain)));
+        let drains = join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, drain)));
         until(self.world().sleep(SHUTDOWN_DRAIN_TIMEOUT), drains).await;
         self.stopped.cancel();
         self.gates.take().into_values().for_each(|gate| drop(gate.set_state(GateState::Standby)));

@@ -23,9 +23,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{PrimaryEpoch, World};
+use ashlar_io::{CoreId, NodeId, PrimaryEpoch, ReplicaId, World};
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
-use ashlar_replication::{OpenSegment, PeerError, ReplicaId, Volume, VolumeSpec};
+use ashlar_replication::{OpenSegment, PeerError, Volume, VolumeSpec};
 use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -39,7 +39,6 @@ use super::platform::CoreAddress;
 use super::route::ShardRoute;
 use super::state::{CoreCalls, CoreError, DataCore, ShardPeers, Takeover};
 use crate::core_allocator::ConnectionKey;
-use crate::ids::CoreId;
 use crate::task::until;
 
 /// Timeout for fencing a replica, after which it counts as unreachable. Longer than any lease (PROTOCOL R13).
@@ -83,7 +82,7 @@ impl<C: CoreCalls> DataCore<C> {
                 ReplicaLocation::Local(core) => (None, core),
                 ReplicaLocation::Remote(CoreAddress { address, core }) => (Some(address), core),
             };
-            by_node.entry(node).or_default().push(ShardLocation { replica, shard, core });
+            by_node.entry(node).or_default().push(ShardLocation { replica, shard, core: core.0 });
         }
         let calls = by_node.into_iter().map(|(node, shards)| async move {
             let results = self.fence_at(volume, epoch, node, &shards).await;
@@ -182,7 +181,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
-        let key = ConnectionKey::new(identity.node, self.id);
+        let key = ConnectionKey::new(NodeId(identity.node), self.id);
         let new = || self.platform.start_session(self.platform.dialer(to, key), identity, self.id);
         Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))
     }

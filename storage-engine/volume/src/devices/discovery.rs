@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{Disk as _, Instant, World};
+use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, NodeId, PoolId, World};
 use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
 use ashlar_store::format::Superblock;
 
@@ -19,7 +19,6 @@ use super::pools::{ClaimRules, Pools};
 use super::registry::{Device, Devices};
 use crate::data_core::CorePlatform as _;
 use crate::error::DeviceError;
-use crate::ids::{DeviceId, PoolId};
 use crate::platform::{DeviceOf, Platform};
 use crate::state::{MetadataStore, State, StateError};
 
@@ -139,9 +138,9 @@ impl<P: Platform> Discovery<P> {
         let mut candidates = Vec::new();
         for path in paths.keys() {
             if let Some(superblock) = self.platform.peek_superblock(path).await
-                && (superblock.node.is_nil() || superblock.node == rules.state.node)
+                && (superblock.node.is_nil() || NodeId(superblock.node) == rules.state.node)
             {
-                candidates.push((path.clone(), superblock.device.0));
+                candidates.push((path.clone(), superblock.device));
             }
         }
         if scope == ScanScope::AllBlockDevices {
@@ -183,10 +182,10 @@ impl<P: Platform> Discovery<P> {
         let mut found = Vec::new();
         for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
             if let Some(superblock) = self.platform.peek_superblock(&path).await
-                && superblock.node == state.node
-                && missing.contains(&superblock.device.0)
+                && NodeId(superblock.node) == state.node
+                && missing.contains(&superblock.device)
             {
-                found.push((path, superblock.device.0));
+                found.push((path, superblock.device));
             }
         }
         Ok(found)
@@ -203,7 +202,7 @@ impl<P: Platform> Discovery<P> {
         let handle = lock(&self.platform, path, deadline).await?;
         let device = handle.clone();
         let rules = rules.clone();
-        let claimed = self.platform.run_on(0, move |core| async move {
+        let claimed = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
             Ok::<_, DeviceError>((
                 claim(core.world(), &disk, pool, &rules).await?,
@@ -245,27 +244,28 @@ async fn claim<W: World>(
     let opened = open(world, disk).await?;
     let needs_restoring = opened.needs_restoring();
     let mut superblock = opened.superblock;
-    let id = superblock.device.0;
+    let id = superblock.device;
     if let Some(pool) = pool
         && superblock.node.is_nil()
     {
-        superblock = restore(world, disk, &Superblock { node: state.node, pool, ..superblock }).await?;
+        superblock =
+            restore(world, disk, &Superblock { node: state.node.0, pool: pool.0, ..superblock }).await?;
         tracing::info!(device = %id, %pool, "claimed new device");
-    } else if superblock.node != state.node {
-        return Err(DeviceError::OtherNode(id, superblock.node));
+    } else if NodeId(superblock.node) != state.node {
+        return Err(DeviceError::OtherNode(id, NodeId(superblock.node)));
     } else if removed.contains(&id) {
         return Err(DeviceError::Removed(id));
-    } else if !pools.contains(&superblock.pool) {
-        return Err(DeviceError::OtherPool(id, state.pool_name(superblock.pool)));
+    } else if !pools.contains(&PoolId(superblock.pool)) {
+        return Err(DeviceError::OtherPool(id, state.pool_name(PoolId(superblock.pool))));
     } else if needs_restoring {
         superblock = restore(world, disk, &superblock).await?;
         tracing::warn!(device = %id, "repaired corrupt superblock copies");
     }
     if let Some(configured) = pool
-        && configured != superblock.pool
+        && configured != PoolId(superblock.pool)
     {
         tracing::warn!(
-            device = %id, configured = state.pool_name(configured), pool = state.pool_name(superblock.pool),
+            device = %id, configured = state.pool_name(configured), pool = state.pool_name(PoolId(superblock.pool)),
             "ignoring configured pool: device already belongs to a different pool"
         );
     }

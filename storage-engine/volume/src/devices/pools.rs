@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::ids::{DeviceId, PoolId};
+use ashlar_io::{DeviceId, PoolId};
+
 use crate::settings::PoolSettings;
 use crate::state::{MetadataStore, State, StateError};
 

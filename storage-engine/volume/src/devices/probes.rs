@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer as _, Disk as _, World};
+use ashlar_io::{Buffer as _, CoreId, DeviceId, Disk as _, NodeId, World};
 use ashlar_replication::remote::drops_large_messages;
 
 use super::registry::{Device, Devices};
 use crate::core_allocator::ConnectionKey;
 use crate::data_core::CorePlatform;
-use crate::ids::{CoreId, DeviceId};
 use crate::platform::Platform;
 use crate::task::until;
 
@@ -72,7 +71,7 @@ impl<P: Platform> Prober<P> {
     pub async fn probe_device(&self, id: DeviceId) -> Option<ProbeResult> {
         let Device { superblock, handle, is_volatile, .. } = self.devices.get(id)?;
         let block = superblock.layout.scratch_block();
-        let core = (id.as_u128() % u128::from(self.platform.core_count())) as CoreId;
+        let core = CoreId((id.0.as_u128() % u128::from(self.platform.core_count())) as u16);
         let probe = self.platform.run_on(core, move |core| async move {
             let world = core.world();
             let disk = core.platform.open_disk(&handle).ok()?;
@@ -97,10 +96,11 @@ impl<P: Platform> Prober<P> {
     /// Probes a replication connection to the node at `address`. Returns `None` if that node does not respond at all,
     /// which is not a gray failure. The rate is 0 if only small messages reach it.
     pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
-        let probe = self.platform.run_on(0, move |core| async move {
+        let probe = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let identity = core.identity().ok()?;
             // Checked first, because on such a link the pings below would block a session that carries I/O.
-            let dialer = core.platform.dialer(address, ConnectionKey::new(identity.node, 0));
+            let dialer =
+                core.platform.dialer(address, ConnectionKey::new(NodeId(identity.node), CoreId::FIRST));
             if drops_large_messages(core.world(), dialer, identity).await {
                 return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
             }

@@ -4,11 +4,10 @@ use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ashlar_io::DriveInfo;
 use ashlar_io::sync::Notify;
+use ashlar_io::{DeviceId, DriveInfo, PoolId};
 use ashlar_store::format::Superblock;
 
-use crate::ids::DeviceId;
 use crate::platform::{DeviceOf, Platform};
 use crate::space::{DeviceSpace, EXTENT_BYTES, pool_capacity};
 
@@ -27,7 +26,11 @@ pub(crate) struct Device<P: Platform> {
 
 impl<P: Platform> Device<P> {
     pub(crate) fn id(&self) -> DeviceId {
-        self.superblock.device.0
+        self.superblock.device
+    }
+
+    pub(crate) fn pool(&self) -> PoolId {
+        PoolId(self.superblock.pool)
     }
 
     /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.

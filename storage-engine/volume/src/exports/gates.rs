@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use ashlar_cipher::{CipherError, DataKey};
-use ashlar_io::{Bug, World as _};
+use ashlar_io::{Bug, CoreId, World as _};
 use ashlar_store::qos::{Contention, Scope};
 use futures_util::future::try_join_all;
+use uuid::Uuid;
 
-use crate::ids::VolumeId;
 use crate::platform::{CoreStopped, Platform};
 use crate::rate_limiter::{RateLimit, RateLimiter};
 
@@ -29,7 +29,7 @@ impl<P: Platform> Gates<P> {
     /// Fails if the node is shutting down.
     pub async fn configure_qos(
         &self,
-        volume: VolumeId,
+        volume: Uuid,
         commands: RateLimit,
         bytes: RateLimit,
     ) -> Result<(), CoreStopped> {
@@ -48,16 +48,12 @@ impl<P: Platform> Gates<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down, or else if OpenSSL does.
-    pub async fn unlock(
-        &self,
-        volume: VolumeId,
-        key: &DataKey,
-    ) -> Result<Result<(), CipherError>, CoreStopped> {
-        let ciphers: Vec<_> = match (0..self.platform.core_count()).map(|_| key.cipher()).collect() {
+    pub async fn unlock(&self, volume: Uuid, key: &DataKey) -> Result<Result<(), CipherError>, CoreStopped> {
+        let ciphers: Vec<_> = match CoreId::all(self.platform.core_count()).map(|_| key.cipher()).collect() {
             Ok(ciphers) => ciphers,
             Err(error) => return Ok(Err(error)),
         };
-        let calls = (0..).zip(ciphers).map(|(core, cipher)| {
+        let calls = CoreId::all(self.platform.core_count()).zip(ciphers).map(|(core, cipher)| {
             self.platform
                 .run_on(core, move |core| async move { core.gate(volume).map(|gate| gate.unlock(cipher)) })
         });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, World as _};
+use ashlar_io::{BLOCK_BYTES, CoreId, PrimaryEpoch, World as _};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{SnapshotError, VolumeError};
 use ashlar_store::Layer;
@@ -16,11 +16,11 @@ use ashlar_store::lane::ReadData;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use uuid::Uuid;
 
 use crate::data_core::{
     CoreCalls, DataCore, Durability, IoError, IoGate, OpenVolume, ShardRequest, ShardResponse,
 };
-use crate::ids::{CoreId, VolumeId};
 use crate::platform::Platform;
 
 /// Maximum size of a piece with data, which fits a buffer of every world.
@@ -121,7 +121,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Runs `work` unless the volume is not open in `epoch`, or until it closes. The next epoch waits for that.
     async fn in_epoch<T>(
         &self,
-        id: VolumeId,
+        id: Uuid,
         epoch: PrimaryEpoch,
         work: impl AsyncFnOnce(&IoGate<C>, &OpenVolume<C>) -> Result<T, IoError>,
     ) -> Result<T, IoError> {
@@ -131,7 +131,7 @@ impl<C: CoreCalls> DataCore<C> {
 
     async fn transfer(
         self: Rc<Self>,
-        volume: VolumeId,
+        volume: Uuid,
         epoch: PrimaryEpoch,
         transfer: Transfer,
         parts: Vec<Part>,
@@ -165,12 +165,13 @@ impl<P: Platform> Transfers<P> {
     /// Fails like host I/O. A snapshot that the primary does not know yet, or no longer, is [`IoError::NotReady`].
     pub async fn transfer(
         &self,
-        volume: VolumeId,
+        volume: Uuid,
         epoch: PrimaryEpoch,
         transfer: Transfer,
         ranges: Vec<DataRange>,
     ) -> Result<Vec<DataRange>, IoError> {
-        let route = self.platform.run_on(0, move |core| async move { Some(core.gate(volume)?.route()) });
+        let route =
+            self.platform.run_on(CoreId::FIRST, move |core| async move { Some(core.gate(volume)?.route()) });
         let route = route.await.ok().flatten().ok_or(IoError::NotPrimary)?;
         let mut cores = BTreeMap::<CoreId, Vec<Part>>::new();
         for mut rest in ranges {
@@ -200,8 +201,8 @@ impl<P: Platform> Transfers<P> {
     ///
     /// # Errors
     /// Fails like a host's Flush.
-    pub async fn flush_transfers(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Result<(), IoError> {
-        let flush = self.platform.run_on(0, move |core| async move {
+    pub async fn flush_transfers(&self, volume: Uuid, epoch: PrimaryEpoch) -> Result<(), IoError> {
+        let flush = self.platform.run_on(CoreId::FIRST, move |core| async move {
             core.in_epoch(volume, epoch, async |gate, _| gate.flush().await).await
         });
         flush.await.map_err(|_| IoError::NotPrimary)?

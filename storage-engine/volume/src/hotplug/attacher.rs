@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::DeviceId;
 use ashlar_store::format::Root;
 
 use super::recovery::Recovery;
 use crate::devices::{ClaimRules, Device, Devices, Pools};
 use crate::error::EngineError;
-use crate::ids::{DeviceId, LaneId, LaneIndex};
+use crate::ids::{LaneId, LaneIndex};
 use crate::lanes::{Lanes, OpenedLanes};
 use crate::placement::{DeviceCapacity, Placement, PlacementMap};
 use crate::platform::{CoreStopped, Platform};
@@ -73,13 +74,13 @@ impl<P: Platform> Attacher<P> {
         );
         // A device may have been marked lost, or its pool released, since it was opened.
         let ClaimRules { pools, removed, .. } = self.pools.claim_rules()?;
-        devices.retain(|device| pools.contains(&device.superblock.pool));
+        devices.retain(|device| pools.contains(&device.pool()));
         devices.retain(|device| !removed.contains(&device.id()) && !self.devices.is_attached(device.id()));
         if !devices.is_empty() {
             self.recover_devices(devices, &mut map).await?;
         }
         let record = |device: &Device<P>| DeviceState {
-            pool: device.superblock.pool,
+            pool: device.pool(),
             path: device.path.clone(),
             is_volatile: device.is_volatile,
             presence: Presence::Present,
@@ -102,7 +103,7 @@ impl<P: Platform> Attacher<P> {
         map: &mut PlacementMap,
     ) -> Result<(), EngineError> {
         // Pool by pool, so that each pool spreads over the cores and the replicas of a shard can share one.
-        devices.sort_by_key(|device| device.superblock.pool);
+        devices.sort_by_key(Device::pool);
         let opened = self.lanes.open(&devices).await;
         for (device, opened) in devices.into_iter().zip(opened) {
             let id = device.id();
@@ -131,7 +132,7 @@ impl<P: Platform> Attacher<P> {
 fn record_lanes<P: Platform>(map: &mut PlacementMap, device: &Device<P>, lanes: OpenedLanes) {
     let superblock = &device.superblock;
     let capacity = DeviceCapacity {
-        pool: superblock.pool,
+        pool: device.pool(),
         lane_cores: lanes.cores,
         space: DeviceSpace::new(superblock),
         shards_max: Root::shards_max(&superblock.layout),

@@ -5,13 +5,12 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Instant};
+use ashlar_io::{BLOCK_BYTES, DeviceId, Instant};
 use futures_util::future::join_all;
 
 use super::attacher::Attacher;
 use crate::devices::{Device, Devices, Discovery, ScanScope};
 use crate::error::EngineError;
-use crate::ids::DeviceId;
 use crate::lanes::Lanes;
 use crate::placement::Placement;
 use crate::platform::Platform;

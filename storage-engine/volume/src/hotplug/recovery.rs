@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_io::DeviceId;
 use ashlar_store::SegmentId;
 use ashlar_store::lane::ShardStage;
 
 use crate::data_core::Deletion;
 use crate::error::EngineError;
-use crate::ids::DeviceId;
 use crate::lanes::{free_on_device, stop_lanes};
 use crate::layers::Layers;
 use crate::moves::{Mover, recover_moves};

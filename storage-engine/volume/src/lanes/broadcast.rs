@@ -1,8 +1,9 @@
 //! Operations on all lanes of a device, whichever cores run them.
 
+use ashlar_io::DeviceId;
+
 use crate::data_core::Deletion;
 use crate::error::EngineError;
-use crate::ids::DeviceId;
 use crate::platform::{CoreStopped, Platform};
 
 /// Fails all pending and future operations on a device.

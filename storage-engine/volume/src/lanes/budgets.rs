@@ -49,6 +49,7 @@ pub(super) fn initial_config(cache_bytes: u64, index_bytes: u64, lanes: usize) -
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::DeviceId;
     use uuid::Uuid;
 
     use super::*;
@@ -56,7 +57,7 @@ mod tests {
     #[test]
     fn cache_follows_used_space_and_stays_within_the_budget() {
         let used = (0..32)
-            .map(|lane| (LaneId::new(Uuid::nil(), lane), if lane < 4 { 1 << 19 } else { 0 }))
+            .map(|lane| (LaneId::new(DeviceId(Uuid::nil()), lane), if lane < 4 { 1 << 19 } else { 0 }))
             .collect();
         let pages: Vec<_> = divide_cache(256 << 20, &used).into_values().collect();
         assert!((65_536 - 32..=65_536).contains(&pages.iter().sum::<usize>()), "{pages:?}");

@@ -9,10 +9,11 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::DeviceId;
 use ashlar_store::lane::JournalPosition;
 
 use crate::error::EngineError;
-use crate::ids::{DeviceId, LaneId, LaneIndex};
+use crate::ids::{LaneId, LaneIndex};
 use crate::platform::{CoreStopped, Platform};
 use crate::state::MetadataStore;
 

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_io::{CoreId, DeviceId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{LaneConfig, LaneError, LaneLocation, OpenError, ShardStage, SlabMap};
 use ashlar_store::qos::BackgroundShare;
@@ -13,7 +14,7 @@ use super::budgets;
 use super::journal_positions::PositionRecorder;
 use crate::data_core::CorePlatform as _;
 use crate::devices::Device;
-use crate::ids::{CoreId, DeviceId, LaneId, LaneIndex};
+use crate::ids::{LaneId, LaneIndex};
 use crate::placement::{PlacementMap, measure_space};
 use crate::platform::{CoreStopped, Platform};
 

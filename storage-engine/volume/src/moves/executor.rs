@@ -115,7 +115,7 @@ impl<P: Platform> MoveExecutor<P> {
         // A flattened clone leaves a partial copy. After a commit, a state restored from the devices could activate it.
         let state = self.metadata.state()?;
         let is_flattened = |plan: &ShardMove| {
-            state.segment_replicas(plan.shard.segment).iter().any(|replica| replica.id == plan.replica.0)
+            state.segment_replicas(plan.shard.segment).iter().any(|replica| replica.id == plan.replica)
         };
         if started.values().any(is_flattened) { Err(TransferError::Canceled.into()) } else { Ok(members) }
     }

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::Bug;
-use ashlar_replication::ReplicaId;
+use ashlar_io::{Bug, PoolId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::BadSectors;
 
 use super::policy::{Candidate, CurrentPolicy, MoveReason, PlannedMove};
 use crate::data_core::{ShardMove, ShardSize};
 use crate::error::MoveError;
-use crate::ids::PoolId;
 use crate::layers::Layers;
 use crate::placement::{PlacementMap, shard_sizes};
 use crate::platform::Platform;
@@ -115,7 +113,7 @@ impl<P: Platform> Families<P> {
             replica.devices.contains(&to.device).then_some(ShardMove {
                 shard,
                 depth,
-                replica: ReplicaId(replica.id),
+                replica: replica.id,
                 from: map.address_of(root.lane)?,
                 to: map.address_of(to)?,
                 bad_sectors: if is_redundant { BadSectors::MarkLost } else { BadSectors::Fail },

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Bug, DeviceId, PoolId};
 
 use super::executor::MoveExecutor;
 use super::family::{Families, complete_replica};
@@ -17,7 +17,7 @@ use super::remnants::delete_remnants;
 use super::tracker::{MoveProgress, MoveTracker};
 use crate::backup::Backups;
 use crate::error::MoveError;
-use crate::ids::{DeviceId, LaneId, PoolId};
+use crate::ids::LaneId;
 use crate::layers::Layers;
 use crate::placement::{Placement, PlacementMap, measure_space};
 use crate::platform::Platform;

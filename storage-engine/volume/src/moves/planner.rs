@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::DeviceId;
+
 use super::policy::{Candidate, MoveReason, PlannedMove};
-use crate::ids::{DeviceId, LaneId, LaneIndex};
+use crate::ids::{LaneId, LaneIndex};
 use crate::space::{DeviceSpace, pool_capacity};
 
 /// Maximum number of moves per plan, which bounds the planning time.
@@ -296,15 +298,17 @@ mod tests {
                     segment: SegmentId { volume: Uuid::nil(), index: 0 },
                     index: ShardIndex(self.shards.len() as u32),
                 };
-                let lane =
-                    LaneId::new(Uuid::from_u64_pair(0, number % devices), (number / devices % 4) as u32);
+                let lane = LaneId::new(
+                    DeviceId(Uuid::from_u64_pair(0, number % devices)),
+                    (number / devices % 4) as u32,
+                );
                 self.shards.push(Candidate { id, lane, used: written(quota), quota });
             }
         }
 
         fn devices(&self) -> BTreeMap<DeviceId, DeviceSpace> {
             let device = |(number, gib): (u128, &u64)| {
-                let id = Uuid::from_u128(number);
+                let id = DeviceId(Uuid::from_u128(number));
                 let mut lanes = vec![LaneSpace::default(); 4];
                 for shard in self.shards.iter().filter(|shard| shard.lane.device == id) {
                     let lane = &mut lanes[shard.lane.index.as_usize()];
@@ -322,7 +326,7 @@ mod tests {
         }
 
         /// Applies plans until there are none. Returns the extents moved.
-        fn settle(&mut self, evacuating: &[Uuid], rebalancing: Rebalancing) -> u64 {
+        fn settle(&mut self, evacuating: &[DeviceId], rebalancing: Rebalancing) -> u64 {
             let evacuating = evacuating.iter().copied().collect();
             let mut moved = 0;
             for _ in 0..20 {
@@ -342,7 +346,7 @@ mod tests {
     #[test]
     fn fully_provisioned_pool_fits_any_mix_of_devices() {
         let sizes = [1, 2, 7, 40];
-        let first = [Uuid::nil()];
+        let first = [DeviceId(Uuid::nil())];
         for (mix, evacuating) in (0..64).flat_map(|mix| [(mix, &first[..0]), (mix, &first[..])]) {
             let mut pool =
                 Pool { sizes_gib: [1, 4, 16].map(|digit| sizes[mix / digit % 4]).into(), ..Pool::default() };

@@ -4,11 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use ashlar_io::{DeviceId, ReplicaId};
 use ashlar_replication::Layout;
 use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
-use crate::ids::{DeviceId, LaneId, VolumeId};
+use crate::ids::LaneId;
 use crate::space::LayeredSpace;
 
 /// Why shards move off a device, most urgent first.
@@ -26,7 +27,7 @@ pub enum MoveReason {
 #[derive(Debug, Clone, Default)]
 pub struct MovePolicy {
     /// The layout of each volume with local replicas.
-    pub layouts: BTreeMap<VolumeId, Layout>,
+    pub layouts: BTreeMap<Uuid, Layout>,
     /// The space of those segments that are provisioned with more or less than their size.
     pub layered: BTreeMap<SegmentId, LayeredSpace>,
     /// The devices that may receive shards.
@@ -34,7 +35,7 @@ pub struct MovePolicy {
     /// Other devices, whose shards must move to the rest of their pool.
     pub evacuating: BTreeSet<DeviceId>,
     /// Replicas on those devices whose segment has another in-sync replica.
-    pub redundant: BTreeSet<Uuid>,
+    pub redundant: BTreeSet<ReplicaId>,
     /// Slow devices. Their pools are not rebalanced.
     pub slow: BTreeSet<DeviceId>,
     /// Suspends moves for [`MoveReason::Rebalance`].

@@ -4,13 +4,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_io::{DiskOperation, Instant};
+use ashlar_io::{DeviceId, DiskOperation, Instant};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{LaneError, TransferError};
+use uuid::Uuid;
 
 use super::policy::{Candidate, MoveReason};
 use crate::error::MoveError;
-use crate::ids::{DeviceId, VolumeId};
 use crate::space::EXTENT_BYTES;
 
 /// Delay before a shard's failed move is retried. It doubles with each failure.
@@ -64,7 +64,7 @@ pub struct MoveTracker {
     /// The last failed move, by source device and shard.
     failures: RefCell<BTreeMap<(DeviceId, ShardId), Failure>>,
     /// The volumes in which a move has come across damage, until their scrub has been requested.
-    due_scrubs: RefCell<BTreeSet<VolumeId>>,
+    due_scrubs: RefCell<BTreeSet<Uuid>>,
 }
 
 impl MoveTracker {
@@ -74,16 +74,16 @@ impl MoveTracker {
     }
 
     /// Returns the volumes with damage that stops a move. A scrub repairs it, or lists the blocks as lost.
-    pub fn due_scrubs(&self) -> BTreeSet<VolumeId> {
+    pub fn due_scrubs(&self) -> BTreeSet<Uuid> {
         self.due_scrubs.borrow().clone()
     }
 
     /// Removes a volume from [`Self::due_scrubs`].
-    pub fn forget_due_scrub(&self, volume: VolumeId) {
+    pub fn forget_due_scrub(&self, volume: Uuid) {
         self.due_scrubs.borrow_mut().remove(&volume);
     }
 
-    pub(super) fn add_due_scrubs(&self, volumes: impl Iterator<Item = VolumeId>) {
+    pub(super) fn add_due_scrubs(&self, volumes: impl Iterator<Item = Uuid>) {
         self.due_scrubs.borrow_mut().extend(volumes);
     }
 

@@ -1,9 +1,9 @@
 //! The placement lock, which serializes opening, freeing and moving shards with attaching and detaching devices.
 
+use ashlar_io::PoolId;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::map::PlacementMap;
-use crate::ids::PoolId;
 
 /// The owner of the node's only placement map. A function that takes the map therefore runs under the lock.
 #[derive(Debug, Default)]

@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 
-use ashlar_replication::{Layout, ReplicaId};
+use ashlar_io::{CoreId, DeviceId, PoolId, ReplicaId};
+use ashlar_replication::Layout;
 use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId, ShardIndex};
+use uuid::Uuid;
 
 use crate::error::EngineError;
-use crate::ids::{CoreId, DeviceId, LaneAddress, LaneId, LaneIndex, PoolId, VolumeId};
+use crate::ids::{LaneAddress, LaneId, LaneIndex};
 use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices, shard_in};
 
@@ -31,16 +33,16 @@ pub(crate) struct DeviceCapacity {
 #[derive(Debug, Clone, Default)]
 pub struct Clones {
     /// The volumes that have such a replica in the same pool.
-    pub volumes: Vec<VolumeId>,
+    pub volumes: Vec<Uuid>,
     /// One of them whose replica is in sync, if any is.
-    pub in_sync: Option<VolumeId>,
+    pub in_sync: Option<Uuid>,
 }
 
 /// A replica to place, and the volumes with which it must share its lanes.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkedReplica {
     pub(crate) record: ReplicaState,
-    pub(crate) ancestors: Vec<VolumeId>,
+    pub(crate) ancestors: Vec<Uuid>,
     pub(crate) clones: Clones,
 }
 
@@ -70,7 +72,7 @@ impl ShardCounts {
     }
 }
 
-fn shards_of(volume: VolumeId) -> RangeInclusive<ShardId> {
+fn shards_of(volume: Uuid) -> RangeInclusive<ShardId> {
     let shard = |index| ShardId { segment: SegmentId { volume, index }, index: ShardIndex(index) };
     shard(0)..=shard(u32::MAX)
 }
@@ -97,7 +99,7 @@ pub(crate) struct PlacementMap {
     /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
     incomplete: BTreeSet<(SegmentId, LaneId)>,
     /// Determines the quotas. A shard of an unknown volume has none.
-    layouts: BTreeMap<VolumeId, Layout>,
+    layouts: BTreeMap<Uuid, Layout>,
     /// Overrides the quotas of shards with snapshots or ancestors.
     layered_quotas: BTreeMap<ShardId, u64>,
     /// Devices that get new shards only as a last resort.
@@ -222,7 +224,7 @@ impl PlacementMap {
     }
 
     /// Updates the quotas of a volume's shards. Volumes never shrink, so a smaller layout is outdated.
-    pub(crate) fn set_layout(&mut self, volume: VolumeId, layout: Layout) {
+    pub(crate) fn set_layout(&mut self, volume: Uuid, layout: Layout) {
         if self.layouts.get(&volume).is_some_and(|known| known.bytes() >= layout.bytes()) {
             return;
         }
@@ -244,7 +246,7 @@ impl PlacementMap {
     }
 
     /// Updates the layouts of some volumes, and drops those of the others that have no shards.
-    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<VolumeId, Layout>) {
+    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<Uuid, Layout>) {
         if self.layouts != *layouts {
             layouts.iter().for_each(|(volume, layout)| self.set_layout(*volume, *layout));
             self.layouts.retain(|id, _| {
@@ -279,7 +281,7 @@ impl PlacementMap {
     }
 
     /// Counts the shards of one volume.
-    pub(crate) fn volume_counts(&self, volume: VolumeId) -> ShardCounts {
+    pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
         let mut counts = ShardCounts::default();
         self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes).for_each(|lane| counts.add(*lane));
         counts
@@ -306,9 +308,7 @@ impl PlacementMap {
         let mut new = Vec::new();
         for replica @ LinkedReplica { record, ancestors, clones } in replicas {
             match self.lane_in(shard, record.pool) {
-                Some(lane) if self.has_ancestors(shard, ancestors, lane) => {
-                    placed.push((ReplicaId(record.id), lane))
-                }
+                Some(lane) if self.has_ancestors(shard, ancestors, lane) => placed.push((record.id, lane)),
                 Some(_) => {}
                 None if self.has_remnants(shard, record.pool) => {}
                 // The clone would inherit zeroes from an empty shard, unless that is damaged (SNAPSHOTS F3).
@@ -325,14 +325,14 @@ impl PlacementMap {
             if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
                 self.record(shard, lane);
                 volume.add(lane);
-                placed.push((ReplicaId(record.id), lane));
+                placed.push((record.id, lane));
             }
         }
         Ok(placed)
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
-    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[VolumeId], lane: LaneId) -> bool {
+    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[Uuid], lane: LaneId) -> bool {
         ancestors
             .iter()
             .all(|id| self.lanes.get(&shard_in(*id, shard)).is_some_and(|lanes| lanes.contains(&lane)))
@@ -455,7 +455,7 @@ impl PlacementMap {
     }
 
     /// Removes all placements of a volume.
-    pub(crate) fn remove_volume(&mut self, volume: VolumeId) {
+    pub(crate) fn remove_volume(&mut self, volume: Uuid) {
         self.remove(shards_of(volume), |_, _| true);
     }
 
@@ -503,7 +503,6 @@ impl PlacementMap {
 
 #[cfg(test)]
 mod tests {
-    use uuid::Uuid;
 
     use super::*;
 
@@ -514,23 +513,33 @@ mod tests {
         Uuid::from_u128(number)
     }
 
+    fn device_id(number: u128) -> DeviceId {
+        DeviceId(id(number))
+    }
+
     fn shard(index: u32) -> ShardId {
         ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: ShardIndex(index) }
     }
 
     /// Takes the pool, lane cores and free extents of devices 0, 1 and so on. Returns one replica per pool.
-    fn node(devices: &[(u128, &[CoreId], u64)]) -> (PlacementMap, Vec<LinkedReplica>) {
+    fn node(devices: &[(u128, &[u16], u64)]) -> (PlacementMap, Vec<LinkedReplica>) {
         let mut map = PlacementMap::default();
         for (number, &(pool, cores, free_extents)) in (0..).zip(devices) {
             let lanes = vec![LaneSpace::default(); cores.len()];
             let space = DeviceSpace { slabs: free_extents, slab_extents: 1, staging: 0, lanes };
             map.attach(
-                id(number),
-                DeviceCapacity { pool: id(pool), lane_cores: cores.to_vec(), space, shards_max: SHARDS_MAX },
+                device_id(number),
+                DeviceCapacity {
+                    pool: PoolId(id(pool)),
+                    lane_cores: cores.iter().copied().map(CoreId).collect(),
+                    space,
+                    shards_max: SHARDS_MAX,
+                },
             );
         }
         let pools = map.usable_devices().into_iter();
-        let records = pools.map(|(pool, devices)| ReplicaState { id: pool, pool, devices, parent: None });
+        let records =
+            pools.map(|(pool, devices)| ReplicaState { id: ReplicaId(pool.0), pool, devices, parent: None });
         let unrelated = |record| LinkedReplica { record, ancestors: Vec::new(), clones: Clones::default() };
         (map, records.map(unrelated).collect())
     }
@@ -559,7 +568,7 @@ mod tests {
     fn shards_spread_by_free_space() {
         let (mut map, replicas) = node(&[(1, &[0, 1], 1000), (1, &[2, 3], 3000)]);
         place(&mut map, &replicas, 32);
-        assert_eq!([0, 1].map(|device| map.counts.on_device(id(device))), [8, 24]);
+        assert_eq!([0, 1].map(|device| map.counts.on_device(device_id(device))), [8, 24]);
     }
 
     #[test]
@@ -573,27 +582,30 @@ mod tests {
     #[test]
     fn existing_shard_keeps_its_lane_and_gets_a_replica_on_any_core() {
         let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3], 1000), (2, &[4], 1000)]);
-        map.record(shard(0), LaneId::new(id(0), 3));
+        map.record(shard(0), LaneId::new(device_id(0), 3));
         let placed = place(&mut map, &replicas, 8);
-        assert_eq!(placed[0], [LaneId::new(id(0), 3), LaneId::new(id(1), 0)]);
+        assert_eq!(placed[0], [LaneId::new(device_id(0), 3), LaneId::new(device_id(1), 0)]);
         assert_eq!(place(&mut map, &replicas, 8), placed);
     }
 
     #[test]
     fn replica_with_missing_device_gets_no_new_shards() {
         let (mut map, replicas) = node(&[(1, &[0], 1000), (1, &[0], 1000), (2, &[0], 1000)]);
-        map.record(shard(0), LaneId::new(id(1), 0));
-        map.detach(id(0));
+        map.record(shard(0), LaneId::new(device_id(1), 0));
+        map.detach(device_id(0));
         assert_eq!(
             place(&mut map, &replicas, 2),
-            [vec![LaneId::new(id(1), 0), LaneId::new(id(2), 0)], vec![LaneId::new(id(2), 0)]]
+            [
+                vec![LaneId::new(device_id(1), 0), LaneId::new(device_id(2), 0)],
+                vec![LaneId::new(device_id(2), 0)]
+            ]
         );
     }
 
     #[test]
     fn clone_is_available_only_in_the_lane_of_all_its_ancestors() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
-        let lane = LaneId::new(id(0), 1);
+        let lane = LaneId::new(device_id(0), 1);
         replicas[0].ancestors = vec![id(7), id(8)];
         for (volume, index) in [(7, 0), (8, 0), (7, 1)] {
             map.record(shard_in(id(volume), shard(index)), lane);
@@ -606,7 +618,7 @@ mod tests {
     #[test]
     fn lost_ancestor_is_recreated_beside_its_clones_once_none_is_in_sync() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
-        let lane = LaneId::new(id(0), 1);
+        let lane = LaneId::new(device_id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         for (in_sync, expected) in [(Some(id(7)), vec![]), (None, vec![lane])] {
             replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
@@ -617,9 +629,9 @@ mod tests {
     #[test]
     fn lost_clone_is_recreated_beside_its_ancestor_if_several_lanes_are_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        let lane = LaneId::new(id(0), 1);
+        let lane = LaneId::new(device_id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
-        map.incomplete.extend([LaneId::new(id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
+        map.incomplete.extend([LaneId::new(device_id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
         replicas[0].ancestors = vec![id(7)];
         assert_eq!(place(&mut map, &replicas, 1), [[lane]]);
     }
@@ -627,10 +639,10 @@ mod tests {
     #[test]
     fn ancestor_of_an_in_sync_clone_is_recreated_only_as_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        let lane = LaneId::new(id(0), 1);
+        let lane = LaneId::new(device_id(0), 1);
         map.record(shard_in(id(7), shard(0)), lane);
         replicas[0].clones = Clones { volumes: vec![id(7)], in_sync: Some(id(7)) };
-        for (incomplete, expected) in [(LaneId::new(id(0), 0), vec![]), (lane, vec![lane])] {
+        for (incomplete, expected) in [(LaneId::new(device_id(0), 0), vec![]), (lane, vec![lane])] {
             map.incomplete.insert((shard(0).segment, incomplete));
             assert_eq!(place(&mut map, &replicas, 1), [expected]);
         }
@@ -640,7 +652,7 @@ mod tests {
     fn clone_is_refused_if_the_lane_of_its_family_is_full() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
         (0..SHARDS_MAX as u32)
-            .for_each(|index| map.record(shard_in(id(7), shard(index)), LaneId::new(id(0), 0)));
+            .for_each(|index| map.record(shard_in(id(7), shard(index)), LaneId::new(device_id(0), 0)));
         replicas[0].ancestors = vec![id(7)];
         let placed = map.place(shard(0), &replicas, &mut ShardCounts::default());
         assert!(matches!(placed, Err(EngineError::LaneFull { max: SHARDS_MAX, .. })), "{placed:?}");

@@ -9,21 +9,22 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use ashlar_io::PoolId;
 use ashlar_store::lane::SpaceLimit;
+use uuid::Uuid;
 
 use super::lock::Placement;
 use super::map::PlacementMap;
 use super::usage::{SizesVersion, shard_sizes, sizes_version};
 use crate::data_core::ShardSize;
 use crate::error::EngineError;
-use crate::ids::{PoolId, VolumeId};
 use crate::platform::{CoreStopped, Platform};
 use crate::space::EXTENT_BYTES;
 
 /// Volumes, and the bytes that are provisioned for them in one pool.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeSet {
-    pub volumes: BTreeSet<VolumeId>,
+    pub volumes: BTreeSet<Uuid>,
     /// The sum over their replicas in the pool.
     pub provisioned_bytes: u64,
 }
@@ -52,7 +53,7 @@ pub struct SharedUsage {
 
 impl SharingPolicy {
     /// Returns the volumes without a guarantee and their usage, given the bytes that each volume has allocated.
-    fn resolve(self, allocated: &BTreeMap<VolumeId, u64>) -> (BTreeSet<VolumeId>, SharedUsage) {
+    fn resolve(self, allocated: &BTreeMap<Uuid, u64>) -> (BTreeSet<Uuid>, SharedUsage) {
         let Self { mut limit_bytes, mut thin, formerly_thin } = self;
         let used = |set: &VolumeSet| set.volumes.iter().filter_map(|id| allocated.get(id)).sum::<u64>();
         if used(&thin) + formerly_thin.provisioned_bytes <= limit_bytes {
@@ -68,7 +69,7 @@ impl SharingPolicy {
 }
 
 /// Bytes by pool and volume.
-type Allocated = BTreeMap<PoolId, BTreeMap<VolumeId, u64>>;
+type Allocated = BTreeMap<PoolId, BTreeMap<Uuid, u64>>;
 
 /// Enforces the limit of each pool that has volumes without a guarantee.
 pub struct SharedSpace<P: Platform> {

@@ -79,6 +79,7 @@ pub fn decode<T: DeserializeOwned>(mut backup: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::NodeId;
     use ashlar_store::format::Layout;
     use uuid::Uuid;
 
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn mark_keeps_the_backup_and_always_fits() {
-        let state = State::new(Uuid::nil());
+        let state = State::new(NodeId(Uuid::nil()));
         let json = serde_json::to_vec(&state).expect("encode state");
         assert_eq!(split_mark(&json), (None, &json[..]));
         let catalog = with_mark(&with_mark(&json, 7), 8);
@@ -99,7 +100,7 @@ mod tests {
     #[test]
     fn changes_apply_to_plain_and_compressed_states() {
         let record = |spec: &str| VolumeRecord { as_of: (1, 1), spec: spec.into() };
-        let mut states = [(); 3].map(|()| State::new(Uuid::nil()));
+        let mut states = [(); 3].map(|()| State::new(NodeId(Uuid::nil())));
         states[0].volume_records.extend((0..1000).map(|id| (Uuid::from_u128(id), record("a\nb"))));
         states[0].cluster = Some(Uuid::max());
         states[1].volume_records = states[0].volume_records.update(Uuid::nil(), record("changed"));
@@ -126,7 +127,7 @@ mod tests {
                 "bytes": 1 << 30, "group_size": 1, "schedule": "hourly",
             })
         };
-        let mut state = State::new(Uuid::nil());
+        let mut state = State::new(NodeId(Uuid::nil()));
         for volume in 0..3 {
             let spec = serde_json::Value::from_iter((volume * 1024..).take(1024).map(snapshot)).to_string();
             state

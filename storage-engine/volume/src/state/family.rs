@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::{PoolId, ReplicaId};
 use ashlar_store::{SegmentId, ShardId};
 use uuid::Uuid;
 
@@ -18,24 +19,24 @@ pub(crate) fn shard_in(volume: Uuid, shard: ShardId) -> ShardId {
 
 impl State {
     /// Returns the replica of a segment in a pool.
-    pub(crate) fn replica_in(&self, segment: SegmentId, pool: Uuid) -> Option<&ReplicaState> {
+    pub(crate) fn replica_in(&self, segment: SegmentId, pool: PoolId) -> Option<&ReplicaState> {
         self.segment_replicas(segment).iter().find(|replica| replica.pool == pool)
     }
 
     /// Returns the volumes from which a segment's replica in `pool` inherits, nearest first.
-    pub(crate) fn ancestors(&self, segment: SegmentId, pool: Uuid) -> impl Iterator<Item = Uuid> {
+    pub(crate) fn ancestors(&self, segment: SegmentId, pool: PoolId) -> impl Iterator<Item = Uuid> {
         let parent = move |&volume: &Uuid| self.replica_in(SegmentId { volume, ..segment }, pool)?.parent;
         // The bound matters only if a corrupt state has a cycle.
         std::iter::successors(parent(&segment.volume), parent).take(self.replicas.len())
     }
 
     /// Returns the oldest ancestor of a segment's replica in `pool`, or the segment itself if it has none.
-    pub fn family_root(&self, segment: SegmentId, pool: Uuid) -> SegmentId {
+    pub fn family_root(&self, segment: SegmentId, pool: PoolId) -> SegmentId {
         self.ancestors(segment, pool).last().map_or(segment, |volume| SegmentId { volume, ..segment })
     }
 
     /// Returns `root` and the shards that inherit from it in `pool`, with and ordered by their distance from it.
-    pub(crate) fn family(&self, root: ShardId, pool: Uuid) -> Vec<(usize, ShardId)> {
+    pub(crate) fn family(&self, root: ShardId, pool: PoolId) -> Vec<(usize, ShardId)> {
         let descendants = self.replicas.keys().map(|volume| shard_in(*volume, root)).filter_map(|shard| {
             let position = self.ancestors(shard.segment, pool).position(|id| id == root.segment.volume)?;
             Some((position + 1, shard))
@@ -52,7 +53,7 @@ impl State {
     pub(crate) fn record_links(
         &mut self,
         volume: Uuid,
-        assigned: &[Vec<(Uuid, Uuid)>],
+        assigned: &[Vec<(ReplicaId, PoolId)>],
         parents: &BTreeMap<u32, Uuid>,
         attached: &UsableDevices,
     ) {
@@ -69,7 +70,14 @@ impl State {
         }
     }
 
-    fn link(&mut self, segment: SegmentId, id: Uuid, pool: Uuid, parent: Uuid, attached: &UsableDevices) {
+    fn link(
+        &mut self,
+        segment: SegmentId,
+        id: ReplicaId,
+        pool: PoolId,
+        parent: Uuid,
+        attached: &UsableDevices,
+    ) {
         let mut devices = attached.get(&pool).cloned().unwrap_or_default();
         if let Some(parent) = self.replica_in(SegmentId { volume: parent, ..segment }, pool) {
             devices.retain(|device| parent.devices.contains(device));
@@ -98,11 +106,13 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::DeviceId;
+    use ashlar_io::NodeId;
     use ashlar_store::ShardIndex;
 
     use super::*;
 
-    const POOL: Uuid = Uuid::max();
+    const POOL: PoolId = PoolId(Uuid::max());
 
     fn shard(volume: u128) -> ShardId {
         ShardId { segment: SegmentId { volume: Uuid::from_u128(volume), index: 0 }, index: ShardIndex(0) }
@@ -111,17 +121,21 @@ mod tests {
     /// Records a volume while `devices` are attached. Returns the devices of its replica.
     fn open(state: &mut State, volume: u128, parent: Option<u128>, devices: &[u128]) -> Vec<u128> {
         let volume = Uuid::from_u128(volume);
-        let devices = devices.iter().copied().map(Uuid::from_u128);
-        let assigned = [vec![(volume, POOL)]];
+        let devices = devices.iter().copied().map(Uuid::from_u128).map(DeviceId);
+        let assigned = [vec![(ReplicaId(volume), POOL)]];
         let attached = [(POOL, devices.collect())].into();
         let parents = BTreeMap::from_iter(parent.map(|parent| (0, Uuid::from_u128(parent))));
         state.record_links(volume, &assigned, &parents, &attached);
-        state.record_replicas(volume, &assigned, &attached)[0][0].devices.iter().map(Uuid::as_u128).collect()
+        state.record_replicas(volume, &assigned, &attached)[0][0]
+            .devices
+            .iter()
+            .map(|id| id.0.as_u128())
+            .collect()
     }
 
     #[test]
     fn family_lists_ancestors_first_and_loses_a_flattened_clone_for_good() {
-        let mut state = State::new(Uuid::nil());
+        let mut state = State::new(NodeId(Uuid::nil()));
         for (volume, parent) in [(3, None), (2, Some(3)), (1, Some(2)), (4, None)] {
             open(&mut state, volume, parent, &[10]);
         }
@@ -135,7 +149,7 @@ mod tests {
 
     #[test]
     fn clone_gets_the_devices_of_its_parent_as_they_are_attached() {
-        let mut state = State::new(Uuid::nil());
+        let mut state = State::new(NodeId(Uuid::nil()));
         open(&mut state, 1, None, &[10, 11]);
         assert!(open(&mut state, 2, Some(1), &[12]).is_empty());
         assert_eq!(open(&mut state, 2, Some(1), &[10, 12]), [10]);

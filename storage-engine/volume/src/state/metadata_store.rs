@@ -152,6 +152,7 @@ async fn run(
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::NodeId;
     use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
     use std::pin::pin;
@@ -195,7 +196,7 @@ mod tests {
     }
 
     /// Runs `test` and the writer until both have ended.
-    fn with_metadata(store: &Rc<FakeStore>, node: Uuid, test: impl AsyncFnOnce(MetadataStore)) {
+    fn with_metadata(store: &Rc<FakeStore>, node: NodeId, test: impl AsyncFnOnce(MetadataStore)) {
         let mut run = pin!(async {
             assert_eq!(rows::load(store), Ok(None));
             rows::save(store, &State::new(node)).await.expect("save initial state");
@@ -212,7 +213,7 @@ mod tests {
     #[test]
     fn update_is_durable_on_return_and_writes_only_changed_rows() {
         let store = Rc::default();
-        with_metadata(&store, id(1), async |metadata| {
+        with_metadata(&store, NodeId(id(1)), async |metadata| {
             let fill = |state: &mut State| {
                 state.added_devices.insert("/dev/disk/by-id/a".into(), "pool".to_owned());
                 state.foreign_volumes.extend((0..100).map(|volume| (id(volume), id(7))));
@@ -228,11 +229,11 @@ mod tests {
     #[test]
     fn failed_update_is_not_published_and_is_undone_by_the_next() {
         let store = Rc::<FakeStore>::default();
-        with_metadata(&store, id(1), async |metadata| {
+        with_metadata(&store, NodeId(id(1)), async |metadata| {
             let add = |volume| metadata.update(move |state| state.foreign_volumes.insert(id(volume), id(7)));
             store.failing.set(true);
             assert!(add(1).await.is_err() && add(2).await.is_err());
-            assert_eq!(metadata.state(), Ok(Arc::new(State::new(id(1)))));
+            assert_eq!(metadata.state(), Ok(Arc::new(State::new(NodeId(id(1))))));
             store.failing.set(false);
             add(3).await.expect("update");
             assert_durable(&store, &metadata);
@@ -242,8 +243,8 @@ mod tests {
     #[test]
     fn unknown_rows_are_rejected_and_save_replaces_all_rows() {
         let store = Rc::<FakeStore>::default();
-        let state = State::new(id(1));
-        with_metadata(&store, id(2), async |_| ());
+        let state = State::new(NodeId(id(1)));
+        with_metadata(&store, NodeId(id(2)), async |_| ());
         store.rows.borrow_mut().insert(b"future/key".to_vec(), b"1".to_vec());
         assert!(matches!(rows::load(&store), Err(StateError::Schema(_))));
         assert_eq!(rows::save(&store, &state).now_or_never(), Some(Ok(())));

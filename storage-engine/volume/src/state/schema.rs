@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{DeviceId, NodeId, PoolId, PrimaryEpoch, ReplicaId};
 use ashlar_store::ExtentIndex;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -14,31 +14,31 @@ use uuid::Uuid;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// Node ID, also stored in the superblocks of the node's devices.
-    pub node: Uuid,
+    /// Also stored in the superblocks of the node's devices.
+    pub node: NodeId,
     /// Incremented with every persisted change.
     #[serde(default)]
     pub revision: u64,
     /// Pool IDs by configured name.
     #[serde(default)]
-    pub pools: BTreeMap<String, Uuid>,
+    pub pools: BTreeMap<String, PoolId>,
     /// Every device the node has ever used, by ID.
     #[serde(default)]
-    pub devices: BTreeMap<Uuid, DeviceState>,
+    pub devices: BTreeMap<DeviceId, DeviceState>,
     /// Pool name by path, for devices added through the API.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub added_devices: BTreeMap<PathBuf, String>,
     /// Pools that were created through the API, by name.
     #[serde(default)]
-    pub added_pools: BTreeMap<String, Uuid>,
+    pub added_pools: BTreeMap<String, PoolId>,
     /// Tombstones of deleted volumes, with the devices that still hold their data. Space is never freed without a
     /// tombstone (PROTOCOL R10).
     #[serde(default)]
-    pub deleted: OrdMap<Uuid, BTreeSet<Uuid>>,
+    pub deleted: OrdMap<Uuid, BTreeSet<DeviceId>>,
     /// Segments (volume ID and index) rebuilt on other devices of the pool, by missing device. They are deleted from a
     /// returning device before it is used (PROTOCOL R4).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub stale_segments: BTreeMap<Uuid, BTreeSet<(Uuid, u32)>>,
+    pub stale_segments: BTreeMap<DeviceId, BTreeSet<(Uuid, u32)>>,
     /// The cluster that owns all volumes except those in `foreign_volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Uuid>,
@@ -67,10 +67,10 @@ pub struct State {
     pub is_restored: bool,
     /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
     #[serde(default)]
-    pub abandoned_devices: BTreeSet<Uuid>,
+    pub abandoned_devices: BTreeSet<DeviceId>,
     /// The failing drives whose drain was started automatically, which happens only once.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub evacuated_devices: BTreeSet<Uuid>,
+    pub evacuated_devices: BTreeSet<DeviceId>,
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
     pub scrubs: OrdMap<Uuid, ScrubState>,
@@ -81,14 +81,14 @@ pub struct State {
 #[serde(deny_unknown_fields)]
 pub struct TakeoverState {
     pub epoch: PrimaryEpoch,
-    pub node: Uuid,
+    pub node: NodeId,
 }
 
 /// Persistent state of a device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceState {
-    pub pool: Uuid,
+    pub pool: PoolId,
     /// Last known path.
     pub path: PathBuf,
     /// Whether the device has a volatile write cache.
@@ -146,11 +146,10 @@ pub struct ScrubState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaState {
-    /// Replica ID. Never reused.
-    pub id: Uuid,
-    pub pool: Uuid,
+    pub id: ReplicaId,
+    pub pool: PoolId,
     /// Devices that may hold shards of this replica (PROTOCOL R4).
-    pub devices: BTreeSet<Uuid>,
+    pub devices: BTreeSet<DeviceId>,
     /// The volume whose replica in this pool the segment inherits from (SNAPSHOTS F2).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Uuid>,
@@ -158,7 +157,7 @@ pub struct ReplicaState {
 
 impl State {
     /// Creates the empty state of a new node.
-    pub fn new(node: Uuid) -> State {
+    pub fn new(node: NodeId) -> State {
         State {
             node,
             revision: 0,

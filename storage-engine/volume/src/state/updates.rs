@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::{DeviceId, PoolId, ReplicaId};
 use ashlar_store::SegmentId;
 use uuid::Uuid;
 
 use super::schema::{DeviceState, Presence, ReplicaState, State};
 
 /// IDs of fully usable devices, by pool.
-pub(crate) type UsableDevices = BTreeMap<Uuid, BTreeSet<Uuid>>;
+pub(crate) type UsableDevices = BTreeMap<PoolId, BTreeSet<DeviceId>>;
 
 /// Replicas on a missing device that the control plane has declared lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostReplicas {
     /// Identifies the outage this applies to. If the device returned in between, its replicas may be in sync again.
     pub presence: Presence,
-    pub replicas: BTreeSet<Uuid>,
+    pub replicas: BTreeSet<ReplicaId>,
 }
 
 impl State {
@@ -28,13 +29,13 @@ impl State {
     }
 
     /// Returns the replicas that may have shards on a device.
-    pub fn replicas_on(&self, device: Uuid) -> Vec<(SegmentId, Uuid)> {
+    pub fn replicas_on(&self, device: DeviceId) -> Vec<(SegmentId, ReplicaId)> {
         let on_device = self.all_replicas().filter(|(_, replica)| replica.devices.contains(&device));
         on_device.map(|(segment, replica)| (segment, replica.id)).collect()
     }
 
     /// Returns the devices that may hold replicas or data of deleted volumes.
-    pub(crate) fn devices_with_data(&self) -> BTreeSet<Uuid> {
+    pub(crate) fn devices_with_data(&self) -> BTreeSet<DeviceId> {
         let with_replicas = self.all_replicas().flat_map(|(_, replica)| &replica.devices);
         with_replicas.chain(self.deleted.values().flatten()).copied().collect()
     }
@@ -47,7 +48,7 @@ impl State {
             .map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn pool_name(&self, pool: Uuid) -> String {
+    pub(crate) fn pool_name(&self, pool: PoolId) -> String {
         self.pools
             .iter()
             .find(|(_, id)| **id == pool)
@@ -56,7 +57,7 @@ impl State {
 
     /// Records the attached devices and marks the others missing. Devices that were already missing keep their
     /// timestamp.
-    pub(crate) fn set_attached(&mut self, attached: BTreeMap<Uuid, DeviceState>, now_s: u64) {
+    pub(crate) fn set_attached(&mut self, attached: BTreeMap<DeviceId, DeviceState>, now_s: u64) {
         for device in self.devices.values_mut().filter(|device| device.presence == Presence::Present) {
             device.presence = Presence::Missing { since_s: now_s };
         }
@@ -76,15 +77,15 @@ impl State {
         self.foreign_volumes = foreign.into_iter().filter(|(_, owner)| *owner != cluster).collect();
     }
 
-    /// Records the local replicas of a volume, given as (replica ID, pool ID) per segment, and returns those that can
-    /// be opened. Obsolete replicas stay on record until they are freed.
+    /// Records the local replicas of a volume, given per segment, and returns those that can be opened. Obsolete
+    /// replicas stay on record until they are freed.
     ///
     /// A new replica may use every usable device of its pool (PROTOCOL R4). It must start empty, so it is deferred
     /// until any obsolete replica of the same segment in that pool has been freed.
     pub(crate) fn record_replicas(
         &mut self,
         volume: Uuid,
-        assigned: &[Vec<(Uuid, Uuid)>],
+        assigned: &[Vec<(ReplicaId, PoolId)>],
         usable: &UsableDevices,
     ) -> Vec<Vec<ReplicaState>> {
         // A restored control plane can revive a deleted volume. Freeing its old replicas would also erase new ones.
@@ -93,7 +94,7 @@ impl State {
         }
         let stored = self.replicas.entry(volume).or_default();
         stored.resize(stored.len().max(assigned.len()), Vec::new());
-        let record = |(stored, assigned): (&mut Vec<ReplicaState>, &Vec<(Uuid, Uuid)>)| {
+        let record = |(stored, assigned): (&mut Vec<ReplicaState>, &Vec<(ReplicaId, PoolId)>)| {
             for &(id, pool) in assigned {
                 // A replica recorded while its pool had no usable device is treated as new, unless it is a clone.
                 stored.retain(|replica| {
@@ -121,7 +122,7 @@ impl State {
     }
 
     /// Removes the records of obsolete replicas whose space has been freed.
-    pub(crate) fn remove_replicas(&mut self, volume: Uuid, ids: &BTreeSet<Uuid>) {
+    pub(crate) fn remove_replicas(&mut self, volume: Uuid, ids: &BTreeSet<ReplicaId>) {
         let Some(segments) = self.replicas.get_mut(&volume) else { return };
         segments.iter_mut().for_each(|replicas| replicas.retain(|stored| !ids.contains(&stored.id)));
         if segments.iter().all(Vec::is_empty) {
@@ -154,7 +155,7 @@ impl State {
     }
 
     /// Records that a deleted volume's space has been freed on a device.
-    pub(crate) fn mark_freed(&mut self, volume: Uuid, device: Uuid) {
+    pub(crate) fn mark_freed(&mut self, volume: Uuid, device: DeviceId) {
         let Some(devices) = self.deleted.get_mut(&volume) else { return };
         if devices.remove(&device) && devices.is_empty() {
             self.deleted.remove(&volume);
@@ -167,7 +168,7 @@ impl State {
     /// Returns the affected segments, or `None` if `lost` refers to a different outage.
     pub(crate) fn reassign_replicas(
         &mut self,
-        device: Uuid,
+        device: DeviceId,
         lost: &LostReplicas,
         usable: &UsableDevices,
     ) -> Option<BTreeSet<(Uuid, u32)>> {
@@ -195,7 +196,7 @@ impl State {
     }
 
     /// Removes all records of a pool that now belongs to another node, and returns its devices.
-    pub(crate) fn forget_pool(&mut self, pool: Uuid) -> Vec<Uuid> {
+    pub(crate) fn forget_pool(&mut self, pool: PoolId) -> Vec<DeviceId> {
         for (volume, mut segments) in self.replicas.clone() {
             segments.iter_mut().for_each(|replicas| replicas.retain(|replica| replica.pool != pool));
             if segments.iter().all(Vec::is_empty) {
@@ -217,7 +218,7 @@ impl State {
         devices
     }
 
-    pub(crate) fn replica_mut(&mut self, segment: SegmentId, id: Uuid) -> Option<&mut ReplicaState> {
+    pub(crate) fn replica_mut(&mut self, segment: SegmentId, id: ReplicaId) -> Option<&mut ReplicaState> {
         self.replicas
             .get_mut(&segment.volume)?
             .get_mut(segment.index as usize)?
@@ -226,7 +227,7 @@ impl State {
     }
 
     /// Replaces a device that has no shards with the `staying` devices of its pool, in all replicas.
-    pub(crate) fn release_device(&mut self, device: Uuid, staying: &BTreeSet<Uuid>) {
+    pub(crate) fn release_device(&mut self, device: DeviceId, staying: &BTreeSet<DeviceId>) {
         for (segment, id) in self.replicas_on(device) {
             if let Some(replica) = self.replica_mut(segment, id) {
                 replica.devices.remove(&device);
@@ -236,7 +237,7 @@ impl State {
     }
 
     /// Removes an empty device from its pool. Returns false if it may still hold data.
-    pub(crate) fn retire_device(&mut self, device: Uuid) -> bool {
+    pub(crate) fn retire_device(&mut self, device: DeviceId) -> bool {
         let is_empty = !self.devices_with_data().contains(&device);
         if is_empty {
             self.remove_from_pool(device, Presence::Retired);
@@ -245,7 +246,7 @@ impl State {
     }
 
     /// Marks a device as removed and drops its added path, unless another device now uses that path.
-    fn remove_from_pool(&mut self, device: Uuid, presence: Presence) {
+    fn remove_from_pool(&mut self, device: DeviceId, presence: Presence) {
         self.stale_segments.remove(&device);
         let Some(device) = self.devices.get_mut(&device) else { return };
         device.presence = presence;
@@ -258,28 +259,34 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::NodeId;
+
     use super::*;
 
-    const POOL: Uuid = id(1);
+    const POOL: PoolId = PoolId(id(1));
     const VOLUME: Uuid = id(2);
-    const DEVICE: Uuid = id(11);
-    const SPARE: Uuid = id(12);
+    const DEVICE: DeviceId = DeviceId(id(11));
+    const SPARE: DeviceId = DeviceId(id(12));
 
     const fn id(number: u128) -> Uuid {
         Uuid::from_u128(number)
     }
 
-    fn only(device: Uuid) -> UsableDevices {
+    fn replica(number: u128) -> ReplicaId {
+        ReplicaId(id(number))
+    }
+
+    fn only(device: DeviceId) -> UsableDevices {
         [(POOL, [device].into())].into()
     }
 
     /// Replicas 21 and 22 of two segments, on a device that has been missing since time 100.
     fn degraded() -> State {
-        let mut state = State::new(Uuid::nil());
+        let mut state = State::new(NodeId(Uuid::nil()));
         let device =
             DeviceState { pool: POOL, path: "/a".into(), is_volatile: false, presence: Presence::Present };
         state.set_attached([(DEVICE, device)].into(), 0);
-        state.record_replicas(VOLUME, &[vec![(id(21), POOL)], vec![(id(22), POOL)]], &only(DEVICE));
+        state.record_replicas(VOLUME, &[vec![(replica(21), POOL)], vec![(replica(22), POOL)]], &only(DEVICE));
         state.set_attached(BTreeMap::new(), 100);
         state
     }
@@ -287,7 +294,7 @@ mod tests {
     fn lost(since_s: u64, replicas: &[u128]) -> LostReplicas {
         LostReplicas {
             presence: Presence::Missing { since_s },
-            replicas: replicas.iter().copied().map(id).collect(),
+            replicas: replicas.iter().copied().map(replica).collect(),
         }
     }
 
@@ -318,7 +325,7 @@ mod tests {
     #[test]
     fn replica_without_devices_gets_next_attached_device() {
         let mut state = degraded();
-        let assigned = [21, 22, 23].map(|replica| vec![(id(replica), POOL)]);
+        let assigned = [21, 22, 23].map(|number| vec![(replica(number), POOL)]);
         assert!(state.record_replicas(VOLUME, &assigned, &UsableDevices::new())[2][0].devices.is_empty());
         let opened = state.record_replicas(VOLUME, &assigned, &only(SPARE));
         assert_eq!(opened[2][0].devices, [SPARE].into());
@@ -328,16 +335,16 @@ mod tests {
     #[test]
     fn new_replica_waits_until_its_predecessor_in_the_pool_is_freed() {
         let mut state = degraded();
-        let assigned = [vec![(id(31), POOL)]];
+        let assigned = [vec![(replica(31), POOL)]];
         assert!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].is_empty());
-        state.remove_replicas(VOLUME, &[id(21)].into());
+        state.remove_replicas(VOLUME, &[replica(21)].into());
         assert_eq!(state.record_replicas(VOLUME, &assigned, &only(DEVICE))[0].len(), 1);
         assert_eq!(state.all_replicas().count(), 2, "a shorter assignment must not drop later segments");
     }
 
     #[test]
     fn volume_without_local_replicas_leaves_no_record() {
-        let mut state = State::new(Uuid::nil());
+        let mut state = State::new(NodeId(Uuid::nil()));
         state.record_replicas(VOLUME, &[Vec::new()], &only(DEVICE));
         assert!(state.replicas.is_empty());
     }
@@ -356,13 +363,13 @@ mod tests {
 
     #[test]
     fn revived_volume_gets_no_replica_until_its_old_data_is_freed() {
-        let [pool, old, new] = [11, 12, 13].map(Uuid::from_u128);
-        let mut state = State::new(Uuid::nil());
-        let usable = [(pool, [DEVICE].into())].into();
-        state.record_replicas(VOLUME, &[vec![(old, pool)]], &usable);
+        let [old, new] = [12, 13].map(replica);
+        let mut state = State::new(NodeId(Uuid::nil()));
+        let usable = [(POOL, [DEVICE].into())].into();
+        state.record_replicas(VOLUME, &[vec![(old, POOL)]], &usable);
         state.delete_volume(VOLUME);
-        assert!(state.record_replicas(VOLUME, &[vec![(new, pool)]], &usable).is_empty());
+        assert!(state.record_replicas(VOLUME, &[vec![(new, POOL)]], &usable).is_empty());
         state.mark_freed(VOLUME, DEVICE);
-        assert_eq!(state.record_replicas(VOLUME, &[vec![(new, pool)]], &usable)[0][0].id, new);
+        assert_eq!(state.record_replicas(VOLUME, &[vec![(new, POOL)]], &usable)[0][0].id, new);
     }
 }

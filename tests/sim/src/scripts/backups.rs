@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ashlar_control::ids::DeviceId;
 use ashlar_control::state::{AbortCause, EventKind, SnapshotEvent};
 use ashlar_io::World;
 use ashlar_sim::disk::Faults;
@@ -31,8 +32,10 @@ async fn pad_state(h: &Harness, count: usize) -> Duration {
     let padding = (0..count).map(|_| (new_id(&world), 0)).collect();
     on_agent(h, 0, async move |agent| {
         // No drive has this ID, so the entry has no effect.
-        let update =
-            agent.engine().metadata().update(|state| state.stale_segments.insert(Uuid::nil(), padding));
+        let update = agent
+            .engine()
+            .metadata()
+            .update(|state| state.stale_segments.insert(DeviceId(Uuid::nil()), padding));
         update.await.expect("update node state");
         let start = world.now();
         agent.engine().backups().wait_for_backup().await;

@@ -2,8 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_control::ids::DeviceId;
-use ashlar_io::World;
+use ashlar_io::{CoreId, World};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::join;
@@ -46,7 +45,7 @@ async fn replace_drive(h: &Harness, lanes: u32) {
     drive.is_broken.set(true);
     drive.device.fail();
     h.wait("the drive's failure", || {
-        in_sync_count(h) == 1 && h.cluster.state().devices[&DeviceId(drive.id)].is_missing
+        in_sync_count(h) == 1 && h.cluster.state().devices[&drive.id].is_missing
     })
     .await;
     h.cluster.settings.lanes.set(Some(lanes));
@@ -107,7 +106,8 @@ pub(super) async fn remote_replica_uses_32_cores(h: &Harness) {
     cores.sort_unstable();
     // A link probe opens another connection.
     cores.dedup();
-    h.ensure(cores.iter().copied().eq(0..32), &format!("connections are on cores {cores:?} (M5)")).await;
+    h.ensure(cores.iter().copied().eq(CoreId::all(32)), &format!("connections are on cores {cores:?} (M5)"))
+        .await;
 }
 
 /// The first drive that replays a journal hangs, which does not keep the others from recovering.
@@ -149,7 +149,7 @@ fn pause_forwarding(process: &Process) {
         .connection_cores
         .borrow()
         .iter()
-        .for_each(|core| process.platform.queues.pause((*core, 0)));
+        .for_each(|core| process.platform.queues.pause((core.0, 0)));
 }
 
 /// A write is resent on a new connection and overwritten, while its first attempt is still on its way to the lane.

@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::DeviceId;
 use ashlar_sim::disk::{Content, Faults, Injector};
 use ashlar_sim::fault_matrix::{Fault, Guarantee, Replicas, Zone};
 use ashlar_store::format::{Root, Slot};
@@ -19,8 +18,7 @@ pub(super) const SCRUB: ScrubSettings =
     ScrubSettings { bytes_per_s: 1 << 30, interval: Some(Duration::from_secs(3)) };
 
 async fn wait_until_missing(h: &Harness, drive: &Drive) {
-    h.wait("the drive to be reported missing", || h.cluster.state().devices[&DeviceId(drive.id)].is_missing)
-        .await;
+    h.wait("the drive to be reported missing", || h.cluster.state().devices[&drive.id].is_missing).await;
 }
 
 /// Restarts a node with both roots of one lane corrupt, and also the first journal block, from which the lane could
@@ -62,7 +60,7 @@ pub(super) async fn failing_drive_is_evacuated(h: &Harness) {
     let [primary, node] = h.roles().await;
     h.write(primary, 0).await;
     let drive = h.drive(node, 0);
-    let device = || h.cluster.state().devices.get(&DeviceId(h.drive(node, 0).id)).cloned();
+    let device = || h.cluster.state().devices.get(&h.drive(node, 0).id).cloned();
     drive.smart.set(Some(ashlar_io::Smart { critical_warning: 0x15, ..Default::default() }));
     let is_reported = || h.cluster.state().conditions.keys().any(|key| key.kind == "DeviceFailing");
     h.wait("the condition", is_reported).await;
@@ -101,7 +99,7 @@ pub(super) async fn drive_fails_during_resync(h: &Harness) {
 
 /// Returns the only drive of the pool that has no replica.
 fn unused_drive(h: &Harness) -> Rc<Drive> {
-    let pool = h.cluster.state().devices[&DeviceId(h.drive(0, 0).id)].pool;
+    let pool = h.cluster.state().devices[&h.drive(0, 0).id].pool;
     h.drive(0, h.volume().pools().contains(&pool).into())
 }
 

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_control::ids::{DeviceId, VolumeId};
+use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{Access, EXTENT_BYTES, SnapshotRef};
 use ashlar_store::EXTENT_BLOCKS;
@@ -167,7 +167,7 @@ pub(super) async fn family_move_loses_a_drive(h: &Harness) {
     lost.is_broken.set(true);
     lost.device.fail();
     add_drive(h, 0).await;
-    while h.cluster.state().devices.contains_key(&DeviceId(lost.id)) {
+    while h.cluster.state().devices.contains_key(&lost.id) {
         request_removal(h, 0, lost).await;
     }
     wait_for_removal(h, &drives[SOURCE]).await;
@@ -190,7 +190,7 @@ pub(super) async fn family_waits_for_its_drive(h: &Harness) {
         h.roles::<3>().await.into_iter().find(|node| h.is_in_sync(*node)).expect("one replica remains");
     let [old, _] = add_drive(h, node).await;
     old.device.fail();
-    h.wait("the drive to be missing", || h.cluster.state().devices[&DeviceId(old.id)].is_missing).await;
+    h.wait("the drive to be missing", || h.cluster.state().devices[&old.id].is_missing).await;
     for _ in 0..8 {
         request_removal(h, node, &old).await;
     }

@@ -62,7 +62,7 @@ impl Harness {
             .state()
             .devices
             .iter()
-            .any(|(id, device)| id.0 == self.drive(node, 0).id && device.is_slow)
+            .any(|(id, device)| *id == self.drive(node, 0).id && device.is_slow)
     }
 
     /// Makes the leader the primary, and returns it.

@@ -2,7 +2,6 @@
 
 use ashlar_control::Command;
 use ashlar_control::health::{Kind, Object};
-use ashlar_control::ids::DeviceId;
 use ashlar_io::World;
 
 use crate::harness::Harness;
@@ -38,13 +37,13 @@ pub(super) async fn blocked_eviction_is_explained(h: &Harness) {
     let [_, replica, observer] = h.roles().await;
     h.delay(|command| matches!(command, Command::ChangeInSyncSets { .. }));
     h.drive(replica, 0).device.hang();
-    expect(h, observer, Kind::VolumeStalled, Object::Device(DeviceId(h.drive(replica, 0).id))).await;
+    expect(h, observer, Kind::VolumeStalled, Object::Device(h.drive(replica, 0).id)).await;
 }
 
 pub(super) async fn lost_last_drive_is_explained(h: &Harness) {
     let [primary, observer] = h.roles().await;
     h.drive(primary, 0).device.fail();
-    expect(h, observer, Kind::VolumeUnavailable, Object::Device(DeviceId(h.drive(primary, 0).id))).await;
+    expect(h, observer, Kind::VolumeUnavailable, Object::Device(h.drive(primary, 0).id)).await;
     let count = |text| {
         h.cluster.state().events.values().filter(|event| event.kind.to_string().starts_with(text)).count()
     };

@@ -82,7 +82,7 @@ pub(super) async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &
 }
 
 pub(super) async fn wait_for_removal(h: &Harness, drive: &Drive) {
-    h.wait("the drive's removal", || !h.cluster.state().devices.contains_key(&DeviceId(drive.id))).await;
+    h.wait("the drive's removal", || !h.cluster.state().devices.contains_key(&drive.id)).await;
 }
 
 pub(super) async fn set_paused(h: &Harness, is_paused: bool) {
@@ -99,7 +99,7 @@ pub(super) async fn fill(h: &Harness) {
 }
 
 /// Returns the drive and the stage of each copy of a volume's first shard.
-pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(uuid::Uuid, ShardStage)> {
+pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(DeviceId, ShardStage)> {
     let shard = ShardId { segment: SegmentId { volume: volume.0, index: 0 }, index: ShardIndex(0) };
     let process = h.cluster.machine(node).process().expect("the node is running");
     process.platform.cores.iter().flat_map(|core| core.shard_stages(shard)).collect()
@@ -190,7 +190,7 @@ pub(super) async fn evacuated_drive_returns(h: &Harness) {
     let [_, node] = h.roles().await;
     let [source, _] = move_until(h, node, STEPS[0]).await;
     source.device.fail();
-    let device = || h.cluster.state().devices.get(&DeviceId(source.id)).cloned();
+    let device = || h.cluster.state().devices.get(&source.id).cloned();
     h.wait("the drive to be reported missing", || device().is_none_or(|device| device.is_missing)).await;
     h.sleep_ms(10_000).await;
     h.ensure(device().is_some(), "the drive was marked lost before the rebuild delay").await;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::DeviceId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::Pool;
 use ashlar_io::BLOCK_BYTES;
@@ -189,7 +188,7 @@ pub(super) async fn segment_on_missing_drive(h: &Harness) {
     h.settle().await;
     h.ensure(h.volume().pools().len() == 2, "both segments are in one pool").await;
     h.write(0, first_block(h, 1)).await;
-    let first = h.cluster.state().devices[&DeviceId(h.drive(0, 0).id)].pool;
+    let first = h.cluster.state().devices[&h.drive(0, 0).id].pool;
     let is_on_second = h.volume().segments[1].replicas.values().all(|replica| replica.pool != first);
     h.kill(0);
     h.drive(0, is_on_second.into()).device.fail();

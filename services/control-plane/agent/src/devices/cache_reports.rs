@@ -55,14 +55,14 @@ impl<E: Environment> CacheReporter<E> {
     fn cache_report(&self, pool: PoolId) -> Result<CacheReport, AgentError> {
         let local = self.node.engine().state()?;
         let devices =
-            local.devices.iter().filter(|(_, device)| device.pool == pool.0 && !device.presence.is_removed());
-        let devices = devices.map(|(id, _)| DeviceId(*id));
+            local.devices.iter().filter(|(_, device)| device.pool == pool && !device.presence.is_removed());
+        let devices = devices.map(|(id, _)| *id);
         let cache_id = |device: DeviceId| match self.node.bug(Bug::TrustLostCache) {
             true => Some(String::new()),
-            false => self.node.engine().devices().cache_id(device.0),
+            false => self.node.engine().devices().cache_id(device),
         };
         let attached =
-            devices.clone().filter(|device| self.node.engine().devices().is_attached(device.0)).collect();
+            devices.clone().filter(|device| self.node.engine().devices().is_attached(*device)).collect();
         let limit = if self.node.bug(Bug::SkipReplicaWait) {
             Some(Duration::ZERO)
         } else {

@@ -16,7 +16,6 @@ use ashlar_control::{ClusterView, Command};
 use ashlar_io::Bug;
 use ashlar_volume::state::LostReplicas;
 use ashlar_volume::{EngineError, OnOtherPool, Platform};
-use uuid::Uuid;
 
 use crate::devices::registration::Registration;
 use crate::environment::{ControlError, Environment};
@@ -75,26 +74,26 @@ impl<E: Environment> DeviceAdmin<E> {
         path: &Path,
         pool: &str,
         on_other_pool: OnOtherPool,
-    ) -> Result<Uuid, AgentError> {
+    ) -> Result<DeviceId, AgentError> {
         let _exclusive = self.registration.lock_devices().await;
         // The name must not stand for a pool that another node has imported meanwhile (PROTOCOL R22).
         match self.registration.release_imported_pools().await {
             Err(AgentError::Control(ControlError::NotInCluster)) => {}
             released => released?,
         }
-        let device = DeviceId(self.node.engine().device_admin().add_device(path, pool, on_other_pool).await?);
+        let device = self.node.engine().device_admin().add_device(path, pool, on_other_pool).await?;
         let state = match self.node.env().read().await {
-            Err(ControlError::NotInCluster) => return Ok(device.0),
+            Err(ControlError::NotInCluster) => return Ok(device),
             versioned => versioned?.state,
         };
         if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
             self.node.commit(Command::DrainDevice { device, replicas: None }).await?;
         }
-        self.registration.register().await.map(|()| device.0)
+        self.registration.register().await.map(|()| device)
     }
 
     /// Implements [`crate::Agent::remove_device`].
-    pub(crate) async fn remove_device(&self, device: Uuid) -> Result<(), AgentError> {
+    pub(crate) async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
         match self.remove_now(device).await {
             Err(
                 AgentError::Rebuild(RebuildBlocker::NoCapacity)
@@ -105,7 +104,7 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Removes a device without moving replicas to other pools.
-    async fn remove_now(&self, device: Uuid) -> Result<(), AgentError> {
+    async fn remove_now(&self, device: DeviceId) -> Result<(), AgentError> {
         if !self.node.engine().devices().is_attached(device) {
             return self.rebuild_in_pool(device).await;
         }
@@ -119,24 +118,25 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.
-    async fn fits_without(&self, state: &State, device: Uuid) -> Result<Option<(PoolId, bool)>, AgentError> {
+    async fn fits_without(
+        &self,
+        state: &State,
+        device: DeviceId,
+    ) -> Result<Option<(PoolId, bool)>, AgentError> {
         if !self.node.engine().devices().is_attached(device) {
             return Ok(None);
         }
-        let known = state.devices.get(&DeviceId(device));
+        let known = state.devices.get(&device);
         let Some((id, pool)) = known.and_then(|known| Some((known.pool, state.pools.get(&known.pool)?)))
         else {
             return Ok(None);
         };
         let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
-        let capacity = self
-            .node
-            .engine()
-            .devices()
-            .pool_capacity(staying.map(|(id, _)| id.0).filter(|id| *id != device));
+        let capacity =
+            self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id).filter(|id| *id != device));
         let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
         let used_bytes: u64 =
-            statuses.filter(|status| status.pool_id == id.0).map(|status| status.used_bytes).sum();
+            statuses.filter(|status| status.pool_id == id).map(|status| status.used_bytes).sum();
         // Replicas that are about to be freed need no room.
         let unfreed: u64 =
             state.tombstones.get(&id).into_iter().flatten().map(|(_, tombstone)| tombstone.bytes).sum();
@@ -146,7 +146,7 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Returns whether provisioned space depends on a device, which may hold no shard yet.
-    async fn is_capacity_needed(&self, device: Uuid) -> Result<bool, AgentError> {
+    async fn is_capacity_needed(&self, device: DeviceId) -> Result<bool, AgentError> {
         let state = match self.node.env().read().await {
             Err(ControlError::NotInCluster) => return Ok(false),
             versioned => versioned?.state,
@@ -156,18 +156,18 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Returns a device's pool if that has no other attached device.
-    fn dependent_pool(&self, device: Uuid) -> Result<Option<PoolId>, AgentError> {
+    fn dependent_pool(&self, device: DeviceId) -> Result<Option<PoolId>, AgentError> {
         let devices = &self.node.engine().state()?.devices;
         let others = || {
             devices.iter().filter(|(id, _)| **id != device && self.node.engine().devices().is_attached(**id))
         };
         let pool = devices.get(&device).map(|record| record.pool);
-        Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)).map(PoolId))
+        Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)))
     }
 
     /// Stops placements in a pool that is about to lose its last device. Returns whether the pool can do without the
     /// device. A new segment starts in sync, so it could be neither opened nor rebuilt in a pool without devices.
-    async fn withdraw_capacity(&self, device: Uuid) -> Result<bool, AgentError> {
+    async fn withdraw_capacity(&self, device: DeviceId) -> Result<bool, AgentError> {
         let Some(pool) = self.dependent_pool(device)? else { return Ok(true) };
         let mut state = match self.node.env().read().await {
             Err(ControlError::NotInCluster) => return Ok(true),
@@ -177,12 +177,7 @@ impl<E: Environment> DeviceAdmin<E> {
         let has_capacity = |state: &State| state.pools.get(&pool).is_some_and(|pool| pool.capacity_bytes > 0);
         if is_empty(&state) && has_capacity(&state) {
             if self.node.engine().devices().is_attached(device) {
-                self.node
-                    .commit(Command::DrainDevice {
-                        device: DeviceId(device),
-                        replicas: Some(BTreeSet::new()),
-                    })
-                    .await?;
+                self.node.commit(Command::DrainDevice { device, replicas: Some(BTreeSet::new()) }).await?;
                 // The registration starts from the local state, which must include the drain.
                 self.node.env().read().await?;
             }
@@ -193,17 +188,15 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Returns all replicas recorded on a device, including obsolete ones.
-    fn stored_on(&self, device: Uuid) -> Result<Vec<SegmentReplica>, AgentError> {
+    fn stored_on(&self, device: DeviceId) -> Result<Vec<SegmentReplica>, AgentError> {
         let stored = self.node.engine().state()?.replicas_on(device).into_iter();
         Ok(stored
-            .map(|(segment, id)| {
-                (SegmentId { volume: VolumeId(segment.volume), index: segment.index }, ReplicaId(id))
-            })
+            .map(|(segment, id)| (SegmentId { volume: VolumeId(segment.volume), index: segment.index }, id))
             .collect())
     }
 
     /// Returns the current cluster state and the replicas that must move to other pools before a device can leave.
-    async fn assigned_on(&self, device: Uuid) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
+    async fn assigned_on(&self, device: DeviceId) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
         let stored = self.stored_on(device)?;
         let state = self.node.env().read().await?.state;
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
@@ -217,7 +210,7 @@ impl<E: Environment> DeviceAdmin<E> {
         Ok((state, assigned))
     }
 
-    async fn start_drain(&self, device: Uuid) -> Result<(), AgentError> {
+    async fn start_drain(&self, device: DeviceId) -> Result<(), AgentError> {
         let live_nodes = self.node.env().live_nodes().await?;
         let (state, replicas) = self.assigned_on(device).await?;
         let view = ClusterView {
@@ -226,7 +219,7 @@ impl<E: Environment> DeviceAdmin<E> {
             live_nodes: &live_nodes,
             now_ms: self.node.platform().unix_time_s() * 1000,
         };
-        let request = Request::DrainDevice { device: DeviceId(device), replicas };
+        let request = Request::DrainDevice { device, replicas };
         let mut ids = IdGenerator::new(self.node.platform().new_id().as_u64_pair().0);
         self.node.commit(operator::plan(view, &request, &mut ids)?).await
     }
@@ -241,7 +234,7 @@ impl<E: Environment> DeviceAdmin<E> {
     ) -> Result<(Vec<SegmentReplica>, Option<SegmentId>), AgentError> {
         let local = self.node.engine().state()?;
         let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
-        let root = |id: SegmentId| local.family_root(stored(id), pool.0);
+        let root = |id: SegmentId| local.family_root(stored(id), pool);
         let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
         let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
         let mut invalid = Vec::new();
@@ -252,12 +245,12 @@ impl<E: Environment> DeviceAdmin<E> {
                 continue;
             };
             let user = replica.in_sync.map(|_| segment.volume);
-            let Some(user) = user.or_else(|| clones.get(&id.0)?.in_sync.map(VolumeId)) else {
+            let Some(user) = user.or_else(|| clones.get(&id)?.in_sync.map(VolumeId)) else {
                 invalid.push((segment, id));
                 continue;
             };
             // A replica is recorded on all devices of its pool, but may have no shard on this one.
-            if !self.node.engine().replicas().has_all_shards(stored(segment), pool.0, volume.shards).await {
+            if !self.node.engine().replicas().has_all_shards(stored(segment), pool, volume.shards).await {
                 kept.insert(root(segment), SegmentId { volume: user, ..segment });
             }
         }
@@ -271,7 +264,7 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
     /// only the others and returns an error.
-    async fn rebuild_in_pool(&self, device: Uuid) -> Result<(), AgentError> {
+    async fn rebuild_in_pool(&self, device: DeviceId) -> Result<(), AgentError> {
         let record = self.node.engine().state()?.devices.get(&device).cloned();
         let record = record
             .filter(|record| !record.presence.is_removed())
@@ -280,7 +273,7 @@ impl<E: Environment> DeviceAdmin<E> {
         let mut outcome = Ok(());
         if !lost.is_empty() {
             let state = self.node.env().read().await?.state;
-            if state.node_of(PoolId(record.pool)).is_some_and(|owner| owner != self.node.id())
+            if state.node_of(record.pool).is_some_and(|owner| owner != self.node.id())
                 || lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.node.id()))
             {
                 return Err(RebuildBlocker::NotReported.into());
@@ -290,13 +283,9 @@ impl<E: Environment> DeviceAdmin<E> {
             if is_assigned && !self.node.engine().placement().has_usable_device(record.pool).await {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
-            let (invalid, user) = self.select_rebuildable(&state, PoolId(record.pool), &mut lost).await?;
-            outcome = user.map_or(Ok(()), |id| Err(explain_blocker(&state, id, PoolId(record.pool))));
-            let capacity = if is_assigned {
-                check_capacity(&state, DeviceId(device), PoolId(record.pool))
-            } else {
-                Ok(())
-            };
+            let (invalid, user) = self.select_rebuildable(&state, record.pool, &mut lost).await?;
+            outcome = user.map_or(Ok(()), |id| Err(explain_blocker(&state, id, record.pool)));
+            let capacity = if is_assigned { check_capacity(&state, device, record.pool) } else { Ok(()) };
             if capacity.is_err() || lost.is_empty() {
                 return Ok(outcome.and(capacity)?);
             }
@@ -313,7 +302,7 @@ impl<E: Environment> DeviceAdmin<E> {
         if !self.withdraw_capacity(device).await? {
             return Err(RebuildBlocker::NoCapacity.into());
         }
-        let replicas = lost.into_iter().map(|(_, replica)| replica.0).collect();
+        let replicas = lost.into_iter().map(|(_, replica)| replica).collect();
         self.node
             .engine()
             .rebuilds()
@@ -343,7 +332,7 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Starts to drain a failing drive if its data fits elsewhere. Does not repeat a drain that an operator has
     /// canceled.
-    async fn evacuate_failing(&self, device: Uuid) -> Result<(), AgentError> {
+    async fn evacuate_failing(&self, device: DeviceId) -> Result<(), AgentError> {
         if self.node.engine().state()?.evacuated_devices.contains(&device) {
             return Ok(());
         }
@@ -363,7 +352,7 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Rebuilds as much of a missing device within its pool as is possible now.
-    async fn rebuild_missing(&self, device: Uuid) -> Result<(), AgentError> {
+    async fn rebuild_missing(&self, device: DeviceId) -> Result<(), AgentError> {
         let pool =
             self.node.engine().state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
         // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
@@ -380,7 +369,7 @@ impl<E: Environment> DeviceAdmin<E> {
                 ),
             ) => {
                 let state = self.node.env().read_local().await?.state;
-                match state.devices.get(&DeviceId(device)).is_some_and(|device| device.draining.is_none()) {
+                match state.devices.get(&device).is_some_and(|device| device.draining.is_none()) {
                     true => self.start_drain(device).await.map_err(|_| error),
                     false => Ok(()),
                 }
@@ -400,19 +389,19 @@ impl<E: Environment> DeviceAdmin<E> {
     ) -> Result<(), AgentError> {
         // An evacuation continues, or can still be canceled, if the device returns in time.
         if reported.is_empty()
-            && self.node.engine().rebuilds().is_awaited(device.0)?
-            && !self.assigned_on(device.0).await?.1.is_empty()
+            && self.node.engine().rebuilds().is_awaited(device)?
+            && !self.assigned_on(device).await?.1.is_empty()
         {
             return Ok(());
         }
         // Otherwise it is rebuilt in its pool, since no other may be able to take over.
-        if !self.node.engine().devices().is_attached(device.0) && !self.stored_on(device.0)?.is_empty() {
+        if !self.node.engine().devices().is_attached(device) && !self.stored_on(device)?.is_empty() {
             let state = self.node.env().read().await?.state;
             if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
-                self.rebuild_missing(device.0).await?;
+                self.rebuild_missing(device).await?;
             }
         }
-        let (state, remaining) = self.assigned_on(device.0).await?;
+        let (state, remaining) = self.assigned_on(device).await?;
         // The drain may have been canceled since the local state was read.
         if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
             return Ok(());
@@ -424,7 +413,7 @@ impl<E: Environment> DeviceAdmin<E> {
         if !remaining.is_empty() || self.node.bug(Bug::AgentNeverRetiresDevice) {
             return Ok(());
         }
-        match self.remove_now(device.0).await {
+        match self.remove_now(device).await {
             // The old replicas have not been freed yet, or the removal has not been registered yet.
             Err(AgentError::Engine(EngineError::DeviceInUse(_) | EngineError::UnknownDevice(_))) => Ok(()),
             result => result,

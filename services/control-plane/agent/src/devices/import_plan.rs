@@ -26,8 +26,8 @@ pub struct ImportOptions {
 }
 
 /// Returns the name that a pool has after an import.
-pub(crate) fn imported_name(pool: Uuid) -> String {
-    format!("imported-{:08x}", pool.as_fields().0)
+pub(crate) fn imported_name(pool: PoolId) -> String {
+    format!("imported-{:08x}", pool.0.as_fields().0)
 }
 
 /// The devices that were given for one pool, which this node does not have.
@@ -58,7 +58,7 @@ impl ImportRequest<'_> {
         let unfreed = self.unfreed_volumes(&previous, &replicas);
         replicas.retain(|segment, _| !unfreed.contains(&segment.volume));
         previous.deleted.extend(unfreed.into_iter().map(|volume| (volume, devices.clone())));
-        Ok(ImportedPool { id: self.pool.0, name: imported_name(self.pool.0), devices, replicas, previous })
+        Ok(ImportedPool { id: self.pool, name: imported_name(self.pool), devices, replicas, previous })
     }
 
     /// Returns the deleted volumes that may have data in the pool. Garbage collection cannot be relied on for them,
@@ -71,7 +71,7 @@ impl ImportRequest<'_> {
         let tombstones = self.state.tombstones.get(&self.pool).into_iter().flatten();
         // The absence of a volume proves its deletion only if this control plane has known it (PROTOCOL R10). After a
         // restore, the pool's owner has reported every volume in the backup that it had not deleted already.
-        let owner = self.state.node_of(self.pool).filter(|owner| owner.0 == backup.node);
+        let owner = self.state.node_of(self.pool).filter(|owner| *owner == backup.node);
         let status = owner.and_then(|owner| self.state.node_reports.as_ref()?.get(&owner));
         let was_reported = status == Some(&ReportStatus::Reported)
             && self.state.unreported_nodes().is_empty()
@@ -92,13 +92,13 @@ impl ImportRequest<'_> {
     }
 
     /// Returns whether the control plane lists a device as missing, or `None` if it does not list it.
-    fn is_missing(&self, device: Uuid) -> Option<bool> {
-        Some(self.state.devices.get(&DeviceId(device))?.is_missing)
+    fn is_missing(&self, device: DeviceId) -> Option<bool> {
+        Some(self.state.devices.get(&device)?.is_missing)
     }
 
     /// Returns the last owner's newest backup, after checking that no device is stale.
     fn newest_backup(&self) -> Result<&NodeState, ImportError> {
-        let owner = self.state.node_of(self.pool).map(|node| node.0);
+        let owner = self.state.node_of(self.pool);
         let backups = self.found.iter().filter_map(|device| device.state.as_ref());
         let newest = backups.max_by_key(|backup| (Some(backup.node) == owner, backup.revision));
         let newest = newest.ok_or_else(|| ImportError::NoMetadata(self.found[0].path.clone()))?;
@@ -143,11 +143,11 @@ impl ImportRequest<'_> {
     }
 
     /// Returns all devices of the pool, including absent ones.
-    fn devices(&self, backup: &NodeState) -> Result<BTreeSet<Uuid>, ImportError> {
-        let given: BTreeSet<Uuid> = self.found.iter().map(|device| device.device).collect();
+    fn devices(&self, backup: &NodeState) -> Result<BTreeSet<DeviceId>, ImportError> {
+        let given: BTreeSet<DeviceId> = self.found.iter().map(|device| device.device).collect();
         let registered = self.state.devices.iter().filter(|(_, device)| device.pool == self.pool);
-        let mut all: BTreeSet<Uuid> = registered.map(|(id, _)| id.0).chain(given.clone()).collect();
-        for (id, device) in backup.devices.iter().filter(|(_, device)| device.pool == self.pool.0) {
+        let mut all: BTreeSet<DeviceId> = registered.map(|(id, _)| *id).chain(given.clone()).collect();
+        for (id, device) in backup.devices.iter().filter(|(_, device)| device.pool == self.pool) {
             if device.presence == Presence::Present {
                 all.insert(*id);
             } else if device.presence == Presence::Lost {
@@ -168,11 +168,11 @@ impl ImportRequest<'_> {
     fn replicas(
         &self,
         backup: &NodeState,
-        devices: &BTreeSet<Uuid>,
+        devices: &BTreeSet<DeviceId>,
     ) -> Result<BTreeMap<SegmentId, ReplicaState>, ImportError> {
-        let pool = self.pool.0;
+        let pool = self.pool;
         let mut obsolete = BTreeSet::new();
-        let is_still_missing = |id: &Uuid| {
+        let is_still_missing = |id: &DeviceId| {
             self.is_missing(*id) == Some(true)
                 && backup.devices.get(id).is_some_and(|device| device.presence != Presence::Present)
                 && self.found.iter().all(|given| given.device != *id)
@@ -187,7 +187,7 @@ impl ImportRequest<'_> {
                 let key = SegmentId { volume: volume.0, index };
                 let assigned = segment.replicas.iter().find(|(_, replica)| replica.pool == self.pool);
                 let stored = replicas.get(&key).map(|stored| stored.id);
-                if stored == assigned.map(|(id, _)| id.0) || (self.bug)(Bug::ImportTrustsBackup) {
+                if stored == assigned.map(|(id, _)| *id) || (self.bug)(Bug::ImportTrustsBackup) {
                     continue;
                 }
                 // Shards do not name their replica. If the assigned one has ever been complete, they belong to it,
@@ -196,7 +196,7 @@ impl ImportRequest<'_> {
                     assigned.filter(|(_, new)| stored.is_none() || new.in_sync.is_some() || !new.is_blank)
                 {
                     let parent = segment.parent().map(|parent| parent.0);
-                    replicas.insert(key, ReplicaState { id: id.0, pool, devices: devices.clone(), parent });
+                    replicas.insert(key, ReplicaState { id: *id, pool, devices: devices.clone(), parent });
                 } else {
                     obsolete.insert(record.display_name(*volume));
                 }

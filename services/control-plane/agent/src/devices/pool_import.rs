@@ -16,13 +16,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::{NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{DeviceId, NodeId, VolumeId};
 use ashlar_control::state::{State, Volume};
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{CoreId, PrimaryEpoch};
 use ashlar_replication::PeerError;
 use ashlar_volume::{DeviceBackup, DeviceError, EngineError, ImportedPool, Platform};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use uuid::Uuid;
 
 use crate::devices::import_plan::{ImportOptions, ImportRequest};
 use crate::devices::registration::Registration;
@@ -60,7 +59,7 @@ impl<E: Environment> PoolImporter<E> {
         &self,
         paths: &[PathBuf],
         options: ImportOptions,
-    ) -> Result<Vec<Uuid>, AgentError> {
+    ) -> Result<Vec<DeviceId>, AgentError> {
         let _exclusive = self.registration.lock_devices().await;
         // A pool that returns to this node must first be released, because its records here are outdated.
         self.registration.release_imported_pools().await?;
@@ -83,7 +82,7 @@ impl<E: Environment> PoolImporter<E> {
                 return Err(ImportError::Stale(found.path).into());
             }
             ids.push(found.device);
-            pools.entry(PoolId(found.pool)).or_default().push(found);
+            pools.entry(found.pool).or_default().push(found);
         }
         let live_nodes = &self.node.env().live_nodes().await?;
         let versioned = self.node.env().read().await?;
@@ -129,9 +128,9 @@ impl<E: Environment> PoolImporter<E> {
     }
 
     async fn commit_owner(&self, state: &State, imported: &ImportedPool) -> Result<(), AgentError> {
-        let pool = PoolId(imported.id);
+        let pool = imported.id;
         let to = self.node.id();
-        let previous = NodeId(imported.previous.node);
+        let previous = imported.previous.node;
         // The pool of a removed node has no record, and is registered like a new one.
         if let Some(from) = state.node_of(pool).filter(|owner| *owner != to) {
             self.node.commit(Command::MovePool { pool, from, to, name: imported.name.clone() }).await?;
@@ -170,14 +169,13 @@ impl<E: Environment> PoolImporter<E> {
         };
         // The newest epoch that has no current primary. The import created one.
         let epoch = PrimaryEpoch(volume.primary_epoch.0.saturating_sub(volume.primary.is_some().into()));
-        let fenced = self
-            .node
-            .platform()
-            .run_on(0, move |core| async move { core.fence_node(id.0, epoch, Some(address)).await });
+        let fenced = self.node.platform().run_on(CoreId::FIRST, move |core| async move {
+            core.fence_node(id.0, epoch, Some(address)).await
+        });
         Ok(matches!(fenced.await?, Ok(_) | Err(PeerError::Fenced { .. })))
     }
 
-    async fn wait_until_attached(&self, devices: &[Uuid]) -> Result<(), EngineError> {
+    async fn wait_until_attached(&self, devices: &[DeviceId]) -> Result<(), EngineError> {
         let deadline = self.node.platform().now() + ATTACH_TIMEOUT;
         while let Some(id) = devices.iter().find(|id| !self.node.engine().devices().is_attached(**id)) {
             if self.node.platform().now() >= deadline {

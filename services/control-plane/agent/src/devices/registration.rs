@@ -5,13 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
-use ashlar_control::ids::{DeviceId, PoolId};
+use ashlar_control::ids::PoolId;
 use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_io::sync::Notify;
 use ashlar_volume::task::until;
 use tokio::sync::{Mutex, MutexGuard};
-use uuid::Uuid;
 
 use crate::devices::cache_reports::CacheReporter;
 use crate::devices::import_plan::imported_name;
@@ -96,8 +95,8 @@ impl<E: Environment> Registration<E> {
         debug_assert!(self.info.try_lock().is_err(), "pools change their owner under the registration lock");
         let to = self.node.id();
         let local = self.node.engine().state()?;
-        let other_owner = |state: &State, pool: Uuid| {
-            state.node_of(PoolId(pool)).filter(|node| *node != to && local.cluster == Some(state.cluster))
+        let other_owner = |state: &State, pool: PoolId| {
+            state.node_of(pool).filter(|node| *node != to && local.cluster == Some(state.cluster))
         };
         let state = self.node.env().read_local().await?.state;
         for (name, &pool) in local.pools.iter().filter(|(_, pool)| other_owner(&state, **pool).is_some()) {
@@ -116,9 +115,7 @@ impl<E: Environment> Registration<E> {
                     .iter()
                     .any(|(id, device)| device.pool == pool && self.node.engine().devices().is_attached(*id))
             {
-                self.node
-                    .commit(Command::MovePool { pool: PoolId(pool), from, to, name: name.clone() })
-                    .await?;
+                self.node.commit(Command::MovePool { pool, from, to, name: name.clone() }).await?;
             }
         }
         Ok(())
@@ -181,22 +178,20 @@ impl<E: Environment> Registration<E> {
         let local = self.node.engine().state()?;
         let mut pools = self.node.pools()?;
         pools.retain(|pool| state.node_of(*pool).is_none_or(|owner| owner == node));
-        let devices = local.devices.iter().map(|(id, device)| (DeviceId(*id), device));
+        let devices = local.devices.iter().map(|(id, device)| (*id, device));
         let devices: BTreeMap<_, _> = devices
-            .filter(|(_, device)| !device.presence.is_removed() && pools.contains(&PoolId(device.pool)))
+            .filter(|(_, device)| !device.presence.is_removed() && pools.contains(&device.pool))
             .collect();
         let mut commands = Vec::new();
-        for (name, id) in
-            self.node.engine().pools().ids()?.into_iter().filter(|(_, id)| pools.contains(&PoolId(*id)))
+        for (name, pool) in self.node.engine().pools().ids()?.into_iter().filter(|(_, id)| pools.contains(id))
         {
-            let in_pool = || devices.iter().filter(|(_, device)| device.pool == id);
+            let in_pool = || devices.iter().filter(|(_, device)| device.pool == pool);
             let staying = in_pool()
                 .filter(|(id, _)| state.devices.get(*id).is_none_or(|known| known.draining.is_none()));
-            let capacity_bytes = self.node.engine().devices().pool_capacity(staying.map(|(id, _)| id.0));
+            let capacity_bytes = self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id));
             let is_volatile = in_pool().next().is_none() || in_pool().any(|(_, device)| device.is_volatile);
-            let imported = if name == imported_name(id) { state.pools.get(&PoolId(id)) } else { None };
+            let imported = if name == imported_name(pool) { state.pools.get(&pool) } else { None };
             let class = self.node.engine().pools().class(&name).or(imported.map(|pool| pool.class.as_str()));
-            let pool = PoolId(id);
             let class = class.unwrap_or(DEFAULT_CLASS).to_owned();
             let known = state
                 .pools
@@ -207,14 +202,14 @@ impl<E: Environment> Registration<E> {
             }
         }
         for (&device, record) in &devices {
-            let pool = PoolId(record.pool);
+            let pool = record.pool;
             let path = record.path.display().to_string();
-            let is_missing = !self.node.engine().devices().is_attached(device.0)
+            let is_missing = !self.node.engine().devices().is_attached(device)
                 && !self.node.bug(Bug::AgentHidesMissingDevice);
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
-            let capacity_bytes = match self.node.engine().devices().is_attached(device.0) {
-                true => self.node.engine().devices().pool_capacity([device.0].into_iter()),
+            let capacity_bytes = match self.node.engine().devices().is_attached(device) {
+                true => self.node.engine().devices().pool_capacity([device].into_iter()),
                 false => last_capacity,
             };
             let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
@@ -227,7 +222,7 @@ impl<E: Environment> Registration<E> {
             .iter()
             .filter(|(id, known)| state.node_of(known.pool) == Some(node) && !devices.contains_key(id));
         // A pool that is being imported has no local record yet.
-        let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool.0));
+        let removed = removed.filter(|(_, known)| local.pools.values().any(|pool| *pool == known.pool));
         // Clients take the removal to mean that the device is closed, which a retirement waits for under this lock.
         if self.device_changes.try_lock().is_ok() {
             commands.extend(removed.map(|(device, _)| Command::RemoveDevice { device: *device }));

@@ -47,13 +47,13 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
     node.engine().lanes().set_background_share(share).await?;
     let mut policy = MovePolicy::default();
     let excluded = excluded_devices(node, &state)?;
-    for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().devices().is_attached(id.0)) {
+    for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().devices().is_attached(**id)) {
         match &device.draining {
-            None if !excluded.contains(&id.0) => _ = policy.destinations.insert(id.0),
-            Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(id.0),
+            None if !excluded.contains(id) => _ = policy.destinations.insert(*id),
+            Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(*id),
             _ => {}
         }
-        policy.slow.extend(device.is_slow.then_some(id.0));
+        policy.slow.extend(device.is_slow.then_some(*id));
     }
     let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
     policy.layouts = local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();
@@ -61,7 +61,7 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
     policy.layered = local.all_replicas().filter_map(|(id, _)| space(id)).collect();
     for (segment, replica) in policy.evacuating.iter().flat_map(|device| local.replicas_on(*device)) {
         let segment = volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index as usize));
-        if segment.is_some_and(|segment| segment.in_sync().any(|other| other.0 != replica)) {
+        if segment.is_some_and(|segment| segment.in_sync().any(|other| other != replica)) {
             policy.redundant.insert(replica);
         }
     }

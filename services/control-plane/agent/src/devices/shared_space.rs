@@ -6,7 +6,6 @@ use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::report::SharedSpace;
 use ashlar_control::state::State;
 use ashlar_volume::{SharedUsage, SharingPolicy};
-use uuid::Uuid;
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -22,7 +21,7 @@ fn limit_bytes<E: Environment>(
     policy: &SharingPolicy,
 ) -> Option<u64> {
     let pool = state.pools.get(&id).filter(|pool| pool.overcommit_percent.is_none())?;
-    let devices = || state.devices.iter().filter(|(_, device)| device.pool == id).map(|(id, _)| id.0);
+    let devices = || state.devices.iter().filter(|(_, device)| device.pool == id).map(|(id, _)| *id);
     // Unlike the pool's capacity, this includes draining devices, which keep their data until it has moved.
     let capacity_bytes = node.engine().devices().pool_capacity(devices());
     if pool.provisioned_bytes > capacity_bytes
@@ -45,14 +44,14 @@ pub(crate) async fn limit_shared_space<E: Environment>(
         return Ok(());
     }
     let pools = node.pools()?;
-    let mut policies = BTreeMap::<Uuid, SharingPolicy>::new();
+    let mut policies = BTreeMap::<PoolId, SharingPolicy>::new();
     for id in local.replicas.keys() {
         let volume = state.known_volume(VolumeId(*id));
         let Some(volume) = volume.filter(|volume| volume.history.uses_shared_space()) else {
             continue;
         };
         for (pool, bytes) in volume.space_by_pool().into_iter().filter(|(pool, _)| pools.contains(pool)) {
-            let policy = policies.entry(pool.0).or_default();
+            let policy = policies.entry(pool).or_default();
             let set = if volume.history.snapshots.is_empty() {
                 &mut policy.formerly_thin
             } else {
@@ -63,15 +62,12 @@ pub(crate) async fn limit_shared_space<E: Environment>(
         }
     }
     let limited = policies.into_iter().filter_map(|(pool, policy)| {
-        Some((
-            pool,
-            SharingPolicy { limit_bytes: limit_bytes(node, &state, PoolId(pool), &policy)?, ..policy },
-        ))
+        Some((pool, SharingPolicy { limit_bytes: limit_bytes(node, &state, pool, &policy)?, ..policy }))
     });
     let usages = node.engine().shared_space().limit_shared_space(limited.collect()).await?.into_iter();
     let reported = usages.map(|(pool, SharedUsage { limit_bytes, used_bytes, provisioned_bytes })| {
         let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
-        (PoolId(pool), SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes })
+        (pool, SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes })
     });
     reporter.update_lazily(|report| report.summary.shared_space = reported.collect());
     Ok(())

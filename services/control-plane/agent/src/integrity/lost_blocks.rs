@@ -16,7 +16,7 @@ use std::time::Duration;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::Layer;
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
-use ashlar_replication::{LostRange as ExtentRange, ReplicaId, ShardError, VolumeError};
+use ashlar_replication::{LostRange as ExtentRange, ShardError, VolumeError};
 use ashlar_volume::Platform;
 
 use crate::conversions::layout;
@@ -180,7 +180,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
                 let mut replicas = volume.segments.get(index as usize)?.replicas.iter();
                 let (source, _) =
                     replicas.find(|(_, item)| item.in_sync.is_some() && sources.contains(&item.pool))?;
-                Some((part, Some(ReplicaId(source.0))))
+                Some((part, Some(*source)))
             });
             for batch in batches(parts) {
                 let accepted = self.session.on_shards(async move |shards| {

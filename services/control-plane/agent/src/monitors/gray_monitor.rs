@@ -75,8 +75,8 @@ impl Sample {
         }
         suspicious.extend(measurements.lacks_cpu(micros(threshold)).then_some(Subject::Node));
         for (device, lane) in cores.iter().flat_map(|core| &core.lanes) {
-            let subject = Subject::Device(DeviceId(*device));
-            let rate = device_rates.entry(DeviceId(*device)).or_default();
+            let subject = Subject::Device(*device);
+            let rate = device_rates.entry(*device).or_default();
             *rate += per_second(lane.blocks);
             if *rate >= BUSY_DEVICE_RATE {
                 suspicious.remove(&subject);
@@ -254,9 +254,8 @@ async fn probe<E: Environment>(
     let convert =
         |ProbeResult { latency, rate }, load: u64| Probe { latency_us: micros(latency), rate: rate + load };
     let devices = sample.device_rates.iter().filter(|(id, _)| subjects.contains(&Subject::Device(**id)));
-    let devices = devices.map(async |(id, load)| {
-        Some((*id, convert(node.engine().prober().probe_device(id.0).await?, *load)))
-    });
+    let devices = devices
+        .map(async |(id, load)| Some((*id, convert(node.engine().prober().probe_device(*id).await?, *load))));
     let peers =
         state.nodes.keys().filter(|id| subjects.contains(&Subject::Link(**id)) && !state.is_down(**id));
     let links = peers.map(async |id| {

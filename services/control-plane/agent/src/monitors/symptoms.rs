@@ -8,7 +8,6 @@ use ashlar_control::State;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
 use ashlar_control::state::Volume;
-use ashlar_replication::ReplicaId;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
 use uuid::Uuid;
@@ -41,7 +40,6 @@ fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> Volume
         merged.error = merged.error.or_else(|| core.error.clone());
         let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
         for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
-            let id = &ReplicaId(id.0);
             let pool = replica.pool;
             let is_blocking = core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id);
             merged.blocking.extend(is_blocking.then_some(pool));
@@ -78,7 +76,6 @@ fn is_blocked_by_peer(state: &State, id: VolumeId, local: NodeId, cores: &[CoreS
         |Symptoms { replicas: symptoms, .. }| {
             let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
             segments.flat_map(|segment| &segment.replicas).any(|(id, replica)| {
-                let id = &ReplicaId(id.0);
                 replica.in_sync.is_some()
                     && state.node_of(replica.pool) != Some(local)
                     && (symptoms.blocking.contains(id) || symptoms.failures.contains_key(id))

@@ -8,7 +8,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::Outcome;
 use ashlar_control::ids::{Instance, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{Primary, State};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, CoreId};
 use ashlar_volume::data_core::IoError;
 use ashlar_volume::task::until;
 use ashlar_volume::{Engine, Platform};
@@ -27,7 +27,7 @@ pub(crate) struct LocalNode<E: Environment> {
 
 impl<E: Environment> LocalNode<E> {
     pub(crate) fn new(engine: Rc<Engine<E::Platform>>, env: E) -> Self {
-        Self { id: NodeId(engine.node()), instance: Instance(engine.platform().new_id()), engine, env }
+        Self { id: engine.node(), instance: Instance(engine.platform().new_id()), engine, env }
     }
 
     pub(crate) fn engine(&self) -> &Rc<Engine<E::Platform>> {
@@ -60,7 +60,7 @@ impl<E: Environment> LocalNode<E> {
     }
 
     pub(crate) fn pools(&self) -> Result<BTreeSet<PoolId>, AgentError> {
-        Ok(self.engine.pools().ids()?.into_values().map(PoolId).collect())
+        Ok(self.engine.pools().ids()?.into_values().collect())
     }
 
     /// Returns whether this process and all its pools are registered in `state`.
@@ -80,9 +80,9 @@ impl<E: Environment> LocalNode<E> {
 
     /// Flushes a volume that is open on this node, as a host's Flush command does.
     pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), IoError> {
-        let flushed = self
-            .platform()
-            .run_on(0, move |core| async move { core.gate(id).ok_or(IoError::NotPrimary)?.flush().await });
+        let flushed = self.platform().run_on(CoreId::FIRST, move |core| async move {
+            core.gate(id).ok_or(IoError::NotPrimary)?.flush().await
+        });
         flushed.await.unwrap_or(Err(IoError::NotPrimary))
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{self, DeviceId, PoolId, VolumeId};
+use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
 use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL};
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
@@ -114,7 +114,7 @@ impl<E: Environment> Reporter<E> {
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
         for device in &devices {
             for volume in &device.damaged_volumes {
-                damaged.entry(VolumeId(*volume)).or_default().insert(PoolId(device.pool_id));
+                damaged.entry(VolumeId(*volume)).or_default().insert(device.pool_id);
             }
         }
         let local = self.node.engine().state()?;
@@ -123,7 +123,7 @@ impl<E: Environment> Reporter<E> {
             local.devices.keys().filter(|device| !self.node.engine().devices().is_attached(**device))
         {
             for (segment, replica) in local.replicas_on(*device) {
-                missing.entry(VolumeId(segment.volume)).or_default().insert(ids::ReplicaId(replica));
+                missing.entry(VolumeId(segment.volume)).or_default().insert(replica);
             }
         }
         let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::command::VolumeReport;
-use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::state::{self as control, Revision, Volume};
 use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_replication::remote::Identity;
@@ -70,9 +70,9 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
         fence: local
             .takeovers
             .get(&id)
-            .map(|takeover| control::Fence { epoch: takeover.epoch, node: NodeId(takeover.node) }),
+            .map(|takeover| control::Fence { epoch: takeover.epoch, node: takeover.node }),
         record,
-        stored_replicas: stored.map(|replica| (ReplicaId(replica.id), PoolId(replica.pool))).collect(),
+        stored_replicas: stored.map(|replica| (replica.id, replica.pool)).collect(),
     })
 }
 
@@ -147,12 +147,12 @@ async fn discard_abandoned<E: Environment>(
     id: Uuid,
     volume: &Volume,
 ) -> Result<(), AgentError> {
-    let mut stale: Vec<(Uuid, u32)> = Vec::new();
+    let mut stale: Vec<(DeviceId, u32)> = Vec::new();
     for (index, replicas) in (0_u32..).zip(local.replicas.get(&id).into_iter().flatten()) {
         let Some(segment) = volume.segments.get(index as usize) else { continue };
-        let is_local = segment.replicas.keys().all(|id| replicas.iter().any(|replica| replica.id == id.0));
+        let is_local = segment.replicas.keys().all(|id| replicas.iter().any(|replica| replica.id == *id));
         let has_survivor = replicas.iter().any(|replica| {
-            segment.in_sync().any(|id| id.0 == replica.id)
+            segment.in_sync().any(|id| id == replica.id)
                 && !replica.devices.is_empty()
                 && replica.devices.iter().all(|device| node.engine().devices().is_attached(*device))
         });

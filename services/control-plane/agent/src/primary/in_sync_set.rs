@@ -9,12 +9,12 @@ use std::rc::Rc;
 
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, InSyncChange};
-use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::ids::{self, Instance, ReplicaId, VolumeId};
 use ashlar_control::state::Segment;
-use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
-use ashlar_replication::{InSyncSet, MembershipError, RemovalReason, ReplicaId};
+use ashlar_io::{Bug, CoreId, MembershipEpoch, PrimaryEpoch};
+use ashlar_replication::{InSyncSet, MembershipError, RemovalReason};
 use ashlar_store::ShardIndex;
-use ashlar_volume::data_core::{CoreId, MemberChange, MembershipRequest, ShardRoute};
+use ashlar_volume::data_core::{MemberChange, MembershipRequest, ShardRoute};
 use ashlar_volume::task::CancelSignal;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
@@ -32,7 +32,7 @@ type ChangeResult = Result<InSyncSet, MembershipError>;
 type Reply = oneshot::Sender<ChangeResult>;
 
 pub(crate) fn in_sync_set_of(segment: &Segment) -> InSyncSet {
-    let members = segment.in_sync().map(|replica| ReplicaId(replica.0)).collect();
+    let members = segment.in_sync().collect();
     let has_out_of_sync = segment.replicas.values().any(|replica| replica.in_sync.is_none());
     InSyncSet { epoch: segment.membership_epoch, members, has_out_of_sync }
 }
@@ -173,7 +173,7 @@ impl<E: Environment> Proposer<E> {
             segment: ids::SegmentId { volume: self.volume, index: segment },
             epoch: expected_epoch,
             primary_epoch: self.epoch,
-            replica: ids::ReplicaId(replica.0),
+            replica,
             joins,
             is_incomplete: matches!(change, MemberChange::Remove(RemovalReason::Incomplete(_))),
         };
@@ -194,7 +194,7 @@ impl<E: Environment> Proposer<E> {
 
     async fn propose(&self, change: InSyncChange) -> ChangeResult {
         let index = change.segment.index;
-        let replica = ReplicaId(change.replica.0);
+        let replica = change.replica;
         let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
         let rejection = match self
             .node
@@ -246,13 +246,16 @@ mod tests {
     /// Casts one of two required votes. Returns whether it completed the ballot, and the voter's end of the reply.
     fn vote(
         ballots: &mut Ballots,
-        core: CoreId,
+        core: u16,
         instance: u128,
         epoch: u64,
     ) -> (bool, oneshot::Receiver<ChangeResult>) {
         let (reply, response) = oneshot::channel();
         let basis = Basis { instance: Uuid::from_u128(instance), epoch: MembershipEpoch(epoch) };
-        (ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core, basis, reply }, 2).is_some(), response)
+        (
+            ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core: CoreId(core), basis, reply }, 2).is_some(),
+            response,
+        )
     }
 
     #[test]

@@ -6,9 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
-use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
 use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
@@ -45,9 +44,7 @@ impl MissingStorage {
     pub(crate) fn can_resync(&self, volume: &Volume, avoided: &BTreeSet<ReplicaId>) -> bool {
         let mut replicas = volume.segments.iter().flat_map(|segment| &segment.replicas);
         replicas.any(|(id, replica)| {
-            replica.in_sync.is_none()
-                && !self.pools.contains(&replica.pool)
-                && !avoided.contains(&ReplicaId(id.0))
+            replica.in_sync.is_none() && !self.pools.contains(&replica.pool) && !avoided.contains(id)
         })
     }
 }
@@ -58,8 +55,7 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
     for (index, segment) in (0..).zip(&volume.segments) {
         let in_pool =
             segment.replicas.iter().filter(|(_, replica)| replica.pool == pool && replica.in_sync.is_some());
-        for (id, _) in in_pool {
-            let replica = ReplicaId(id.0);
+        for (&replica, _) in in_pool {
             let is_missing = |shard: &ShardIndex| !stored.contains_key(&(index, replica, *shard));
             let shards: Vec<ShardIndex> = ShardIndex::all(volume.shards).filter(is_missing).collect();
             if !shards.is_empty() {
@@ -76,10 +72,10 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
 fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
     (0..).zip(&volume.segments).any(|(index, segment)| {
         segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).all(|(id, replica)| {
-            let is_located = |shard| locations.shards.contains_key(&(index, ReplicaId(id.0), shard));
+            let is_located = |shard| locations.shards.contains_key(&(index, *id, shard));
             let is_certain = |node| locations.nodes.contains_key(&node) || state.is_down(node);
             !ShardIndex::all(volume.shards).all(is_located)
-                && !locations.unwritten.contains_key(&ReplicaId(id.0))
+                && !locations.unwritten.contains_key(id)
                 && state.node_of(replica.pool).is_none_or(is_certain)
         })
     })
@@ -108,7 +104,7 @@ pub(super) async fn resignation_cause<E: Environment>(
     let incomplete = stored
         .filter(|replica| !replica.devices.iter().all(|device| node.engine().devices().is_attached(*device)));
     let incomplete: BTreeSet<_> = incomplete.map(|replica| replica.id).collect();
-    let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica.0));
+    let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica));
     Ok((!volume.segments.iter().any(is_unavailable)).then_some(PrimaryChangeCause::Failed))
 }
 
@@ -154,7 +150,7 @@ impl MissingDevices {
 mod tests {
     use ashlar_control::state::{BlockSize, FailureDomain, List, Replica};
     use ashlar_control::{Command, Entry, apply, ids};
-    use ashlar_io::{MembershipEpoch, PrimaryEpoch};
+    use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch};
 
     use super::*;
     use ashlar_volume::data_core::ReplicaLocation;
@@ -166,7 +162,7 @@ mod tests {
         let mut segments = List::default();
         segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
-            replicas: [(ids::ReplicaId(id), replica(1, true))].into(),
+            replicas: [(ReplicaId(id), replica(1, true))].into(),
             history: Default::default(),
         });
         let state = State::new(Uuid::nil());
@@ -174,7 +170,7 @@ mod tests {
         let mut locations = Locations::default();
         for shard in ShardIndex::all(volume.shards) {
             assert!(lacks_shards(&state, &volume, &locations));
-            locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(0));
+            locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(CoreId::FIRST));
         }
         assert!(!lacks_shards(&state, &volume, &locations));
     }
@@ -244,7 +240,7 @@ mod tests {
         }
         let mut segments = List::default();
         let replicas = [(1, true), (2, false)]
-            .map(|(pool, is_in_sync)| (ids::ReplicaId(id(pool)), replica(pool, is_in_sync)));
+            .map(|(pool, is_in_sync)| (ReplicaId(id(pool)), replica(pool, is_in_sync)));
         segments.push(Segment {
             membership_epoch: MembershipEpoch::FIRST,
             replicas: replicas.into(),
@@ -266,7 +262,7 @@ mod tests {
         let mut segments = List::default();
         for (first, in_sync) in [(10, true), (20, false)] {
             let replicas = [(first, replica(1, in_sync)), (first + 1, replica(2, true))];
-            let replicas = replicas.map(|(number, replica)| (ids::ReplicaId(id(number)), replica)).into();
+            let replicas = replicas.map(|(number, replica)| (ReplicaId(id(number)), replica)).into();
             segments.push(Segment {
                 membership_epoch: MembershipEpoch::FIRST,
                 replicas,
@@ -274,7 +270,7 @@ mod tests {
             });
         }
         let volume = volume(segments);
-        let stored = ShardCores::from([((0, ReplicaId(id(10)), ShardIndex(1)), 0)]);
+        let stored = ShardCores::from([((0, ReplicaId(id(10)), ShardIndex(1)), CoreId::FIRST)]);
         let evictions = incomplete_replicas(&volume, PoolId(id(1)), &stored);
         let evictions: Vec<_> = evictions
             .iter()

@@ -5,14 +5,14 @@ use std::rc::Rc;
 
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, PrimaryChange};
-use ashlar_control::ids::{self, Instance, VolumeId};
+use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
-use ashlar_io::{Bug, PrimaryEpoch};
-use ashlar_replication::{InSyncSet, ReplicaId};
+use ashlar_io::{Bug, CoreId, PrimaryEpoch};
+use ashlar_replication::InSyncSet;
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
-use ashlar_volume::data_core::{CoreId, Eviction, MembershipRequest, ShardPlan, ShardRoute};
+use ashlar_volume::data_core::{Eviction, MembershipRequest, ShardPlan, ShardRoute};
 use ashlar_volume::{Platform, RateLimit};
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
@@ -28,10 +28,7 @@ fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shar
     let mut counts = BTreeMap::<_, u32>::new();
     fenced.for_each(|key| *counts.entry(key).or_default() += 1);
     counts.retain(|_, count| *count == shards);
-    counts
-        .into_keys()
-        .map(|(segment, id, instance)| ((segment, ids::ReplicaId(id.0)), Instance(instance)))
-        .collect()
+    counts.into_keys().map(|(segment, id, instance)| ((segment, id), Instance(instance))).collect()
 }
 
 /// Requests a new primary epoch. Succeeds as well if the epoch has already changed, since the dispatcher is about to
@@ -147,7 +144,7 @@ impl<E: Environment> OpenVolume<E> {
             for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
                 let shards = ShardIndex::all(volume.shards).collect();
                 let reason = "replica was removed by the control plane".to_owned();
-                evictions.push(Eviction { segment, replica: ReplicaId(removed.0), shards, reason });
+                evictions.push(Eviction { segment, replica: *removed, shards, reason });
                 sets.push((segment, in_sync_set_of(after)));
             }
         }
@@ -244,9 +241,6 @@ mod tests {
         // Replica 1 is complete, 2 has a shard on a missing device, and 3 restarted between two requests.
         let fenced = [(1, 7), (1, 7), (2, 7), (3, 7), (3, 8)]
             .map(|(replica, instance)| (0, ReplicaId(id(replica)), id(instance)));
-        assert_eq!(
-            fully_fenced(fenced.into_iter(), 2),
-            [((0, ids::ReplicaId(id(1))), Instance(id(7)))].into()
-        );
+        assert_eq!(fully_fenced(fenced.into_iter(), 2), [((0, ReplicaId(id(1))), Instance(id(7)))].into());
     }
 }

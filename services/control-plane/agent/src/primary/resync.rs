@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::Command;
 use ashlar_control::command::{IntegrityChange, Proposer};
-use ashlar_control::ids::PoolId;
+use ashlar_control::ids::{PoolId, ReplicaId};
 use ashlar_control::state::Replica;
-use ashlar_io::Bug;
-use ashlar_replication::{ReplicaId, ResyncError};
+use ashlar_io::{Bug, CoreId};
+use ashlar_replication::ResyncError;
 use ashlar_store::{SegmentId, ShardIndex};
 use ashlar_volume::Platform;
-use ashlar_volume::data_core::{CoreError, CoreId, ReplicaLocation, ShardRoute};
+use ashlar_volume::data_core::{CoreError, ReplicaLocation, ShardRoute};
 use futures_util::future::join_all;
 
 use crate::environment::Environment;
@@ -58,13 +58,12 @@ pub(crate) async fn start_resyncs<E: Environment>(
     let mut outcome = Ok(());
     let mut newer_pools = BTreeSet::new();
     for (index, segment) in unwritten.others(primary.spec()) {
-        for (replica, Replica { pool, .. }) in segment
+        for (&replica, Replica { pool, .. }) in segment
             .replicas
             .iter()
-            .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(&ReplicaId(id.0)))
+            .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(*id))
         {
             let id = SegmentId { volume: primary.id().0, index };
-            let replica = ReplicaId(replica.0);
             let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
             let starts = by_core.into_iter().map(|(core, shards)| {
                 let set = in_sync_set_of(segment);

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use ashlar_control::ids::{self, VolumeId};
+use ashlar_control::ids::{ReplicaId, VolumeId};
 use ashlar_control::state::Segment;
-use ashlar_replication::{Layout, ReplicaId};
+use ashlar_io::CoreId;
+use ashlar_replication::Layout;
 use ashlar_store::ShardIndex;
-use ashlar_volume::data_core::{CoreId, ReplicaLocation, ShardPlan, ShardRoute};
+use ashlar_volume::data_core::{ReplicaLocation, ShardPlan, ShardRoute};
 
 use crate::replicas::locator::Locations;
 
@@ -20,21 +21,20 @@ pub(crate) fn assign_shards<'a>(
     layout: Layout,
     segments: impl Iterator<Item = (u32, &'a Segment)>,
     locations: &Locations,
-    cores: CoreId,
+    cores: u16,
 ) -> BTreeMap<CoreId, Vec<ShardPlan>> {
     let mut plans = BTreeMap::<_, Vec<_>>::new();
-    let first = (id.0.as_u128() % u128::from(cores)) as CoreId;
+    let first = CoreId((id.0.as_u128() % u128::from(cores)) as u16);
     for (index, segment) in segments {
         for shard in ShardIndex::all(layout.shards()) {
-            let locate = |id: ids::ReplicaId| {
-                Some((ReplicaId(id.0), *locations.shards.get(&(index, ReplicaId(id.0), shard))?))
-            };
+            let locate = |id: ReplicaId| Some((id, *locations.shards.get(&(index, id, shard))?));
             let local = segment.replicas.keys().filter_map(|id| match locate(*id)? {
                 (_, ReplicaLocation::Local(core)) => Some(core),
                 (_, ReplicaLocation::Remote(_)) => None,
             });
-            let rank = |core: &CoreId| (plans.get(core).map_or(0, Vec::len), core.wrapping_sub(first));
-            let core = local.min_by_key(rank).or_else(|| (0..cores).min_by_key(rank)).unwrap_or(first);
+            let rank = |core: &CoreId| (plans.get(core).map_or(0, Vec::len), core.0.wrapping_sub(first.0));
+            let core =
+                local.min_by_key(rank).or_else(|| CoreId::all(cores).min_by_key(rank)).unwrap_or(first);
             let replicas = segment.in_sync().filter_map(locate).collect();
             plans.entry(core).or_default().push(ShardPlan { segment: index, shard, replicas });
         }
@@ -52,7 +52,7 @@ pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<Sh
 
 /// Routes the shards in `plans` to their owners, and those of unwritten segments like the shards of segment 0.
 pub(crate) fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
-    let mut first = vec![0; layout.shards() as usize];
+    let mut first = vec![CoreId::FIRST; layout.shards() as usize];
     for (core, plans) in plans {
         plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard.position()] = *core);
     }

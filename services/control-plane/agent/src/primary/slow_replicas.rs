@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_control::ids::NodeId;
+use ashlar_control::ids::{NodeId, ReplicaId};
 use ashlar_control::state::State;
 use ashlar_io::{Bug, MembershipEpoch};
-use ashlar_replication::{RemovalReason, ReplicaId};
+use ashlar_replication::RemovalReason;
 use ashlar_volume::data_core::{MemberChange, MembershipRequest};
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
@@ -59,10 +59,10 @@ pub(super) async fn avoid_slow_replicas<E: Environment>(
     let mut in_sync = Vec::new();
     let mut out_of_sync = Vec::new();
     for (index, segment) in unwritten.others(volume) {
-        for (id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(&ReplicaId(id.0))) {
+        for (&id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(*id)) {
             match replica.in_sync {
-                Some(_) => in_sync.push((index, segment, ReplicaId(id.0))),
-                None => out_of_sync.push((index, ReplicaId(id.0))),
+                Some(_) => in_sync.push((index, segment, id)),
+                None => out_of_sync.push((index, id)),
             }
         }
     }

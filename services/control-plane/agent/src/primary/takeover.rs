@@ -39,9 +39,9 @@ use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
-use ashlar_io::{Bug, PrimaryEpoch};
-use ashlar_replication::{ReplicaId, VolumeSpec};
-use ashlar_volume::data_core::{CoreId, InSyncSets, ShardPlan};
+use ashlar_io::{Bug, CoreId, PrimaryEpoch};
+use ashlar_replication::VolumeSpec;
+use ashlar_volume::data_core::{InSyncSets, ShardPlan};
 use ashlar_volume::{EngineError, Platform};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -189,7 +189,7 @@ impl<E: Environment> Takeover<E> {
                 || takeover::may_lose_writes(&state, volume, removal.segment.index, &all_reached)
         });
         let changes_unwritten = removals.iter().any(is_unwritten);
-        let absent = Vec::from_iter(removals.iter().map(|removal| ReplicaId(removal.replica.0)));
+        let absent = Vec::from_iter(removals.iter().map(|removal| removal.replica));
         self.commit_members(removals).await?;
         if changes_unwritten {
             state = self.node.env().read().await?.state;

@@ -18,11 +18,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::command::{Command, UnwrittenSet};
-use ashlar_control::ids::{self, Instance, NodeId, PoolId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{Replica, Segment, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
-use ashlar_io::Bug;
-use ashlar_replication::ReplicaId;
+use ashlar_io::{Bug, CoreId};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::InSyncSets;
 use futures_util::future::join_all;
@@ -41,7 +40,7 @@ use crate::replicas::locator::{Locations, ReplicaLocator, Responder, UnwrittenRe
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn has_shards(locations: &Locations, index: u32, segment: &Segment) -> bool {
-    segment.replicas.keys().any(|id| locations.shard_count(index, ReplicaId(id.0)) > 0)
+    segment.replicas.keys().any(|id| locations.shard_count(index, *id) > 0)
 }
 
 /// The unwritten segments of an open volume.
@@ -82,7 +81,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         let mut locations = unwritten.locate_fenced(id, volume).await?;
         let segments = (0..).zip(&volume.segments).skip(1).filter(|(index, segment)| {
             segment.parent().is_none()
-                && segment.in_sync().any(|id| locations.unwritten.contains_key(&ReplicaId(id.0)))
+                && segment.in_sync().any(|id| locations.unwritten.contains_key(&id))
                 && !has_shards(&locations, *index, segment)
         });
         unwritten.segments = segments.map(|(index, segment)| (index, segment.clone())).collect();
@@ -155,9 +154,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         let mut reached = ReachedReplicas::new();
         for (&index, segment) in &self.segments {
             for (id, replica) in &segment.replicas {
-                reached.extend(
-                    instance(index, ReplicaId(id.0), replica).map(|instance| ((index, *id), instance)),
-                );
+                reached.extend(instance(index, *id, replica).map(|instance| ((index, *id), instance)));
             }
         }
         reached
@@ -167,7 +164,7 @@ impl<E: Environment> UnwrittenSegments<E> {
     fn plan_sets(&self, reached: &ReachedReplicas) -> Vec<UnwrittenSet> {
         let mut sets = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (&index, segment) in &self.segments {
-            let instance = |id: &ids::ReplicaId| reached.get(&(index, *id)).copied();
+            let instance = |id: &ReplicaId| reached.get(&(index, *id)).copied();
             // The blank mark of a member must be removed before the segment can be written (PROTOCOL R10).
             let is_current = segment.replicas.iter().all(|(id, replica)| {
                 replica.in_sync == instance(id) && !(replica.is_blank && replica.in_sync.is_some())
@@ -196,7 +193,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         let calls = unfenced.into_iter().map(|&Responder { address, .. }| {
             self.node
                 .platform()
-                .run_on(0, move |core| async move { core.fence_node(id.0, epoch, address).await })
+                .run_on(CoreId::FIRST, move |core| async move { core.fence_node(id.0, epoch, address).await })
         });
         for instance in join_all(calls).await {
             self.fenced.extend(instance?.ok().map(Instance));
@@ -229,7 +226,7 @@ impl<E: Environment> UnwrittenSegments<E> {
     ) -> Result<(), AgentError> {
         let mut replicas = Vec::new();
         for (index, segment) in self.others(volume) {
-            for id in segment.replicas.keys().map(|id| ReplicaId(id.0)) {
+            for &id in segment.replicas.keys() {
                 if let Some(node) = locations.unwritten.remove(&id) {
                     replicas.push(UnwrittenReplica { node, segment: index, id });
                 }
@@ -337,9 +334,9 @@ impl<E: Environment> UnwrittenSegments<E> {
         let mut replicas = Vec::new();
         for (&index, segment) in &mut segments {
             segment.replicas.retain(|_, replica| replica.in_sync.is_some());
-            for (id, replica) in &segment.replicas {
+            for (&id, replica) in &segment.replicas {
                 if let Some(node) = state.node_of(replica.pool) {
-                    replicas.push(UnwrittenReplica { node, segment: index, id: ReplicaId(id.0) });
+                    replicas.push(UnwrittenReplica { node, segment: index, id });
                 }
             }
         }
@@ -349,7 +346,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         // Continue after an error, because the next step releases the peers that some cores have obtained.
         let reached = primary.fence(plans.clone()).await;
         segments.retain(|index, segment| {
-            let instance = |id: &ids::ReplicaId| reached.as_ref().ok()?.get(&(*index, *id)).copied();
+            let instance = |id: &ReplicaId| reached.as_ref().ok()?.get(&(*index, *id)).copied();
             let failed = segment.replicas.iter().filter(|(id, replica)| instance(id) != replica.in_sync);
             let failed = Vec::from_iter(failed.filter_map(|(_, replica)| replica.in_sync));
             // A node that responds to calls but not on its replication connection must leave the in-sync sets too.

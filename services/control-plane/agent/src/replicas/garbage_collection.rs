@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
 use ashlar_control::Command;
-use ashlar_control::ids::{NodeId, PoolId, ReplicaId, VolumeId};
+use ashlar_control::ids::{PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{Revision, State};
 use ashlar_io::Bug;
 use ashlar_store::SegmentId;
@@ -29,17 +29,17 @@ pub(crate) fn exists(state: &State, volume: Uuid) -> bool {
 }
 
 fn has_tombstone(state: &State, replica: &ReplicaState) -> bool {
-    state.tombstones.get(&PoolId(replica.pool)).is_some_and(|pool| pool.contains_key(&ReplicaId(replica.id)))
+    state.tombstones.get(&replica.pool).is_some_and(|pool| pool.contains_key(&replica.id))
 }
 
 /// Returns the local replicas that their volume no longer lists. They have no tombstone if the node was removed and
 /// then rejoined. `state` must be newer than `local`.
-fn orphans(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
+fn orphans(state: &State, local: &NodeState) -> BTreeSet<ReplicaId> {
     let is_orphan = |(segment, replica): &(SegmentId, &ReplicaState)| {
         let id = VolumeId(segment.volume);
         let assigned = state.volumes.get(&id).and_then(|volume| volume.segments.get(segment.index as usize));
-        assigned.is_some_and(|segment| !segment.replicas.contains_key(&ReplicaId(replica.id)))
-            && !state.may_be_stale(id, NodeId(local.node))
+        assigned.is_some_and(|segment| !segment.replicas.contains_key(&replica.id))
+            && !state.may_be_stale(id, local.node)
     };
     local.all_replicas().filter(is_orphan).map(|(_, replica)| replica.id).collect()
 }
@@ -195,13 +195,13 @@ impl<E: Environment> GarbageCollector<E> {
 
     /// Clears the tombstones of replicas that are no longer on record, which returns their capacity to the pool.
     async fn clear_tombstones(&self, state: &State, pools: BTreeSet<PoolId>) -> Result<(), AgentError> {
-        let stored: BTreeSet<Uuid> =
+        let stored: BTreeSet<ReplicaId> =
             self.node.engine().state()?.all_replicas().map(|(_, replica)| replica.id).collect();
         // After a restore, only its tombstones keep a late report from reviving a deleted volume (PROTOCOL R10).
         let may_forget = state.unreported_nodes().is_empty() || self.node.bug(Bug::ForgetDeletedVolumeEarly);
         for (&pool, tombstones) in state.tombstones.iter().filter(|(pool, _)| pools.contains(pool)) {
             let cleared = tombstones.iter().filter(|(id, tombstone)| {
-                !stored.contains(&id.0) && (may_forget || exists(state, tombstone.volume.0))
+                !stored.contains(*id) && (may_forget || exists(state, tombstone.volume.0))
             });
             let replicas = BTreeSet::from_iter(cleared.map(|(id, _)| *id));
             if !replicas.is_empty() {
@@ -214,6 +214,7 @@ impl<E: Environment> GarbageCollector<E> {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_control::ids::NodeId;
     use ashlar_control::state::Tombstone;
     use ashlar_io::PrimaryEpoch;
     use ashlar_volume::state::TakeoverState;
@@ -223,11 +224,16 @@ mod tests {
     #[test]
     fn deleted_source_is_freed_after_its_clone() {
         let [source, clone, pool] = [1, 2, 3].map(Uuid::from_u128);
-        let replica = |id, parent| ReplicaState { id, pool, devices: BTreeSet::new(), parent };
+        let replica = |id, parent| ReplicaState {
+            id: ReplicaId(id),
+            pool: PoolId(pool),
+            devices: BTreeSet::new(),
+            parent,
+        };
         let inherited = replica(source, None);
         let inheriting = replica(clone, Some(source));
         let all = [(&inherited, 0), (&inherited, 1), (&inheriting, 0)]
-            .map(|(replica, index)| (SegmentId { volume: replica.id, index }, replica));
+            .map(|(replica, index)| (SegmentId { volume: replica.id.0, index }, replica));
         for (mut garbage, expected) in [(all.to_vec(), &all[2..]), (all[..2].to_vec(), &all[..2])] {
             defer_ancestors(&State::new(Uuid::nil()), &mut garbage);
             assert_eq!(garbage, expected);
@@ -238,11 +244,14 @@ mod tests {
     fn unknown_volume_keeps_its_replicas_until_there_is_a_tombstone() {
         let [with_replica, foreign, metadata_only, pool, id] = [1, 2, 3, 4, 5].map(Uuid::from_u128);
         let mut state = State::new(Uuid::nil());
-        let mut local = NodeState::new(Uuid::nil());
+        let mut local = NodeState::new(NodeId(Uuid::nil()));
         for volume in [with_replica, foreign, metadata_only] {
-            local.takeovers.insert(volume, TakeoverState { epoch: PrimaryEpoch(1), node: Uuid::nil() });
+            local
+                .takeovers
+                .insert(volume, TakeoverState { epoch: PrimaryEpoch(1), node: NodeId(Uuid::nil()) });
         }
-        let replica = ReplicaState { id, pool, devices: BTreeSet::new(), parent: None };
+        let replica =
+            ReplicaState { id: ReplicaId(id), pool: PoolId(pool), devices: BTreeSet::new(), parent: None };
         local.replicas.insert(with_replica, vec![vec![replica.clone()]]);
         local.foreign_volumes.insert(foreign, Uuid::max());
         assert_eq!(stale_records(&state, &local), [metadata_only].into());
@@ -252,6 +261,6 @@ mod tests {
             [(ReplicaId(id), Tombstone { volume: VolumeId(with_replica), bytes: 1 })].into(),
         );
         assert!(has_tombstone(&state, &replica));
-        assert!(!has_tombstone(&state, &ReplicaState { id: Uuid::max(), ..replica }));
+        assert!(!has_tombstone(&state, &ReplicaState { id: ReplicaId(Uuid::max()), ..replica }));
     }
 }

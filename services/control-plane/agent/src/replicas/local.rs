@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{PoolId, SegmentId, VolumeId};
+use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use tokio::sync::RwLock;
-use uuid::Uuid;
 
 use crate::conversions::layout;
 use crate::environment::{Environment, OpenScope};
@@ -21,7 +20,7 @@ use crate::state::volume_table::VolumeTable;
 const STATE_LAG_MAX: Duration = Duration::from_millis(500);
 
 /// Returns the clones of each replica of a volume that has any, including clones that await adoption.
-pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Uuid, Clones> {
+pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<ReplicaId, Clones> {
     let mut by_replica = BTreeMap::<_, Clones>::new();
     let Some(source) = state.volumes.get(&id).filter(|source| !source.history.snapshots.is_empty()) else {
         return by_replica;
@@ -33,7 +32,7 @@ pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Uuid, C
         {
             for replica in own.replicas.values() {
                 let Some((inherited, _)) = source.replica_in(replica.pool) else { continue };
-                let clones = by_replica.entry(inherited.0).or_default();
+                let clones = by_replica.entry(inherited).or_default();
                 clones.volumes.push(clone.0);
                 clones.in_sync = clones.in_sync.or(replica.in_sync.map(|_| clone.0));
             }
@@ -46,7 +45,7 @@ pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Uuid, C
 pub(crate) fn excluded_devices<E: Environment>(
     node: &LocalNode<E>,
     state: &State,
-) -> Result<BTreeSet<Uuid>, AgentError> {
+) -> Result<BTreeSet<DeviceId>, AgentError> {
     // If the whole pool is draining, a replica that was placed before the drain must still be created.
     let has_alternative = |pool| {
         state
@@ -59,9 +58,9 @@ pub(crate) fn excluded_devices<E: Environment>(
     // Until a volatile cache is registered, the control plane would trust the device after a power failure.
     let local = node.engine().state()?;
     let unannounced = local.devices.iter().filter(|(_, device)| {
-        device.is_volatile && state.pools.get(&PoolId(device.pool)).is_some_and(|pool| !pool.is_volatile)
+        device.is_volatile && state.pools.get(&device.pool).is_some_and(|pool| !pool.is_volatile)
     });
-    Ok(draining.map(|(id, _)| id.0).chain(unannounced.map(|(id, _)| *id)).collect())
+    Ok(draining.map(|(id, _)| *id).chain(unannounced.map(|(id, _)| *id)).collect())
 }
 
 pub(crate) struct LocalReplicas<E: Environment> {
@@ -132,7 +131,7 @@ impl<E: Environment> LocalReplicas<E> {
                     && (replica.in_sync.is_some()
                         || state.may_join(SegmentId { volume: id, index }, replica.pool))
             });
-            replicas.map(|(id, replica)| (id.0, replica.pool.0)).collect()
+            replicas.map(|(id, replica)| (*id, replica.pool)).collect()
         });
         let parents =
             (0..).zip(&volume.segments).filter_map(|(index, segment)| Some((index, segment.parent()?.0)));

@@ -6,10 +6,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::ids::{Instance, NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::Bug;
-use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_control::ids::{NodeId, PoolId};
+use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
 use ashlar_control::state::{Impairment, Segment, State, Volume};
-use ashlar_replication::ReplicaId;
 
 /// The pools that are slow as seen from one primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,7 +37,7 @@ impl SlowPools {
                 .filter(|node| !state.is_down(*node) && !state.is_draining(*node))?;
             let node = state.nodes.get(&node).filter(|node| !node.is_stopping)?;
             let is_in_sync = replica.in_sync == Some(node.instance);
-            (is_in_sync && !self.0.contains(&replica.pool)).then_some(ReplicaId(id.0))
+            (is_in_sync && !self.0.contains(&replica.pool)).then_some(*id)
         })
     }
 
@@ -49,9 +48,6 @@ impl SlowPools {
             .iter()
             .filter(|segment| !self.0.is_empty() && self.good(state, segment).next().is_some());
         let replicas = segments.flat_map(|segment| &segment.replicas);
-        replicas
-            .filter(|(_, replica)| self.0.contains(&replica.pool))
-            .map(|(id, _)| ReplicaId(id.0))
-            .collect()
+        replicas.filter(|(_, replica)| self.0.contains(&replica.pool)).map(|(id, _)| *id).collect()
     }
 }

@@ -24,6 +24,7 @@ use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::control::v1::{CallAgentRequest, OpenReplicasRequest, ShardLocation};
 use ashlar_proto::reason::Reason;
+use ashlar_reactor::CoreId;
 use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
@@ -120,7 +121,10 @@ impl Environment for NodeEnvironment {
         let mut client = client.max_decoding_message_size(LOCATIONS_BYTES_MAX);
         let response = client.open_replicas(self.plane.peer_request(request)).await.ok()?.into_inner();
         let decode = |ShardLocation { segment, replica, shard, core }| {
-            Some(((segment, ReplicaId(replica.parse().ok()?), ShardIndex(shard)), core.try_into().ok()?))
+            Some((
+                (segment, ReplicaId(replica.parse().ok()?), ShardIndex(shard)),
+                CoreId(core.try_into().ok()?),
+            ))
         };
         let unwritten =
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();

@@ -36,9 +36,9 @@ use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::volume_opener::VolumeOpener;
+use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
-use ashlar_reactor::{CoreId, CoresHandle};
 use ashlar_target::Target;
 use ashlar_volume::{
     ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
@@ -184,7 +184,7 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
         let numa_node = stream.local_addr().ok().and_then(|local| numa_nodes.get(&local.ip().to_canonical()));
         let core = allocator.connection_core(ConnectionKey(connection_key), numa_node.map(|node| node.0));
         // If the core cannot take the connection, it is closed and the peer dials again.
-        drop(cores.run_on(CoreId(core), move || async move {
+        drop(cores.run_on(core, move || async move {
             ashlar_data_path::serve_peer(stream.into(), session).await;
             drop(slot);
         }));
@@ -211,7 +211,7 @@ impl Cluster {
             address: settings.advertise.clone().unwrap_or_else(|| listen_address.to_string()),
             seeds: settings.seeds.clone(),
             name: node_name(settings),
-            node: Some(engine.node()),
+            node: Some(engine.node().0),
             rebuild_after: config.rebuild_after,
             open: open_disk,
         })

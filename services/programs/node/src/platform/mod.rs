@@ -98,14 +98,14 @@ impl Platform for NodePlatform {
         }
     }
 
-    async fn run_on<T, F, Fut>(&self, core: u16, task: F) -> Result<T, CoreStopped>
+    async fn run_on<T, F, Fut>(&self, core: CoreId, task: F) -> Result<T, CoreStopped>
     where
         T: Send + 'static,
         F: FnOnce(Rc<DataCore<ReactorCore>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
         let run = move || async move { Some(task(current_core()?).await) };
-        self.cores.run_on(CoreId(core), run).await.ok().flatten().ok_or(CoreStopped(core))
+        self.cores.run_on(core, run).await.ok().flatten().ok_or(CoreStopped(core))
     }
 
     fn now(&self) -> Instant {

@@ -34,8 +34,10 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
             let location = LaneLocation { device: id, layout, lane: 0 };
             let opened = core.open_lane(device, location, Arc::new(slabs), LaneConfig::default()).await;
             assert!(opened.is_ok_and(|shards| shards.is_empty()));
-            let remote =
-                ReplicaLocation::Remote(CoreAddress { address: ([127, 0, 0, 1], 1).into(), core: 0 });
+            let remote = ReplicaLocation::Remote(CoreAddress {
+                address: ([127, 0, 0, 1], 1).into(),
+                core: CoreId::FIRST,
+            });
             let plan = ShardPlan {
                 segment: 0,
                 shard: ShardIndex(0),

@@ -121,7 +121,7 @@ fn device() -> DeviceStatus {
         id: "d".to_owned(),
         path: "/dev/x".to_owned(),
         pool: "b".to_owned(),
-        pool_id: POOL,
+        pool_id: PoolId(POOL),
         used_bytes: 4096,
         free_bytes: 8192,
         journal_writes: 11,

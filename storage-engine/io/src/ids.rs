@@ -1,0 +1,57 @@
+//! The identifiers that the control plane and the storage engine share. UUIDs are never reused (PROTOCOL R10).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+macro_rules! ids {
+    ($($(#[$doc:meta])+ $name:ident,)+) => {$(
+        $(#[$doc])+
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[serde(transparent)]
+        pub struct $name(pub Uuid);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+    )+};
+}
+
+ids! {
+    /// Identifies a machine that runs `ashlard`.
+    NodeId,
+    /// Identifies a pool: a group of devices of one class on one node.
+    PoolId,
+    /// Identifies a formatted device. Reformatting assigns a new ID, so leftover blocks fail verification.
+    DeviceId,
+    /// Identifies one replica of one segment.
+    ReplicaId,
+}
+
+/// Zero-based index of a data core on its node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CoreId(pub u16);
+
+impl CoreId {
+    /// The core that every node has, and that therefore runs the tasks which any core could run.
+    pub const FIRST: Self = Self(0);
+
+    /// Iterates over the cores of a node that has `count` of them.
+    pub fn all(count: u16) -> impl Iterator<Item = Self> + Clone {
+        (0..count).map(Self)
+    }
+
+    /// Returns the index into per-core tables.
+    pub const fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
+impl fmt::Display for CoreId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
