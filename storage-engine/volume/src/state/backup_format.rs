@@ -36,7 +36,7 @@ pub fn split_mark(catalog: &[u8]) -> (Option<u64>, &[u8]) {
     }
 }
 
-/// Returns `catalog` with a mark for `revision`.
+/// Returns `catalog` with a mark for `revision`, for which [`capacity`] has left space.
 pub(crate) fn with_mark(catalog: &[u8], revision: u64) -> Vec<u8> {
     let (_, backup) = split_mark(catalog);
     [&[MARK_TAG][..], &revision.to_le_bytes(), backup].concat()

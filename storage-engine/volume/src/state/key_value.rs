@@ -13,7 +13,10 @@ pub enum StateError {
     #[error("{0}")]
     Storage(String),
     /// The rows are intact but do not match this version's schema.
-    #[error("node metadata does not match this version of Ashlar; upgrade this node: {0}")]
+    #[error(
+        "node metadata does not match this version of Ashlar; upgrade this node, or run the version that wrote it if \
+         that is older than 0.4: {0}"
+    )]
     Schema(String),
     /// The writer task has ended.
     #[error("metadata store has stopped")]

@@ -2,7 +2,7 @@
 //!
 //! A node failure causes one update per volume, so only changed rows are written.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -44,7 +44,7 @@ impl ChangedRows {
             rosters: shared_map,
             is_restored: scalar,
             abandoned_devices: scalar,
-            evacuated_devices: growing_set,
+            evacuated_devices: scalar,
             scrubs: shared_map,
         }
         Ok(())
@@ -68,16 +68,6 @@ impl ChangedRows {
     fn scalar<T: Serialize>(&mut self, field: &str, _old: &T, new: &T) -> serde_json::Result<()> {
         self.0.insert(field.into(), Some(serde_json::to_vec(new)?));
         Ok(())
-    }
-
-    /// A set that is empty has no row, so that versions without the field can load the state.
-    fn growing_set<T: Serialize>(
-        &mut self,
-        field: &str,
-        old: &BTreeSet<T>,
-        new: &BTreeSet<T>,
-    ) -> serde_json::Result<()> {
-        if new.is_empty() { Ok(()) } else { self.scalar(field, old, new) }
     }
 
     fn map<K: Ord + Serialize, V: PartialEq + Serialize>(

@@ -10,14 +10,13 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// All persistent metadata of a node.
+/// All persistent metadata of a node. A field has a default if it is absent while it is empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
     /// Also stored in the superblocks of the node's devices.
     pub node: NodeId,
     /// Incremented with every persisted change.
-    #[serde(default)]
     pub revision: u64,
     /// Pool IDs by configured name.
     #[serde(default)]
@@ -63,10 +62,8 @@ pub struct State {
     #[serde(default)]
     pub rosters: OrdMap<Uuid, Arc<str>>,
     /// The state was restored from the devices and may lack the latest takeovers, until a control plane has seen it.
-    #[serde(default)]
     pub is_restored: bool,
     /// Devices that the operator declared lost at the restore, until a control plane has seen the restored state.
-    #[serde(default)]
     pub abandoned_devices: BTreeSet<DeviceId>,
     /// The failing drives whose drain was started automatically, which happens only once.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
