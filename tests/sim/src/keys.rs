@@ -29,7 +29,6 @@ pub(crate) struct Keys {
     file: RefCell<Keyring>,
     /// The number of faults of each machine's file.
     faults: RefCell<BTreeMap<usize, u32>>,
-
     ciphers: RefCell<BTreeMap<VolumeId, BlockCipher>>,
 }
 

@@ -436,7 +436,9 @@ impl Oracle {
             for index in 0..versions.segments.len() {
                 let ancestor = |id: &VolumeId| self.volumes.get(id)?.segments.get(index)?.parent;
                 for parent in std::iter::successors(versions.segments[index].parent, ancestor) {
-                    self.volumes.get(&parent).inspect(|parent| inherit(&mut versions, index, parent));
+                    if let Some(parent) = self.volumes.get(&parent) {
+                        inherit(&mut versions, index, parent);
+                    }
                 }
             }
             let model = &histories[&id].model;

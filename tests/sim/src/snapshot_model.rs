@@ -128,7 +128,9 @@ impl SnapshotModel {
             });
             self.inherit(origin, head, CopyStage::Copied);
         }
-        self.reverted.extend(history.reverting.is_some().then_some(id));
+        if history.reverting.is_some() {
+            self.reverted.insert(id);
+        }
         match history.reverting {
             // A restore has brought back the last stage of a finished revert. Later writes must survive.
             Some(Revert { stage: CopyStage::Copied, .. }) if !self.reverting.contains_key(&id) => {}

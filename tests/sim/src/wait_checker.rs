@@ -70,7 +70,6 @@ impl WaitChecker {
         // A node's clock may run up to 1% fast.
         let has_waited = |(node, _): &(NodeId, Instance)| {
             let since = before.nodes.get(node).and_then(|node| registered.get(&node.instance));
-
             since.zip(replica_wait).is_some_and(|(since, wait)| now.since(*since) >= wait * 99 / 100)
         };
         for id in after.changed_volumes(before) {

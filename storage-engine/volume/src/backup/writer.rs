@@ -58,7 +58,6 @@ impl SlotContents {
     /// Returns the update that appends the changes up to `state`, unless it is time for a rewrite.
     fn extension(&self, state: &State, capacity: u64, now: Instant) -> Option<Update> {
         let changes = encode_changes(&self.state, state).ok()?;
-
         let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
         (total <= capacity.min(2 * self.rewritten.bytes) && now.since(self.rewritten.at) < EXTEND_FOR)
             .then_some(Update::Extend(self.header, changes))
@@ -160,7 +159,6 @@ impl<P: Platform> Backups<P> {
     /// Keeps the backup on every attached device up to date.
     pub(crate) async fn run(self: Rc<Self>) {
         let platform = &self.platform;
-
         let mut written: BTreeMap<DeviceId, LastWrite> = BTreeMap::new();
         while let Ok(state) = self.metadata.state() {
             let start = platform.now();

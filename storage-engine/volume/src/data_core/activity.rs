@@ -28,7 +28,6 @@ pub struct CoreActivity {
     pub scheduling_delay: Duration,
     /// CPU time used.
     pub cpu_time: Duration,
-
     pub lanes: Vec<(DeviceId, LaneActivity)>,
     /// The sessions, with the instance IDs of their remote processes.
     pub sessions: Vec<(Uuid, SessionActivity)>,

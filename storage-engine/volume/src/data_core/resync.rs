@@ -43,7 +43,10 @@ impl<C: CoreCalls> DataCore<C> {
             peers.push((shard, Rc::new(peer)));
         }
         // More than one instance means that the node restarted midway. The next attempt will see only one.
-        let (Some(instance), None) = (instances.pop_first(), instances.first()) else { return Ok(()) };
+        let Some(instance) = instances.pop_first() else { return Ok(()) };
+        if !instances.is_empty() {
+            return Ok(());
+        }
         volume.membership.instances.borrow_mut().insert(replica, instance);
         let tracked = peers.iter().map(|(shard, peer)| ((segment, replica, *shard), Rc::downgrade(peer)));
         volume.peers.borrow_mut().retain(|(_, peer)| peer.strong_count() > 0);

@@ -34,7 +34,7 @@ struct Backoff {
     delay: Duration,
 }
 
-/// The hotplug task.
+/// Owned by its task, so its state needs no cells.
 pub(crate) struct DevicePoller<P: Platform> {
     platform: P,
     devices: Rc<Devices<P>>,

@@ -53,7 +53,6 @@ impl<P: Platform> Families<P> {
         let mut stored = shard_sizes(&self.platform).await?;
         stored.retain(|size| map.lane_in(size.shard, pool) == Some(size.lane));
         let state = self.metadata.state()?;
-
         let mut families = BTreeMap::new();
         let mut pinned = BTreeSet::new();
         let mut unrecorded = BTreeSet::new();

@@ -109,7 +109,7 @@ pub(crate) struct PlacementMap {
 }
 
 impl PlacementMap {
-    /// Returns the usable devices.
+    /// Returns the devices that can take shards. One that has failed may be left out before hotplug detaches it.
     pub(crate) fn devices(&self) -> &BTreeMap<DeviceId, DeviceCapacity> {
         &self.devices
     }

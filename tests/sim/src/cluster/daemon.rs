@@ -189,7 +189,8 @@ impl Cluster {
         }
     }
 
-    /// Lets a process read its keyring file from now on, if the run has keys. A broken one is unreadable, or has another key.
+    /// Lets a process read its keyring file from now on, if the run has keys. A broken one is unreadable, or has
+    /// another key.
     pub(crate) fn supply_keys(&self, process: &Process) {
         let Some(agent) = process.agent.get().cloned() else { return };
         if !self.keys.are_used() {

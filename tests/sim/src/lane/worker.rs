@@ -141,9 +141,10 @@ impl Worker {
                 forge(change.extent, block, bytes, reserved_checksum(block).0);
             }
         }
-        let checksums: Vec<Checksum> = match forges && self.world.bug(Bug::ChecksumCodeNotRemapped) {
-            true => (blocks.first()..blocks.end()).map(reserved_checksum).collect(),
-            false => checksummer.checksums(blocks.first(), &buffer).collect(),
+        let checksums: Vec<Checksum> = if forges && self.world.bug(Bug::ChecksumCodeNotRemapped) {
+            (blocks.first()..blocks.end()).map(reserved_checksum).collect()
+        } else {
+            checksummer.checksums(blocks.first(), &buffer).collect()
         };
         let write = self.state().model.write(addresses(extent, blocks).map(|address| (address, value)));
         let data = buffer.freeze();
@@ -280,9 +281,10 @@ impl Worker {
                 Err(error) => {
                     self.state().model.read_failed(read);
                     let message = format!("read of extent {extent} blocks {blocks} failed: {error}");
-                    match self.engine.medium.permits(&error, &mut self.state()) {
-                        true => self.world.simulation().note(message),
-                        false => self.fail(message),
+                    if self.engine.medium.permits(&error, &mut self.state()) {
+                        self.world.simulation().note(message);
+                    } else {
+                        self.fail(message);
                     }
                     return;
                 }

@@ -89,13 +89,17 @@ impl RaftDriver {
     pub(crate) async fn step_down(&self, world: &SimWorld) {
         while self.member().is_some_and(|member| !member.can_stop()) {
             let candidate = self.member().and_then(|member| member.transfer_candidate());
-            candidate.inspect(|next| self.transfer_leadership(*next));
+            if let Some(next) = candidate {
+                self.transfer_leadership(next);
+            }
             world.sleep(TICK).await;
         }
     }
 
     pub(crate) fn stop(&self) {
-        drop((self.member.take(), self.waiters.take(), self.revision.take()));
+        self.member.take();
+        self.waiters.take();
+        self.revision.take();
     }
 
     /// Runs `member` until it is stopped or removed from the cluster, or its storage fails. Calls `observe` after each

@@ -343,7 +343,9 @@ impl Group {
         }
         self.simulation.cover("replaced members");
         let founder = self.members.borrow_mut().remove(&MemberId(1));
-        founder.inspect(|machine| self.cut_power(machine, &mut self.simulation.random()));
+        if let Some(machine) = founder {
+            self.cut_power(&machine, &mut self.simulation.random());
+        }
     }
 
     async fn check_convergence(&self) -> Result<(), String> {

@@ -269,11 +269,10 @@ impl Script {
         harness.create_volume(setup).await;
         harness.converge(Duration::ZERO).await?;
         let script = timeout(&cluster.world, SCRIPT_TIMEOUT, (self.body)(&harness));
-        let finished = match setup.is_busy {
-            true => until(host::run_workload(cluster, WORKLOAD_INTERVAL_MS, harness.random()), script)
-                .await
-                .flatten(),
-            false => script.await,
+        let finished = if setup.is_busy {
+            until(host::run_workload(cluster, WORKLOAD_INTERVAL_MS, harness.random()), script).await.flatten()
+        } else {
+            script.await
         };
         finished.ok_or("the script hangs")?;
         harness.heal();

@@ -101,7 +101,8 @@ async fn acquire(h: &Harness, host: HostId) {
 /// Writes a new value on a random core, whatever the ANA state, like a command whose data arrives late. Returns whether
 /// the write succeeded.
 async fn write(h: &Harness, node: usize, host: HostId) -> bool {
-    let (Some(process), id) = (process(h, node), h.volume_id()) else { return false };
+    let Some(process) = process(h, node) else { return false };
+    let id = h.volume_id();
     let Some(gate) = h.random().pick(&process.platform.cores).gate(id.0) else { return false };
     let mut buffer = process.world.spare_buffer(1);
     h.value().fill(OFFSET / BLOCK_BYTES as u64, &mut buffer);
