@@ -51,6 +51,7 @@ pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> Cluster
         replica_wait: Cell::new(Some(Duration::from_secs(60))),
         // A short log makes returning members need snapshots.
         raft: Settings { seed, log_bytes_max: 20_000, chunk_bytes: 8_000, bugs, ..Settings::default() },
+        halting_bug: Cell::new(None),
         journal_blocks: 64,
         slabs: Drive::SLABS,
         cores: Cell::new(None),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ashlar_control::raft::Settings;
+use ashlar_io::Bug;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_volume::{EngineSettings, PoolSettings, ScrubSettings};
 
@@ -18,6 +19,8 @@ pub(crate) struct ClusterSettings {
     /// The wait for absent replicas of the processes that start from now on.
     pub(crate) replica_wait: Cell<Option<Duration>>,
     pub(crate) raft: Settings,
+    /// A bug that the members which start from now on have, and on which they are expected to halt (CONTROL C4).
+    pub(crate) halting_bug: Cell<Option<Bug>>,
     /// Journal size of each lane.
     pub(crate) journal_blocks: u64,
     /// Slabs per drive.

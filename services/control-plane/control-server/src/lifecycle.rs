@@ -32,6 +32,10 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for Raft requests: 6 s, which is shorter than the CLI's timeout.
 const REQUEST_TIMEOUT_TICKS: u32 = 60;
 
+/// The remedy for a member that has halted on a violated invariant.
+const INVARIANT_REMEDY: &str = "this is a bug in Ashlar; volume I/O continues, so leave ashlard running and follow \
+    docs/runbooks/AshlarMemberFailed.md";
+
 /// The remedy for a node whose member was removed.
 const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on a member and `ashlar cluster \
     join TOKEN --leave-current` here";
@@ -145,6 +149,9 @@ impl ControlPlane {
         let reason = exit.to_string();
         match exit {
             ExitReason::Removed => *self.lifecycle() = failure(&reason, REMOVED_REMEDY),
+            ExitReason::Failed(FatalError::Invariant { .. }) => {
+                *self.lifecycle() = failure(&reason, INVARIANT_REMEDY)
+            }
             ExitReason::Failed(FatalError::DataLoss(_)) => self.fail(&reason, FailureKind::Permanent),
             ExitReason::Failed(FatalError::Storage(_)) => {
                 self.fail(&reason, FailureKind::Transient);

@@ -10,6 +10,7 @@
 //! | [`state`] | nodes, pools, volumes, snapshots, events and tombstones |
 //! | [`command`] | commands stored in the Raft log |
 //! | [`apply`](mod@apply) | command validation and execution |
+//! | [`invariants`] | what must hold after every command |
 //! | [`backup`] | backup file format |
 //! | [`feature_level`] | the versions that can share a cluster |
 //! | [`raft`] | the Raft member that replicates commands |
@@ -31,6 +32,7 @@ pub mod feature_level;
 pub mod gray_failure;
 pub mod health;
 pub mod ids;
+pub mod invariants;
 pub mod leader;
 pub mod membership;
 pub mod operator;

@@ -10,7 +10,7 @@ use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, StartToken};
 use ashlar_control::leader::Reconcilers;
 use ashlar_control::membership::{JoinRequest, plan_join};
-use ashlar_control::raft::{Identity, Member, MemberChange};
+use ashlar_control::raft::{FatalError, Identity, Member, MemberChange};
 use ashlar_control::state::ControlMember;
 use ashlar_io::World;
 use ashlar_sim::ProcessSettings;
@@ -116,7 +116,12 @@ impl Cluster {
                 continue;
             }
             machine.raft.borrow().mount(&machine.state_disk);
-            let member = Member::start(identity, machine.raft.borrow().clone(), self.settings.raft.clone());
+            let mut settings = self.settings.raft.clone();
+            let halting_bug = self.settings.halting_bug.get();
+            if let Some(bug) = halting_bug {
+                settings.bugs = settings.bugs.with(bug);
+            }
+            let member = Member::start(identity, machine.raft.borrow().clone(), settings);
             let member = member.expect("start member");
             let reconcilers = Reconcilers::new(self.settings.rebuild_after, world.random());
             let send = |envelope| self.send(machine.index, envelope);
@@ -125,8 +130,12 @@ impl Cluster {
                 .raft
                 .run(world, member, reconcilers, send, |member| self.observe(member))
                 .await;
-            ended.expect("Raft member has no fatal error");
-            // A member that was removed stays stopped.
+            match ended {
+                Ok(()) => {}
+                Err(FatalError::Invariant { .. }) if halting_bug.is_some() => process.environment.raft.halt(),
+                Err(error) => self.simulation.fail(format!("the member on {} halted: {error}", machine.name)),
+            }
+            // A member that was removed, or has met a violated invariant, stays stopped.
             wait_until(world, || {
                 process.environment.raft.has_failed.take() || machine.identity.get() != Some(identity)
             })

@@ -380,7 +380,7 @@ impl Cluster {
         }
         let previous = self.versioned_state();
         if let Err(violation) = state.check_invariants() {
-            self.simulation.fail(violation);
+            self.simulation.fail(violation.to_string());
         }
         let replica_wait = self.settings.replica_wait.get();
         self.wait_checker.observe(&self.world, replica_wait, &previous.state, state, &self.ended.borrow());

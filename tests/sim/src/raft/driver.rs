@@ -26,6 +26,8 @@ pub(crate) struct RaftDriver {
     pub(crate) address_book: RefCell<AddressBook>,
     /// Set when a storage error halts the member.
     pub(crate) has_failed: Cell<bool>,
+    /// Set when a violated invariant halts the member. It is not restarted.
+    pub(crate) is_halted: Cell<bool>,
     inbox: RefCell<Vec<Envelope>>,
     waiters: RefCell<BTreeMap<Ticket, oneshot::Sender<Completion>>>,
     wakeup: Notify,
@@ -94,6 +96,11 @@ impl RaftDriver {
             }
             world.sleep(TICK).await;
         }
+    }
+
+    pub(crate) fn halt(&self) {
+        self.is_halted.set(true);
+        self.stop();
     }
 
     pub(crate) fn stop(&self) {

@@ -11,6 +11,7 @@ mod failover;
 mod family_moves;
 mod flush;
 mod gray;
+mod halt;
 mod health;
 mod import;
 mod integrity;
@@ -251,6 +252,7 @@ scripts! {
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     recovery::new_name_survives_a_restore: PAIR,
+    halt::io_continues_after_violated_invariant: DURABLE_PAIR,
 }
 
 /// A scripted scenario.

@@ -38,17 +38,48 @@ mod volumes;
 
 use self::records::find;
 use crate::command::{Command, Entry};
+use crate::invariants::{self, Violation};
 use crate::state::State;
 
 pub use self::host_registry::HOST_RENEWAL_MS;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
 pub use records::REPLICAS_MAX;
 
-/// Applies a committed log entry.
+/// Applies an entry to a state that is not a member's, such as the copy on which a dry run works.
 ///
 /// # Errors
-/// Returns the reason for a rejection, which is the same on every member.
+/// Returns the reason for a rejection, which is the same on every member. An entry that would violate an invariant is
+/// rejected too.
+///
+/// # Panics
+/// With debug assertions, panics instead if an invariant is violated, so that no test can overlook it.
 pub fn apply(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
+    match apply_checked(state, entry) {
+        Ok(result) => result,
+        Err(violation) if cfg!(debug_assertions) => panic!("{violation} after {:?}", entry.command),
+        Err(violation) => {
+            Err(Rejection::Invalid(format!("the command would violate an invariant: {violation}")))
+        }
+    }
+}
+
+/// Applies a committed log entry, and returns the result for its proposer.
+///
+/// # Errors
+/// Fails if the entry would violate an invariant. The state is then unchanged.
+pub(crate) fn apply_checked(
+    state: &mut State,
+    entry: &Entry,
+) -> Result<Result<Outcome, Rejection>, Violation> {
+    // Cloning is cheap, because the tables share structure.
+    let mut next = state.clone();
+    let result = apply_unchecked(&mut next, entry);
+    invariants::check_change(state, &next)?;
+    *state = next;
+    Ok(result)
+}
+
+fn apply_unchecked(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
     // Keep time monotonic even though leaders' clocks differ (CONTROL C8).
     state.now_ms = state.now_ms.max(entry.now_ms);
     state.requests.expire(state.now_ms);

@@ -70,7 +70,8 @@ pub(super) fn set_moves(state: &mut State, moves: &[(ReplicaId, ReplicaMove)]) -
 pub(super) fn complete_move(state: &mut State, replica: ReplicaId) {
     let Some(ReplicaMove { segment, .. }) = state.replica_moves.remove(&replica) else { return };
     if let Some(volume) = state.volumes.get(&segment.volume) {
-        state.rebalance_progress.moved_bytes += volume.segment_space(segment.index.into());
+        let moved_bytes = &mut state.rebalance_progress.moved_bytes;
+        *moved_bytes = moved_bytes.saturating_add(volume.segment_space(segment.index.into()));
     }
     if state.replica_moves.is_empty() {
         record(state, ClusterChange::RebalanceFinished);

@@ -3,6 +3,7 @@
 use super::settings::Identity;
 use super::storage::StorageFailure;
 use crate::command::UnknownCommand;
+use crate::invariants::Violation;
 use crate::state::RowError;
 
 /// An error that halts the member. It must not be retried without a process restart (CONTROL C4).
@@ -32,6 +33,14 @@ pub enum FatalError {
         "member storage has lost data: {0}; remove the member and rejoin with an empty control directory"
     )]
     DataLoss(&'static str),
+    /// Applying a committed entry would corrupt the state. All members with the same bug halt at the same entry, and do
+    /// so again after a restart.
+    #[error("log entry {index} violates an invariant of the control plane and was not applied: {violation}")]
+    Invariant {
+        /// The index of the entry.
+        index: u64,
+        violation: Violation,
+    },
     /// An earlier fatal error halted the member.
     #[error("member is halted after an earlier fatal error")]
     Halted,

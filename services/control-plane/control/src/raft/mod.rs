@@ -67,4 +67,6 @@ pub use storage::{Storage, StorageFailure};
 pub use validation::MessageError;
 
 #[cfg(test)]
+mod halt_tests;
+#[cfg(test)]
 mod scale_tests;

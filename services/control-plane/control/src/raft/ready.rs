@@ -10,7 +10,9 @@ use super::log::{self, LogHeader, Position};
 use super::member::{Member, RaftStatus, Role};
 use super::pending::{Completion, Ticket};
 use super::storage::{LogWrite, Storage};
+use crate::apply::apply_checked;
 use crate::command::Entry;
+use crate::invariants::{self, Violation, ensure};
 
 /// The result of [`Member::process`], for the driver to act on.
 #[derive(Debug, Default)]
@@ -158,14 +160,7 @@ impl<S: Storage> Member<S> {
             return Ok(());
         }
         for entry in entries {
-            let completion = match entry.get_entry_type() {
-                // A new leader's no-op entry, or a membership change dropped because another was pending.
-                EntryType::EntryNormal if entry.data.is_empty() => Completion::Dropped,
-                EntryType::EntryNormal => {
-                    Completion::Applied(crate::apply(&mut self.state, &Entry::decode(&entry.data)?))
-                }
-                EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => self.apply_conf_change(entry)?,
-            };
+            let completion = self.apply_entry(entry)?;
             self.applied.position = Position { index: entry.index, term: entry.term };
             self.pending.on_applied(self.applied.position, || completion, &mut self.completions);
         }
@@ -178,10 +173,49 @@ impl<S: Storage> Member<S> {
         Ok(self.storage.write_state(&changes)?)
     }
 
+    /// Applies one entry in memory. If it violates an invariant, the state remains as it was (CONTROL C4).
+    fn apply_entry(&mut self, entry: &eraftpb::Entry) -> Result<Completion, FatalError> {
+        let violated = |violation| FatalError::Invariant { index: entry.index, violation };
+        self.check_order(entry).map_err(violated)?;
+        match entry.get_entry_type() {
+            // A new leader's no-op entry, or a membership change dropped because another was pending.
+            EntryType::EntryNormal if entry.data.is_empty() => Ok(Completion::Dropped),
+            EntryType::EntryNormal => {
+                let result =
+                    apply_checked(&mut self.state, &Entry::decode(&entry.data)?).map_err(violated)?;
+                Ok(Completion::Applied(result))
+            }
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                let before = self.state.clone();
+                let completion = self.apply_conf_change(entry)?;
+                if let Err(violation) = invariants::check_change(&before, &self.state) {
+                    self.state = before;
+                    return Err(violated(violation));
+                }
+                Ok(completion)
+            }
+        }
+    }
+
+    /// Checks that entries are applied once each and in order, and only after they are committed and stored.
+    fn check_order(&self, entry: &eraftpb::Entry) -> Result<(), Violation> {
+        let Position { index, term } = self.applied.position;
+        ensure!(entry.index == index + 1, "the last applied entry is {index}");
+        ensure!(entry.term >= term, "its term {} is older than the applied term {term}", entry.term);
+        ensure!(entry.index <= self.node.raft.raft_log.committed, "it is not committed");
+        ensure!(entry.index <= self.node.store().last(), "it is not in the stored log");
+        Ok(())
+    }
+
     /// Installs a snapshot. The state is written before the log; startup detects a crash between the two (CONTROL C3).
     fn install_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), FatalError> {
         let metadata = snapshot.get_metadata();
         let position = Position { index: metadata.index, term: metadata.term };
+        let applied = self.applied.position.index;
+        if position.index < applied {
+            let violation = Violation(format!("its snapshot would replace the state of entry {applied}"));
+            return Err(FatalError::Invariant { index: position.index, violation });
+        }
         let received = self.snapshots.received.take().filter(|received| received.position == position);
         let received =
             received.ok_or(FatalError::DataLoss("the rows of the snapshot being installed are missing"))?;

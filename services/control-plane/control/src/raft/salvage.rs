@@ -1,8 +1,10 @@
 //! Extracts the state from a surviving member after quorum loss (CONTROL C13).
 //!
 //! The whole log is applied, because the survivor cannot tell which trailing entries were committed. Applying
-//! uncommitted ones is safe: their callers were told that the outcome is unknown.
+//! uncommitted ones is safe: their callers were told that the outcome is unknown. For the same reason, an entry
+//! that violates an invariant can be skipped, which lets a cluster get past it (CONTROL C4).
 
+use ashlar_io::Bugs;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, EntryType};
 
@@ -11,6 +13,7 @@ use super::log::{LogHeader, Position};
 use super::settings::Identity;
 use super::startup::{LoadedMember, restore};
 use super::storage::Storage;
+use crate::apply::apply_checked;
 use crate::command::Entry;
 use crate::ids::MemberId;
 use crate::state::{ControlMember, State};
@@ -31,6 +34,11 @@ pub struct SalvagedState {
 /// # Errors
 /// Fails if the storage is unreadable, blank or inconsistent.
 pub fn salvage<S: Storage>(storage: &mut S) -> Result<SalvagedState, FatalError> {
+    salvage_with(storage, Bugs::NONE)
+}
+
+/// Like [`salvage`], with injected bugs.
+pub(super) fn salvage_with<S: Storage>(storage: &mut S, bugs: Bugs) -> Result<SalvagedState, FatalError> {
     let stored = storage.load()?;
     let header = stored.header.as_ref().ok_or(FatalError::DataLoss("the databases are empty"))?;
     let LogHeader { identity, .. } = serde_json::from_slice(header)?;
@@ -38,13 +46,18 @@ pub fn salvage<S: Storage>(storage: &mut S) -> Result<SalvagedState, FatalError>
     if stored.rows.is_empty() {
         return Err(FatalError::DataLoss("the member never received the cluster state"));
     }
+    state.bugs = bugs;
     let mut last = applied.position;
     for entry in log.after(last.index) {
         last = Position { index: entry.index, term: entry.term };
         match entry.get_entry_type() {
             EntryType::EntryNormal if entry.data.is_empty() => {}
-            // Rejected commands have no effect.
-            EntryType::EntryNormal => drop(crate::apply(&mut state, &Entry::decode(&entry.data)?)),
+            EntryType::EntryNormal => {
+                // Rejected commands have no effect.
+                if let Err(violation) = apply_checked(&mut state, &Entry::decode(&entry.data)?) {
+                    tracing::warn!(index = entry.index, %violation, "skipped a log entry that violates an invariant");
+                }
+            }
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 let mut change = ConfChangeV2::default();
                 change.merge_from_bytes(&entry.data).map_err(raft::Error::from)?;

@@ -1,10 +1,8 @@
-//! The dependencies between clones and their ancestors (CONTROL C34), and the invariants of snapshots.
+//! The dependencies between clones and their ancestors (CONTROL C34).
 
 use std::collections::BTreeMap;
 
-use super::{
-    Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
-};
+use super::{Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, State, Volume, VolumeKey};
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
 
 impl Segment {
@@ -86,67 +84,5 @@ impl State {
                 .map(move |item| (item.layer, clone))
         });
         links.collect()
-    }
-
-    /// The part of [`Self::check_invariants`] that concerns snapshots and clones.
-    pub(super) fn check_histories(&self) -> Result<(), String> {
-        for (id, volume) in &self.volumes {
-            if !volume.history.is_plain() {
-                let checked = self.check_snapshots(*id, volume).and_then(|()| self.check_ancestors(volume));
-                checked.map_err(|problem| format!("volume {id} {problem}"))?;
-            }
-        }
-        Ok(())
-    }
-
-    fn check_snapshots(&self, id: VolumeId, volume: &Volume) -> Result<(), String> {
-        let history = &volume.history;
-        let cloned = self.cloned_layers(id);
-        if volume.is_hidden() && (history.snapshots.is_empty() || !volume.hosts.is_empty()) {
-            return Err("is hidden, but has hosts or no snapshot (C35)".to_owned());
-        }
-        for (layer, snapshot) in history.snapshots.iter() {
-            if *layer >= history.head {
-                return Err(format!("has a snapshot in layer {layer}, which is not below the head (C31)"));
-            }
-            let is_cut = history.cut.as_ref().is_some_and(|cut| cut.layer == *layer);
-            if is_cut != (snapshot.state == SnapshotState::Pending) {
-                return Err(format!("has a cut that does not match the snapshot in layer {layer} (C32)"));
-            }
-            let is_read = cloned.contains_key(layer) || history.keeps_unlisted(*layer);
-            if snapshot.state == SnapshotState::Hidden && !is_read {
-                return Err(format!("keeps the deleted snapshot in layer {layer} without a clone (C35)"));
-            }
-        }
-        if history.next_placement.is_some() && history.flatten.is_none() {
-            return Err("has settings that wait for a flatten, but is not being flattened (C34)".to_owned());
-        }
-        let group = |member| Some(&self.volumes.get(member)?.history.cut.as_ref()?.group);
-        match &history.cut {
-            Some(cut) if cut.group.iter().any(|member| group(member) != Some(&cut.group)) => {
-                Err("has a pending snapshot that is not pending in its whole group (C32)".to_owned())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn check_ancestors(&self, volume: &Volume) -> Result<(), String> {
-        for (index, segment) in volume.segments.iter().enumerate() {
-            for Ancestor { volume: id, layer } in &segment.history.ancestors {
-                let source =
-                    self.volumes.get(id).filter(|source| source.history.snapshots.contains_key(layer));
-                let Some(source) = source.and_then(|source| source.segments.get(index)) else {
-                    return Err(format!("has lost its ancestor in layer {layer} of volume {id} (C35)"));
-                };
-                for Replica { pool, in_sync, .. } in segment.replicas.values() {
-                    let is_usable = |source: Replica| source.in_sync.is_some() || !source.is_blank;
-                    if !source.replica_in(*pool).is_some_and(|(_, item)| in_sync.is_none() || is_usable(item))
-                    {
-                        return Err(format!("has segment {index} in pool {pool} without volume {id} (C34)"));
-                    }
-                }
-            }
-        }
-        Ok(())
     }
 }

@@ -443,7 +443,7 @@ impl State {
             let capacities = devices.map(|device| device.is_missing.then_some(device.capacity_bytes));
             let capacities = capacities.collect::<Option<Vec<u64>>>()?;
             // Each further device reserves at most one shard (PROTOCOL V5).
-            let total: u64 = capacities.iter().sum();
+            let total = capacities.iter().copied().fold(0, u64::saturating_add);
             let reserve = (total / 32).min(1 << 30) * capacities.len().saturating_sub(1) as u64;
             Some((id, pool.limit_for(total.saturating_sub(reserve)).saturating_sub(pool.provisioned_bytes)))
         };
@@ -455,7 +455,9 @@ impl State {
         let degraded = self.devices.values().filter(|device| device.is_missing).map(|device| device.pool);
         let is_undersized = |id: &PoolId| {
             let unfreed = self.unfreed_bytes(*id);
-            self.pools.get(id).is_some_and(|pool| pool.provisioned_bytes - unfreed > pool.limit_bytes())
+            self.pools
+                .get(id)
+                .is_some_and(|pool| pool.provisioned_bytes.saturating_sub(unfreed) > pool.limit_bytes())
         };
         let has_device = |id: &PoolId| self.devices.values().any(|device| device.pool == *id);
         let empty = self.pools.keys().copied().filter(|id| !has_device(id));
@@ -474,50 +476,7 @@ impl State {
             .into_iter()
             .flat_map(BTreeMap::values)
             .map(|tombstone| tombstone.bytes);
-        in_pool.map(|(bytes, _)| bytes).chain(unfreed).sum()
-    }
-
-    /// Checks the invariants that must hold after every command.
-    ///
-    /// # Errors
-    /// Describes the first violated invariant.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        let mut replicas = BTreeSet::new();
-        for (id, volume) in &self.volumes {
-            for (index, segment) in volume.segments.iter().enumerate() {
-                let location = format!("segment {index} of volume {id}");
-                if segment.in_sync().next().is_none() {
-                    return Err(format!("{location} has no in-sync replica"));
-                }
-                let pools: BTreeSet<_> = segment.replicas.values().map(|replica| replica.pool).collect();
-                if pools.len() != segment.replicas.len() {
-                    return Err(format!("{location} has two replicas in one pool"));
-                }
-                if let Some(pool) = pools.iter().find(|pool| !self.pools.contains_key(*pool)) {
-                    return Err(format!("{location} refers to unknown pool {pool}"));
-                }
-                if let Some(duplicate) = segment.replicas.keys().find(|replica| !replicas.insert(**replica)) {
-                    return Err(format!("{location} has duplicate replica ID {duplicate}"));
-                }
-            }
-        }
-        for (id, pool) in &self.pools {
-            if !self.nodes.contains_key(&pool.node) {
-                return Err(format!("pool {id} refers to unknown node {}", pool.node));
-            }
-            let provisioned = self.provisioned(*id);
-            if provisioned != pool.provisioned_bytes {
-                return Err(format!(
-                    "pool {id} records {} provisioned bytes, expected {provisioned}",
-                    pool.provisioned_bytes
-                ));
-            }
-        }
-        if let Some((id, device)) = self.devices.iter().find(|(_, item)| !self.pools.contains_key(&item.pool))
-        {
-            return Err(format!("device {id} refers to unknown pool {}", device.pool));
-        }
-        self.check_volume_index().and_then(|()| self.check_histories())
+        in_pool.map(|(bytes, _)| bytes).chain(unfreed).fold(0, u64::saturating_add)
     }
 }
 

@@ -1,15 +1,14 @@
 //! A table with change tracking, so that a command writes only the rows it modified (CONTROL C10).
 
-use std::collections::{BTreeSet, btree_set};
 use std::ops::Deref;
 
-use imbl::{OrdMap, ordmap};
+use imbl::{OrdMap, OrdSet, ordmap};
 
 /// An ordered map that tracks modified keys. Clones are cheap because they share structure.
 #[derive(Debug, Clone)]
 pub struct Table<K: Ord, V> {
     rows: OrdMap<K, V>,
-    changed: BTreeSet<K>,
+    changed: OrdSet<K>,
 }
 
 impl<K: Ord + Clone, V: Clone> Table<K, V> {
@@ -51,8 +50,8 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     /// Returns the keys inserted, modified or removed since the last call.
-    pub(super) fn take_changed(&mut self) -> btree_set::IntoIter<K> {
-        std::mem::take(&mut self.changed).into_iter()
+    pub(super) fn take_changed(&mut self) -> OrdSet<K> {
+        std::mem::take(&mut self.changed)
     }
 
     /// Returns a mutable row without marking it as changed.
@@ -68,7 +67,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
 
 impl<K: Ord, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), changed: BTreeSet::new() }
+        Self { rows: OrdMap::new(), changed: OrdSet::new() }
     }
 }
 

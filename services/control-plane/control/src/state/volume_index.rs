@@ -154,14 +154,14 @@ impl State {
         self.volumes_with(keys).chain(self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume)))
     }
 
-    /// Checks that the index has what a new one would.
-    pub(super) fn check_volume_index(&self) -> Result<(), String> {
+    /// Returns whether the index has what a new one would.
+    pub(crate) fn has_accurate_index(&self) -> bool {
         let [updated, rebuilt] = [self.volume_index.clone(), VolumeIndex::default()].map(|volume_index| {
             let mut state = Self { volume_index, ..self.clone() };
             state.update_index();
             state.volume_index.counts
         });
-        if updated == rebuilt { Ok(()) } else { Err("the index does not match the volumes (C10)".to_owned()) }
+        updated == rebuilt
     }
 }
 

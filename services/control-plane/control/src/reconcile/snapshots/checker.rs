@@ -55,7 +55,7 @@ pub(super) fn check_retention(before: &State, after: &State) -> Result<(), Strin
 impl Checker {
     /// Checks the effect of an accepted command.
     pub(super) fn observe(&mut self, before: &State, command: &Command, after: &State) -> Result<(), String> {
-        after.check_invariants()?;
+        after.check_invariants().map_err(|violation| violation.to_string())?;
         self.record_data(before, command);
         self.check_snapshots(after)?;
         self.check_data(after)?;

@@ -170,18 +170,6 @@ fn should_flush(state: &State) -> bool {
     !state.revision.is_multiple_of(3)
 }
 
-/// Returns the epochs of all volumes and segments.
-fn epochs(state: &State) -> BTreeMap<(VolumeId, Option<usize>), u64> {
-    let mut epochs = BTreeMap::new();
-    for (id, volume) in &state.volumes {
-        epochs.insert((*id, None), u64::from(volume.primary_epoch.0));
-        for (index, segment) in volume.segments.iter().enumerate() {
-            epochs.insert((*id, Some(index)), segment.membership_epoch.0);
-        }
-    }
-    epochs
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
@@ -211,16 +199,6 @@ proptest! {
             let old = before.events.keys().next_back().copied().unwrap_or(0);
             for (number, event) in (old + 1..).zip(state.events.range(old + 1..)) {
                 prop_assert_eq!((*event.0, event.1.revision), (number, state.revision));
-            }
-            let old = epochs(&before);
-            let new = epochs(&state);
-            for (key, epoch) in &new {
-                prop_assert!(old.get(key).is_none_or(|before| before <= epoch), "epoch of {:?} decreased", key);
-            }
-            for (id, volume) in &state.volumes {
-                // An epoch never has two primaries.
-                let same = before.volumes.get(id).filter(|old| old.primary_epoch == volume.primary_epoch);
-                prop_assert!(same.is_none_or(|old| old.primary == volume.primary));
             }
             if let Command::RemoveReplica { segment: SegmentId { volume, index }, .. } = command {
                 // Removal never takes the in-sync count below the desired count.

@@ -78,6 +78,18 @@ impl NodeModel {
     }
 }
 
+/// Returns the epochs of all volumes and segments.
+fn epochs(state: &State) -> BTreeMap<(VolumeId, Option<usize>), u64> {
+    let mut epochs = BTreeMap::new();
+    for (id, volume) in &state.volumes {
+        epochs.insert((*id, None), u64::from(volume.primary_epoch.0));
+        for (index, segment) in volume.segments.iter().enumerate() {
+            epochs.insert((*id, Some(index)), segment.membership_epoch.0);
+        }
+    }
+    epochs
+}
+
 /// Restores a backup, then has all surviving nodes rejoin and report.
 fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State {
     let bytes = Backup { incarnation: 1, state: backup.clone() }.encode().expect("serialize value");
