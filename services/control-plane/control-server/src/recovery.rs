@@ -51,7 +51,7 @@ fn bootstrap_incarnation(
     // Use the time so that two recoveries from the same state get different incarnations.
     let incarnation = previous.saturating_add(1).max(now_ms() / 1000);
     let identity = Identity { cluster: state.cluster, incarnation, id, disk };
-    state.reset_for_recovery(previous, (id, member), change);
+    state.reset_for_recovery(previous, id, member, change);
     bootstrap_from_state(&mut open(directory)?, identity, &state)?;
     let mut keyring = Keyring::generate(state.cluster, disk)?;
     if let Some(old_directory) = old_directory {

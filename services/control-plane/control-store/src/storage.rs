@@ -157,7 +157,9 @@ impl Storage for RocksStorage {
         for prefix in &changes.delete_prefixes {
             let mut end = prefix.clone();
             // Prefixes end in an ASCII character, so the increment cannot saturate.
-            end.last_mut().into_iter().for_each(|last| *last = last.saturating_add(1));
+            if let Some(last) = end.last_mut() {
+                *last = last.saturating_add(1);
+            }
             batch.delete_range(prefix, &end);
         }
         for key in &changes.delete {

@@ -5,6 +5,7 @@ mod backups;
 mod encryption;
 mod integrity;
 mod maintenance;
+mod placement;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ pub use self::backups::{BackupChange, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;
+pub use self::placement::Placement;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -40,16 +42,6 @@ pub struct Entry {
     pub request: Option<String>,
     /// The command to apply.
     pub command: Command,
-}
-
-/// The location of a new replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Placement {
-    /// A newly generated replica ID.
-    pub replica: ReplicaId,
-    /// The pool that will hold the replica.
-    pub pool: PoolId,
 }
 
 /// Assigns or clears a volume's primary (PROTOCOL R1, R14).
@@ -265,11 +257,7 @@ pub enum Command {
         replicas: Vec<(SegmentId, ReplicaId)>,
     },
     /// Cordons, drains or uncordons a node.
-    SetScheduling {
-        node: NodeId,
-        /// The new scheduling state.
-        scheduling: SchedulingState,
-    },
+    SetScheduling { node: NodeId, scheduling: SchedulingState },
     /// Starts or ends the maintenance of a node (CONTROL C51).
     SetMaintenance {
         node: NodeId,
@@ -354,11 +342,7 @@ pub enum Command {
         name: String,
     },
     /// Renames a volume, with its hidden records.
-    RenameVolume {
-        volume: VolumeId,
-        /// The new name.
-        name: String,
-    },
+    RenameVolume { volume: VolumeId, name: String },
     /// Sets a volume's desired replica count. The leader adds or removes replicas asynchronously.
     SetReplicaCount {
         volume: VolumeId,
@@ -486,7 +470,6 @@ pub enum Command {
         primary: Primary,
         /// The proposer's primary epoch.
         primary_epoch: PrimaryEpoch,
-        /// The new sets.
         sets: Vec<UnwrittenSet>,
     },
     /// Stores the next version of a volume's NVMe reservations (CONTROL C30).

@@ -71,7 +71,9 @@ impl Host<'_> {
     fn avoid(&mut self, is_avoided: impl Fn(NodeId) -> bool) {
         if self.connections().any(|(node, _)| !is_avoided(node)) {
             let avoided = self.paths.iter_mut().filter(|(node, _)| is_avoided(**node));
-            avoided.for_each(|(_, path)| path.state = PathState::Disconnected);
+            for (_, path) in avoided {
+                path.state = PathState::Disconnected;
+            }
         }
     }
 
@@ -194,10 +196,13 @@ impl<'a> Connectivity<'a> {
             (!stays(*other), Some(*other) != primary, self.dependents(node, *other).count())
         });
         let Some(best) = best else { return Vec::new() };
-        let is_dependent = |host: &&Host<'a>| match primary == Some(node) {
-            // The hosts of a primary need one node in common.
-            true => !host.uses(best),
-            false => !host.paths.keys().any(|other| stays(*other) && host.uses(*other)),
+        let is_dependent = |host: &&Host<'a>| {
+            if primary == Some(node) {
+                // The hosts of a primary need one node in common.
+                !host.uses(best)
+            } else {
+                !host.paths.keys().any(|other| stays(*other) && host.uses(*other))
+            }
         };
         self.hosts
             .iter()

@@ -249,7 +249,9 @@ impl NodeReport {
         for (id, _) in self.volumes.iter().filter(|(_, volume)| *get(volume) != T::default()) {
             values.entry(*id).or_default();
         }
-        values.into_iter().for_each(|(id, value)| self.update_volume(id, |volume| set(volume, value)));
+        for (id, value) in values {
+            self.update_volume(id, |volume| set(volume, value));
+        }
     }
 
     pub(crate) fn set_volume(&mut self, id: VolumeId, volume: Option<VolumeReport>) {
@@ -283,7 +285,9 @@ impl Reports {
                 && before.summary.instance == report.summary.instance
                 && before.volumes == report.volumes
         });
-        self.revision += u64::from(!is_unchanged);
+        if !is_unchanged {
+            self.revision += 1;
+        }
         self.nodes.insert(node, (Arc::new(report), Duration::ZERO));
     }
 
@@ -302,7 +306,9 @@ impl Reports {
     /// Ages all reports, and drops those of removed nodes.
     pub(crate) fn advance(&mut self, elapsed: Duration, exists: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, (_, age)| {
-            self.revision += u64::from(add_age(age, elapsed));
+            if add_age(age, elapsed) {
+                self.revision += 1;
+            }
             *age < STALE_AFTER || exists(*node)
         });
     }
@@ -311,7 +317,9 @@ impl Reports {
     /// a member that is short of CPU time and skips them.
     pub(crate) fn record_missed_update(&mut self, node: NodeId) {
         if let Some((_, age)) = self.nodes.get_mut(&node) {
-            self.revision += u64::from(add_age(age, REPORT_INTERVAL));
+            if add_age(age, REPORT_INTERVAL) {
+                self.revision += 1;
+            }
         }
     }
 }

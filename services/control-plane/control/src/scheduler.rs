@@ -535,7 +535,9 @@ mod tests {
         let mut count = BTreeMap::<u128, u32>::new();
         for pools in numbers(&placed) {
             assert_ne!(pools[0], pools[1]);
-            pools.into_iter().for_each(|pool| *count.entry(pool).or_default() += 1);
+            for pool in pools {
+                *count.entry(pool).or_default() += 1;
+            }
         }
         assert_eq!(count.into_values().collect::<Vec<_>>(), [4, 4, 4, 4]);
         let rejected = place(&state, &request(2, 9, FailureDomain::Node)).expect_err("cluster is full");

@@ -45,17 +45,18 @@ fn change(
     volume: &Volume,
     index: u32,
     epoch: MembershipEpoch,
-    update: (ReplicaId, Option<Instance>),
+    replica: ReplicaId,
+    joins: Option<Instance>,
 ) -> InSyncChange {
     let segment = SegmentId { volume: id, index };
-    let (replica, joins) = update;
     InSyncChange { segment, epoch, primary_epoch: volume.primary_epoch, replica, joins, is_incomplete: false }
 }
 
 /// Returns the best standing among the reached members of a segment's in-sync set.
 fn best_standing(
     state: &State,
-    (index, segment): (u32, &Segment),
+    index: u32,
+    segment: &Segment,
     reached: &ReachedReplicas,
 ) -> Option<Standing> {
     let standing =
@@ -66,7 +67,7 @@ fn best_standing(
 /// Returns whether segment `index` opens only because the wait for its absent members has expired.
 pub fn may_lose_writes(state: &State, volume: &Volume, index: u32, reached: &ReachedReplicas) -> bool {
     let segment = volume.segments.get(index as usize);
-    segment.is_some_and(|segment| best_standing(state, (index, segment), reached) == Some(Standing::Expired))
+    segment.is_some_and(|segment| best_standing(state, index, segment, reached) == Some(Standing::Expired))
 }
 
 /// Returns the removals to commit before opening the volume.
@@ -93,31 +94,34 @@ pub fn begin(
             return Err(TakeoverBlocked::NoInSyncReplica(index));
         }
         if let Some(&replica) = leaving.first()
-            && best_standing(state, (index, segment), reached) == Some(Standing::Waiting)
+            && best_standing(state, index, segment, reached) == Some(Standing::Waiting)
             && state.may_diverge_on_restart(segment)
         {
             return Err(TakeoverBlocked::RequiredReplicaUnreachable { segment: index, replica });
         }
-        let leave = |(epoch, replica)| change(id, volume, index, epoch, (replica, None));
-        changes.extend(segment.membership_epoch.onward().zip(leaving).map(leave));
+        for (epoch, replica) in segment.membership_epoch.onward().zip(leaving) {
+            changes.push(change(id, volume, index, epoch, replica, None));
+        }
     }
     Ok(changes)
 }
 
 /// Returns the instance updates, if any, to commit after opening the volume and before serving I/O.
 pub fn confirm(id: VolumeId, volume: &Volume, reached: &ReachedReplicas) -> Vec<InSyncChange> {
-    let segment_changes = |(index, segment): (u32, &Segment)| {
-        let restarted = segment.replicas.iter().filter_map(|(id, replica)| {
-            let instance = reached.get(&(index, *id)).copied()?;
-            (replica.in_sync? != instance || replica.is_blank).then_some((*id, Some(instance)))
-        });
-        let restarted: Vec<_> = segment.membership_epoch.onward().zip(restarted).collect();
-        restarted
-            .into_iter()
-            .map(|(epoch, update)| change(id, volume, index, epoch, update))
-            .collect::<Vec<_>>()
-    };
-    (0..).zip(&volume.segments).flat_map(segment_changes).collect()
+    let mut changes = Vec::new();
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let mut epoch = segment.membership_epoch;
+        for (&replica, member) in &segment.replicas {
+            if let Some(recorded) = member.in_sync
+                && let Some(&instance) = reached.get(&(index, replica))
+                && (recorded != instance || member.is_blank)
+            {
+                changes.push(change(id, volume, index, epoch, replica, Some(instance)));
+                epoch.advance();
+            }
+        }
+    }
+    changes
 }
 
 #[cfg(test)]

@@ -323,7 +323,8 @@ impl Cluster {
             self.snapshots.borrow().restore();
             state.reset_for_recovery(
                 backup.revision.incarnation,
-                (id, founder.as_member(&self.network)),
+                id,
+                founder.as_member(&self.network),
                 ClusterChange::Restored,
             );
         } else {

@@ -198,7 +198,7 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
         retained.retain(|id, replica| {
             stored_replicas.contains_key(id) || (!has_in_sync && (is_unwritten || is_lost(&replica.pool)))
         });
-        snapshot_adoption::align(state, (SegmentId { volume: id, index }, segment), &mut retained, is_lost);
+        snapshot_adoption::align(state, SegmentId { volume: id, index }, segment, &mut retained, is_lost);
         if !retained.values().any(|replica| replica.in_sync.is_some()) {
             return None;
         }

@@ -1,8 +1,8 @@
 //! Backup targets, series and their schedules (BACKUP B2, B4, B6).
 
 use super::records::invalid;
-use super::{Rejection, encryption, population, records, snapshots};
-use crate::command::{BackupChange, SeriesChange};
+use super::{Rejection, encryption, records, snapshots};
+use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, SchedulePolicy, Series, SeriesJob,
@@ -18,36 +18,6 @@ const BACKUPS_MAX: usize = 1024;
 /// Maximum number of pending backups in a series. Each holds a snapshot.
 const PENDING_MAX: usize = 8;
 
-/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
-pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
-    match change {
-        BackupChange::SetTarget { name, target } => set_target(state, name, target),
-        BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
-        BackupChange::Start { target, name, members, schedule } => members.iter().try_for_each(|member| {
-            start(state, (target, name), *member, (members.len() as u32, schedule.as_ref()))
-        }),
-        BackupChange::SetSchedule { key, new_series, name, policy } => {
-            set_schedule(state, (key, *new_series), name, *policy)
-        }
-        BackupChange::Series { key, id, change } => {
-            let series = state.backups.series.get(key).filter(|series| series.id == *id);
-            let mut series =
-                series.ok_or_else(|| Rejection::NotFound(format!("backup series {id}")))?.clone();
-            let held = held_snapshots(&series);
-            change_series(state, &mut series, change)?;
-            store(state, key, series);
-            held.into_iter().for_each(|snapshot| release(state, snapshot));
-            Ok(())
-        }
-        BackupChange::Populate { volume, population } => population::start(state, *volume, population),
-        BackupChange::UpdateRestore { volume, epoch, old, new } => {
-            population::update(state, (*volume, *epoch), old, new)
-        }
-        BackupChange::FinishPopulation { volume, epoch } => population::finish(state, (*volume, *epoch)),
-        BackupChange::Promote { volume } => population::promote(state, *volume),
-    }
-}
-
 pub(super) fn find_target<'a>(state: &'a State, name: &str) -> Result<&'a BackupTarget, Rejection> {
     state.backups.targets.get(name).ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))
 }
@@ -57,7 +27,7 @@ fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
     Some(&volumes.find(|volume| volume.history.restore().is_some_and(|it| it.target == target))?.name)
 }
 
-fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<(), Rejection> {
+pub(super) fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<(), Rejection> {
     encryption::check_target(state, target)?;
     let has_series = state.backups.series.keys().any(|key| key.target == name);
     match state.backups.targets.get(name) {
@@ -79,7 +49,7 @@ fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<()
     Ok(())
 }
 
-fn remove_target(state: &mut State, name: &str, force: bool) -> Result<(), Rejection> {
+pub(super) fn remove_target(state: &mut State, name: &str, force: bool) -> Result<(), Rejection> {
     find_target(state, name)?;
     if let Some(volume) = restoring_volume(state, name) {
         return Err(Rejection::InUse(format!(
@@ -96,7 +66,9 @@ fn remove_target(state: &mut State, name: &str, force: bool) -> Result<(), Rejec
             )));
         }
         state.backups.complete.retain(|(id, _), _| *id != series.id);
-        held_snapshots(&series).into_iter().for_each(|snapshot| release(state, snapshot));
+        for snapshot in held_snapshots(&series) {
+            release(state, snapshot);
+        }
     }
     state.backups.targets.remove(&name.to_owned());
     Ok(())
@@ -131,12 +103,22 @@ fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<S
     series.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))
 }
 
-fn start(
+/// What the backups of all members of a group have in common.
+#[derive(Clone, Copy)]
+pub(super) struct BackupRequest<'a> {
+    pub(super) target: &'a String,
+    pub(super) name: &'a String,
+    pub(super) group_size: u32,
+    pub(super) schedule: Option<&'a String>,
+}
+
+pub(super) fn start(
     state: &mut State,
-    (target, name): (&String, &String),
-    (snapshot, new_series): (SnapshotRef, SeriesId),
-    (group_size, schedule): (u32, Option<&String>),
+    request: BackupRequest<'_>,
+    snapshot: SnapshotRef,
+    new_series: SeriesId,
 ) -> Result<(), Rejection> {
+    let BackupRequest { target, name, group_size, schedule } = request;
     snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
     let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
     volume.check_complete()?;
@@ -194,9 +176,10 @@ fn start(
     Ok(())
 }
 
-fn set_schedule(
+pub(super) fn set_schedule(
     state: &mut State,
-    (key, new_series): (&SeriesKey, SeriesId),
+    key: &SeriesKey,
+    new_series: SeriesId,
     name: &str,
     policy: Option<SchedulePolicy>,
 ) -> Result<(), Rejection> {
@@ -212,7 +195,7 @@ fn set_schedule(
     if series.schedules.is_empty() {
         series.covered_ms = state.now_ms;
     }
-    snapshots::change_schedule(&mut series.schedules, (name, policy), state.now_ms, "backup")?;
+    snapshots::change_schedule(&mut series.schedules, name, policy, state.now_ms, "backup")?;
     series.failures.remove(&SeriesJob::Schedule);
     store(state, key, series);
     Ok(())
@@ -226,7 +209,9 @@ pub(super) fn on_volume_deleted(state: &mut State, volume: VolumeId) {
         series.schedules.clear();
         series.failures.remove(&SeriesJob::Schedule);
         store(state, &key, series);
-        held.into_iter().for_each(|snapshot| release(state, snapshot));
+        for snapshot in held {
+            release(state, snapshot);
+        }
     }
 }
 
@@ -275,9 +260,28 @@ fn abandon_chain(series: &mut Series, chain: u64) {
     series.parent.take_if(|parent| parent.chain.head.chain == chain);
     if series.pending.first().and_then(|first| first.backup.head()).is_some_and(|head| head.chain == chain) {
         abandon_attempt(series);
-        series.pending.iter_mut().for_each(|pending| pending.backup.upload = None);
+        for pending in &mut series.pending {
+            pending.backup.upload = None;
+        }
     }
     series.garbage_revision += 1;
+}
+
+pub(super) fn update_series(
+    state: &mut State,
+    key: &SeriesKey,
+    id: SeriesId,
+    change: &SeriesChange,
+) -> Result<(), Rejection> {
+    let series = state.backups.series.get(key).filter(|series| series.id == id);
+    let mut series = series.ok_or_else(|| Rejection::NotFound(format!("backup series {id}")))?.clone();
+    let held = held_snapshots(&series);
+    change_series(state, &mut series, change)?;
+    store(state, key, series);
+    for snapshot in held {
+        release(state, snapshot);
+    }
+    Ok(())
 }
 
 fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) -> Result<(), Rejection> {
@@ -285,8 +289,10 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
     match change {
         SeriesChange::Claim { attempt } => {
             abandon_attempt(series);
-            let first = series.pending.first_mut().filter(|_| *attempt == series.next_attempt);
-            first.ok_or(Rejection::StaleEpoch { epoch: series.next_attempt })?.is_claimed = true;
+            match series.pending.first_mut() {
+                Some(first) if *attempt == series.next_attempt => first.is_claimed = true,
+                _ => return Err(Rejection::StaleEpoch { epoch: series.next_attempt }),
+            }
             series.next_attempt += 1;
         }
         SeriesChange::Advance { attempt, previous, upload } => {
@@ -330,7 +336,9 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
                 }
             };
             series.failures.remove(job);
-            series.failures.extend(failure.clone().filter(|_| has_work).map(|failure| (*job, failure)));
+            if has_work && let Some(failure) = failure {
+                series.failures.insert(*job, failure.clone());
+            }
         }
     }
     series.damaged.retain(|number| state.backups.complete.contains_key(&(series.id, *number)));
@@ -359,7 +367,9 @@ fn advance(
     }
     let has_restarted = previous.is_none() && backup.upload.is_some();
     backup.upload = Some(upload.clone());
-    series.garbage_revision += u64::from(has_restarted);
+    if has_restarted {
+        series.garbage_revision += 1;
+    }
     series.failures.remove(&SeriesJob::Upload);
     Ok(())
 }
@@ -382,7 +392,11 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
         schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|it| it.policy.keep as usize);
     let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
     let expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
-    series.garbage_revision += u64::from(!expired.is_empty() || is_new_chain && replaced.is_some());
-    expired.into_iter().for_each(|number| _ = state.backups.complete.remove(&(series.id, number)));
+    if !expired.is_empty() || is_new_chain && replaced.is_some() {
+        series.garbage_revision += 1;
+    }
+    for number in expired {
+        state.backups.complete.remove(&(series.id, number));
+    }
     Ok(())
 }

@@ -24,14 +24,23 @@ fn find_copy(state: &State, source: SnapshotRef, id: VolumeId) -> Result<(&Volum
     copy.map(|(_, copy)| (copy, Layer::default())).ok_or(Rejection::StaleEpoch { epoch: 0 })
 }
 
-/// Returns a clone of `source`, with default settings. Its segments have ancestors, in `copy` if that is
-/// given, but no replicas.
-pub(crate) fn draft(
-    state: &State,
-    (source, copy): (SnapshotRef, Option<VolumeId>),
-    (name, access): (&str, Access),
-    (bytes, replica_count): (Option<u64>, Option<u32>),
-) -> Result<Volume, Rejection> {
+/// What determines a new clone.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CloneSpec<'a> {
+    pub(crate) source: SnapshotRef,
+    /// The copy of the snapshot to inherit from, or `None` for the original.
+    pub(crate) copy: Option<VolumeId>,
+    pub(crate) name: &'a str,
+    pub(crate) access: Access,
+    /// Defaults to the size of the snapshot.
+    pub(crate) bytes: Option<u64>,
+    /// Defaults to that of the snapshot's volume.
+    pub(crate) replica_count: Option<u32>,
+}
+
+/// Returns a clone, with default settings. Its segments have ancestors, but no replicas.
+pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Rejection> {
+    let CloneSpec { source, copy, name, access, bytes, replica_count } = spec;
     let (original, layer, snapshot) = snapshots::find_ready(state, source)?;
     let bytes = bytes.unwrap_or(snapshot.bytes);
     let replica_count = replica_count.unwrap_or(original.replica_count);
@@ -151,13 +160,20 @@ fn insert(state: &mut State, layout: &CloneLayout, mut volume: Volume) -> Result
 pub(super) fn create(
     state: &mut State,
     layout: &CloneLayout,
-    (name, access): (&str, Access),
+    name: &str,
+    access: Access,
     preferred_topology: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
     records::check_name(state, name)?;
-    let source = (layout.source, layout.copy);
-    let size = (Some(layout.bytes), Some(layout.replica_count));
-    let volume = draft(state, source, (name, access), size)?;
+    let spec = CloneSpec {
+        source: layout.source,
+        copy: layout.copy,
+        name,
+        access,
+        bytes: Some(layout.bytes),
+        replica_count: Some(layout.replica_count),
+    };
+    let volume = draft(state, spec)?;
     insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
     state.record_volume_event(layout.volume, VolumeChange::Created);
     Ok(())
@@ -168,10 +184,19 @@ pub(super) fn create(
 /// A flatten writes to the oldest layer, so the clone's own snapshot can exist from the start.
 pub(crate) fn draft_copy(
     state: &State,
-    source: (SnapshotRef, Option<VolumeId>),
+    source: SnapshotRef,
+    parent_copy: Option<VolumeId>,
 ) -> Result<Volume, Rejection> {
-    let (original, _, snapshot) = snapshots::find_ready(state, source.0)?;
-    let mut copy = draft(state, source, (&original.name, Access::ReadWrite), (None, None))?;
+    let (original, _, snapshot) = snapshots::find_ready(state, source)?;
+    let spec = CloneSpec {
+        source,
+        copy: parent_copy,
+        name: &original.name,
+        access: Access::ReadWrite,
+        bytes: None,
+        replica_count: None,
+    };
+    let mut copy = draft(state, spec)?;
     if copy.depth() == 0 {
         return Err(Rejection::Invalid(format!("snapshot {} has no data to copy", snapshot.name)));
     }
@@ -192,7 +217,7 @@ pub(super) fn create_copy(
     layout: &CloneLayout,
     leaving: &BTreeSet<ReplicaId>,
 ) -> Result<(), Rejection> {
-    let mut copy = draft_copy(state, (layout.source, layout.copy))?;
+    let mut copy = draft_copy(state, layout.source, layout.copy)?;
     copy.history.snapshot_copy = Some(SnapshotCopy { leaving: leaving.clone() });
     insert(state, layout, copy)
 }

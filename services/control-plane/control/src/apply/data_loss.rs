@@ -48,16 +48,20 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
 pub(super) fn accept(
     state: &mut State,
     id: VolumeId,
-    (epoch, from): (PrimaryEpoch, NodeId),
-    (lost, failed): (&BTreeSet<NodeId>, &BTreeSet<PoolId>),
+    epoch: PrimaryEpoch,
+    from: NodeId,
+    lost: &BTreeSet<NodeId>,
+    failed: &BTreeSet<PoolId>,
 ) -> Result<(), Rejection> {
     let mut volume = records::find(state, id)?.clone();
     if volume.primary_epoch != epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
-    let known = state.nodes.get(&from).filter(|_| !lost.contains(&from));
     let name = state.node_name(from);
-    let instance = known.ok_or_else(|| Rejection::NotFound(format!("reachable node {name}")))?.instance;
+    let instance = match state.nodes.get(&from) {
+        Some(node) if !lost.contains(&from) => node.instance,
+        _ => return Err(Rejection::NotFound(format!("reachable node {name}"))),
+    };
     let is_usable = |replica: &Replica| {
         !failed.contains(&replica.pool)
             && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))

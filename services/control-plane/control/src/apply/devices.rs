@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Rejection, check_count, family};
+use super::batches::check_count;
+use super::{Rejection, family};
 use crate::ids::{DeviceId, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
@@ -10,7 +11,9 @@ pub(super) fn set(
     state: &mut State,
     id: DeviceId,
     pool: PoolId,
-    (path, is_missing, capacity_bytes): (&str, bool, u64),
+    path: &str,
+    is_missing: bool,
+    capacity_bytes: u64,
 ) -> Result<(), Rejection> {
     if !state.pools.contains_key(&pool) {
         return Err(Rejection::NotFound(format!("pool {pool}")));
@@ -85,7 +88,9 @@ pub(super) fn invalidate_replicas(
     let pools = replicas.iter().filter_map(|(id, replica)| Some((*id, state.replica(*id, *replica)?.pool)));
     let pools = Vec::from_iter(pools);
     pools.iter().try_for_each(|(id, pool)| family::check_unused(state, *id, *pool))?;
-    pools.into_iter().for_each(|(id, pool)| family::invalidate_dependents(state, id, pool));
+    for (id, pool) in pools {
+        family::invalidate_dependents(state, id, pool);
+    }
     for (id, replica) in replicas {
         let volume = state.volumes.get_mut(&id.volume);
         let segment = volume.and_then(|volume| volume.segments.get_mut(id.index as usize));

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use ashlar_cipher::{KeyId, Wrapped};
 use ashlar_io::{Bug, PrimaryEpoch};
 
+use super::Rejection;
+use super::batches::check_count;
 use super::records::{find, invalid};
-use super::{Rejection, check_count};
 use crate::command::EncryptionChange;
 use crate::state::{BackupTarget, ClusterChange, EncryptionSettings, EventKind, State, VolumeEncryption};
 
@@ -72,7 +73,7 @@ fn check_current(state: &State, secret: &Wrapped) -> Result<u64, Rejection> {
 /// Checks that the secrets of a new target are wrapped, if the cluster has a master key.
 pub(super) fn check_target(state: &State, target: &BackupTarget) -> Result<(), Rejection> {
     let is_plain = target.secrets.as_ref().is_some_and(|secrets| !secrets.is_empty());
-    if let Some(settings) = state.encryption.filter(|_| is_plain) {
+    if is_plain && let Some(settings) = state.encryption {
         return Err(Rejection::StaleEpoch { epoch: settings.generation });
     }
     target.wrapped_secrets.iter().try_for_each(|secrets| check_current(state, secrets).map(drop))

@@ -101,9 +101,10 @@ pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Resu
 
 /// Deletes the snapshots from `first` on, which a replica that has become authoritative does not have.
 pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
-    let Some(volume) = state.volumes.get(&id).filter(|_| !state.has_bug(Bug::KeepMissedSnapshots)) else {
+    if state.has_bug(Bug::KeepMissedSnapshots) {
         return;
-    };
+    }
+    let Some(volume) = state.volumes.get(&id) else { return };
     for layer in
         Vec::from_iter(volume.history.listed().map(|(layer, _)| layer).filter(|layer| *layer >= first))
     {
@@ -125,7 +126,7 @@ pub(super) fn set_placement(
     if wanted == volume.requested_placement() {
         return Ok(());
     }
-    match linked_changes(state, (id, volume), &wanted) {
+    match linked_changes(state, id, volume, &wanted) {
         Ok(changed) => {
             for (id, settings) in changed {
                 records::find(state, id)?.set_placement(settings);
@@ -144,7 +145,8 @@ pub(super) fn set_placement(
 /// Returns the new settings of all volumes that change with those of a volume.
 fn linked_changes(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     wanted: &PlacementSettings,
 ) -> Result<BTreeMap<VolumeId, PlacementSettings>, Rejection> {
     let mut changed = BTreeMap::from([(id, wanted.clone())]);

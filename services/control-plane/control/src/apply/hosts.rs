@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, records, reverts};
+use super::{Rejection, records};
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
@@ -30,7 +30,7 @@ fn change(
     change(&mut hosts, &mut revoking);
     if !hosts.is_subset(&volume.hosts) {
         volume.check_complete()?;
-        reverts::check_not_reverting(volume)?;
+        records::check_not_reverting(volume)?;
     }
     check_count(hosts.len().max(revoking.len()))?;
     check_requirements(&volume.name, &hosts, &volume.required_security)?;
@@ -136,8 +136,10 @@ pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -
 /// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
 pub(super) fn update_volume(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id) else { return };
-    let listed = volume.hosts.iter().filter(|_| !volume.hosts.contains(ANY_HOST));
-    let keyed = BTreeMap::from_iter(listed.filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
+    let mut keyed = BTreeMap::new();
+    if !volume.hosts.contains(ANY_HOST) {
+        keyed.extend(volume.hosts.iter().filter_map(|nqn| Some((nqn.clone(), state.host(nqn)?.version))));
+    }
     if keyed != volume.keyed_hosts
         && let Some(volume) = state.volumes.get_mut(&id)
     {

@@ -99,7 +99,9 @@ fn set_scrub(
 ) -> Result<(), Rejection> {
     let scrub = Scrub { updated_ms: state.now_ms, ..scrub };
     records::find(state, id)?.integrity.scrub = Some(scrub);
-    event.into_iter().for_each(|event| record_event(state, id, event));
+    if let Some(event) = event {
+        record_event(state, id, event);
+    }
     Ok(())
 }
 
@@ -269,12 +271,13 @@ mod tests {
         replica.is_blank = true;
         run(&mut state, IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
         let mut recover = |node| {
-            let failed = (&BTreeSet::new(), &BTreeSet::new());
             crate::apply::data_loss::accept(
                 &mut state,
                 VOLUME,
-                (proposer.epoch.next(), NodeId(id(node))),
-                failed,
+                proposer.epoch.next(),
+                NodeId(id(node)),
+                &BTreeSet::new(),
+                &BTreeSet::new(),
             )
         };
         assert!(matches!(recover(2), Err(Rejection::Invalid(_))));

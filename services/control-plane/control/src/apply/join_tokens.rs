@@ -41,7 +41,8 @@ pub(super) fn set_address(
     id: MemberId,
     disk: DiskId,
     address: &str,
-    (previous, token): (Option<StartToken>, StartToken),
+    previous: Option<StartToken>,
+    token: StartToken,
 ) -> Result<(), Rejection> {
     if state.start_tokens.get(&id).is_some_and(|current| Some(*current) != previous && *current != token) {
         return Err(Rejection::StaleInstance);

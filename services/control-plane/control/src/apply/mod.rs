@@ -1,7 +1,9 @@
 //! Applies commands to the state. A rejected command has no effect.
 
 mod adoption;
+mod backup_changes;
 mod backups;
+mod batches;
 pub(crate) mod clones;
 mod conditions;
 mod credentials;
@@ -98,7 +100,9 @@ fn apply_unchecked(state: &mut State, entry: &Entry) -> Result<Outcome, Rejectio
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),
         Err(_) => false,
     };
-    state.revision += u64::from(changed);
+    if changed {
+        state.revision += 1;
+    }
     if let Some(request) = &entry.request {
         state.requests.insert(request, state.now_ms, result.clone());
     }
@@ -117,13 +121,13 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,
         Command::SetAddress { member, disk, address, previous, token } => {
-            join_tokens::set_address(state, *member, *disk, address, (*previous, *token))?
+            join_tokens::set_address(state, *member, *disk, address, *previous, *token)?
         }
         Command::RegisterNode { node, name, instance, member, addresses, topology } => {
-            nodes::register(state, *node, (name, *instance, *member), addresses, topology)?;
+            nodes::register(state, *node, name, *instance, *member, addresses, topology)?;
         }
         Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile } => {
-            nodes::set_pool(state, *pool, *node, (name, class), (*capacity_bytes, *is_volatile))?;
+            nodes::set_pool(state, *pool, *node, name, class, *capacity_bytes, *is_volatile)?;
         }
         Command::ReportCache { pool, report } => nodes::report_cache(state, *pool, report)?,
         Command::SetOvercommit { pool, percent } => nodes::set_overcommit(state, *pool, *percent)?,
@@ -131,9 +135,9 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RewindTime { to_ms } => time::rewind(state, *to_ms),
         Command::UpdateRebalance { update } => rebalance::update(state, update)?,
         Command::SetReplicaMoves { moves } => rebalance::set_moves(state, moves)?,
-        Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, (*from, *to), name)?,
+        Command::MovePool { pool, from, to, name } => pool_move::apply(state, *pool, *from, *to, name)?,
         Command::SetDevice { device, pool, path, is_missing, capacity_bytes } => {
-            devices::set(state, *device, *pool, (path, *is_missing, *capacity_bytes))?;
+            devices::set(state, *device, *pool, path, *is_missing, *capacity_bytes)?;
         }
         Command::DrainDevice { device, replicas } => devices::drain(state, *device, replicas.clone())?,
         Command::RemoveDevice { device } => devices::remove(state, *device)?,
@@ -170,12 +174,12 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RecordFormat { volume, host, format } => filesystems::record(state, *volume, host, format)?,
         Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
-        Command::ChangeBackups { change } => atomically(state, |next| backups::apply(next, change))?,
+        Command::ChangeBackups { change } => atomically(state, |next| backup_changes::apply(next, change))?,
         Command::ChangeEncryption { change } => encryption::apply(state, change)?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {
-            unwritten::replace_sets(state, *volume, (*primary, *primary_epoch), sets)?;
+            unwritten::replace_sets(state, *volume, *primary, *primary_epoch, sets)?;
         }
         Command::PlaceReplica { segment, epoch, new, old } => {
             replicas::place(state, *segment, *epoch, *new, *old)?;
@@ -185,7 +189,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
             rebalance::complete_move(state, *replica);
         }
         Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools } => {
-            data_loss::accept(state, *volume, (*epoch, *from), (lost, failed_pools))?;
+            data_loss::accept(state, *volume, *epoch, *from, lost, failed_pools)?;
         }
         Command::ReportVolumes { node, volumes, is_last } => {
             adoption::report_volumes(state, *node, volumes, *is_last)?
@@ -193,7 +197,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ReportPaths { node, changes } => paths::report(state, *node, changes)?,
         Command::RequestPrimary { volume, node, paths } => paths::request(state, *volume, *node, *paths)?,
         Command::SetReservations { volume, primary, primary_epoch, record } => {
-            reservations::set(state, *volume, (*primary, *primary_epoch), record)?
+            reservations::set(state, *volume, *primary, *primary_epoch, record)?
         }
         Command::ClearReservations { volume } => reservations::clear(state, *volume)?,
         Command::MarkNodeLost { node } => adoption::mark_lost(state, *node)?,
@@ -224,24 +228,4 @@ fn atomically(
     change(&mut next)?;
     *state = next;
     Ok(())
-}
-
-/// Enforces the batch size limit.
-fn check_count<T>(items: &[T]) -> Result<(), Rejection> {
-    let count = items.len();
-    let max = crate::command::ITEMS_MAX;
-    if count > max {
-        Err(Rejection::Invalid(format!("batch of {count} items exceeds the limit of {max}")))
-    } else {
-        Ok(())
-    }
-}
-
-/// Applies each item of a batch independently (CONTROL C2).
-fn apply_batch<T>(
-    items: &[T],
-    apply_item: impl FnMut(&T) -> Result<u64, Rejection>,
-) -> Result<Outcome, Rejection> {
-    check_count(items)?;
-    Ok(Outcome::Items(items.iter().map(apply_item).collect()))
 }

@@ -20,7 +20,9 @@ const OVERCOMMIT_PERCENT_MAX: u32 = 10_000;
 pub(super) fn register(
     state: &mut State,
     id: NodeId,
-    (name, instance, member): (&str, Instance, MemberId),
+    name: &str,
+    instance: Instance,
+    member: MemberId,
     addresses: &[String],
     topology: &BTreeMap<String, String>,
 ) -> Result<(), Rejection> {
@@ -82,8 +84,10 @@ pub(super) fn set_pool(
     state: &mut State,
     id: PoolId,
     node: NodeId,
-    (name, class): (&str, &str),
-    (capacity_bytes, is_volatile): (u64, bool),
+    name: &str,
+    class: &str,
+    capacity_bytes: u64,
+    is_volatile: bool,
 ) -> Result<(), Rejection> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejection::NotFound(format!("node {node}")));
@@ -301,9 +305,19 @@ mod tests {
     #[test]
     fn controller_ids_are_unique_and_stable() {
         let mut state = State::new(id(0));
-        (1..=u128::from(NODES_MAX)).for_each(|node| start(&mut state, node, node));
-        let extra = ("extra", Instance(id(0)), MemberId(999));
-        assert!(register(&mut state, NodeId(id(999)), extra, &[], &BTreeMap::new()).is_err());
+        for node in 1..=u128::from(NODES_MAX) {
+            start(&mut state, node, node);
+        }
+        let extra = register(
+            &mut state,
+            NodeId(id(999)),
+            "extra",
+            Instance(id(0)),
+            MemberId(999),
+            &[],
+            &BTreeMap::new(),
+        );
+        assert!(extra.is_err());
         let before = state.nodes[&NodeId(id(33))].controller_ids();
         remove(&mut state, NodeId(id(2))).expect("remove node");
         start(&mut state, 33, 1033);

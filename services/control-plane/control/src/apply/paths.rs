@@ -1,6 +1,7 @@
 //! Commands that record host paths and the operator's choice of a primary (CONTROL C17, C18).
 
-use super::{Rejection, check_count, records};
+use super::batches::check_count;
+use super::{Rejection, records};
 use crate::command::PathChange;
 use crate::ids::{NodeId, VolumeId};
 use crate::state::{HostPath, PathPolicy, PathState, PrimaryChangeCause, State, VolumePaths};
@@ -53,7 +54,10 @@ pub(super) fn request(
     check_node(state, node)?;
     records::find(state, volume)?;
     let forced_ms = (policy == PathPolicy::Force).then_some(state.now_ms);
-    update(state, volume, |paths| (paths.requested_primary, paths.forced_ms) = (Some(node), forced_ms));
+    update(state, volume, |paths| {
+        paths.requested_primary = Some(node);
+        paths.forced_ms = forced_ms;
+    });
     Ok(())
 }
 
@@ -74,7 +78,9 @@ pub(super) fn record_promotion(state: &mut State, volume: VolumeId, node: NodeId
 pub(super) fn remove_node(state: &mut State, node: NodeId) {
     for volume in state.paths.keys().copied().collect::<Vec<_>>() {
         update(state, volume, |paths| {
-            paths.hosts.values_mut().for_each(|nodes| _ = nodes.remove(&node));
+            for nodes in paths.hosts.values_mut() {
+                nodes.remove(&node);
+            }
             paths.requested_primary.take_if(|requested| *requested == node);
         });
     }

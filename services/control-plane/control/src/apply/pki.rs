@@ -23,7 +23,7 @@ pub(super) fn change(state: &mut State, change: &PkiChange) -> Result<(), Reject
             }
         }
         PkiChange::AddCa { previous, generation, certificate, creator } => {
-            add_ca(state, (*previous, *generation), certificate, *creator)?;
+            add_ca(state, *previous, *generation, certificate, *creator)?;
         }
         PkiChange::RetireCas { keep } => {
             ca(state, *keep)?;
@@ -70,7 +70,8 @@ fn register_key(state: &mut State, disk: DiskId, fingerprint: &str) -> Result<()
 
 fn add_ca(
     state: &mut State,
-    (previous, generation): (CaGeneration, CaGeneration),
+    previous: CaGeneration,
+    generation: CaGeneration,
     certificate: &str,
     creator: DiskId,
 ) -> Result<(), Rejection> {

@@ -11,7 +11,8 @@ use crate::state::{PrimaryChangeCause, State, Volume};
 pub(super) fn apply(
     state: &mut State,
     id: PoolId,
-    (from, to): (NodeId, NodeId),
+    from: NodeId,
+    to: NodeId,
     name: &str,
 ) -> Result<(), Rejection> {
     let instance = state.nodes.get(&to).ok_or_else(|| Rejection::NotFound(format!("node {to}")))?.instance;

@@ -20,7 +20,7 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
 }
 
 /// Returns a volume that is being populated in a primary epoch.
-fn in_epoch(state: &mut State, (id, epoch): (VolumeId, PrimaryEpoch)) -> Result<&mut Volume, Rejection> {
+fn in_epoch(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Result<&mut Volume, Rejection> {
     let volume = records::find(state, id)?;
     if volume.primary_epoch != epoch || !volume.history.is_populating() {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
@@ -30,24 +30,25 @@ fn in_epoch(state: &mut State, (id, epoch): (VolumeId, PrimaryEpoch)) -> Result<
 
 pub(super) fn update(
     state: &mut State,
-    (id, epoch): (VolumeId, PrimaryEpoch),
+    id: VolumeId,
+    epoch: PrimaryEpoch,
     old: &Restore,
     new: &Restore,
 ) -> Result<(), Rejection> {
-    let history = &mut in_epoch(state, (id, epoch))?.history;
+    let history = &mut in_epoch(state, id, epoch)?.history;
     if history.restore() != Some(old) {
         return Err(Rejection::StaleEpoch { epoch: epoch.0.into() });
     }
     history.population = Some(Population::Restore(Box::new(new.clone())));
-    old.reached
-        .iter()
-        .for_each(|&(_, snapshot)| backups::release(state, SnapshotRef { volume: id, snapshot }));
+    if let Some((_, snapshot)) = old.reached {
+        backups::release(state, SnapshotRef { volume: id, snapshot });
+    }
     Ok(())
 }
 
-pub(super) fn finish(state: &mut State, (id, epoch): (VolumeId, PrimaryEpoch)) -> Result<(), Rejection> {
+pub(super) fn finish(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Result<(), Rejection> {
     // The takeover fences the last writes.
-    in_epoch(state, (id, epoch))?.primary_epoch.advance();
+    in_epoch(state, id, epoch)?.primary_epoch.advance();
     snapshots::abort(state, id, AbortCause::PrimaryChanged);
     admit_hosts(state, id);
     Ok(())
@@ -60,7 +61,9 @@ pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
     let (reached, snapshot) = restore.reached.unzip();
     let filesystem = reached.or(restore.goal).and_then(|goal| goal.filesystem);
     volume.format = filesystem.map(|filesystem| Format { filesystem, is_done: true });
-    snapshot.into_iter().for_each(|snapshot| backups::release(state, SnapshotRef { volume: id, snapshot }));
+    if let Some(snapshot) = snapshot {
+        backups::release(state, SnapshotRef { volume: id, snapshot });
+    }
 }
 
 pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
@@ -74,7 +77,7 @@ pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
         _ if volume.history.reverting.is_some() => Ok(()),
         // A recovered control plane may have forgotten a goal. The end of the revert admits the hosts.
         Some(source) => reverts::begin(state, source),
-        None if standby.goal.is_none() => finish(state, (id, volume.primary_epoch)),
+        None if standby.goal.is_none() => finish(state, id, volume.primary_epoch),
         None => Err(Rejection::Incomplete(format!(
             "standby {name} is applying a backup, and has no snapshot of an earlier one; wait until it has finished"
         ))),

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Rejection, check_count};
+use super::Rejection;
+use super::batches::check_count;
 use crate::ids::ReplicaId;
 use crate::state::{
     BackgroundPriority, ClusterChange, EventKind, RebalanceProgress, RebalanceSettings, RebalanceUpdate,

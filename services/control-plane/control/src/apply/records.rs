@@ -30,6 +30,14 @@ pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection
     Ok(volume)
 }
 
+/// Fails while the volume has a mix of its previous contents and those of a snapshot.
+pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
+    if volume.history.reverting.is_some() {
+        return Err(SnapshotError::Reverting(volume.name.clone()).into());
+    }
+    Ok(())
+}
+
 /// Checks the name of a new volume.
 pub(super) fn check_name(state: &State, name: &str) -> Result<(), Rejection> {
     // A name that is the ID of another volume would select that one.
@@ -55,7 +63,10 @@ pub(super) fn check_replica_count(replica_count: u32) -> Result<(), Rejection> {
 
 /// Checks that none of the replica IDs is in use.
 pub(super) fn check_new(state: &State, ids: &BTreeSet<ReplicaId>) -> Result<(), Rejection> {
-    state.known_replica(ids).map_or(Ok(()), |known| Err(Rejection::AlreadyExists(format!("replica {known}"))))
+    match state.known_replica(ids) {
+        Some(known) => Err(Rejection::AlreadyExists(format!("replica {known}"))),
+        None => Ok(()),
+    }
 }
 
 /// Capacity that a command needs.

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
+use super::batches::apply_batch;
 use super::records::{self, CapacityDemand, add_tombstone};
-use super::{Outcome, Rejection, apply_batch, family, paths, snapshots};
+use super::{Outcome, Rejection, family, paths, snapshots};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -67,7 +68,9 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     let epoch = volume.primary_epoch;
     snapshots::on_new_epoch(state, request.volume);
     let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
-    if let Some(node) = to.filter(|_| from != to) {
+    if from != to
+        && let Some(node) = to
+    {
         paths::record_promotion(state, request.volume, node, request.cause);
     }
     // Block the node only if the device is still missing; it may have recovered since the proposal.
@@ -213,7 +216,9 @@ pub(super) fn place(
     }
     records::check_new(state, &BTreeSet::from([new.replica]))?;
     family::check_placement(state, id, new.pool)?;
-    replaced.map_or(Ok(()), |(_, pool)| family::check_unused(state, id, pool))?;
+    if let Some((_, pool)) = replaced {
+        family::check_unused(state, id, pool)?;
+    }
     let mut demand = CapacityDemand::default();
     demand.add(new.pool, bytes);
     demand.provision(state)?;

@@ -10,7 +10,8 @@ use crate::state::{Primary, ReservationRecord, State};
 pub(super) fn set(
     state: &mut State,
     id: VolumeId,
-    (primary, epoch): (Primary, PrimaryEpoch),
+    primary: Primary,
+    epoch: PrimaryEpoch,
     record: &ReservationRecord,
 ) -> Result<(), Rejection> {
     let checks_primary = !state.has_bug(Bug::AcceptStaleReservation);
@@ -55,7 +56,7 @@ mod tests {
             let cause = PrimaryChangeCause::Requested;
             let moves = vec![PrimaryChange { volume, epoch, primary: Some(primary), cause }];
             apply_ok(state, Command::ChangePrimaries { moves });
-            (primary, epoch.next())
+            epoch.next()
         };
         let register = |record: &ReservationRecord, new| {
             let change =
@@ -66,14 +67,14 @@ mod tests {
         let current = promote(&mut state);
         let empty = ReservationRecord::default();
         let first = register(&empty, 1);
-        assert_eq!(set(&mut state, volume, old, &first), Err(Rejection::NotPrimary(volume)));
+        assert_eq!(set(&mut state, volume, primary, old, &first), Err(Rejection::NotPrimary(volume)));
         for _ in 0..2 {
-            set(&mut state, volume, current, &first).expect("store record");
+            set(&mut state, volume, primary, current, &first).expect("store record");
         }
         let stale = |epoch| Err(Rejection::StaleEpoch { epoch });
-        assert_eq!(set(&mut state, volume, current, &register(&empty, 2)), stale(1));
+        assert_eq!(set(&mut state, volume, primary, current, &register(&empty, 2)), stale(1));
         clear(&mut state, volume).expect("clear");
-        assert_eq!(set(&mut state, volume, current, &register(&first, 2)), stale(2));
+        assert_eq!(set(&mut state, volume, primary, current, &register(&first, 2)), stale(2));
         assert!(state.volumes[&volume].reservations.state.registrants().is_empty());
     }
 }

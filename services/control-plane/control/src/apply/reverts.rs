@@ -16,11 +16,6 @@ fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
     }
 }
 
-/// Fails while the volume has a mix of its previous contents and those of a snapshot.
-pub(super) fn check_not_reverting(volume: &Volume) -> Result<(), Rejection> {
-    volume.history.reverting.map_or(Ok(()), |_| Err(SnapshotError::Reverting(volume.name.clone()).into()))
-}
-
 pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
     let volume = records::writable(state, source.volume)?;
     volume.check_complete()?;

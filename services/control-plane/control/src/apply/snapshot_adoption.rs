@@ -40,7 +40,8 @@ pub(super) fn prepare(state: &State, record: &Volume) -> Option<Volume> {
 /// Adjusts the `retained` replicas of a segment to its parent and its clones.
 pub(super) fn align(
     state: &State,
-    (id, segment): (SegmentId, &Segment),
+    id: SegmentId,
+    segment: &Segment,
     retained: &mut BTreeMap<ReplicaId, Replica>,
     is_lost: impl Fn(&PoolId) -> bool,
 ) {

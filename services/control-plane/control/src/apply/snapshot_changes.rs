@@ -9,13 +9,13 @@ use crate::state::State;
 pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Rejection> {
     match change {
         SnapshotChange::Create { snapshot, name, volumes, schedule } => {
-            create(state, (*snapshot, name), volumes, schedule.as_ref())
+            create(state, *snapshot, name, volumes, schedule.as_ref())
         }
         SnapshotChange::RecordSeal { proposer, layer, segments } => {
-            seal(state, (*proposer, *layer), segments, |cut| cut.is_recorded = true)
+            seal(state, *proposer, *layer, segments, |cut| cut.is_recorded = true)
         }
         SnapshotChange::Seal { proposer, layer, segments } => {
-            seal(state, (*proposer, *layer), segments, |cut| cut.is_sealed = true)
+            seal(state, *proposer, *layer, segments, |cut| cut.is_sealed = true)
         }
         SnapshotChange::Abort { volume, layer, cause } => {
             if cut_of(state, *volume).is_some_and(|cut| cut.layer == *layer) {
@@ -28,7 +28,7 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
             report_usage(state, *proposer, *revision, segments)
         }
         SnapshotChange::Clone { layout, name, access, preferred_topology } => {
-            clones::create(state, layout, (name, *access), preferred_topology)
+            clones::create(state, layout, name, *access, preferred_topology)
         }
         SnapshotChange::CreateCopy { layout, leaving } => clones::create_copy(state, layout, leaving),
         SnapshotChange::ReleaseCopy { volume } => clones::release_copy(state, *volume),

@@ -68,9 +68,8 @@ pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsag
     let is_invalid = |(index, usage): &(&u32, &SnapshotUsage)| {
         **index as usize >= volume.segments.len() || usage.held_bytes.max(usage.allocated_bytes) > max
     };
-    segments.iter().find(is_invalid).map_or(Ok(()), |(index, _)| {
-        Err(Rejection::Invalid(format!("invalid usage of segment {index} of volume {}", volume.name)))
-    })
+    let Some((index, _)) = segments.iter().find(is_invalid) else { return Ok(()) };
+    Err(Rejection::Invalid(format!("invalid usage of segment {index} of volume {}", volume.name)))
 }
 
 pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUsage>) {

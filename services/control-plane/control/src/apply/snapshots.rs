@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, records, reverts, snapshot_space as space};
+use super::{Rejection, SnapshotError, records, snapshot_space as space};
 use crate::command::Proposer;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::state::{
@@ -92,19 +92,21 @@ fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool,
 /// Fails if the volume has a pending snapshot.
 fn check_idle(volume: &Volume) -> Result<(), Rejection> {
     let pending = volume.history.cut.as_ref().and_then(|cut| volume.history.snapshots.get(&cut.layer));
-    pending.map_or(Ok(()), |pending| {
-        Err(SnapshotError::Pending { volume: volume.name.clone(), snapshot: pending.name.clone() }.into())
-    })
+    let Some(pending) = pending else { return Ok(()) };
+    Err(SnapshotError::Pending { volume: volume.name.clone(), snapshot: pending.name.clone() }.into())
 }
 
 pub(super) fn create(
     state: &mut State,
-    (snapshot, name): (SnapshotId, &str),
+    snapshot: SnapshotId,
+    name: &str,
     group: &BTreeSet<VolumeId>,
     schedule: Option<&String>,
 ) -> Result<(), Rejection> {
     check_name("snapshot", name, NAME_MAX)?;
-    schedule.map_or(Ok(()), |schedule| check_name("schedule", schedule, SCHEDULE_NAME_MAX))?;
+    if let Some(schedule) = schedule {
+        check_name("schedule", schedule, SCHEDULE_NAME_MAX)?;
+    }
     if !(1..=GROUP_VOLUMES_MAX).contains(&group.len()) {
         return Err(SnapshotError::GroupSize(group.len()).into());
     }
@@ -117,14 +119,16 @@ pub(super) fn create(
     for &id in group {
         let volume = records::writable(state, id)?;
         check_idle(volume)?;
-        reverts::check_not_reverting(volume)?;
+        records::check_not_reverting(volume)?;
         // A standby takes snapshots of the backups that it has applied.
         if !name.starts_with(BACKUP_PREFIX) || volume.history.restore().is_none() {
             volume.check_complete()?;
         }
         let layer = volume.history.head;
-        let head = layer.0.checked_add(1).filter(|_| volume.history.snapshots.len() < SNAPSHOTS_MAX);
-        let head = head.ok_or_else(|| SnapshotError::TooManySnapshots(volume.name.clone()))?;
+        let head = match layer.0.checked_add(1) {
+            Some(head) if volume.history.snapshots.len() < SNAPSHOTS_MAX => head,
+            _ => return Err(SnapshotError::TooManySnapshots(volume.name.clone()).into()),
+        };
         // A snapshot can be read only through a clone, and its volume can be flattened only until it is hidden.
         if volume.depth() >= ANCESTORS_MAX {
             return Err(SnapshotError::TooManyAncestors(volume.name.clone()).into());
@@ -145,9 +149,8 @@ pub(super) fn create(
         space::try_update(state, id, |volume| {
             volume.history.provisioning = Some(volume.history.next_provisioning());
             // The head may have been written in full since the last snapshot.
-            space::hold(volume, |volume, index| match volume.history.is_thin() {
-                true => 0,
-                false => volume.packed_space(volume.segment_len(index)),
+            space::hold(volume, |volume, index| {
+                if volume.history.is_thin() { 0 } else { volume.packed_space(volume.segment_len(index)) }
             });
             volume.history.head = Layer(head);
             volume.history.cut =
@@ -161,7 +164,8 @@ pub(super) fn create(
 /// Records what a pending snapshot contains, and lets `advance` mark the step that its primary has completed.
 pub(super) fn seal(
     state: &mut State,
-    (proposer, layer): (Proposer, Layer),
+    proposer: Proposer,
+    layer: Layer,
     segments: &BTreeMap<u32, SnapshotUsage>,
     advance: impl Fn(&mut Cut),
 ) -> Result<(), Rejection> {
@@ -188,13 +192,17 @@ pub(super) fn seal(
         }
         // Hosts may have written to space that was added between the request and the cut.
         let bytes = volume.bytes;
-        snapshot_mut(volume, layer).into_iter().for_each(|snapshot| snapshot.bytes = bytes);
+        if let Some(snapshot) = snapshot_mut(volume, layer) {
+            snapshot.bytes = bytes;
+        }
         volume.history.cut.iter_mut().for_each(advance);
         volume.history.revision += 1;
     });
     let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
     if cut.group.iter().all(is_sealed) || state.has_bug(Bug::ReadyBeforeGroupIsSealed) {
-        cut.group.into_iter().for_each(|member| make_ready(state, member));
+        for member in cut.group {
+            make_ready(state, member);
+        }
     }
     Ok(())
 }
@@ -334,7 +342,9 @@ pub(super) fn set_provisioning(
     check_idle(records::visible(state, id)?)?;
     space::try_update(state, id, |volume| {
         let has_changed = volume.history.provisioning.replace(provisioning) != Some(provisioning);
-        volume.history.revision += u64::from(has_changed && !volume.history.is_plain());
+        if has_changed && !volume.history.is_plain() {
+            volume.history.revision += 1;
+        }
     })
 }
 
@@ -345,7 +355,7 @@ pub(super) fn set_schedule(
     policy: Option<SchedulePolicy>,
 ) -> Result<(), Rejection> {
     let mut schedules = records::writable(state, id)?.history.schedules.clone();
-    change_schedule(&mut schedules, (name, policy), state.now_ms, "snapshot")?;
+    change_schedule(&mut schedules, name, policy, state.now_ms, "snapshot")?;
     records::find(state, id)?.history.schedules = schedules;
     Ok(())
 }
@@ -353,7 +363,8 @@ pub(super) fn set_schedule(
 /// Sets or removes a schedule that makes snapshots or backups, as `kind` says.
 pub(super) fn change_schedule(
     schedules: &mut BTreeMap<String, Schedule>,
-    (name, policy): (&str, Option<SchedulePolicy>),
+    name: &str,
+    policy: Option<SchedulePolicy>,
     now_ms: u64,
     kind: &str,
 ) -> Result<(), Rejection> {

@@ -10,7 +10,7 @@ use crate::command::UnwrittenSet;
 use crate::ids::{PoolId, SegmentId, VolumeId};
 use crate::state::{EventKind, Primary, ReplicaChange, State, Volume};
 
-fn check_set(state: &State, (id, volume): (VolumeId, &Volume), set: &UnwrittenSet) -> Result<(), Rejection> {
+fn check_set(state: &State, id: VolumeId, volume: &Volume, set: &UnwrittenSet) -> Result<(), Rejection> {
     if set.members.is_empty() {
         return Err(Rejection::LastInSyncReplica);
     }
@@ -39,14 +39,15 @@ fn check_set(state: &State, (id, volume): (VolumeId, &Volume), set: &UnwrittenSe
 pub(super) fn replace_sets(
     state: &mut State,
     id: VolumeId,
-    (primary, epoch): (Primary, PrimaryEpoch),
+    primary: Primary,
+    epoch: PrimaryEpoch,
     sets: &[UnwrittenSet],
 ) -> Result<(), Rejection> {
     let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
     if volume.primary != Some(primary) || volume.primary_epoch != epoch {
         return Err(Rejection::NotPrimary(id));
     }
-    sets.iter().try_for_each(|set| check_set(state, (id, volume), set))?;
+    sets.iter().try_for_each(|set| check_set(state, id, volume, set))?;
     let volume = records::find(state, id)?;
     let mut counts = BTreeMap::new();
     for set in sets {

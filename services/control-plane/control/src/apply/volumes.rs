@@ -169,7 +169,7 @@ fn add_segments(
             let unknown = || Rejection::NotFound(format!("pool {pool}"));
             let node = state.pools.get(pool).ok_or_else(unknown)?.node;
             let is_online = !demand.offline_pools.contains_key(pool);
-            let in_sync = state.nodes.get(&node).filter(|_| is_online).map(|node| node.instance);
+            let in_sync = if is_online { state.nodes.get(&node).map(|node| node.instance) } else { None };
             replicas.insert(*replica, Replica { pool: *pool, in_sync, is_blank: existing > 0 });
             demand.add(*pool, volume.segment_space(index));
         }
@@ -228,9 +228,9 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     let standby = volume.history.restore().and_then(|it| it.reached.clone());
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
-    standby
-        .into_iter()
-        .for_each(|(_, snapshot)| backups::release(state, SnapshotRef { volume: id, snapshot }));
+    if let Some((_, snapshot)) = standby {
+        backups::release(state, SnapshotRef { volume: id, snapshot });
+    }
     backups::on_volume_deleted(state, id);
     Ok(())
 }

@@ -37,7 +37,6 @@ pub enum BackupChange {
     },
     /// Creates, changes or deletes a schedule.
     SetSchedule {
-        /// The series.
         key: SeriesKey,
         /// A newly generated ID, in case the series does not exist yet.
         new_series: SeriesId,
@@ -48,7 +47,6 @@ pub enum BackupChange {
     },
     /// Changes an existing series.
     Series {
-        /// The series.
         key: SeriesKey,
         /// Its ID, which fences the workers of an earlier control plane.
         id: SeriesId,

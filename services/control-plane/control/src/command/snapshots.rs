@@ -137,7 +137,6 @@ pub enum SnapshotChange {
     AdvanceRevert {
         /// The primary.
         proposer: Proposer,
-        /// The stage.
         completed: CopyStage,
     },
     /// Starts making a clone independent of its ancestors. Has no effect on other volumes.

@@ -80,8 +80,13 @@ fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condi
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let backups = &view.state.backups;
-    backups.series.iter().for_each(|(key, series)| check_series(view, key, series, found));
-    for (id, volume) in view.state.volumes.iter().filter(|_| !backups.targets.is_empty()) {
+    for (key, series) in &backups.series {
+        check_series(view, key, series, found);
+    }
+    if backups.targets.is_empty() {
+        return;
+    }
+    for (id, volume) in &view.state.volumes {
         found.extend(
             volume.history.restore().and_then(|it| check_restore(view.now_ms, Object::Volume(*id), it)),
         );

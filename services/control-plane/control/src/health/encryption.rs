@@ -12,9 +12,10 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let Some((key, problem)) = in_use.keys().find_map(|key| Some((*key, keyring.problem(*key)?))) else {
             continue;
         };
-        let (state, remedy) = match keyring.has(key) {
-            true => ("is only in memory", "put the key back into its keyring file before it restarts"),
-            false => ("is missing", "copy the key into its keyring file; no restart is needed"),
+        let (state, remedy) = if keyring.has(key) {
+            ("is only in memory", "put the key back into its keyring file before it restarts")
+        } else {
+            ("is missing", "copy the key into its keyring file; no restart is needed")
         };
         let cause = format!("master key {key} {state}: {problem}");
         found.push(Kind::MasterKeyMissing.on(Object::Node(node), cause, remedy));

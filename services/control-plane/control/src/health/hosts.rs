@@ -66,9 +66,10 @@ fn check_black_holes(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found
                 BlackHole::FromHost => format!("from host {host} to node {name}"),
                 BlackHole::ToHost => format!("from node {name} to host {host}"),
             };
-            let (kind, effect) = match volume.primary.is_some_and(|primary| primary.node == node) {
-                true => (Kind::HostPathMissing, "that node is the primary, so the host's I/O stalls"),
-                false => (Kind::HostPathUnreliable, "that node is avoided as primary"),
+            let (kind, effect) = if volume.primary.is_some_and(|primary| primary.node == node) {
+                (Kind::HostPathMissing, "that node is the primary, so the host's I/O stalls")
+            } else {
+                (Kind::HostPathUnreliable, "that node is avoided as primary")
             };
             let cause = format!(
                 "data {path} was not delivered although keep-alives were, probably because of an MTU mismatch or \

@@ -14,7 +14,8 @@ const NAMED_RANGES_MAX: usize = 4;
 /// Returns the condition if the volume has or inherits lost blocks. `symptoms` is `None` unless it is being served.
 pub(super) fn check(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     symptoms: Option<&VolumeSymptoms>,
     damaged_pools: impl FnOnce() -> BTreeSet<PoolId>,
 ) -> Option<Condition> {
@@ -41,7 +42,7 @@ pub(super) fn check(
         ranges.join(", ")
     );
     let ancestors = BTreeSet::from_iter(lost.iter().map(|lost| lost.owner).filter(|owner| *owner != id));
-    let remedy = remedy(state, (id, volume), &lost, &damaged_pools());
+    let remedy = remedy(state, id, volume, &lost, &damaged_pools());
     let condition = Kind::VolumeDataLost.on(Object::Volume(id), cause, remedy);
     Some(condition.caused_by(ancestors.into_iter().map(Object::Volume)))
 }
@@ -60,7 +61,8 @@ fn describe(state: &State, id: VolumeId, LostData { owner, snapshot, range }: &L
 /// Lists the remedies that apply, starting with the one that loses nothing.
 fn remedy(
     state: &State,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     lost: &[LostData<'_>],
     damaged: &BTreeSet<PoolId>,
 ) -> String {

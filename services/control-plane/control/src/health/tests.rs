@@ -1,14 +1,17 @@
 //! Tests of the rules on three nodes and a volume with replicas on the first two.
 
+use std::collections::BTreeMap;
+
 use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::MissingPath;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
-use crate::ids::{DeviceId, DiskId, Instance, PoolId, ReplicaId};
+use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId};
+use crate::raft::FollowerStatus;
 use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
-use crate::report::{BlackHole, NodeReport, VolumeSymptoms};
+use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
 use crate::state::{
     ControlMember, Credential, CredentialRole, FailureKey, HostPath, Impairment, PathState, Primary, Replica,
     SchedulingState, Volume,
@@ -152,7 +155,8 @@ fn poor_links_without_a_culprit_are_a_warning_on_the_cluster() {
 fn failing_and_stalled_io_is_not_healthy() {
     let mut seen = healthy();
     symptom(&mut seen, |symptoms| {
-        (symptoms.error, symptoms.has_lost_blocks) = (Some((0, "no space".to_owned())), true)
+        symptoms.error = Some((0, "no space".to_owned()));
+        symptoms.has_lost_blocks = true;
     });
     expect(
         &seen,
@@ -182,7 +186,9 @@ fn lost_blocks_are_named_until_the_record_is_cleared() {
     });
     assert!(find(&seen, Kind::VolumeDataLost).remedy.contains("add `--from n2/p2`"));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
-    replicas.skip(1).for_each(|replica| replica.in_sync = None);
+    for replica in replicas.skip(1) {
+        replica.in_sync = None;
+    }
     volume(&mut seen).primary = None;
     expect(&seen, VolumeHealth::Unavailable, &["VolumeUnavailable", cause]);
     assert!(seen.conditions()[1].remedy.starts_with("bring back the replica in n2/p2"));
@@ -212,7 +218,9 @@ fn io_error_names_a_replica_that_was_evicted_since() {
     let mut seen = healthy();
     let pool = PoolId(id(2));
     let replicas = volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.values_mut();
-    replicas.filter(|replica| replica.pool == pool).for_each(|replica| replica.in_sync = None);
+    for replica in replicas.filter(|replica| replica.pool == pool) {
+        replica.in_sync = None;
+    }
     symptom(&mut seen, |symptoms| {
         symptoms.error = Some((0, "no space".to_owned()));
         symptoms.failures.insert(pool, "timed out".to_owned());
@@ -396,7 +404,8 @@ fn member_node_and_credential_problems_are_reported() {
         .insert(MemberId(2), FollowerStatus { lag_entries: 500, is_reachable: true, diverged: true });
     seen.state.members.insert(MemberId(4), ControlMember { disk: DiskId(id(4)), address: String::new() });
     report(&mut seen, 2, |report| {
-        (report.summary.version, report.summary.clock_offset_ms) = ("9".to_owned(), -5000)
+        report.summary.version = "9".to_owned();
+        report.summary.clock_offset_ms = -5000;
     });
     set_scheduling(&mut seen.state, 3, SchedulingState::Cordoned);
     for (name, days) in [("old", 0), ("soon", 3), ("late", 300)] {
@@ -423,7 +432,9 @@ fn member_node_and_credential_problems_are_reported() {
 fn ten_thousand_conditions_of_one_kind_hide_no_other() {
     let mut seen = healthy();
     let volume = volume(&mut seen).clone();
-    (2..=10_000).for_each(|number| drop(seen.state.volumes.insert(VolumeId(id(number)), volume.clone())));
+    for number in 2..=10_000 {
+        drop(seen.state.volumes.insert(VolumeId(id(number)), volume.clone()));
+    }
     seen.live_nodes = nodes([2, 3]);
     let all = seen.conditions();
     assert_eq!((all.len(), listed(&all).count()), (10_002, LISTED_PER_KIND_MAX + 2));
@@ -472,7 +483,9 @@ fn expect_blockers<const N: usize>(seen: &Observation, stopping: [u128; N], expe
 #[test]
 fn one_node_can_be_stopped_unless_another_is_absent() {
     const QUORUM: &str = "with 1 of 3 voters left";
-    (1..=3).for_each(|node| expect_blockers(&healthy(), [node], &[]));
+    for node in 1..=3 {
+        expect_blockers(&healthy(), [node], &[]);
+    }
     expect_blockers(&healthy(), [1, 2], &[QUORUM, "in-sync replica of volume v1"]);
     fn second(seen: &mut Observation) -> &mut crate::state::Node {
         seen.state.nodes.get_mut(&NodeId(id(2))).expect("node exists")

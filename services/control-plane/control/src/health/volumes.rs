@@ -53,15 +53,16 @@ pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
     let names = Vec::from_iter(state.awaited_nodes(adoption));
     // Another volume may have taken the name, and a hidden one is not found by its ID.
     let key = if adoption.newest.volume.is_hidden() { state.volume_name(id) } else { id.to_string() };
-    let (cause, remedy) = match names.is_empty() {
-        true => (
+    let (cause, remedy) = if names.is_empty() {
+        (
             "no complete replica was found: the volume was deleted after the backup, or is lost".to_owned(),
             format!("remove it with `ashlar volume delete {key}`"),
-        ),
-        false => (
+        )
+    } else {
+        (
             format!("control plane recovery is waiting for nodes {}", names.join(", ")),
             "run `ashlar node mark-lost` for any that are permanently lost".to_owned(),
-        ),
+        )
     };
     let nodes = names.iter().filter_map(|name| state.find_node(name)).map(Object::Node);
     Some(Kind::VolumeUnavailable.on(Object::Volume(id), cause, remedy).caused_by(nodes))
@@ -69,7 +70,8 @@ pub fn adoption_condition(state: &State, id: VolumeId) -> Option<Condition> {
 
 pub(super) fn check(
     observation: &Observation,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     slow_pools: &BTreeSet<PoolId>,
     found: &mut Vec<Condition>,
 ) {
@@ -81,7 +83,7 @@ pub(super) fn check(
         availability.as_ref().is_err_and(|condition| condition.kind == Kind::VolumeUnavailable);
     let failures = view.state.volume_failures(id, |key| !is_unavailable || key.task != Failover::TASK);
     let symptoms = availability.as_ref().ok().copied();
-    found.extend(lost_blocks::check(view.state, (id, volume), symptoms, || check.damaged_pools().collect()));
+    found.extend(lost_blocks::check(view.state, id, volume, symptoms, || check.damaged_pools().collect()));
     match availability {
         Ok(symptoms) => {
             found.extend(encryption::locked(view, id, volume));
@@ -232,7 +234,9 @@ impl<'a> VolumeCheck<'a> {
         if !self.has_leader {
             condition.cause += "; failover is blocked because the control plane has no leader";
         }
-        if let Some((wait, remedy)) = self.replica_wait().filter(|_| self.has_leader) {
+        if self.has_leader
+            && let Some((wait, remedy)) = self.replica_wait()
+        {
             return Condition { cause: format!("{}; {wait}", condition.cause), remedy, ..condition };
         }
         let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
@@ -273,9 +277,10 @@ impl<'a> VolumeCheck<'a> {
         }
         let volume = state.volume_name(self.id);
         let source = state.node_name(source?);
-        let awaited = match awaited.is_empty() {
-            true => "all in-sync replicas".to_owned(),
-            false => format!("the replicas in {}", Vec::from_iter(awaited).join(" and ")),
+        let awaited = if awaited.is_empty() {
+            "all in-sync replicas".to_owned()
+        } else {
+            format!("the replicas in {}", Vec::from_iter(awaited).join(" and "))
         };
         let (duration, alternative) = match longest_s {
             u64::MAX => ("indefinitely".to_owned(), ""),

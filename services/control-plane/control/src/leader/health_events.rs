@@ -21,11 +21,18 @@ const REUSE_MAX: Duration = Duration::from_secs(10);
 /// How long a change must last. Keeps switchovers and the opening of new volumes out of the event log.
 const RECORD_AFTER: Duration = Duration::from_secs(4);
 
+/// The start of a visit of all volumes.
+#[derive(Debug, Clone, Copy)]
+struct Visit {
+    at: Duration,
+    state_revision: u64,
+    reports_revision: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct HealthEvents {
     last_pass: Duration,
-    /// When the last visit of all volumes began, and the revisions of the state and the reports at that time.
-    last_visit: Option<(Duration, (u64, u64))>,
+    last_visit: Option<Visit>,
     /// The volumes that have yet to be visited, and the causes found in the others.
     remaining: Vec<VolumeId>,
     found: BTreeMap<ConditionKey, String>,
@@ -41,11 +48,19 @@ impl HealthEvents {
             }
             self.last_pass = elapsed;
             let state = member.state();
-            let revisions = (member.state().revision, member.reports().revision());
+            let visit = Visit {
+                at: elapsed,
+                state_revision: state.revision,
+                reports_revision: member.reports().revision(),
+            };
             // A fault of a node or device changes neither revision at first, but raises a condition of its own.
-            let is_unchanged = |(at, seen)| seen == revisions && elapsed < at + REUSE_MAX;
+            let is_unchanged = |last: Visit| {
+                last.state_revision == visit.state_revision
+                    && last.reports_revision == visit.reports_revision
+                    && elapsed < last.at + REUSE_MAX
+            };
             if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
-                self.last_visit = Some((elapsed, revisions));
+                self.last_visit = Some(visit);
                 self.found.clear();
                 self.remaining.extend(state.volumes.keys().chain(state.adoptions.keys()));
             }

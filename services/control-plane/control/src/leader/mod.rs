@@ -87,13 +87,13 @@ impl Reconcilers {
         });
         *elapsed += TICK;
         rewind_time(member, now_ms);
-        failover.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
-        impairments.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
-        rebuild.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        failover.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        impairments.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        rebuild.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         relieve_leader(member, *elapsed);
-        replica_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
-        primary_balancer.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
-        snapshots.tick(member, &live_nodes, (now_ms, *elapsed), &mut self.ids);
+        replica_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        primary_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        snapshots.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         health_events.tick(member, now_ms, *elapsed);
         voters.tick(member, *elapsed);
     }

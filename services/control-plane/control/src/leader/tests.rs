@@ -62,7 +62,9 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
 fn events_are_limited_per_kind_and_omit_brief_conditions() {
     let mut state = cluster(1);
     let volume = state.volumes[&VolumeId(id(1))].clone();
-    (2..=150).for_each(|number| drop(state.volumes.insert(VolumeId(id(number)), volume.clone())));
+    for number in 2..=150 {
+        drop(state.volumes.insert(VolumeId(id(number)), volume.clone()));
+    }
     let mut member = leader(state);
     let mut reconcilers = Reconcilers::new(None, 1);
     run(&mut member, &mut reconcilers, 50);
@@ -89,7 +91,7 @@ fn rejected_commands_are_retried_with_backoff_and_reported() {
     let mut runner = Runner::new(Rejected);
     let mut attempts = Vec::new();
     for second in 0..40 {
-        runner.tick(&mut member, &nodes([1]), (0, Duration::from_secs(second)), &mut IdGenerator::new(0));
+        runner.tick(&mut member, &nodes([1]), 0, Duration::from_secs(second), &mut IdGenerator::new(0));
         for (ticket, completion) in member.process().expect("process pending work").completions {
             attempts.extend(matches!(completion, Completion::Applied(Err(_))).then_some(second));
             runner.on_completion(ticket, &completion);

@@ -78,8 +78,10 @@ impl VoterSelection {
 /// domains, then the current voters.
 fn select(
     spread: &VoterSpread<'_>,
-    (leader, voters): (MemberId, &BTreeSet<MemberId>),
-    (members, lost): (&BTreeSet<MemberId>, &BTreeSet<MemberId>),
+    leader: MemberId,
+    voters: &BTreeSet<MemberId>,
+    members: &BTreeSet<MemberId>,
+    lost: &BTreeSet<MemberId>,
     count: usize,
 ) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::from([leader]);
@@ -95,14 +97,19 @@ fn select(
 /// Returns the number of voters up to which `leader` promotes learners: three if that spreads the quorum better over
 /// the failure domains, and otherwise [`VOTERS_MAX`].
 pub fn voter_limit(state: &State, leader: MemberId, voters: &BTreeSet<MemberId>) -> usize {
-    limit_for(&VoterSpread::new(state), state, (leader, voters))
+    limit_for(&VoterSpread::new(state), state, leader, voters)
 }
 
-fn limit_for(spread: &VoterSpread<'_>, state: &State, current: (MemberId, &BTreeSet<MemberId>)) -> usize {
+fn limit_for(
+    spread: &VoterSpread<'_>,
+    state: &State,
+    leader: MemberId,
+    voters: &BTreeSet<MemberId>,
+) -> usize {
     // An outage must not change the number of voters, so this considers all members.
     let all = state.members.keys().copied().collect();
     let lost = BTreeSet::new();
-    let risk = |count| spread.critical_domains(&select(spread, current, (&all, &lost), count)).len();
+    let risk = |count| spread.critical_domains(&select(spread, leader, voters, &all, &lost, count)).len();
     if risk(3) < risk(VOTERS_MAX) { 3 } else { VOTERS_MAX }
 }
 
@@ -115,14 +122,14 @@ fn choose(
     // The domain of a member is unknown until its node has registered.
     learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
     let available = &voters | &learners;
-    let count_max = limit_for(&spread, state, (leader, &voters));
+    let count_max = limit_for(&spread, state, leader, &voters);
     let count = match available.len().min(count_max) {
         // With two voters, neither could be stopped.
         2 => 1,
         4 if voters.len() < 4 => 3,
         count => count,
     };
-    let chosen = select(&spread, (leader, &voters), (&available, &lost), count);
+    let chosen = select(&spread, leader, &voters, &available, &lost, count);
     let cost = |ids: &BTreeSet<MemberId>| (ids.intersection(&lost).count(), spread.concentration(ids));
     (chosen.len() != voters.len() || cost(&chosen) < cost(&voters)).then_some(chosen)
 }

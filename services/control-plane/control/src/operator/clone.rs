@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::create::{place, thick_snapshots, with_settings};
 use super::error::PlanError;
 use super::update::{self, VolumeUpdate};
+use crate::apply::clones::CloneSpec;
 use crate::apply::{SnapshotError, clones, execute, snapshots};
 use crate::command::{CloneLayout, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
@@ -66,16 +67,23 @@ pub(super) fn plan(
         class: spec.class.clone().or(default.class),
     };
     let replica_count = wanted.replica_count.min(original.replica_count);
-    let layout = with_best_parent(view, (source, original), |copy| {
-        let mut draft =
-            clones::draft(view.state, (source, copy), (&name, access), (spec.bytes, Some(replica_count)))?;
+    let layout = with_best_parent(view, source, original, |copy| {
+        let clone = CloneSpec {
+            source,
+            copy,
+            name: &name,
+            access,
+            bytes: spec.bytes,
+            replica_count: Some(replica_count),
+        };
+        let mut draft = clones::draft(view.state, clone)?;
         draft.preferred_topology.clone_from(&preferred_topology);
-        layout(view, (volume, &draft), (source, copy), ids)
+        layout(view, volume, &draft, source, copy, ids)
     })?;
     let change = SnapshotChange::Clone { layout, name, access, preferred_topology };
     let mut commands = vec![Command::ChangeSnapshots { change }];
     if !wanted.can_follow(&original.placement()) {
-        commands.extend(plan_placement(view, (volume, &commands[0]), wanted, ids)?);
+        commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
     }
     let hosts = (!spec.hosts.is_empty()).then(|| Command::SetHosts { volume, hosts: spec.hosts.clone() });
     let thick = thick_snapshots(volume, spec.has_thick_snapshots);
@@ -86,7 +94,8 @@ pub(super) fn plan(
 /// Returns the commands that give the clone that `create` makes other settings than its source has.
 fn plan_placement(
     view: ClusterView<'_>,
-    (id, create): (VolumeId, &Command),
+    id: VolumeId,
+    create: &Command,
     PlacementSettings { replica_count, domain, class }: PlacementSettings,
     ids: &mut IdGenerator,
 ) -> Result<Vec<Command>, PlanError> {
@@ -97,12 +106,12 @@ fn plan_placement(
     let domain = Some(domain);
     let class = Some(class);
     let update = VolumeUpdate { replica_count, domain, class, ..VolumeUpdate::default() };
-    update::commands(ClusterView { state: &state, ..view }, (id, clone), &update, ids)
+    update::commands(ClusterView { state: &state, ..view }, id, clone, &update, ids)
 }
 
 /// Returns the volumes from which a clone of `source` can inherit, where `None` is the original. Healthy ones in empty
 /// pools come first (CONTROL C50).
-fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) -> Vec<Option<VolumeId>> {
+fn parents(view: ClusterView<'_>, source: SnapshotRef, original: &Volume) -> Vec<Option<VolumeId>> {
     let state = view.state;
     let copies = state.copies_of(source).filter(|(_, copy)| {
         copy.history.flatten.is_none() && original.placement().can_follow(&copy.placement())
@@ -120,10 +129,11 @@ fn parents(view: ClusterView<'_>, (source, original): (SnapshotRef, &Volume)) ->
 /// Returns the layout for the first of the [`parents`] that has one, or else the error for the original.
 fn with_best_parent(
     view: ClusterView<'_>,
-    (source, original): (SnapshotRef, &Volume),
+    source: SnapshotRef,
+    original: &Volume,
     mut layout: impl FnMut(Option<VolumeId>) -> Result<CloneLayout, PlanError>,
 ) -> Result<CloneLayout, PlanError> {
-    let mut parents = parents(view, (source, original)).into_iter();
+    let mut parents = parents(view, source, original).into_iter();
     if let Some(better) = parents.by_ref().take_while(Option::is_some).find_map(|copy| layout(copy).ok()) {
         return Ok(better);
     }
@@ -141,16 +151,18 @@ pub fn layout_copy(
 ) -> Result<CloneLayout, PlanError> {
     let volume = VolumeId(ids.generate());
     let (original, ..) = snapshots::find_ready(view.state, source)?;
-    with_best_parent(view, (source, original), |copy| {
-        layout(view, (volume, &clones::draft_copy(view.state, (source, copy))?), (source, copy), ids)
+    with_best_parent(view, source, original, |copy| {
+        layout(view, volume, &clones::draft_copy(view.state, source, copy)?, source, copy, ids)
     })
 }
 
 /// Places the segments that have ancestors first, because they have the fewest choices.
 fn layout(
     view: ClusterView<'_>,
-    (volume, draft): (VolumeId, &Volume),
-    (source, copy): (SnapshotRef, Option<VolumeId>),
+    volume: VolumeId,
+    draft: &Volume,
+    source: SnapshotRef,
+    copy: Option<VolumeId>,
     ids: &mut IdGenerator,
 ) -> Result<CloneLayout, PlanError> {
     let mut reserved = view.state.clone();
@@ -167,7 +179,9 @@ fn layout(
         };
         let pools = choose(ClusterView { state: &reserved, ..view }, draft, parent, bytes)?;
         for id in &pools {
-            reserved.pools.get_mut(id).into_iter().for_each(|pool| pool.provisioned_bytes += bytes);
+            if let Some(pool) = reserved.pools.get_mut(id) {
+                pool.provisioned_bytes += bytes;
+            }
         }
         let placement = |pool| Placement { replica: ReplicaId(ids.generate()), pool };
         bound.push(Some(Vec::from_iter(pools.into_iter().map(placement))));

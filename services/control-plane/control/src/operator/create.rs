@@ -98,7 +98,10 @@ pub(super) fn check_pool_count(
     let shared = state.devices.values().map(|device| device.pool).filter(|pool| !pools.insert(*pool)).min();
     let needs_split = *domain == FailureDomain::Device
         && (pools.len() + 1..=state.devices.len()).contains(&(replica_count as usize));
-    shared.filter(|_| needs_split).map_or(Ok(()), |pool| Err(PlanError::SharedPool(state.pool_name(pool))))
+    match shared {
+        Some(pool) if needs_split => Err(PlanError::SharedPool(state.pool_name(pool))),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the capacity for volumes like `spec`, whatever its name and size, and the failure domain that applies.

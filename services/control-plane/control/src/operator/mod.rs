@@ -103,16 +103,16 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
         Request::CreateVolume { volume, ref spec } => create::plan(view, volume, spec, ids)?,
         Request::CloneSnapshot { volume, ref spec } => clone::plan(view, volume, spec, ids)?,
         Request::UpdateVolume { volume, ref update } => {
-            Command::Batch { commands: update::commands(view, (volume, find(volume)?), update, ids)? }
+            Command::Batch { commands: update::commands(view, volume, find(volume)?, update, ids)? }
         }
-        Request::MoveVolume { volume, to, paths } => plan_move(view, (volume, find(volume)?), to, paths)?,
-        Request::RecoverVolume { volume, from } => recover::plan(view, (volume, find(volume)?), from),
+        Request::MoveVolume { volume, to, paths } => plan_move(view, volume, find(volume)?, to, paths)?,
+        Request::RecoverVolume { volume, from } => recover::plan(view, volume, find(volume)?, from),
         // A volume awaiting adoption has no primary to clear.
         Request::DeleteVolume { volume } if state.adoptions.contains_key(&volume) => {
             Command::DeleteVolume { volume }
         }
         Request::DeleteVolume { volume } => Command::Batch {
-            commands: vec![set_primary((volume, find(volume)?), None), Command::DeleteVolume { volume }],
+            commands: vec![set_primary(volume, find(volume)?, None), Command::DeleteVolume { volume }],
         },
         Request::DrainNode { node, paths } => {
             if !state.is_draining(node) {
@@ -131,7 +131,7 @@ pub fn plan(view: ClusterView<'_>, request: &Request, ids: &mut IdGenerator) -> 
     })
 }
 
-fn set_primary((id, volume): (VolumeId, &Volume), primary: Option<Primary>) -> Command {
+fn set_primary(id: VolumeId, volume: &Volume, primary: Option<Primary>) -> Command {
     let cause = PrimaryChangeCause::Requested;
     Command::ChangePrimaries {
         moves: vec![PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause }],
@@ -140,7 +140,8 @@ fn set_primary((id, volume): (VolumeId, &Volume), primary: Option<Primary>) -> C
 
 fn plan_move(
     view: ClusterView<'_>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     to: NodeId,
     paths: PathPolicy,
 ) -> Result<Command, PlanError> {
@@ -173,7 +174,7 @@ fn plan_move(
         return Err(PlanError::MissingPath(Box::new(path)));
     }
     // Unlike a bare primary change, a batch is deduplicated, so a retry does not fail on the epoch that it raised.
-    Ok(Command::Batch { commands: vec![request, set_primary((id, volume), primary)] })
+    Ok(Command::Batch { commands: vec![request, set_primary(id, volume, primary)] })
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::state::Volume;
 use crate::{ClusterView, Command};
 
-pub(super) fn plan(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), from: NodeId) -> Command {
+pub(super) fn plan(view: ClusterView<'_>, id: VolumeId, volume: &Volume, from: NodeId) -> Command {
     let report = volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&id));
     let is_served = report.is_some_and(|report| {
         report.open_epoch == Some(volume.primary_epoch) && !report.symptoms.is_suspended
     });
-    let failed_pools = if is_served { BTreeSet::new() } else { failed_pools(view, (id, volume), from) };
+    let failed_pools = if is_served { BTreeSet::new() } else { failed_pools(view, id, volume, from) };
     Command::AcceptDataLoss {
         volume: id,
         epoch: volume.primary_epoch,
@@ -22,7 +22,7 @@ pub(super) fn plan(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), fro
 }
 
 /// Returns the pools on running nodes that keep a volume from being served.
-fn failed_pools(view: ClusterView<'_>, (id, volume): (VolumeId, &Volume), from: NodeId) -> BTreeSet<PoolId> {
+fn failed_pools(view: ClusterView<'_>, id: VolumeId, volume: &Volume, from: NodeId) -> BTreeSet<PoolId> {
     let state = view.state;
     let mut failed = volume.pools();
     let is_chosen = |pool: &PoolId| state.node_of(*pool) == Some(from);

@@ -11,7 +11,8 @@ use crate::{ClusterView, Command};
 /// Validates the new size and places the added segments.
 pub(super) fn plan(
     view: ClusterView<'_>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     bytes: u64,
     ids: &mut IdGenerator,
 ) -> Result<Command, PlanError> {

@@ -143,7 +143,9 @@ fn resize_never_adds_a_segment_that_is_only_in_offline_pools() {
     state.pools.remove(&PoolId(id(3)));
     let resize = VolumeUpdate { bytes: Some(2 * SEGMENT_BYTES), ..VolumeUpdate::default() };
     let command = Command::Batch { commands: try_update(&state, resize.clone()).expect("plan resize") };
-    (1..=2).for_each(|pool| take_offline(&mut state, pool));
+    for pool in 1..=2 {
+        take_offline(&mut state, pool);
+    }
     assert!(matches!(try_update(&state, resize), Err(PlanError::NoCapacity(_))));
     let result = apply(&mut state, &Entry { now_ms: 0, request: None, command });
     assert!(matches!(result, Err(Rejection::NoSpace { .. })), "{result:?}");
@@ -179,7 +181,7 @@ fn retry_after_lost_response_reports_success() {
     apply_twice(&mut state, command);
     assert_eq!(state.volumes[&volume].primary_epoch, PrimaryEpoch(1));
     let member = ControlMember { disk: DiskId(id(9)), address: String::new() };
-    state.reset_for_recovery(1, (MemberId(9), member), ClusterChange::Restored);
+    state.reset_for_recovery(1, MemberId(9), member, ClusterChange::Restored);
     apply_twice(&mut state, Command::MarkNodeLost { node });
 }
 

@@ -91,7 +91,8 @@ impl VolumeUpdate {
 /// Validates the update on a clone of the state, and returns its commands.
 pub(super) fn commands(
     view: ClusterView<'_>,
-    (id, volume): (VolumeId, &Volume),
+    id: VolumeId,
+    volume: &Volume,
     update: &VolumeUpdate,
     ids: &mut IdGenerator,
 ) -> Result<Vec<Command>, PlanError> {
@@ -99,7 +100,7 @@ pub(super) fn commands(
     let mut commands = update.commands(id, &volume.hosts);
     commands.iter().try_for_each(|command| execute(&mut state, command).map(drop))?;
     if let (Some(bytes), Some(volume)) = (update.bytes, state.volumes.get(&id)) {
-        let grow = resize::plan(ClusterView { state: &state, ..view }, (id, volume), bytes, ids)?;
+        let grow = resize::plan(ClusterView { state: &state, ..view }, id, volume, bytes, ids)?;
         execute(&mut state, &grow)?;
         commands.push(grow);
     }

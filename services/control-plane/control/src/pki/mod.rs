@@ -138,7 +138,6 @@ pub(crate) fn describe(state: &State, members: &[MemberId]) -> String {
 /// What a member knows about itself.
 #[derive(Debug, Clone, Copy)]
 pub struct LocalStatus {
-    /// The member.
     pub id: MemberId,
     /// Whether it is the Raft leader.
     pub is_leader: bool,
@@ -283,9 +282,10 @@ impl PkiView<'_> {
         let cause = self
             .rotation_cause()
             .filter(|cause| *cause != RotationCause::KeyLost || holdings.ca_key < newest);
-        match cause.filter(|_| self.state.certificate_authorities.len() < TRUSTED_CAS_MAX) {
-            Some(cause) => (!awaits_key).then_some(Step::CreateCa(Some(cause))),
-            None => (self.is_reissuing() && self.blocker().is_none()).then_some(Step::RetireCas(newest)),
+        let can_add_ca = self.state.certificate_authorities.len() < TRUSTED_CAS_MAX;
+        match cause {
+            Some(cause) if can_add_ca => (!awaits_key).then_some(Step::CreateCa(Some(cause))),
+            _ => (self.is_reissuing() && self.blocker().is_none()).then_some(Step::RetireCas(newest)),
         }
     }
 }

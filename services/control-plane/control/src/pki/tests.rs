@@ -44,7 +44,9 @@ impl Model {
             stuck: BTreeSet::new(),
             clients_can_follow: true,
         };
-        (1..=members).for_each(|member| model.add(member));
+        for member in 1..=members {
+            model.add(member);
+        }
         model
     }
 
@@ -176,7 +178,9 @@ fn only_voters_and_both_nodes_of_a_pair_hold_the_key() {
     assert_eq!(Model::settled(4, 3).holders(), [1, 2, 3]);
     let mut pair = Model::settled(2, 1);
     assert_eq!(pair.holders(), [1, 2]);
-    [3, 4].into_iter().for_each(|member| pair.add(member));
+    for member in [3, 4] {
+        pair.add(member);
+    }
     pair.settle();
     assert_eq!(pair.holders(), [1, 2], "the second copy stays until there are more voters");
     pair.voters.extend([3, 4].map(MemberId));
@@ -267,7 +271,7 @@ fn key_is_bound_to_one_member_even_after_removal_and_recovery() {
         assert!(model.commit(change).is_err(), "member {member} registered key {key}");
     }
     let survivor = ControlMember { disk: disk(MemberId(9)), address: String::new() };
-    model.state.reset_for_recovery(1, (MemberId(9), survivor), ClusterChange::Recovered);
+    model.state.reset_for_recovery(1, MemberId(9), survivor, ClusterChange::Recovered);
     assert_eq!(Vec::from_iter(model.state.member_keys.keys().copied()), [disk(MemberId(3))]);
     assert_eq!(model.view().rotation_cause(), Some(RotationCause::HolderRemoved));
 }
@@ -294,7 +298,9 @@ fn random_faults_end_with_one_ca_that_no_removed_member_has() {
                 model.leader = others[0];
             }
         }
-        (1..=7).for_each(|member| model.set_down(member, false));
+        for member in 1..=7 {
+            model.set_down(member, false);
+        }
         model.settle();
         let voters = Vec::from_iter(model.voters.iter().map(|voter| voter.0));
         assert_eq!((model.trusted().len(), model.holders()), (1, voters), "seed {seed}");

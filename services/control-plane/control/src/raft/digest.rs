@@ -57,9 +57,13 @@ impl Digest {
         for prefix in &changes.delete_prefixes {
             let keys = self.rows.range(prefix.clone()..).map(|(key, _)| key);
             let keys: Vec<_> = keys.take_while(|key| key.starts_with(prefix)).cloned().collect();
-            keys.iter().for_each(|key| self.remove(key));
+            for key in keys.iter() {
+                self.remove(key);
+            }
         }
-        changes.delete.iter().for_each(|key| self.remove(key));
+        for key in &changes.delete {
+            self.remove(key);
+        }
         self.put(&changes.put);
         self.record(position);
     }

@@ -35,11 +35,9 @@ pub enum Role {
 /// A member's view of the current leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RaftStatus {
-    /// This member's role.
     pub role: Role,
     /// The leader, if known.
     pub leader: Option<MemberId>,
-    /// The current term.
     pub term: u64,
 }
 
@@ -111,39 +109,6 @@ pub struct Member<S: Storage> {
 }
 
 impl<S: Storage> Member<S> {
-    pub(super) fn new(
-        identity: Identity,
-        settings: Settings,
-        (node, starts): (RawNode<Log>, u64),
-        storage: S,
-        (state, applied, digest): (State, AppliedState, Digest),
-    ) -> Self {
-        let mut member = Self {
-            identity,
-            settings,
-            node,
-            starts,
-            storage,
-            state,
-            applied,
-            pending: PendingRequests::default(),
-            snapshots: SnapshotTransfers::default(),
-            digest,
-            exchange: ReportExchange::default(),
-            ticks_since_contact: BTreeMap::new(),
-            previous_leader: None,
-            vote_transfer: None,
-            completions: Vec::new(),
-            messages: Vec::new(),
-            is_tick_due: false,
-            reported_status: RaftStatus::default(),
-            is_halted: false,
-        };
-        member.state.bugs = member.settings.bugs;
-        member.pin_timeout();
-        member
-    }
-
     /// Records a tick. Ticks between two calls to [`Member::process`] are coalesced, so a stall does not count toward
     /// timeouts (CONTROL C1).
     pub fn tick(&mut self) {
@@ -243,7 +208,6 @@ impl<S: Storage> Member<S> {
         RaftStatus { role, leader, term: self.node.raft.term }
     }
 
-    /// Returns this member's identity.
     pub fn identity(&self) -> Identity {
         self.identity
     }

@@ -144,7 +144,10 @@ impl<S: Storage> Member<S> {
 
     fn check_new(&self, new: &ControlMember) -> Result<(), MemberChangeError> {
         let known = self.state.members.iter().find(|(_, member)| member.disk == new.disk);
-        known.map_or(Ok(()), |(id, _)| Err(MemberChangeError::AlreadyExists(*id)))
+        match known {
+            Some((id, _)) => Err(MemberChangeError::AlreadyExists(*id)),
+            None => Ok(()),
+        }
     }
 
     fn check_caught_up(&self, member: MemberId) -> Result<(), MemberChangeError> {
@@ -199,9 +202,10 @@ impl<S: Storage> Member<S> {
     pub(super) fn apply_conf_change(&mut self, entry: &Entry) -> Result<Completion, FatalError> {
         let mut change = ConfChangeV2::default();
         change.merge_from_bytes(&entry.data).map_err(raft::Error::from)?;
-        let joining: BTreeMap<MemberId, ControlMember> = match change.context.is_empty() {
-            true => BTreeMap::new(),
-            false => serde_json::from_slice(&change.context)?,
+        let joining: BTreeMap<MemberId, ControlMember> = if change.context.is_empty() {
+            BTreeMap::new()
+        } else {
+            serde_json::from_slice(&change.context)?
         };
         // Member IDs are never reused.
         if joining.keys().next().is_some_and(|first| *first <= self.state.last_member) {

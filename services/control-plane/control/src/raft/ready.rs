@@ -243,9 +243,13 @@ impl<S: Storage> Member<S> {
         if log.bytes() <= max {
             return Ok(());
         }
-        let may_retain = log.bytes() <= max.saturating_mul(2);
-        let retain_after = self.snapshots.in_flight_index().filter(|_| may_retain).unwrap_or(u64::MAX);
-        let cut = log.compaction_point(max / 2, self.applied.position.index.min(retain_after));
+        let mut last_removable = self.applied.position.index;
+        if log.bytes() <= max.saturating_mul(2)
+            && let Some(in_flight) = self.snapshots.in_flight_index()
+        {
+            last_removable = last_removable.min(in_flight);
+        }
+        let cut = log.compaction_point(max / 2, last_removable);
         if cut == log.compacted() {
             return Ok(());
         }

@@ -106,7 +106,9 @@ impl ReportExchange {
             }
         };
         let mut report = NodeReport { summary: update.summary, volumes };
-        update.volumes.into_iter().for_each(|(id, volume)| report.set_volume(id, volume));
+        for (id, volume) in update.volumes {
+            report.set_volume(id, volume);
+        }
         self.reports.insert(update.node, report);
         self.applied.insert(from, update.sequence);
         true
@@ -132,9 +134,9 @@ mod tests {
         epoch: Option<PrimaryEpoch>,
     ) -> Update {
         let mut report = sender.sent.clone();
-        volumes.for_each(|volume| {
+        for volume in volumes {
             report.update_volume(VolumeId(id(volume)), |volume| volume.open_epoch = epoch)
-        });
+        }
         sender.submitted = Some((NODE, report));
         sender.next_update(1).expect("a report was submitted")
     }

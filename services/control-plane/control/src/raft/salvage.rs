@@ -62,9 +62,10 @@ pub(super) fn salvage_with<S: Storage>(storage: &mut S, bugs: Bugs) -> Result<Sa
                 let mut change = ConfChangeV2::default();
                 change.merge_from_bytes(&entry.data).map_err(raft::Error::from)?;
                 // Reserve the IDs of the added members.
-                let joining = match change.context.is_empty() {
-                    true => std::collections::BTreeMap::<MemberId, ControlMember>::new(),
-                    false => serde_json::from_slice(&change.context)?,
+                let joining = if change.context.is_empty() {
+                    std::collections::BTreeMap::<MemberId, ControlMember>::new()
+                } else {
+                    serde_json::from_slice(&change.context)?
                 };
                 state.last_member = joining.into_keys().chain([state.last_member]).max().unwrap_or_default();
                 // Match the normal apply path: nodes order their volume records by revision (PROTOCOL R10).

@@ -165,10 +165,9 @@ impl Cluster {
         while let Some(number) = busy.pop_last() {
             let node = self.nodes.get_mut(&number).expect("node is running");
             let output = node.member.process().expect("process pending work");
-            output
-                .completions
-                .iter()
-                .for_each(|(ticket, result)| node.reconcilers.on_completion(*ticket, result));
+            for (ticket, result) in &output.completions {
+                node.reconcilers.on_completion(*ticket, result);
+            }
             for envelope in output.messages.into_iter().map(|message| message.envelope) {
                 let Some(to) = self.nodes.get_mut(&envelope.to.0.into()) else { continue };
                 busy.insert(envelope.to.0.into());

@@ -35,7 +35,9 @@ fn split_into_chunks(rows: Vec<Row>, chunk_bytes: usize) -> Vec<Vec<Row>> {
             bytes = 0;
         }
         bytes += row.key.len() + row.value.len();
-        chunks.last_mut().into_iter().for_each(|chunk| chunk.push(row.clone()));
+        if let Some(chunk) = chunks.last_mut() {
+            chunk.push(row);
+        }
     }
     chunks
 }
@@ -119,7 +121,9 @@ impl<S: Storage> Member<S> {
             return Err(MessageError::SnapshotUnavailable);
         };
         let chunks = self.snapshots.outgoing.as_ref().map_or(0, |outgoing| outgoing.chunks.len());
-        self.snapshots.counts.sent += u64::from(chunk as usize + 1 == chunks);
+        if chunk as usize + 1 == chunks {
+            self.snapshots.counts.sent += 1;
+        }
         self.snapshots.idle_ticks.entry(to.0).and_modify(|ticks| *ticks = 0);
         self.send(to, Priority::Bulk, Body::Chunk { position, chunk, rows });
         Ok(())

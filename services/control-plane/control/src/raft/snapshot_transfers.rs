@@ -68,6 +68,9 @@ pub(super) struct SnapshotTransfers {
 impl SnapshotTransfers {
     /// Returns the index of the snapshot being sent, if any. The receiver will need the entries after it.
     pub(super) fn in_flight_index(&self) -> Option<u64> {
-        self.outgoing.as_ref().filter(|_| !self.idle_ticks.is_empty()).map(|outgoing| outgoing.position.index)
+        if self.idle_ticks.is_empty() {
+            return None;
+        }
+        self.outgoing.as_ref().map(|outgoing| outgoing.position.index)
     }
 }

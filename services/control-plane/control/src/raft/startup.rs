@@ -9,8 +9,11 @@ use super::applied_state::{APPLIED_KEY, AppliedState};
 use super::digest::Digest;
 use super::error::FatalError;
 use super::log::{self, Log, LogHeader, Position};
-use super::member::Member;
+use super::member::{Member, RaftStatus};
+use super::pending::PendingRequests;
+use super::report_exchange::ReportExchange;
 use super::settings::{Identity, Settings};
+use super::snapshot_transfers::SnapshotTransfers;
 use super::storage::{LogWrite, Storage, StorageContents};
 use crate::ids::MemberId;
 use crate::state::{ControlMember, Row, State};
@@ -99,10 +102,7 @@ pub(super) fn restore(stored: &StorageContents, identity: Identity) -> Result<Lo
     let mut rows = stored.rows.clone();
     rows.retain(|row| !is_applied(&row));
     let digest = Digest::new(&rows, applied.position);
-    let state = match rows.is_empty() {
-        true => State::new(identity.cluster),
-        false => State::from_rows(&rows)?,
-    };
+    let state = if rows.is_empty() { State::new(identity.cluster) } else { State::from_rows(&rows)? };
     let mut header = match &stored.header {
         Some(header) => serde_json::from_slice(header)?,
         None if stored.rows.is_empty() => {
@@ -159,6 +159,29 @@ impl<S: Storage> Member<S> {
         // Discard raft-rs log output. The driver logs role changes, terms and rejections.
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&settings.raft_config(identity.id, applied.position.index), log, &logger)?;
-        Ok(Self::new(identity, settings, (node, header.starts), storage, (state, applied, digest)))
+        let mut member = Self {
+            identity,
+            settings,
+            node,
+            starts: header.starts,
+            storage,
+            state,
+            applied,
+            pending: PendingRequests::default(),
+            snapshots: SnapshotTransfers::default(),
+            digest,
+            exchange: ReportExchange::default(),
+            ticks_since_contact: BTreeMap::new(),
+            previous_leader: None,
+            vote_transfer: None,
+            completions: Vec::new(),
+            messages: Vec::new(),
+            is_tick_due: false,
+            reported_status: RaftStatus::default(),
+            is_halted: false,
+        };
+        member.state.bugs = member.settings.bugs;
+        member.pin_timeout();
+        Ok(member)
     }
 }

@@ -67,7 +67,6 @@ impl<S: Storage + ?Sized> Storage for Box<S> {
 pub struct StorageFailure {
     /// The operation and its object, such as `write the log`.
     pub operation: String,
-    /// The underlying error.
     pub source: Box<dyn Error + Send + Sync>,
 }
 

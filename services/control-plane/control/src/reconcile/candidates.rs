@@ -72,14 +72,18 @@ impl<'a> Candidates<'a> {
                 segments.clear();
                 break;
             };
-            sources.iter().for_each(|node| *segments.entry(*node).or_default() += 1);
+            for node in sources.iter() {
+                *segments.entry(*node).or_default() += 1;
+            }
         }
         let is_eligible = |node: &NodeId| view.is_live(*node) && !volume.blocked_nodes.contains(node);
         segments.retain(|node, _| is_eligible(node));
         let hosts = Connectivity::new(view, id, volume);
         // Only a connected host makes a node without data worth promoting.
         if !segments.is_empty() {
-            hosts.nodes().filter(is_eligible).for_each(|node| _ = segments.entry(node).or_default());
+            for node in hosts.nodes().filter(is_eligible) {
+                segments.entry(node).or_default();
+            }
         }
         for segment in classifier.unsettled(id, volume) {
             let nodes = segment.all.replicas.values().filter_map(|replica| state.node_of(replica.pool));

@@ -76,7 +76,9 @@ impl<'a> Diagnosis<'a> {
         });
         loop {
             let mut counts = BTreeMap::<NodeId, u32>::new();
-            poor.keys().flatten().for_each(|end| *counts.entry(*end).or_default() += 1);
+            for end in poor.keys().flatten() {
+                *counts.entry(*end).or_default() += 1;
+            }
             let worst = counts.into_iter().max_by_key(|(id, count)| (*count, self.state.is_impaired(*id)));
             let Some((id, count)) = worst else { return };
             let links = poor.extract_if(.., |ends, _| ends.contains(&id));

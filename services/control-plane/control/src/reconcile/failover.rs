@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_io::{Bug, MembershipEpoch};
+use ashlar_io::Bug;
 
 use super::candidates::Candidates;
 use super::classifier::Classifier;
 use super::runner::{Plan, Reconciler, backoff};
 use crate::command::{ITEMS_MAX, InSyncChange, PrimaryChange};
-use crate::ids::{IdGenerator, NodeId, ReplicaId, SegmentId, VolumeId};
+use crate::ids::{IdGenerator, NodeId, SegmentId, VolumeId};
 use crate::state::{Primary, PrimaryChangeCause, State, Volume};
 use crate::{ClusterView, Command};
 
@@ -152,7 +152,9 @@ impl Failover {
             };
             if let Some(Primary { node, .. }) = primary {
                 *load.entry(node).or_default() += 1;
-                switchovers += usize::from(is_limited);
+                if is_limited {
+                    switchovers += 1;
+                }
                 moves.push(PrimaryChange { volume: id, epoch: volume.primary_epoch, primary, cause });
             }
         }
@@ -204,15 +206,16 @@ fn in_sync_removals(
             continue;
         }
         let segment_id = SegmentId { volume, index };
-        let leave = |(epoch, (replica, _)): (MembershipEpoch, (&ReplicaId, _))| InSyncChange {
-            segment: segment_id,
-            epoch,
-            primary_epoch,
-            replica: *replica,
-            joins: None,
-            is_incomplete: false,
-        };
-        changes.extend(segment.membership_epoch.onward().zip(local).map(leave));
+        for (epoch, (replica, _)) in segment.membership_epoch.onward().zip(local) {
+            changes.push(InSyncChange {
+                segment: segment_id,
+                epoch,
+                primary_epoch,
+                replica: *replica,
+                joins: None,
+                is_incomplete: false,
+            });
+        }
     }
     changes
 }

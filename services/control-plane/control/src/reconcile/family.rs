@@ -88,8 +88,13 @@ impl ClassifiedSegment<'_> {
                 && view.available_bytes(*pool) >= bytes
                 && self.all.replica_in(*pool).is_none()
         };
-        let interim = ready(&leaving).into_iter().find(fits).filter(|_| kept.is_empty() && needs_displaced);
-        interim.map_or(Destination::Wait, Destination::Interim)
+        if kept.is_empty()
+            && needs_displaced
+            && let Some(interim) = ready(&leaving).into_iter().find(fits)
+        {
+            return Destination::Interim(interim);
+        }
+        Destination::Wait
     }
 
     /// Returns the dependents that will follow the segment's next replica.

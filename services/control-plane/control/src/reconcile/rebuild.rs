@@ -228,9 +228,13 @@ fn removable_replica(
         return pick(&segment.evict, kept + usable(&segment.evict) > desired);
     }
     let is_replaced = kept >= desired && !state.has_bug(Bug::KeepDrainedReplica);
-    pick(&segment.lost, false)
-        .or_else(|| pick(&segment.evict, true).filter(|_| is_replaced))
-        .or_else(|| pick(&segment.keep, kept > desired).filter(|_| segment.keep.len() > desired))
+    if let Some(lost) = pick(&segment.lost, false) {
+        return Some(lost);
+    }
+    if is_replaced && let Some(evicted) = pick(&segment.evict, true) {
+        return Some(evicted);
+    }
+    if segment.keep.len() > desired { pick(&segment.keep, kept > desired) } else { None }
 }
 
 #[cfg(test)]

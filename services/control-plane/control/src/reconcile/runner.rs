@@ -123,7 +123,8 @@ impl<R: Reconciler> Runner<R> {
         &mut self,
         member: &mut Member<S>,
         live_nodes: &BTreeSet<NodeId>,
-        (now_ms, elapsed): (u64, Duration),
+        now_ms: u64,
+        elapsed: Duration,
         ids: &mut IdGenerator,
     ) {
         let state = member.state();
@@ -157,7 +158,9 @@ impl<R: Reconciler> Runner<R> {
             }
         }
         // A report that is not applied is planned again in the next pass.
-        reports.into_iter().for_each(|report| drop(propose(report)));
+        for report in reports {
+            drop(propose(report));
+        }
     }
 
     /// Returns the commands that make the recorded failures match the persistent ones among `failures`.

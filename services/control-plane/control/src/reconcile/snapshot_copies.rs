@@ -72,7 +72,7 @@ fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
             images.entry(origin).or_default().copies.push((id, volume));
         } else if volume.depth() > 0 {
             let image = images.entry(origin).or_default();
-            image.clones = image.clones + 1;
+            image.clones += 1;
             image.bytes = image.bytes.saturating_add(volume.bytes);
             image.parents.extend(volume.segments.iter().filter_map(Segment::parent));
         }
@@ -81,7 +81,7 @@ fn images(state: &State) -> BTreeMap<SnapshotRef, Image<'_>> {
 }
 
 /// Returns whether a copy can never serve another clone, or should not.
-fn is_obsolete(state: &State, source: SnapshotRef, (id, copy): (VolumeId, &Volume)) -> bool {
+fn is_obsolete(state: &State, source: SnapshotRef, id: VolumeId, copy: &Volume) -> bool {
     let original =
         state.volumes.get(&source.volume).filter(|item| item.history.find(source.snapshot).is_some());
     let mut replicas = copy.segments.iter().flat_map(|segment| segment.replicas.keys());
@@ -102,7 +102,8 @@ fn leaving(
     for ((index, segment), placements) in (0..).zip(&copy.segments).zip(&layout.segments) {
         let excluded = Vec::from_iter(placements.iter().map(|placement| placement.pool));
         let mut pools = excluded.clone();
-        for placement in placements.iter().filter(|_| segment.parent().is_some()) {
+        let movable = if segment.parent().is_some() { &placements[..] } else { &[] };
+        for placement in movable {
             let Some(from) = view.state.pools.get(&placement.pool) else { continue };
             let Some(limit) = from.provisioned_bytes.checked_sub(gap_bytes) else { continue };
             pools.retain(|pool| *pool != placement.pool);
@@ -124,12 +125,13 @@ fn leaving(
 fn start(
     view: ClusterView<'_>,
     next: &mut State,
-    (source, image): (SnapshotRef, &Image<'_>),
+    source: SnapshotRef,
+    image: &Image<'_>,
     ids: &mut IdGenerator,
 ) -> Option<Command> {
     let view = ClusterView { state: &next.clone(), ..view };
     let layout = layout_copy(view, source, ids).ok()?;
-    let copy = clones::draft_copy(view.state, (source, layout.copy)).ok()?;
+    let copy = clones::draft_copy(view.state, source, layout.copy).ok()?;
     let leaving =
         leaving(view, &layout, &copy, (image.bytes / image.clones.max(1)).saturating_mul(GAP_CLONES));
     let is_useful = !leaving.is_empty() && !flatten::has_lost_blocks(view.state, &copy);
@@ -140,7 +142,8 @@ fn start(
 /// Adds the commands that make and release copies to `plan`. `unused` has the ages of the surplus ones.
 pub(super) fn plan(
     view: ClusterView<'_>,
-    (unused, elapsed): (&mut Timers<VolumeId>, Duration),
+    unused: &mut Timers<VolumeId>,
+    elapsed: Duration,
     ids: &mut IdGenerator,
     plan: &mut Plan,
 ) {
@@ -156,10 +159,12 @@ pub(super) fn plan(
     let mut running = 0;
     for (source, image) in &images {
         for &(volume, copy) in &image.copies {
-            running += usize::from(copy.history.flatten.is_some() || pending_segments(state, copy) > 0);
+            if copy.history.flatten.is_some() || pending_segments(state, copy) > 0 {
+                running += 1;
+            }
             // Users cannot delete a copy, so one on a failed node or device would block its removal indefinitely.
             let is_stranded = Failover::is_blocked(state, volume) && !image.parents.contains(&volume);
-            if is_stranded || expired.contains(&volume) || is_obsolete(state, *source, (volume, copy)) {
+            if is_stranded || expired.contains(&volume) || is_obsolete(state, *source, volume, copy) {
                 plan.commands
                     .push(Command::ChangeSnapshots { change: SnapshotChange::ReleaseCopy { volume } });
             }
@@ -168,7 +173,7 @@ pub(super) fn plan(
     let is_due = |image: &Image<'_>| image.supply().is_lt() && image.unused_copies().next().is_none();
     let due = images.iter().filter(|(_, image)| is_due(image));
     let mut next = state.clone();
-    let commands = due.filter_map(|(source, image)| start(view, &mut next, (*source, image), ids));
+    let commands = due.filter_map(|(source, image)| start(view, &mut next, *source, image, ids));
     let slots = if state.rebalance.is_paused { 0 } else { RUNNING_MAX.saturating_sub(running) };
     plan.commands.extend(commands.take(slots));
 }

@@ -100,7 +100,7 @@ impl Reconciler for Snapshots {
         let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
         plan.commands.extend(flatten::plan(view));
-        snapshot_copies::plan(view, (&mut self.unused_copies, elapsed), ids, &mut plan);
+        snapshot_copies::plan(view, &mut self.unused_copies, elapsed, ids, &mut plan);
         self.plan_due(view, elapsed, ids, &mut plan);
         plan
     }

@@ -73,8 +73,11 @@ impl CacheRecord {
             kept.extend((!is_same_process).then_some(report.instance));
             kept.drain(..kept.len().saturating_sub(KEPT_INSTANCES_MAX));
         }
-        let running = previous.filter(|_| is_same_process && report.stage != WaitStage::Returned);
-        Self { report: report.clone(), kept, since_ms: running.map_or(now_ms, |previous| previous.since_ms) }
+        let since_ms = match previous {
+            Some(previous) if is_same_process && report.stage != WaitStage::Returned => previous.since_ms,
+            _ => now_ms,
+        };
+        Self { report: report.clone(), kept, since_ms }
     }
 
     /// Estimates the seconds until the wait expires. Returns `None` if it is unlimited.

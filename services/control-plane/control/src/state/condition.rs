@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::State;
 use crate::ids::{DeviceId, MemberId, NodeId, PoolId, VolumeId};
 
 /// What a condition is about.
@@ -45,37 +44,6 @@ impl Object {
             | Self::Device(DeviceId(id))
             | Self::Volume(VolumeId(id)) => id.to_string(),
             Self::Credential(name) => name.clone(),
-        }
-    }
-
-    /// Returns the object's display name, or its ID if it has none. A device is named `NODE:PATH`.
-    pub fn name(&self, state: &State) -> String {
-        let name = match self {
-            Self::Node(id) => Some(state.node_name(*id)),
-            Self::Pool(id) => Some(state.pool_name(*id)),
-            Self::Device(id) => state
-                .devices
-                .get(id)
-                .zip(self.node(state))
-                .map(|(device, node)| format!("{}:{}", state.node_name(node), device.path)),
-            Self::Volume(id) => Some(state.volume_name(*id)),
-            Self::Cluster | Self::Member(_) | Self::Credential(_) => None,
-        };
-        name.unwrap_or_else(|| self.id())
-    }
-
-    /// Returns the type and the name, such as `node a`.
-    pub fn describe(&self, state: &State) -> String {
-        format!("{} {}", self.type_name(), self.name(state)).trim_end().to_owned()
-    }
-
-    /// Returns the node that is or contains the object.
-    pub fn node(&self, state: &State) -> Option<NodeId> {
-        match self {
-            Self::Node(id) => Some(*id),
-            Self::Pool(id) => state.node_of(*id),
-            Self::Device(id) => state.node_of(state.devices.get(id)?.pool),
-            Self::Cluster | Self::Member(_) | Self::Volume(_) | Self::Credential(_) => None,
         }
     }
 }

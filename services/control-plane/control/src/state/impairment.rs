@@ -1,11 +1,8 @@
 //! Gray failures on record: nodes and devices that respond, but must be avoided (CONTROL C19).
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use super::State;
-use crate::ids::{NodeId, PoolId};
+use crate::ids::NodeId;
 
 /// Why a running node is avoided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,26 +16,4 @@ pub enum Impairment {
     Link(NodeId),
     /// The state directory is full or cannot be written. The node's replicas still work.
     StateDisk,
-}
-
-impl State {
-    /// Returns a node's impairment, if it has one.
-    pub fn impairment(&self, node: NodeId) -> Option<Impairment> {
-        self.nodes.get(&node)?.impairment
-    }
-
-    /// Returns whether a node should be neither a primary nor the leader.
-    pub fn is_impaired(&self, node: NodeId) -> bool {
-        self.impairment(node).is_some()
-    }
-
-    /// Returns the pools that are slow for every primary. One slow device is enough, because the shards of a replica
-    /// are spread over the devices of its pool.
-    pub fn slow_pools(&self) -> BTreeSet<PoolId> {
-        let is_slow =
-            |node| matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network));
-        let on_slow_nodes = self.pools.iter().filter(|(_, pool)| is_slow(pool.node)).map(|(id, _)| *id);
-        let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
-        on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
-    }
 }

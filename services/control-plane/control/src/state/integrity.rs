@@ -131,7 +131,8 @@ pub enum IntegrityEvent {
 }
 
 impl From<(Layer, u64, u64, u64)> for LostRange {
-    fn from((layer, start, end, lost_blocks): (Layer, u64, u64, u64)) -> Self {
+    fn from(fields: (Layer, u64, u64, u64)) -> Self {
+        let (layer, start, end, lost_blocks) = fields;
         Self { layer, start, end, lost_blocks }
     }
 }

@@ -3,14 +3,14 @@
 mod admission;
 mod adoption;
 mod background;
+mod backup_job;
 mod cache;
 mod condition;
 mod credential;
-mod diff;
 mod encryption;
 mod event;
+mod event_log;
 mod failure;
-mod family;
 mod family_size;
 mod filesystem;
 mod host;
@@ -26,18 +26,19 @@ mod outcome;
 mod paths;
 mod pki;
 mod population;
+mod queries;
 mod rebalance;
 mod request_cache;
 mod reservations;
 mod rows;
 mod snapshot;
 mod snapshot_error;
-mod snapshot_queries;
 mod table;
 mod units;
 mod volume;
 mod volume_backup;
 mod volume_index;
+mod volume_settings;
 mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,7 @@ use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentI
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use background::BackgroundPriority;
+pub use backup_job::{JobFailure, RunLink};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
@@ -92,16 +94,14 @@ pub use snapshot::{
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
-pub use volume::{
-    ANY_HOST, BlockSize, FailureDomain, PlacementSettings, Primary, Replica, SEGMENTS_MAX, Segment,
-    Tombstone, Volume, subsystem,
-};
+pub use volume::{ANY_HOST, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
 pub use volume_backup::{
-    BACKUP_PREFIX, BackupTarget, Backups, Chain, JobFailure, Parent, PendingBackup, RunLink, Series,
-    SeriesJob, SeriesKey, TargetSecrets, Upload, VolumeBackup,
+    BACKUP_PREFIX, BackupTarget, Backups, Chain, Parent, PendingBackup, Series, SeriesJob, SeriesKey,
+    TargetSecrets, Upload, VolumeBackup,
 };
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
+pub use volume_settings::{BlockSize, FailureDomain, PlacementSettings};
 pub(crate) use voter_spread::VoterSpread;
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Segment, State, Volume};
+use super::{Segment, Volume};
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 
 /// The cluster's rebalancing settings.
@@ -86,33 +86,4 @@ pub struct MoveStatus<'a> {
     pub stage: MoveStage,
     pub volume: &'a Volume,
     pub segment: &'a Segment,
-}
-
-impl State {
-    /// Returns the status of a replica's move, or `None` if none is planned or the plan no longer applies.
-    pub fn move_status(&self, replica: ReplicaId) -> Option<MoveStatus<'_>> {
-        let plan = *self.replica_moves.get(&replica)?;
-        let volume = self.volumes.get(&plan.segment.volume)?;
-        let segment = volume.segments.get(plan.segment.index as usize)?;
-        let from = segment.replicas.get(&replica)?.pool;
-        let stage = match segment.replicas.iter().find(|(_, other)| other.pool == plan.to) {
-            None => MoveStage::Planned,
-            // The segment now needs both replicas.
-            Some(_) if segment.replicas.len() <= volume.replica_count as usize => return None,
-            Some((id, new)) if new.in_sync.is_none() => MoveStage::Copying(*id),
-            Some(_) => MoveStage::Copied,
-        };
-        let bytes = volume.segment_space(plan.segment.index.into());
-        Some(MoveStatus { replica, from, plan, bytes, stage, volume, segment })
-    }
-
-    /// Returns the moves that remain in the current rebalance.
-    pub fn pending_moves(&self) -> impl Iterator<Item = MoveStatus<'_>> {
-        self.replica_moves.keys().filter_map(|replica| self.move_status(*replica))
-    }
-
-    /// Returns the bytes that are provisioned to removed replicas until the pool's node frees them.
-    pub(crate) fn unfreed_bytes(&self, pool: PoolId) -> u64 {
-        self.tombstones.get(&pool).map_or(0, |tombstones| tombstones.values().map(|item| item.bytes).sum())
-    }
 }

@@ -64,7 +64,9 @@ impl RequestCache {
     pub(crate) fn rewind(&mut self, now_ms: u64) {
         let future = self.order.range((now_ms.saturating_add(1), String::new())..);
         for (_, request) in Vec::from_iter(future.cloned()) {
-            self.results.get_mut(&request).into_iter().for_each(|cached| cached.timestamp_ms = now_ms);
+            if let Some(cached) = self.results.get_mut(&request) {
+                cached.timestamp_ms = now_ms;
+            }
         }
         self.restore_order();
     }
@@ -76,19 +78,23 @@ impl RequestCache {
 }
 
 #[cfg(test)]
-#[test]
-fn full_cache_evicts_its_oldest_result_instead_of_refusing_requests() {
+mod tests {
+    use super::*;
     use crate::ids::VolumeId;
     use crate::{Command, Entry, apply, fixture};
 
-    let mut state = fixture::cluster(1);
-    (0..RESULTS_MAX)
-        .for_each(|number| state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done)));
-    let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
-    let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
-    assert_eq!(
-        [apply(&mut state, &entry), apply(&mut state, &entry)],
-        [Ok(Outcome::Done), Ok(Outcome::Done)]
-    );
-    assert_eq!(["0", "1"].map(|request| state.requests.find(request).is_some()), [false, true]);
+    #[test]
+    fn full_cache_evicts_its_oldest_result_instead_of_refusing_requests() {
+        let mut state = fixture::cluster(1);
+        for number in 0..RESULTS_MAX {
+            state.requests.insert(&number.to_string(), number as u64, Ok(Outcome::Done));
+        }
+        let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
+        let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
+        assert_eq!(
+            [apply(&mut state, &entry), apply(&mut state, &entry)],
+            [Ok(Outcome::Done), Ok(Outcome::Done)]
+        );
+        assert_eq!(["0", "1"].map(|request| state.requests.find(request).is_some()), [false, true]);
+    }
 }

@@ -42,11 +42,7 @@ pub enum RowError {
     UnknownTable { key: String },
     /// The row does not match its table's schema.
     #[error("failed to decode row {key:?}: {source}")]
-    Decode {
-        key: String,
-        /// The decoding error.
-        source: serde_json::Error,
-    },
+    Decode { key: String, source: serde_json::Error },
     /// A volume is missing a segment, or a segment has no volume.
     #[error("segment {0} is out of sequence or has no volume")]
     Segment(SegmentId),
@@ -406,7 +402,9 @@ mod tests {
         let changes = state.take_changes().expect("serialize rows");
         assert_eq!(changes.delete.len(), 1);
         store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
-        changes.delete.iter().for_each(|key| drop(store.remove(key)));
+        for key in &changes.delete {
+            drop(store.remove(key));
+        }
         assert_eq!(State::from_rows(store.values()).expect("load state from rows"), state);
         assert_eq!(
             State::from_rows(&state.rows().expect("serialize rows")).expect("load state from rows"),

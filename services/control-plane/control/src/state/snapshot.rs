@@ -105,7 +105,6 @@ pub enum Provisioning {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Access {
-    /// Read and write.
     #[default]
     ReadWrite,
     /// Only read. The volume is a clone that exposes its source snapshot.

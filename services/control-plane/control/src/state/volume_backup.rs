@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
 
-use super::{BlockSize, Schedule, Secret, SnapshotRef, State, Table};
+use super::{BlockSize, JobFailure, RunLink, Schedule, Secret, SnapshotRef, Table};
 use crate::ids::{SeriesId, VolumeId};
 
 /// Starts the names of the snapshots that backups and standbys take. Clients cannot choose such a name.
@@ -123,30 +123,6 @@ pub enum SeriesJob {
     Collect,
 }
 
-/// An error of a backup or restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JobFailure {
-    /// The reason in the management API, such as `TARGET_FULL`.
-    pub reason: String,
-    /// The cause and the remedy.
-    pub message: String,
-}
-
-/// Refers to a run in a target.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RunLink {
-    /// The attempt that began the chain.
-    pub chain: u64,
-    /// The number of earlier runs in the chain.
-    pub position: u64,
-    /// The attempt that wrote the run.
-    pub attempt: u64,
-    /// The digest of its index.
-    pub digest: String,
-}
-
 /// A full backup and the changes after it, up to some run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -206,7 +182,6 @@ pub struct PendingBackup {
     pub is_claimed: bool,
     /// The volume's logical block size.
     pub block_size: BlockSize,
-    /// Whether it is encrypted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,
     /// Its number of replicas.
@@ -314,27 +289,5 @@ impl Backups {
             let new = Series::new(id, old.display_name().to_owned(), old.covered_ms);
             self.series.insert(key, Series { schedules: old.schedules, ..new });
         }
-    }
-}
-
-impl State {
-    /// Returns whether a pending backup or a standby needs a snapshot.
-    pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
-        let standby =
-            self.volumes.get(&snapshot.volume).and_then(|volume| volume.history.restore()?.reached.as_ref());
-        standby.is_some_and(|(_, kept)| *kept == snapshot.snapshot)
-            || self.backups.series_of(snapshot.volume).any(|(_, series)| {
-                series.pending.iter().any(|PendingBackup { backup, .. }| {
-                    backup.snapshot == snapshot
-                        || backup.upload.as_ref().is_some_and(|it| it.base == Some(snapshot))
-                })
-            })
-    }
-
-    /// Returns whether the next backup of a volume would be relative to a snapshot.
-    pub(crate) fn is_backup_base(&self, snapshot: SnapshotRef) -> bool {
-        let mut series = self.backups.series_of(snapshot.volume);
-        series.any(|(_, series)| series.parent.as_ref().is_some_and(|parent| parent.snapshot == snapshot))
-            && self.visible_volume(snapshot.volume).is_some()
     }
 }

@@ -10,7 +10,7 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
-use super::{BACKUP_PREFIX, Snapshot, State, Volume};
+use super::{BACKUP_PREFIX, Snapshot, Volume};
 use crate::ids::{ReplicaId, SnapshotId, VolumeId};
 
 type Volumes = OrdMap<VolumeId, Volume>;
@@ -112,15 +112,17 @@ impl PartialEq for VolumeIndex {
 
 impl Eq for VolumeIndex {}
 
-impl State {
-    /// Makes the index catch up with the volumes, which keeps lookups cheap.
-    pub(crate) fn update_index(&mut self) {
-        let VolumeIndex { volumes, counts } = &mut self.volume_index;
-        for (id, [old, new]) in changes(volumes, &self.volumes) {
+impl VolumeIndex {
+    /// Catches up with the `current` volumes.
+    pub(super) fn update(&mut self, current: &Volumes) {
+        let Self { volumes, counts } = self;
+        for (id, [old, new]) in changes(volumes, current) {
             let mut differences = BTreeMap::<u32, i32>::new();
             for (sign, volume, other) in [(-1, old, new), (1, new, old)] {
                 let keys = volume.into_iter().flat_map(|volume| keys(volume, other));
-                keys.for_each(|key| *differences.entry(key.hash()).or_default() += sign);
+                for key in keys {
+                    *differences.entry(key.hash()).or_default() += sign;
+                }
             }
             for (hash, difference) in differences.into_iter().filter(|(_, difference)| *difference != 0) {
                 match counts.get(&(hash, id)).unwrap_or(&0) + difference {
@@ -129,45 +131,38 @@ impl State {
                 };
             }
         }
-        volumes.clone_from(&self.volumes);
+        volumes.clone_from(current);
     }
 
-    /// Returns a superset of the volumes that have one of `keys`, in the order of their IDs.
-    pub(crate) fn volumes_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
+    /// Returns a superset of the `current` volumes that have one of `keys`.
+    pub(super) fn candidates<'k>(
         &self,
-        keys: K,
-    ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {
-        let VolumeIndex { volumes, counts } = &self.volume_index;
-        let mut ids = BTreeSet::from_iter(changes(volumes, &self.volumes).map(|(id, _)| id));
+        current: &Volumes,
+        keys: impl IntoIterator<Item = VolumeKey<'k>>,
+    ) -> BTreeSet<VolumeId> {
+        let mut ids = BTreeSet::from_iter(changes(&self.volumes, current).map(|(id, _)| id));
         for hash in keys.into_iter().map(VolumeKey::hash) {
-            let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (hash, VolumeId(id)));
-            ids.extend(counts.range(first..=last).map(|((_, id), _)| *id));
+            let first = (hash, VolumeId(Uuid::nil()));
+            let last = (hash, VolumeId(Uuid::max()));
+            ids.extend(self.counts.range(first..=last).map(|((_, id), _)| *id));
         }
-        ids.into_iter().filter_map(|id| Some((id, self.volumes.get(&id)?)))
+        ids
     }
 
-    /// Like [`Self::volumes_with`], followed by all volumes that await adoption.
-    pub(crate) fn known_volumes_with<'k, K: IntoIterator<Item = VolumeKey<'k>>>(
-        &self,
-        keys: K,
-    ) -> impl Iterator<Item = (VolumeId, &Volume)> + use<'_, K> {
-        self.volumes_with(keys).chain(self.adoptions.iter().map(|(id, item)| (*id, &item.newest.volume)))
-    }
-
-    /// Returns whether the index has what a new one would.
-    pub(crate) fn has_accurate_index(&self) -> bool {
-        let [updated, rebuilt] = [self.volume_index.clone(), VolumeIndex::default()].map(|volume_index| {
-            let mut state = Self { volume_index, ..self.clone() };
-            state.update_index();
-            state.volume_index.counts
-        });
-        updated == rebuilt
+    /// Returns whether the index has what a new one for the `current` volumes would.
+    pub(super) fn is_accurate(&self, current: &Volumes) -> bool {
+        let mut updated = self.clone();
+        updated.update(current);
+        let mut rebuilt = Self::default();
+        rebuilt.update(current);
+        updated.counts == rebuilt.counts
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::State;
     use crate::fixture::{cluster, id};
 
     #[test]

@@ -53,7 +53,7 @@ fn loss_events(state: &State) -> usize {
 /// Returns whether the state machine removes the replica on node 2.
 fn remove(state: &mut State, is_incomplete: bool) -> bool {
     let volume = &state.volumes[&VOLUME];
-    let removal = change(VOLUME, volume, 0, volume.segments[0].membership_epoch, (ReplicaId(id(12)), None));
+    let removal = change(VOLUME, volume, 0, volume.segments[0].membership_epoch, ReplicaId(id(12)), None);
     let primary = volume.primary.expect("volume has a primary");
     let changes = vec![InSyncChange { is_incomplete, ..removal }];
     let outcome = apply(
@@ -140,7 +140,10 @@ fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
     }
     let volume = state.volumes.get_mut(&VOLUME).expect("volume exists");
     let stale = volume.segments.get_mut(0).and_then(|it| it.replicas.get_mut(&ReplicaId(id(12))));
-    stale.into_iter().for_each(|replica| (replica.in_sync, replica.is_blank) = (None, false));
+    if let Some(replica) = stale {
+        replica.in_sync = None;
+        replica.is_blank = false;
+    }
     volume.blocked_nodes.insert(node);
     let request = Request::RecoverVolume { volume: VOLUME, from: node };
     let command =

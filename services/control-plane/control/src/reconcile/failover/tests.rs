@@ -7,7 +7,7 @@ use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use super::*;
 use crate::command::PathChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
-use crate::ids::{DeviceId, Instance, PoolId};
+use crate::ids::{DeviceId, Instance, PoolId, ReplicaId};
 use crate::report::{BlackHole, NodeReport, Reports};
 use crate::state::PathState::{self, Connected, Disconnected};
 use crate::state::SchedulingState;
@@ -239,7 +239,9 @@ fn failed_switchover_returns_to_the_previous_primary_at_once() {
         let live_nodes = nodes([1, 2, 3]);
         let view = ClusterView { now_ms: 60_000, ..view(state, &live_nodes) };
         let plan = failover.plan(view, Duration::ZERO, &mut IdGenerator::new(0));
-        plan.commands.into_iter().for_each(|command| apply_ok(state, command));
+        for command in plan.commands {
+            apply_ok(state, command);
+        }
         state.volumes[&volume].primary.map(|primary| primary.node.0.as_u128())
     };
     assert_eq!(pass(&mut state), Some(3));

@@ -86,7 +86,8 @@ pub(super) struct Constraints<'a> {
 impl<'a> Constraints<'a> {
     pub(super) fn new(
         state: &'a State,
-        (id, volume): (VolumeId, &'a Volume),
+        id: VolumeId,
+        volume: &'a Volume,
         segment: &Segment,
         from: PoolId,
     ) -> Option<Self> {

@@ -138,7 +138,7 @@ impl<'a> Planner<'a> {
                         bytes: volume.segment_space(index.into())
                             + dependents.bytes_in(segment_id, replica.pool),
                         family: dependents.family_in(segment_id, volume, replica.pool),
-                        constraints: Constraints::new(state, (volume_id, volume), segment, replica.pool)?,
+                        constraints: Constraints::new(state, volume_id, volume, segment, replica.pool)?,
                         is_on_primary: state.is_on_primary(volume, replica),
                         siblings: siblings.clone(),
                         origin,

@@ -79,8 +79,11 @@ pub struct PrimaryProgress {
 /// are estimated from the event log.
 pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
     let state = view.state;
+    if !state.replica_moves.is_empty() {
+        return None;
+    }
     let nodes = ready_nodes(view);
-    let load = uneven_load(view, &nodes).filter(|_| state.replica_moves.is_empty())?;
+    let load = uneven_load(view, &nodes)?;
     let mut delay = Duration::ZERO;
     let mut tried = BTreeSet::new();
     for event in state.events.values() {
@@ -101,9 +104,10 @@ pub fn primary_progress(view: ClusterView<'_>) -> Option<PrimaryProgress> {
         |volume, to: Primary| tried.contains(&(volume, state.volume_name(volume), state.node_name(to.node)));
     let switchovers = plan_moves(view, &nodes, load, was_tried).count();
     let passes = u32::try_from(switchovers.div_ceil(SWITCHOVERS_MAX)).unwrap_or(u32::MAX);
-    let remaining = match state.rebalance.is_paused {
-        true => Err(Blocker::Paused),
-        false => Ok(delay + PrimaryBalancer::INTERVAL * passes),
+    let remaining = if state.rebalance.is_paused {
+        Err(Blocker::Paused)
+    } else {
+        Ok(delay + PrimaryBalancer::INTERVAL * passes)
     };
     (switchovers > 0).then_some(PrimaryProgress { switchovers, remaining })
 }
@@ -155,7 +159,9 @@ fn plan_moves(
             Some((gain(&load, from, to.node)?, volume, epoch, from, to))
         });
         let (_, volume, epoch, from, to) = useful.max()?;
-        options.values_mut().for_each(|volumes| _ = volumes.remove(&volume));
+        for volumes in options.values_mut() {
+            volumes.remove(&volume);
+        }
         *load.get_mut(&from)? -= 1;
         *load.get_mut(&to.node)? += 1;
         Some(PrimaryChange { volume, epoch, primary: Some(to), cause: PrimaryChangeCause::Rebalance })

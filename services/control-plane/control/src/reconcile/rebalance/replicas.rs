@@ -233,7 +233,7 @@ impl ReplicaBalancer {
             && volume.primary.is_some()
             && usable.count() >= volume.replica_count as usize
             && headroom.get(&plan.to).is_some_and(|headroom| *headroom >= status.bytes)
-            && Constraints::new(state, (plan.segment.volume, volume), segment, from)
+            && Constraints::new(state, plan.segment.volume, volume, segment, from)
                 .zip(Location::new(state, plan.to))
                 .is_some_and(|(constraints, to)| constraints.allow(to, others))
     }

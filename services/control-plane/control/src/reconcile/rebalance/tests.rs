@@ -41,7 +41,9 @@ impl Model {
         let ids = IdGenerator::new(1);
         let mut model =
             Self { state, live_nodes, reports, ids, elapsed, replicas, primaries, copied_bytes: 0 };
-        capacities.iter().for_each(|capacity| _ = model.add_node(*capacity));
+        for capacity in capacities.iter() {
+            model.add_node(*capacity);
+        }
         model
     }
 
@@ -222,7 +224,9 @@ proptest! {
         for (extents, replicas) in volumes {
             model.create(|spec| (spec.bytes, spec.replica_count) = (extents * EXTENT_BYTES, replicas));
         }
-        new.iter().for_each(|capacity| _ = model.add_node(*capacity));
+        for capacity in new.iter() {
+            model.add_node(*capacity);
+        }
         let minimum = model.excess_bytes();
         for _ in 0..leader_change {
             model.reconcile(1);
@@ -250,7 +254,9 @@ proptest! {
                 spec.domain = Some(domains[domain].clone());
             });
         }
-        new.iter().for_each(|capacity| _ = model.add_node(*capacity));
+        for capacity in new.iter() {
+            model.add_node(*capacity);
+        }
         let before = model.state.clone();
         model.settle();
         let mut displaced_bytes = 0;

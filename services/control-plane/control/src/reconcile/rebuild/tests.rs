@@ -111,7 +111,9 @@ fn absent_replica_stays_until_lost_blocks_are_gone() {
     };
     let expired = ExpiredOutages { nodes: nodes([2]), ..ExpiredOutages::default() };
     let run_pass = |state: &mut State| {
-        plan_pass(state, &nodes([1, 3]), &expired).into_iter().for_each(|command| apply_ok(state, command));
+        for command in plan_pass(state, &nodes([1, 3]), &expired) {
+            apply_ok(state, command);
+        }
         pools(state)
     };
     set_lost(&mut state, vec![(Layer(0), 7, 8, 1).into()]);
@@ -251,7 +253,9 @@ fn replicas_in_undersized_pool_move_to_another_node() {
         is_volatile: false,
     };
     apply_ok(&mut state, pool);
-    plan(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in plan(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((plan(&state), pools(&state)), (Vec::new(), [1, 3].into()));
 }
 
@@ -274,7 +278,9 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
     assert!(
         matches!(commands[..], [Command::RemoveReplica { replica: ReplicaId(old), .. }] if old == id(12))
     );
-    commands.into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in commands {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
     assert_eq!(state.check_invariants(), Ok(()));
 }
@@ -294,7 +300,9 @@ fn lost_replica_on_primary_is_removed_after_switchover() {
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 2 });
     assert_ne!(reconcile_at(&mut state, 0, &[]), [] as [u128; 0]);
     let commands = plan_pass(&state, &live_nodes, &expired);
-    commands.into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in commands {
+        apply_ok(&mut state, command);
+    }
     assert_eq!(pools(&state), [2, 3].into());
     assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
 }
@@ -315,9 +323,9 @@ fn concurrent_drains_respect_replica_limit() {
     for pass in 0..12 {
         if pass == 2 {
             placements.push(pools(&state));
-            pools(&state).into_iter().filter(|node| *node != 1).for_each(|node| {
+            for node in pools(&state).into_iter().filter(|node| *node != 1) {
                 set_scheduling(&mut state, node, SchedulingState::Draining);
-            });
+            }
         }
         for command in plan_pass(&state, &live_nodes, &expired) {
             let new = match &command {
@@ -361,7 +369,9 @@ fn replica_on_primary_waits_for_switchover() {
         "a primary reopens without its replica"
     );
     set_primary(&mut state, 1, 2);
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!(pools(&state), [2, 3].into());
 }
 
@@ -382,7 +392,9 @@ fn device_drain_moves_replicas() {
     // The device fails before the drain completes.
     change(&mut state, 1, ReplicaId(id(12)), None);
     apply_ok(&mut state, set_device(true));
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
 }
 
@@ -391,9 +403,13 @@ fn canceled_drain_restores_replica_count() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     set_scheduling(&mut state, 2, SchedulingState::Draining);
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     set_scheduling(&mut state, 2, SchedulingState::Ready);
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
     assert_eq!(state.volumes[&VolumeId(id(1))].segments[0].in_sync().count(), 2);
 }
@@ -413,10 +429,14 @@ fn replica_count_changes_are_reconciled() {
     apply_ok(&mut state, command);
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2, 3].into()));
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 2 });
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1].into()), "the primary's replica is kept");
     assert_eq!(state.check_invariants(), Ok(()));
 }
@@ -455,7 +475,9 @@ fn sole_replica_moves_within_primary_node() {
     set_primary(&mut state, 1, 1);
     let volume = VolumeId(id(1));
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!(pools(&state), [1].into());
     for (pool, node) in [(11, 1), (13, 3)] {
         let pool = PoolId(id(pool));
@@ -476,12 +498,16 @@ fn sole_remote_replica_can_move_to_primary_node() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);
     apply_ok(&mut state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 1 });
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     // A primary without a local replica, as in a volume with several segments.
     set_primary(&mut state, 1, 3);
     set_scheduling(&mut state, 2, SchedulingState::Cordoned);
     set_scheduling(&mut state, 1, SchedulingState::Draining);
-    steps(&state).into_iter().for_each(|command| apply_ok(&mut state, command));
+    for command in steps(&state) {
+        apply_ok(&mut state, command);
+    }
     assert_eq!(pools(&state), [1, 3].into());
 }
 

@@ -101,7 +101,9 @@ impl Checker {
                 }
             }
             Command::InvalidateReplicas { replicas } => {
-                replicas.iter().for_each(|(_, replica)| _ = self.stored.remove(replica));
+                for (_, replica) in replicas.iter() {
+                    self.stored.remove(replica);
+                }
             }
             _ => {}
         }

@@ -69,7 +69,9 @@ impl Model {
             balancer,
             snapshots,
         };
-        (1..).zip(capacities).for_each(|(node, segments)| model.set_capacity(node, *segments));
+        for (node, segments) in (1..).zip(capacities) {
+            model.set_capacity(node, *segments);
+        }
         model
     }
 
@@ -268,7 +270,9 @@ impl Model {
                 segments,
             }),
         };
-        next.into_iter().for_each(|change| self.change(change).expect("report progress"));
+        if let Some(change) = next {
+            self.change(change).expect("report progress");
+        }
     }
 
     fn plan<R: Reconciler>(&mut self, select: impl FnOnce(&mut Self) -> R) -> R {
@@ -278,7 +282,9 @@ impl Model {
         let plan = reconciler.plan(view, self.elapsed, &mut self.ids);
         self.blocked.extend(plan.blocked);
         // An earlier command of the pass may have changed a clone along with its parent.
-        plan.commands.into_iter().for_each(|command| _ = self.apply(command));
+        for command in plan.commands {
+            _ = self.apply(command);
+        }
         reconciler
     }
 
@@ -303,7 +309,9 @@ impl Model {
     /// Runs the reconcilers, the primaries and garbage collection once.
     pub(super) fn step(&mut self) {
         self.reconcile();
-        Vec::from_iter(self.state.volumes.keys().copied()).into_iter().for_each(|id| self.serve(id));
+        for id in Vec::from_iter(self.state.volumes.keys().copied()) {
+            self.serve(id);
+        }
         for (&pool, tombstones) in &self.state.tombstones.clone() {
             if self.live_nodes.contains(&NodeId(pool.0)) {
                 let replicas = tombstones.keys().copied().collect();
@@ -332,12 +340,12 @@ impl Model {
     pub(super) fn restore(&mut self, backup: &State, records: impl Fn(VolumeId) -> State) {
         let last = std::mem::replace(&mut self.state, backup.clone());
         let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
-        self.state.reset_for_recovery(1, (MemberId(1), member), ClusterChange::Restored);
+        self.state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
         // One incarnation is enough, since the model's nodes keep no records between restores.
         self.state.revision += last.revision;
-        last.nodes
-            .iter()
-            .for_each(|(node, info)| start(&mut self.state, node.0.as_u128(), info.instance.0.as_u128()));
+        for (node, info) in &last.nodes {
+            start(&mut self.state, node.0.as_u128(), info.instance.0.as_u128());
+        }
         for &node in last.nodes.keys() {
             let report = |&volume: &VolumeId| {
                 let state = records(volume);
@@ -351,9 +359,10 @@ impl Model {
                 Some(VolumeReport { volume, epoch, fence: None, record, stored_replicas })
             };
             let volumes = last.volumes.keys().filter_map(report).collect();
-            let command = match self.live_nodes.contains(&node) {
-                true => Command::ReportVolumes { node, volumes, is_last: true },
-                false => Command::MarkNodeLost { node },
+            let command = if self.live_nodes.contains(&node) {
+                Command::ReportVolumes { node, volumes, is_last: true }
+            } else {
+                Command::MarkNodeLost { node }
             };
             self.apply(command).expect("report volumes");
         }

@@ -256,7 +256,9 @@ impl Run {
             }
             let drain = Request::DrainNode { node, paths: PathPolicy::Force };
             self.model.execute(&drain).map_err(|error| format!("drain was refused: {error}"))?;
-            (0..self.below(4)).for_each(|_| self.model.step());
+            for _ in 0..self.below(4) {
+                self.model.step();
+            }
         }
         self.check_settled(&nodes)
     }
@@ -351,7 +353,7 @@ fn random_operations_keep_the_rules_and_converge() {
             seen.extend(volume.history.snapshot_copy.as_ref().map(|_| "copied"));
             seen.extend(volume.is_hidden().then_some("hidden"));
             seen.extend(volume.history.reverting.map(|_| "reverting"));
-            seen.extend(volume.history.origin.filter(|_| depth == 0).map(|_| "flattened"));
+            seen.extend((volume.history.origin.is_some() && depth == 0).then_some("flattened"));
         }
         let result = run.wind_down();
         assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");

@@ -26,7 +26,7 @@ fn copies(model: &Model, source: SnapshotRef) -> Vec<VolumeId> {
 }
 
 /// Creates `count` clones, with a step of the cluster after every `burst` of them.
-fn create_clones(model: &mut Model, source: SnapshotRef, (count, burst): (usize, usize)) -> Vec<VolumeId> {
+fn create_clones(model: &mut Model, source: SnapshotRef, count: usize, burst: usize) -> Vec<VolumeId> {
     let create = |number: usize| {
         if number.is_multiple_of(burst) {
             model.step();
@@ -74,15 +74,16 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
 fn clones_are_rebuilt_and_drained_wherever_there_is_room() {
     for is_drained in [false, true] {
         let (mut model, source) = cluster(&[20, 20]);
-        let clones = create_clones(&mut model, source, (4, 1));
+        let clones = create_clones(&mut model, source, 4, 1);
         // No pool can take the whole family.
-        (3..=5).for_each(|node| model.set_capacity(node, 3));
+        for node in 3..=5 {
+            model.set_capacity(node, 3);
+        }
         let node = NodeId(id(1));
-        match is_drained {
-            true => {
-                model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).expect("drain node")
-            }
-            false => _ = model.live_nodes.remove(&node),
+        if is_drained {
+            model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).expect("drain node")
+        } else {
+            _ = model.live_nodes.remove(&node)
         }
         assert!(model.settle() && model.blocked.is_empty(), "{:?}", model.blocked);
         for (id, volume) in &model.state.volumes {
@@ -97,7 +98,7 @@ fn clones_are_rebuilt_and_drained_wherever_there_is_room() {
 fn check_spread(pools: usize, count: usize) -> (Model, SnapshotRef, Vec<VolumeId>) {
     // The clones provision half of the cluster.
     let (mut model, source) = cluster(&vec![(4 * count / pools) as u64; pools]);
-    let clones = create_clones(&mut model, source, (count, count.div_ceil(100)));
+    let clones = create_clones(&mut model, source, count, count.div_ceil(100));
     assert!(model.settle());
     let loads = Vec::from_iter(model.state.pools.values().map(|pool| pool.provisioned_bytes));
     let ratio = loads
@@ -129,14 +130,18 @@ fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
 #[test]
 fn copy_is_made_only_for_emptier_pools_and_released_when_unused() {
     let (mut model, source) = cluster(&[1000, 1000]);
-    let clones = create_clones(&mut model, source, (32, 32));
+    let clones = create_clones(&mut model, source, 32, 32);
     assert!(model.settle() && copies(&model, source).is_empty());
     model.set_capacity(3, 1000);
-    (0..50).for_each(|_| model.step());
+    for _ in 0..50 {
+        model.step();
+    }
     let &[copy] = copies(&model, source).as_slice() else { panic!("the copy stays for the next clone") };
     assert!(model.pools(copy).contains(&3));
     model.execute(&Request::DeleteVolume { volume: clones[0] }).expect("delete clone");
-    (0..32).for_each(|_| model.step());
+    for _ in 0..32 {
+        model.step();
+    }
     assert!(!model.state.volumes.contains_key(&copy));
 }
 

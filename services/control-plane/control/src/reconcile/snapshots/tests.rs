@@ -141,9 +141,9 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
     );
     model.apply(Command::SetOvercommit { pool: PoolId(id(1)), percent: 200 }).expect("allow overcommit");
     let second = model.snapshot(volume);
-    [SnapshotRef { volume, snapshot: first }, second]
-        .into_iter()
-        .for_each(|source| delete(&mut model, source));
+    for source in [SnapshotRef { volume, snapshot: first }, second] {
+        delete(&mut model, source);
+    }
     assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES, "nothing has been reclaimed yet");
     model.serve(volume);
     assert_eq!(provisioned(&model), PACKED_BYTES);
@@ -202,7 +202,9 @@ fn families_must_fit_the_devices_of_their_pool() {
         let command = Command::SetDevice { device, pool, path, is_missing: false, capacity_bytes };
         model.apply(command).expect("add device");
     };
-    (1..=10).for_each(|number| add_device(&mut model, number, if number == 1 { 70 } else { 30 }));
+    for number in 1..=10 {
+        add_device(&mut model, number, if number == 1 { 70 } else { 30 });
+    }
     // Each volume has two shards of 10 MiB, and a snapshot adds 4 MiB to each.
     let [root, unrelated] = [1, 2].map(|number| create_sharded(&mut model, number, 8 << 20));
     let source = model.snapshot(root);
@@ -396,9 +398,13 @@ fn drain_needs_and_prefers_a_pool_for_the_whole_family() {
     // Pool 4 is fuller than pool 3, but has more space left.
     model.set_capacity(4, 20);
     model.state.rebalance.is_paused = true;
-    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Cordoned));
+    for node in 1..=3 {
+        set_scheduling(&mut model.state, node, SchedulingState::Cordoned);
+    }
     model.create(14, 1).expect("create volume");
-    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Ready));
+    for node in 1..=3 {
+        set_scheduling(&mut model.state, node, SchedulingState::Ready);
+    }
     drain(&mut model, 1).expect("drain node");
     assert!(model.settle());
     assert_eq!(clones.map(|clone| model.pools(clone)), [(); 3].map(|()| BTreeSet::from([2, 4])));
@@ -442,7 +448,9 @@ fn families_beside_small_devices() -> (Model, [VolumeId; 2]) {
     let roots = [(); 2].map(|()| {
         let root = model.create(1, 2).expect("create volume");
         let source = model.snapshot(root);
-        (0..2).for_each(|_| _ = model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+        for _ in 0..2 {
+            model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        }
         root
     });
     add_node(&mut model, 3, 20, 3);
@@ -480,7 +488,9 @@ fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
     let (mut model, root) = cluster(&[20, 20, 20], 3);
     let source = model.snapshot(root);
     model.state.rebalance.is_paused = true;
-    (4..=6).for_each(|node| model.set_capacity(node, 20));
+    for node in 4..=6 {
+        model.set_capacity(node, 20);
+    }
     set_scheduling(&mut model.state, 1, SchedulingState::Draining);
     model.step();
     assert_eq!(model.pools(root), [1, 2, 3, 4].into());
@@ -495,7 +505,9 @@ fn family_leaves_all_its_pools_although_clones_hold_different_ones() {
         assert_eq!(model.pools(clone), [pool, 4].into());
         clone
     });
-    (1..=3).for_each(|node| set_scheduling(&mut model.state, node, SchedulingState::Draining));
+    for node in 1..=3 {
+        set_scheduling(&mut model.state, node, SchedulingState::Draining);
+    }
     assert!(model.settle());
     assert_eq!(model.pools(root), [4, 5, 6].into());
     assert!(clones.iter().all(|clone| model.pools(*clone).len() == 2));
@@ -579,9 +591,13 @@ fn rebalancing_moves_families_together() {
     for _ in 0..4 {
         let root = model.create(1, 2).expect("create volume");
         let source = model.snapshot(root);
-        (0..2).for_each(|_| _ = model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+        for _ in 0..2 {
+            model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+        }
     }
-    (3..=4).for_each(|node| model.set_capacity(node, 20));
+    for node in 3..=4 {
+        model.set_capacity(node, 20);
+    }
     assert!(model.settle());
     let family_bytes = 3 * PACKED_BYTES + HELD_BYTES;
     assert_eq!(
@@ -604,7 +620,9 @@ fn data_loss_deletes_only_missed_snapshots_and_spares_clones() {
     let recover =
         |model: &mut Model, volume| model.execute(&Request::RecoverVolume { volume, from: NodeId(id(2)) });
     assert!(matches!(refusal(recover(&mut model, volume)), SnapshotError::ReplicaHasClone { .. }));
-    [clone, volume].into_iter().for_each(|volume| recover(&mut model, volume).expect("recover volume"));
+    for volume in [clone, volume] {
+        recover(&mut model, volume).expect("recover volume");
+    }
     assert_eq!(states(&model, volume), [(0, SnapshotState::Ready)]);
 }
 
@@ -647,7 +665,7 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     assert_eq!([volume, root].map(|id| model.pools(id)), [[1].into(), [1, 2].into()]);
     let mut state = model.state.clone();
     let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
-    state.reset_for_recovery(1, (MemberId(1), member), ClusterChange::Restored);
+    state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
     for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
         apply_ok(
             &mut state,
@@ -688,7 +706,9 @@ fn deleted_clone_is_not_revived_once_its_source_is_being_flattened() {
         model.execute(&Request::DeleteVolume { volume: leaf }).expect("delete clone");
         if stages > 0 {
             model.change(SnapshotChange::Flatten { volume }).expect("start flatten");
-            (1..stages).for_each(|_| model.serve(volume));
+            for _ in 1..stages {
+                model.serve(volume);
+            }
         }
         let last = std::mem::replace(&mut model.state, backup.clone());
         model.restore(&backup, |id| if id == leaf { backup.clone() } else { last.clone() });
@@ -713,7 +733,9 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     set(&mut model, 60, 2).expect("set schedule");
     let manual = model.snapshot(volume);
     let times = |model: &mut Model, steps| {
-        (0..steps).for_each(|_| model.step());
+        for _ in 0..steps {
+            model.step();
+        }
         BTreeSet::from_iter(model.state.snapshots().map(|(.., snapshot)| snapshot.created_ms / 1000))
     };
     assert_eq!(times(&mut model, 19), [0, 120, 180].into());
@@ -735,7 +757,9 @@ fn leader_deletes_an_abandoned_temporary_snapshot() {
     let create = SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None };
     model.change(create).expect("request snapshot");
     model.seal(volume);
-    (0..6).for_each(|_| model.reconcile());
+    for _ in 0..6 {
+        model.reconcile();
+    }
     assert_eq!(states(&model, volume).len(), 2);
     model.reconcile();
     assert_eq!(states(&model, volume), [(0, SnapshotState::Ready)]);
@@ -765,7 +789,9 @@ fn remedy_for_a_lost_hidden_volume_does_not_name_its_namesake() {
 fn leader_aborts_a_snapshot_that_stays_pending() {
     let (mut model, volume) = cluster(&[20], 1);
     model.request(&[volume]).expect("request snapshot");
-    (0..30).for_each(|_| model.reconcile());
+    for _ in 0..30 {
+        model.reconcile();
+    }
     assert_eq!(states(&model, volume), [(0, SnapshotState::Pending)]);
     model.reconcile();
     assert!(

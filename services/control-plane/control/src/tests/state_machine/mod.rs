@@ -184,7 +184,9 @@ proptest! {
             if should_flush(&state) {
                 let changes = state.take_changes().expect("serialize rows");
                 store.retain(|key: &Vec<u8>, _| !changes.delete_prefixes.iter().any(|prefix| key.starts_with(prefix)));
-                changes.delete.iter().for_each(|key| drop(store.remove(key)));
+                for key in &changes.delete {
+                    drop(store.remove(key));
+                }
                 store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
                 prop_assert_eq!(&State::from_rows(store.values()).expect("load state from rows"), &state);
             }
@@ -224,7 +226,9 @@ proptest! {
         for command in commands {
             let bytes = entry(command).encode().expect("serialize value");
             let entry = Entry::decode(&bytes).expect("deserialize value");
-            members.iter_mut().for_each(|state| drop(apply(state, &entry)));
+            for state in members.iter_mut() {
+                drop(apply(state, &entry));
+            }
         }
         let snapshots = members.each_ref().map(|state| state.rows().expect("serialize value"));
         prop_assert_eq!(&snapshots[0], &snapshots[1]);
@@ -383,7 +387,8 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
 fn change(
     state: &mut State,
     primary: Primary,
-    (volume, epoch): (VolumeId, u64),
+    volume: VolumeId,
+    epoch: u64,
     replica: ReplicaId,
     joins: Option<Instance>,
 ) -> Result<u64, Rejection> {
@@ -414,7 +419,7 @@ fn batch_does_not_undo_a_concurrent_removal() {
         InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }
     };
     let changes = [(MembershipEpoch(1), first), (MembershipEpoch(2), second)].map(confirm).into();
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     let outcome = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes }));
     assert_eq!(outcome, Ok(Outcome::Items(vec![Err(Rejection::StaleEpoch { epoch: 2 }); 2])));
     assert!(state.volumes[&volume].segments[0].in_sync().eq([first]));
@@ -423,22 +428,19 @@ fn batch_does_not_undo_a_concurrent_removal() {
 #[test]
 fn last_in_sync_replica_cannot_be_removed() {
     let (mut state, volume, [first, second], primary) = fixture();
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
-    assert_eq!(change(&mut state, primary, (volume, 2), first, None), Err(Rejection::LastInSyncReplica));
-    assert_eq!(
-        change(&mut state, primary, (volume, 1), second, None),
-        Err(Rejection::StaleEpoch { epoch: 2 })
-    );
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 2, first, None), Err(Rejection::LastInSyncReplica));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Err(Rejection::StaleEpoch { epoch: 2 }));
 }
 
 #[test]
 fn canceled_in_sync_addition_is_rejected_when_delayed() {
     let (mut state, volume, [_, second], primary) = fixture();
     let current = Instance(uuid(5, 1));
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     // An addition proposed at epoch 2 got no response and is now canceled.
-    assert_eq!(change(&mut state, primary, (volume, 2), second, None), Ok(3));
-    let late = change(&mut state, primary, (volume, 2), second, Some(current));
+    assert_eq!(change(&mut state, primary, volume, 2, second, None), Ok(3));
+    let late = change(&mut state, primary, volume, 2, second, Some(current));
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
 }
 
@@ -446,10 +448,10 @@ fn canceled_in_sync_addition_is_rejected_when_delayed() {
 fn in_sync_changes_require_primary_and_current_instance() {
     let (mut state, volume, [_, second], primary) = fixture();
     let other = Primary { node: NodeId(uuid(1, 1)), instance: Instance(uuid(5, 1)) };
-    assert_eq!(change(&mut state, other, (volume, 1), second, None), Err(Rejection::NotPrimary(volume)));
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, other, volume, 1, second, None), Err(Rejection::NotPrimary(volume)));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     let former = Instance(uuid(5, 9));
-    assert_eq!(change(&mut state, primary, (volume, 2), second, Some(former)), Err(Rejection::StaleInstance));
+    assert_eq!(change(&mut state, primary, volume, 2, second, Some(former)), Err(Rejection::StaleInstance));
 }
 
 #[test]
@@ -562,7 +564,7 @@ fn in_sync_change_from_old_primary_epoch_is_rejected() {
     apply(&mut state, &entry(Command::ChangePrimaries { moves: vec![again] })).expect("assign primary");
     let late = apply(&mut state, &entry(Command::ChangeInSyncSets { primary, changes: vec![late] }));
     assert_eq!(late, Ok(Outcome::Items(vec![Err(Rejection::NotPrimary(volume))])));
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
 }
 
 /// Removal from the in-sync set succeeds even if the replica has been replaced (PROTOCOL R2).
@@ -570,9 +572,9 @@ fn in_sync_change_from_old_primary_epoch_is_rejected() {
 fn unknown_replica_can_leave_but_not_join_in_sync_set() {
     let (mut state, volume, _, primary) = fixture();
     let unknown = ReplicaId(uuid(4, 9));
-    let rejected = change(&mut state, primary, (volume, 1), unknown, Some(primary.instance));
+    let rejected = change(&mut state, primary, volume, 1, unknown, Some(primary.instance));
     assert_eq!(rejected, Err(Rejection::NotFound(format!("replica {unknown}"))));
-    assert_eq!(change(&mut state, primary, (volume, 1), unknown, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, unknown, None), Ok(2));
 }
 
 /// Both nodes have restarted, possibly after a power loss (PROTOCOL R3).
@@ -620,14 +622,14 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
         if is_volatile {
             // A replica that fails during takeover may hold writes that the other one lost.
             assert_eq!(
-                change(&mut state, primary, (volume, 1), second, None),
+                change(&mut state, primary, volume, 1, second, None),
                 Err(Rejection::LastInSyncReplica)
             );
         }
         let opened = Command::ChangeInSyncSets { primary, changes: confirmed };
         assert_eq!(apply(&mut state, &entry(opened)), Ok(Outcome::Items(vec![Ok(2), Ok(3)])));
         assert_eq!(
-            change(&mut state, primary, (volume, 3), second, None),
+            change(&mut state, primary, volume, 3, second, None),
             Ok(4),
             "the replicas are identical after takeover"
         );
@@ -644,10 +646,10 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
         matches!(apply(&mut state, &invalidate(second)), Err(Rejection::InUse(_))),
         "the replica is in sync"
     );
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     assert_eq!(apply(&mut state, &invalidate(second)), Ok(Outcome::Done));
     let current = Instance(uuid(5, 1));
-    let late = change(&mut state, primary, (volume, 2), second, Some(current));
+    let late = change(&mut state, primary, volume, 2, second, Some(current));
     assert_eq!(late, Err(Rejection::StaleEpoch { epoch: 3 }));
     let from = NodeId(uuid(1, 1));
     let lost = BTreeSet::from([primary.node]);
@@ -659,12 +661,8 @@ fn invalidated_replica_is_unusable_until_rebuilt() {
         failed_pools: [].into(),
     });
     assert!(matches!(apply(&mut state, &accept), Err(Rejection::Invalid(_))));
-    assert_eq!(change(&mut state, primary, (volume, 3), second, Some(current)), Ok(4));
-    assert_eq!(
-        change(&mut state, primary, (volume, 4), first, None),
-        Ok(5),
-        "the rebuilt replica is in sync"
-    );
+    assert_eq!(change(&mut state, primary, volume, 3, second, Some(current)), Ok(4));
+    assert_eq!(change(&mut state, primary, volume, 4, first, None), Ok(5), "the rebuilt replica is in sync");
 }
 
 #[test]
@@ -705,7 +703,7 @@ fn removing_node_discards_its_replicas() {
     let (mut state, volume, [_, second], primary) = fixture();
     let remove = entry(Command::RemoveNode { node: NodeId(uuid(1, 1)) });
     assert!(matches!(apply(&mut state, &remove), Err(Rejection::InUse(_))), "the node's replica is in sync");
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     assert_eq!(apply(&mut state, &remove), Ok(Outcome::Done));
     assert_eq!(state.volumes[&volume].segments[0].replicas.len(), 1);
     assert_eq!((state.pools.len(), state.check_invariants()), (1, Ok(())));

@@ -39,9 +39,9 @@ impl NodeModel {
             && let Some(tombstones) = before.tombstones.get(pool)
         {
             let freed = |id: &ReplicaId| replicas.contains(id) && tombstones.contains_key(id);
-            self.stored_replicas
-                .values_mut()
-                .for_each(|stored_replicas| stored_replicas.retain(|id, _| !freed(id)));
+            for stored_replicas in self.stored_replicas.values_mut() {
+                stored_replicas.retain(|id, _| !freed(id));
+            }
         }
         self.deleted.extend(before.volumes.keys().filter(|id| !state.volumes.contains_key(*id)));
         let as_of = Revision { incarnation: 1, revision: state.revision };
@@ -64,7 +64,10 @@ impl NodeModel {
     fn reports(&self, node: NodeId, bug: Bug) -> Vec<VolumeReport> {
         let own = self.stored_replicas.iter().filter(|((owner, _), _)| *owner == node);
         let report = |((_, volume), stored_replicas): (&(NodeId, VolumeId), &BTreeMap<ReplicaId, PoolId>)| {
-            let record = self.records.get(&(node, *volume)).filter(|_| bug == Bug::None).cloned();
+            let record = match bug {
+                Bug::None => self.records.get(&(node, *volume)).cloned(),
+                Bug::LowerEpochAtRestore => None,
+            };
             let epoch = record.as_ref().map_or(PrimaryEpoch::ZERO, |record| record.volume.primary_epoch);
             VolumeReport {
                 volume: *volume,
@@ -95,7 +98,7 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
     let bytes = Backup { incarnation: 1, state: backup.clone() }.encode().expect("serialize value");
     let Backup { incarnation, mut state } = Backup::decode(&bytes).expect("decode backup");
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.reset_for_recovery(incarnation, (MemberId(9), initial_member), ClusterChange::Restored);
+    state.reset_for_recovery(incarnation, MemberId(9), initial_member, ClusterChange::Restored);
     let mut apply_ok = |command| {
         let result = apply(&mut state, &entry(command));
         assert_eq!((result, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
@@ -185,7 +188,7 @@ fn stale_backup() -> (State, State, NodeModel, VolumeId) {
     let (mut state, volume, [_, second], primary) = fixture();
     let backup = state.clone();
     let mut nodes = NodeModel::default();
-    assert_eq!(change(&mut state, primary, (volume, 1), second, None), Ok(2));
+    assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     let moves = vec![PrimaryChange {
         volume,
         epoch: PrimaryEpoch(1),
@@ -224,7 +227,7 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     let (backup, last, nodes, volume) = stale_backup();
     let mut state = backup;
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Recovered);
+    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let [first, second] = [0, 1].map(|number| NodeId(uuid(1, number)));
     assert_eq!(state.pending_nodes(), ["n0".to_owned(), "n1".to_owned()].into());
     let report =
@@ -253,7 +256,7 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
 fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
     let (mut state, last, nodes, volume) = stale_backup();
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Recovered);
+    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let key = SeriesKey { volume, target: "offsite".to_owned() };
     state.backups.series.insert(key.clone(), Series::new(SeriesId(uuid(7, 0)), "former".to_owned(), 0));
     for node in [0, 1].map(|number| NodeId(uuid(1, number))) {
@@ -270,7 +273,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     let (old, volume, [first, second], _) = fixture();
     let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
+    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
     let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
     let register = |state: &mut State, node, number| {
         let name = format!("n{number}");
@@ -338,7 +341,7 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let (_, last, nodes, volume) = stale_backup();
     let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
-    state.reset_for_recovery(1, (MemberId(9), initial_member), ClusterChange::Restored);
+    state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
     let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
     let pool_of = |node| last.pools.iter().find(|(_, pool)| pool.node == node).expect("node has a pool");
     let Node { name, instance, .. } = last.nodes[&survivor].clone();

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use super::State;
 use crate::ids::VolumeId;
+use crate::state::State;
 
 fn changed<V: PartialEq>(before: &OrdMap<VolumeId, V>, after: &OrdMap<VolumeId, V>) -> BTreeSet<VolumeId> {
     let changed = before.diff(after).map(|item| match item {
@@ -32,8 +32,8 @@ mod tests {
     use ashlar_io::PrimaryEpoch;
     use uuid::Uuid;
 
-    use super::super::{Adoption, BlockSize, FailureDomain, List, Revision, Volume, VolumeRecord};
     use super::*;
+    use crate::state::{Adoption, BlockSize, FailureDomain, List, Revision, Volume, VolumeRecord};
 
     #[test]
     fn diff_reports_added_modified_and_removed_volumes() {
@@ -67,7 +67,9 @@ mod tests {
         };
         let id = |number| VolumeId(Uuid::from_u128(number));
         let mut before = State::new(Uuid::nil());
-        (1..=100).for_each(|number| drop(before.volumes.insert(id(number), volume.clone())));
+        for number in 1..=100 {
+            drop(before.volumes.insert(id(number), volume.clone()));
+        }
         let mut after = before.clone();
         after.volumes.remove(&id(7));
         after.volumes.get_mut(&id(30)).expect("volume exists").primary_epoch = PrimaryEpoch(2);

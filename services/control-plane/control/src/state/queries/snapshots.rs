@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::snapshot::{Access, Ancestor, CopyStage, Snapshot};
-use super::{AbortCause, EXTENT_BYTES, Segment, SnapshotKey, State, Volume, VolumeKey, round_up_to_extents};
 use crate::ids::{Layer, PoolId, SnapshotId, VolumeId};
+use crate::state::{
+    AbortCause, Access, Ancestor, CopyStage, EXTENT_BYTES, Segment, Snapshot, SnapshotKey, State, Volume,
+    VolumeKey, round_up_to_extents,
+};
 
 impl Segment {
     /// Returns the volume in whose pools the replicas must be.
@@ -27,8 +29,10 @@ impl Volume {
 
     /// Returns the ancestors of all segments.
     pub fn ancestors(&self) -> BTreeSet<Ancestor> {
-        let segments = self.segments.iter().filter(|_| self.history.origin.is_some());
-        segments.flat_map(|segment| &segment.history.ancestors).copied().collect()
+        if self.history.origin.is_none() {
+            return BTreeSet::new();
+        }
+        self.segments.iter().flat_map(|segment| &segment.history.ancestors).copied().collect()
     }
 
     /// Returns the largest number of ancestors that a segment has.
@@ -68,9 +72,10 @@ impl Volume {
         let is_copying = inherits && has_snapshots && history.flatten == Some(CopyStage::Copying);
         let usage = segment.map(|segment| segment.history.usage).unwrap_or_default();
         let held = round_up_to_extents(usage.held_bytes);
-        let stored = match history.is_thin() {
-            true => head.max(held).max(round_up_to_extents(usage.allocated_bytes)),
-            false => head.saturating_add(held),
+        let stored = if history.is_thin() {
+            head.max(held).max(round_up_to_extents(usage.allocated_bytes))
+        } else {
+            head.saturating_add(held)
         };
         // Every replica counts, so that a pool with nothing provisioned is empty.
         stored.saturating_add(if is_copying { whole } else { 0 }).max(EXTENT_BYTES)

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, State, Volume, VolumeKey};
 use crate::ids::{Layer, PoolId, ReplicaId, SegmentId, VolumeId};
+use crate::state::{Access, Ancestor, Replica, Segment, SnapshotKey, SnapshotRef, State, Volume, VolumeKey};
 
 impl Segment {
     /// Returns the replica in a pool.

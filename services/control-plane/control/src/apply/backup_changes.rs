@@ -1,0 +1,29 @@
+//! Dispatches the commands on backups, restores and imports.
+
+use super::backups::{BackupRequest, remove_target, set_schedule, set_target, start, update_series};
+use super::{Rejection, population};
+use crate::command::BackupChange;
+use crate::state::State;
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
+    match change {
+        BackupChange::SetTarget { name, target } => set_target(state, name, target),
+        BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
+        BackupChange::Start { target, name, members, schedule } => {
+            let group_size = members.len() as u32;
+            let request = BackupRequest { target, name, group_size, schedule: schedule.as_ref() };
+            members.iter().try_for_each(|&(snapshot, new_series)| start(state, request, snapshot, new_series))
+        }
+        BackupChange::SetSchedule { key, new_series, name, policy } => {
+            set_schedule(state, key, *new_series, name, *policy)
+        }
+        BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
+        BackupChange::Populate { volume, population } => population::start(state, *volume, population),
+        BackupChange::UpdateRestore { volume, epoch, old, new } => {
+            population::update(state, *volume, *epoch, old, new)
+        }
+        BackupChange::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
+        BackupChange::Promote { volume } => population::promote(state, *volume),
+    }
+}

@@ -1,0 +1,19 @@
+//! Methods of [`State`](super::State) and its records, by topic.
+//!
+//! They are kept apart from the definitions of the records, which `State` contains and which therefore cannot depend on
+//! it.
+
+mod adoption;
+mod backups;
+mod diff;
+mod encryption;
+mod failures;
+mod family;
+mod impairments;
+mod lookups;
+mod objects;
+mod paths;
+mod pki;
+mod population;
+mod rebalance;
+mod snapshots;

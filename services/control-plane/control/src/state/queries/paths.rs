@@ -1,0 +1,38 @@
+//! The hosts that may connect to a volume, and the nodes that export it (CONTROL C17).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::ids::{NodeId, VolumeId};
+use crate::state::{ANY_HOST, HostPath, State, Volume};
+
+impl Volume {
+    /// Returns whether the host with this NQN may connect.
+    pub fn allows(&self, host: &str) -> bool {
+        self.hosts.contains(ANY_HOST) || self.hosts.contains(host)
+    }
+}
+
+impl State {
+    /// Returns the nodes that hosts should connect to: those with replicas, the primary and the requested primary.
+    pub fn advertised_nodes(&self, id: VolumeId, volume: &Volume) -> BTreeSet<NodeId> {
+        let replica_nodes = volume.pools().into_iter().filter_map(|pool| self.node_of(pool));
+        let requested = self.paths.get(&id).and_then(|paths| paths.requested_primary);
+        replica_nodes.chain(volume.primary.map(|primary| primary.node)).chain(requested).collect()
+    }
+
+    /// Returns the nodes that export a volume: the advertised ones, and those to which an allowed host has a path.
+    pub fn exporting_nodes(&self, id: VolumeId, volume: &Volume) -> BTreeSet<NodeId> {
+        let mut nodes = self.advertised_nodes(id, volume);
+        nodes.extend(self.host_paths(id, volume).flat_map(|(_, paths)| paths.keys()));
+        nodes
+    }
+
+    /// Returns the paths of each allowed host.
+    pub(crate) fn host_paths<'a>(
+        &'a self,
+        id: VolumeId,
+        volume: &'a Volume,
+    ) -> impl Iterator<Item = (&'a String, &'a BTreeMap<NodeId, HostPath>)> {
+        self.paths.get(&id).into_iter().flat_map(|paths| &paths.hosts).filter(|(host, _)| volume.allows(host))
+    }
+}

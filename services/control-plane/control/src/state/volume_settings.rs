@@ -1,0 +1,77 @@
+//! The placement settings and the block size of a volume.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Failure domain for replica placement.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureDomain {
+    /// Replicas are in different pools, possibly on the same node.
+    Device,
+    /// Replicas are on different nodes.
+    Node,
+    /// Replicas are on nodes with different values of this topology label, such as `zone`.
+    Topology(String),
+}
+
+impl fmt::Display for FailureDomain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FailureDomain::Device => f.write_str("device"),
+            FailureDomain::Node => f.write_str("node"),
+            FailureDomain::Topology(key) => f.write_str(key),
+        }
+    }
+}
+
+/// The settings that determine where a volume's replicas are.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlacementSettings {
+    /// Desired number of replicas.
+    pub replica_count: u32,
+    /// Failure domain for replica placement.
+    pub domain: FailureDomain,
+    /// Required pool class, or `None` for any.
+    pub class: Option<String>,
+}
+
+impl PlacementSettings {
+    /// Returns whether a clone with these settings can share the pools of a source with the others (CONTROL C34).
+    pub fn can_follow(&self, source: &Self) -> bool {
+        self.replica_count <= source.replica_count
+            && (&self.domain, &self.class) == (&source.domain, &source.class)
+    }
+}
+
+/// The logical block size presented to hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum BlockSize {
+    /// 4096 bytes, the store's native block size.
+    #[default]
+    #[serde(rename = "4096")]
+    B4096,
+    /// 512 bytes, for applications that require it. Writes not aligned to 4096 bytes are slower.
+    #[serde(rename = "512")]
+    B512,
+}
+
+impl BlockSize {
+    /// Converts a byte count, or returns `None` if it is not a supported block size.
+    pub fn from_bytes(bytes: u32) -> Option<Self> {
+        [Self::B4096, Self::B512].into_iter().find(|size| size.bytes() == bytes)
+    }
+
+    pub fn bytes(self) -> u32 {
+        match self {
+            Self::B4096 => 4096,
+            Self::B512 => 512,
+        }
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
