@@ -142,12 +142,12 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     volume.read(&piece(0, 8192)).await?;
     volume.write_unaligned(&piece(512, 512), &[7; 512]).await?;
     volume.flush().await?;
-    volume.detach(0, REPLICAS[1], &[0], "detached by the fuzz target").await?;
+    volume.detach(0, REPLICAS[1], &[ShardIndex(0)], "detached by the fuzz target").await?;
     let mut block = world.spare_buffer(1);
     block.fill(8);
     volume.write(&piece(4096, 4096), block.freeze()).await?;
     volume.clear(&piece(4 << 20, 4 << 20)).await?;
-    Ok(volume.resync(0, REPLICAS[1], vec![(0, second)]).await?)
+    Ok(volume.resync(0, REPLICAS[1], vec![(ShardIndex(0), second)]).await?)
 }
 
 async fn run_cluster(simulation: Simulation, patches: Rc<[u8]>) -> Outcome {
