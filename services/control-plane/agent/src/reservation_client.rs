@@ -72,7 +72,7 @@ impl ReservationServer {
             let serve = async |request| match request {
                 Request::Get(volume, reply) => drop(reply.send(agent.reservations(volume).await)),
                 Request::Change(volume, host, change, reply) => {
-                    _ = reply.send(agent.change_reservations(volume, host, change).await)
+                    let _ = reply.send(agent.change_reservations(volume, host, change).await);
                 }
             };
             stream::poll_fn(|context| self.0.poll_recv(context))

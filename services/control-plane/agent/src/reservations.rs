@@ -194,8 +194,8 @@ impl<E: Environment> ReservationExecutor<E> {
         session.check_current().map_err(|_| Status::INTERNAL_PATH_ERROR)
     }
 
-    /// Has the target enforce the reservations in `versioned`. Without `effects`, they follow from the difference to the
-    /// version that is enforced now.
+    /// Has the target enforce the reservations in `versioned`. Without `effects`, they follow from the difference to
+    /// the version that is enforced now.
     async fn enforce(
         &self,
         session: &Session,

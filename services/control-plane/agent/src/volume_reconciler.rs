@@ -32,14 +32,15 @@ use futures_util::future::join;
 use crate::calls::agent_calls::AgentCalls;
 use crate::calls::history_store::HistoryStore;
 use crate::conversions::layout;
-use crate::encryption::unlock::Unlocker;
+use crate::encryption::unlock::{LockState, Unlocker};
 use crate::environment::{ControlError, Environment, Export};
 use crate::error::AgentError;
 use crate::monitors::isolation::IsolationMonitor;
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
-use crate::primary::primary_volume::{Convergence, PrimaryVolume};
+use crate::primary::open_volume::Convergence;
+use crate::primary::primary_volume::PrimaryVolume;
 use crate::primary::takeover::Takeover;
 use crate::reservations::ReservationExecutor;
 use crate::session::Session;
@@ -103,8 +104,8 @@ struct Reconciler<'a, E: Environment> {
     export: Option<Export>,
     /// Whether an export has been attempted, even if it failed, and has not been removed since.
     may_be_exported: bool,
-    /// Whether the gates have the key of an encrypted volume.
-    is_unlocked: bool,
+    /// Applies only to an encrypted volume.
+    lock: LockState,
 }
 
 /// Reconciles a volume until it is no longer relevant to this node and has been torn down.
@@ -117,7 +118,7 @@ pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: Volum
         role: Role::Standby,
         export: None,
         may_be_exported: false,
-        is_unlocked: false,
+        lock: LockState::Locked,
     };
     let record = |result| parts.failures.record(Task::Volume(id), result);
     loop {
@@ -180,11 +181,11 @@ impl<E: Environment> Reconciler<'_, E> {
     /// Starts serving an encrypted volume that is open, if the keyring allows it.
     async fn unlock(&mut self, volume: &Volume) -> Result<(), AgentError> {
         let Some(encryption) = &volume.encryption else { return Ok(()) };
-        if !self.is_unlocked {
-            self.is_unlocked = self.parts.unlocker.unlock(self.id, volume, encryption).await?;
+        if self.lock == LockState::Locked {
+            self.lock = self.parts.unlocker.unlock(self.id, volume, encryption).await?;
             self.update_export(volume).await?;
         }
-        if self.is_unlocked && !encryption.is_stored {
+        if self.lock == LockState::Unlocked && !encryption.is_stored {
             let change = EncryptionChange::MarkStored { volume: self.id };
             self.node.commit(Command::ChangeEncryption { change }).await?;
         }
@@ -253,7 +254,10 @@ impl<E: Environment> Reconciler<'_, E> {
         let bytes = match (&self.role, &self.export) {
             (Role::Primary(primary), _) => primary.bytes(),
             (_, Some(export)) if export.bytes == volume.bytes => export.bytes,
-            _ => self.resize_gates(volume).await.map(|()| volume.bytes)?,
+            _ => {
+                self.resize_gates(volume).await?;
+                volume.bytes
+            }
         };
         if !volume.is_hidden() {
             self.may_be_exported = true;
@@ -277,7 +281,9 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn export(&mut self, volume: &Volume, bytes: u64) -> Result<(), AgentError> {
         let epoch = self.role.epoch();
         let is_isolated = epoch.is_some_and(|epoch| self.parts.isolation.is_isolated(self.id, epoch));
-        let is_primary = epoch.is_some() && !is_isolated && (self.is_unlocked || volume.encryption.is_none());
+        let is_primary = epoch.is_some()
+            && !is_isolated
+            && (self.lock == LockState::Unlocked || volume.encryption.is_none());
         let was_primary = self.export.as_ref().is_some_and(|export| export.is_primary);
         let state = self.parts.dispatched.get().ok_or(ControlError::NotInCluster)?;
         let admission = state.admission(volume, self.export.as_ref().map(|export| &export.admission));
@@ -331,7 +337,8 @@ impl<E: Environment> Reconciler<'_, E> {
         }
     }
 
-    /// Starts the work on the snapshots and the integrity of a volume that has just been opened with the record `volume`.
+    /// Starts the work on the snapshots and the integrity of a volume that has just been opened with the record
+    /// `volume`.
     fn start_activities(&self, volume: &Rc<Volume>) {
         let id = self.id;
         let history = self.slot.open_history(volume);
@@ -368,7 +375,7 @@ impl<E: Environment> Reconciler<'_, E> {
         }
         self.unexport().await?;
         let id = self.id.0;
-        self.is_unlocked = false;
+        self.lock = LockState::Locked;
         self.node.engine().on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
         self.set_phase(Phase::Unexported);
         Ok(())

@@ -19,7 +19,7 @@ impl BackupService for Api {
         request: Request<v1::SetBackupTargetRequest>,
     ) -> Reply<v1::SetBackupTargetResponse> {
         let request = request.into_inner();
-        let target = self.transfers.call(async |it| it.set_target(request).await).await?;
+        let target = self.transfers.call(async |workflows| workflows.set_target(request).await).await?;
         Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target) }))
     }
 
@@ -48,17 +48,23 @@ impl BackupService for Api {
         request: Request<v1::CreateBackupRequest>,
     ) -> Reply<v1::CreateBackupResponse> {
         let request = request.into_inner();
-        self.transfers.call(async move |it| it.create_backup(&request).await).await.map(Response::new)
+        self.transfers
+            .call(async move |workflows| workflows.create_backup(&request).await)
+            .await
+            .map(Response::new)
     }
 
     async fn list_backups(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsResponse> {
         let request = request.into_inner();
-        self.transfers.call(async move |it| it.list_backups(&request).await).await.map(Response::new)
+        self.transfers
+            .call(async move |workflows| workflows.list_backups(&request).await)
+            .await
+            .map(Response::new)
     }
 
     async fn get_backup(&self, request: Request<v1::GetBackupRequest>) -> Reply<v1::GetBackupResponse> {
         let name = request.into_inner().name;
-        let backup = self.transfers.call(async move |it| it.get_backup(&name).await).await?;
+        let backup = self.transfers.call(async move |workflows| workflows.get_backup(&name).await).await?;
         Ok(Response::new(v1::GetBackupResponse { backup: Some(backup) }))
     }
 
@@ -67,7 +73,7 @@ impl BackupService for Api {
         request: Request<v1::DeleteBackupRequest>,
     ) -> Reply<v1::DeleteBackupResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |it| it.delete_backup(&name).await).await?;
+        self.transfers.call(async move |workflows| workflows.delete_backup(&name).await).await?;
         Ok(Response::new(v1::DeleteBackupResponse {}))
     }
 
@@ -76,7 +82,7 @@ impl BackupService for Api {
         request: Request<v1::DeleteBackupSeriesRequest>,
     ) -> Reply<v1::DeleteBackupSeriesResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |it| it.delete_series(&name).await).await?;
+        self.transfers.call(async move |workflows| workflows.delete_series(&name).await).await?;
         Ok(Response::new(v1::DeleteBackupSeriesResponse {}))
     }
 
@@ -85,7 +91,10 @@ impl BackupService for Api {
         request: Request<v1::VerifyBackupRequest>,
     ) -> Reply<v1::VerifyBackupResponse> {
         let request = request.into_inner();
-        self.transfers.call(async move |it| it.verify_backup(&request).await).await.map(Response::new)
+        self.transfers
+            .call(async move |workflows| workflows.verify_backup(&request).await)
+            .await
+            .map(Response::new)
     }
 
     async fn restore_backup(
@@ -93,7 +102,7 @@ impl BackupService for Api {
         request: Request<v1::RestoreBackupRequest>,
     ) -> Reply<v1::RestoreBackupResponse> {
         let request = request.into_inner();
-        let id = self.transfers.call(async |it| it.restore_backup(request).await).await?;
+        let id = self.transfers.call(async |workflows| workflows.restore_backup(request).await).await?;
         Ok(Response::new(v1::RestoreBackupResponse { volume: Some(self.get(id).await?) }))
     }
 
@@ -102,7 +111,7 @@ impl BackupService for Api {
         request: Request<v1::PromoteStandbyRequest>,
     ) -> Reply<v1::PromoteStandbyResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |it| it.promote_standby(&name).await).await?;
+        self.transfers.call(async move |workflows| workflows.promote_standby(&name).await).await?;
         Ok(Response::new(v1::PromoteStandbyResponse {}))
     }
 
@@ -115,7 +124,9 @@ impl BackupService for Api {
         let v1::SnapshotSchedule { display_name, interval_seconds, keep } = policy.unwrap_or_default();
         let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
         self.transfers
-            .call(async move |it| it.set_backup_schedule(&volume, &target, display_name, policy).await)
+            .call(async move |workflows| {
+                workflows.set_backup_schedule(&volume, &target, display_name, policy).await
+            })
             .await?;
         Ok(Response::new(v1::SetBackupScheduleResponse {}))
     }
@@ -134,7 +145,9 @@ impl BackupService for Api {
     ) -> Reply<v1::DeleteBackupScheduleResponse> {
         let v1::DeleteBackupScheduleRequest { volume, target, display_name } = request.into_inner();
         self.transfers
-            .call(async move |it| it.set_backup_schedule(&volume, &target, display_name, None).await)
+            .call(async move |workflows| {
+                workflows.set_backup_schedule(&volume, &target, display_name, None).await
+            })
             .await?;
         Ok(Response::new(v1::DeleteBackupScheduleResponse {}))
     }

@@ -46,7 +46,6 @@ impl<E: Environment> HistoryStore<E> {
         save_records(&self.node, current, [id]).await?;
         let Some(volume) = current.state.volumes.get(&id) else { return Ok(()) };
         // A failover must not wait for a backup unless the history has changed.
-
         let history = committed_history(volume);
         let persisted = self.persisted.borrow_mut().remove(&id);
         let revision = match persisted {

@@ -57,9 +57,12 @@ impl<E: Environment> CacheReporter<E> {
         let devices =
             local.devices.iter().filter(|(_, device)| device.pool == pool && !device.presence.is_removed());
         let devices = devices.map(|(id, _)| *id);
-        let cache_id = |device: DeviceId| match self.node.bug(Bug::TrustLostCache) {
-            true => Some(String::new()),
-            false => self.node.engine().devices().cache_id(device),
+        let cache_id = |device: DeviceId| {
+            if self.node.bug(Bug::TrustLostCache) {
+                Some(String::new())
+            } else {
+                self.node.engine().devices().cache_id(device)
+            }
         };
         let attached =
             devices.clone().filter(|device| self.node.engine().devices().is_attached(*device)).collect();

@@ -25,6 +25,30 @@ use crate::replicas::local::clones_by_replica;
 
 type SegmentReplica = (SegmentId, ReplicaId);
 
+/// Whether the other attached devices of a pool can hold what is provisioned and stored in it.
+enum Remainder {
+    Sufficient,
+    Insufficient(PoolId),
+    /// The device is not attached, or not registered.
+    Unknown,
+}
+
+/// What must leave a device before it can be removed.
+struct Assigned {
+    /// The state from a linearizable read on which this is based.
+    state: State,
+    /// The replicas that must move to other pools.
+    replicas: BTreeSet<ReplicaId>,
+}
+
+/// The part of a missing device that can be rebuilt within its pool.
+struct Rebuildable {
+    /// The replicas to invalidate first.
+    invalid: Vec<SegmentReplica>,
+    /// A segment that still needs the device for an in-sync replica.
+    user: Option<SegmentId>,
+}
+
 /// Checks that the rest of a pool can take the data of a missing device.
 fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), RebuildBlocker> {
     // The pool's remaining capacity is unknown until the device is reported missing.
@@ -117,19 +141,14 @@ impl<E: Environment> DeviceAdmin<E> {
         Ok(())
     }
 
-    /// Returns a device's pool, and whether its other attached devices can hold what is provisioned and stored in it.
-    async fn fits_without(
-        &self,
-        state: &State,
-        device: DeviceId,
-    ) -> Result<Option<(PoolId, bool)>, AgentError> {
+    async fn remainder_without(&self, state: &State, device: DeviceId) -> Result<Remainder, AgentError> {
         if !self.node.engine().devices().is_attached(device) {
-            return Ok(None);
+            return Ok(Remainder::Unknown);
         }
         let known = state.devices.get(&device);
         let Some((id, pool)) = known.and_then(|known| Some((known.pool, state.pools.get(&known.pool)?)))
         else {
-            return Ok(None);
+            return Ok(Remainder::Unknown);
         };
         let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
         let capacity =
@@ -137,12 +156,12 @@ impl<E: Environment> DeviceAdmin<E> {
         let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
         let used_bytes: u64 =
             statuses.filter(|status| status.pool_id == id).map(|status| status.used_bytes).sum();
-        // Replicas that are about to be freed need no room.
+        // Replicas that are about to be freed need no capacity.
         let unfreed: u64 =
             state.tombstones.get(&id).into_iter().flatten().map(|(_, tombstone)| tombstone.bytes).sum();
         let provisioned = pool.provisioned_bytes.saturating_sub(unfreed);
         let fits = provisioned <= pool.limit_for(capacity) && used_bytes.min(provisioned) <= capacity;
-        Ok(Some((id, fits)))
+        Ok(if fits { Remainder::Sufficient } else { Remainder::Insufficient(id) })
     }
 
     /// Returns whether provisioned space depends on a device, which may hold no shard yet.
@@ -151,8 +170,10 @@ impl<E: Environment> DeviceAdmin<E> {
             Err(ControlError::NotInCluster) => return Ok(false),
             versioned => versioned?.state,
         };
-        let fits = self.fits_without(&state, device).await?;
-        Ok(fits.is_some_and(|(pool, fits)| !fits && !has_missing_device(&state, pool)))
+        match self.remainder_without(&state, device).await? {
+            Remainder::Insufficient(pool) => Ok(!has_missing_device(&state, pool)),
+            Remainder::Sufficient | Remainder::Unknown => Ok(false),
+        }
     }
 
     /// Returns a device's pool if that has no other attached device.
@@ -195,24 +216,23 @@ impl<E: Environment> DeviceAdmin<E> {
             .collect())
     }
 
-    /// Returns the current cluster state and the replicas that must move to other pools before a device can leave.
-    async fn assigned_on(&self, device: DeviceId) -> Result<(State, BTreeSet<ReplicaId>), AgentError> {
+    async fn assigned_on(&self, device: DeviceId) -> Result<Assigned, AgentError> {
         let stored = self.stored_on(device)?;
         let state = self.node.env().read().await?.state;
         let assigned = stored.into_iter().filter(|(segment, id)| state.replica(*segment, *id).is_some());
-        let undersized = match self.fits_without(&state, device).await? {
-            Some((_, true)) => return Ok((state, BTreeSet::new())),
-            Some((pool, false)) if !has_missing_device(&state, pool) => Some(pool),
-            _ => self.dependent_pool(device)?,
+        let undersized = match self.remainder_without(&state, device).await? {
+            Remainder::Sufficient => return Ok(Assigned { state, replicas: BTreeSet::new() }),
+            Remainder::Insufficient(pool) if !has_missing_device(&state, pool) => Some(pool),
+            Remainder::Insufficient(_) | Remainder::Unknown => self.dependent_pool(device)?,
         };
         let dependent = undersized.into_iter().flat_map(|pool| replicas_in(&state, pool));
-        let assigned = assigned.map(|(_, id)| id).chain(dependent).collect();
-        Ok((state, assigned))
+        let replicas = assigned.map(|(_, id)| id).chain(dependent).collect();
+        Ok(Assigned { state, replicas })
     }
 
     async fn start_drain(&self, device: DeviceId) -> Result<(), AgentError> {
         let live_nodes = self.node.env().live_nodes().await?;
-        let (state, replicas) = self.assigned_on(device).await?;
+        let Assigned { state, replicas } = self.assigned_on(device).await?;
         let view = ClusterView {
             reports: &self.node.env().reports().await,
             state: &state,
@@ -225,13 +245,13 @@ impl<E: Environment> DeviceAdmin<E> {
     }
 
     /// Removes from `lost`, the replicas on a missing device, every family that needs that device for an in-sync
-    /// replica (SNAPSHOTS F3). Returns the other replicas to invalidate, and a segment that needs the device.
+    /// replica (SNAPSHOTS F3).
     async fn select_rebuildable(
         &self,
         state: &State,
         pool: PoolId,
         lost: &mut Vec<SegmentReplica>,
-    ) -> Result<(Vec<SegmentReplica>, Option<SegmentId>), AgentError> {
+    ) -> Result<Rebuildable, AgentError> {
         let local = self.node.engine().state()?;
         let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
         let root = |id: SegmentId| local.family_root(stored(id), pool);
@@ -259,7 +279,7 @@ impl<E: Environment> DeviceAdmin<E> {
             None => true,
         });
         invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
-        Ok((invalid, kept.into_values().next()))
+        Ok(Rebuildable { invalid, user: kept.into_values().next() })
     }
 
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
@@ -283,8 +303,11 @@ impl<E: Environment> DeviceAdmin<E> {
             if is_assigned && !self.node.engine().placement().has_usable_device(record.pool).await {
                 return Err(RebuildBlocker::NoCapacity.into());
             }
-            let (invalid, user) = self.select_rebuildable(&state, record.pool, &mut lost).await?;
-            outcome = user.map_or(Ok(()), |id| Err(explain_blocker(&state, id, record.pool)));
+            let Rebuildable { invalid, user } =
+                self.select_rebuildable(&state, record.pool, &mut lost).await?;
+            if let Some(segment) = user {
+                outcome = Err(explain_blocker(&state, segment, record.pool));
+            }
             let capacity = if is_assigned { check_capacity(&state, device, record.pool) } else { Ok(()) };
             if capacity.is_err() || lost.is_empty() {
                 return Ok(outcome.and(capacity)?);
@@ -353,10 +376,10 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Rebuilds as much of a missing device within its pool as is possible now.
     async fn rebuild_missing(&self, device: DeviceId) -> Result<(), AgentError> {
-        let pool =
-            self.node.engine().state()?.devices.get(&device).map(|device| device.pool).unwrap_or_default();
+        let pool = self.node.engine().state()?.devices.get(&device).map(|device| device.pool);
         // With nothing to rebuild on, keep the device, so that it is usable without reformatting if it returns.
-        if !self.stored_on(device)?.is_empty()
+        if let Some(pool) = pool
+            && !self.stored_on(device)?.is_empty()
             && !self.node.engine().placement().has_usable_device(pool).await
         {
             return Ok(());
@@ -369,9 +392,10 @@ impl<E: Environment> DeviceAdmin<E> {
                 ),
             ) => {
                 let state = self.node.env().read_local().await?.state;
-                match state.devices.get(&device).is_some_and(|device| device.draining.is_none()) {
-                    true => self.start_drain(device).await.map_err(|_| error),
-                    false => Ok(()),
+                if state.devices.get(&device).is_some_and(|device| device.draining.is_none()) {
+                    self.start_drain(device).await.map_err(|_| error)
+                } else {
+                    Ok(())
                 }
             }
             // The control plane rebuilds the replicas elsewhere, and the old data is freed if the device returns.
@@ -390,7 +414,7 @@ impl<E: Environment> DeviceAdmin<E> {
         // An evacuation continues, or can still be canceled, if the device returns in time.
         if reported.is_empty()
             && self.node.engine().rebuilds().is_awaited(device)?
-            && !self.assigned_on(device).await?.1.is_empty()
+            && !self.assigned_on(device).await?.replicas.is_empty()
         {
             return Ok(());
         }
@@ -401,7 +425,7 @@ impl<E: Environment> DeviceAdmin<E> {
                 self.rebuild_missing(device).await?;
             }
         }
-        let (state, remaining) = self.assigned_on(device).await?;
+        let Assigned { state, replicas: remaining } = self.assigned_on(device).await?;
         // The drain may have been canceled since the local state was read.
         if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
             return Ok(());

@@ -154,7 +154,7 @@ impl<E: Environment> PoolImporter<E> {
         }
     }
 
-    /// Returns whether `node` has stopped granting leases to the primaries from before the import.
+    /// Makes `node` stop granting leases to the primaries from before the import. Returns whether it has.
     async fn fence_previous_owner(
         &self,
         state: &State,

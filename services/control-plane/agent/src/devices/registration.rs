@@ -75,8 +75,8 @@ impl<E: Environment> Registration<E> {
         self.due.notify_one();
     }
 
-    /// Serializes adding and retiring devices, so that a pool's last device is recognized as such. No removal of a device
-    /// is registered while the guard exists.
+    /// Serializes adding and retiring devices, so that a pool's last device is recognized as such. No removal of a
+    /// device is registered while the guard exists.
     pub(super) async fn lock_devices(&self) -> MutexGuard<'_, ()> {
         self.device_changes.lock().await
     }
@@ -160,15 +160,12 @@ impl<E: Environment> Registration<E> {
             (&known.name, known.instance, known.member) == (&name, instance, member)
                 && (&known.addresses, &known.topology) == (&addresses, &topology)
         });
-        let update = (!is_current).then_some(Command::RegisterNode {
-            node,
-            name,
-            instance,
-            member,
-            addresses,
-            topology,
-        });
-        Ok(update.into_iter().chain(self.plan_storage(state)?).collect())
+        let mut commands = Vec::new();
+        if !is_current {
+            commands.push(Command::RegisterNode { node, name, instance, member, addresses, topology });
+        }
+        commands.extend(self.plan_storage(state)?);
+        Ok(commands)
     }
 
     /// Returns the updates to pools and devices. Pools come first: a device is reported missing only after its pool's
@@ -208,9 +205,10 @@ impl<E: Environment> Registration<E> {
                 && !self.node.bug(Bug::AgentHidesMissingDevice);
             let known = state.devices.get(&device);
             let last_capacity = known.map_or(0, |known| known.capacity_bytes);
-            let capacity_bytes = match self.node.engine().devices().is_attached(device) {
-                true => self.node.engine().devices().pool_capacity([device].into_iter()),
-                false => last_capacity,
+            let capacity_bytes = if self.node.engine().devices().is_attached(device) {
+                self.node.engine().devices().pool_capacity([device].into_iter())
+            } else {
+                last_capacity
             };
             let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
             if known != Some((pool, &path, is_missing, capacity_bytes)) {

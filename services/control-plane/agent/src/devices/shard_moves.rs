@@ -49,11 +49,17 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
     let excluded = excluded_devices(node, &state)?;
     for (id, device) in state.devices.iter().filter(|(id, _)| node.engine().devices().is_attached(**id)) {
         match &device.draining {
-            None if !excluded.contains(id) => _ = policy.destinations.insert(*id),
-            Some(replicas) if replicas.is_empty() => _ = policy.evacuating.insert(*id),
+            None if !excluded.contains(id) => {
+                policy.destinations.insert(*id);
+            }
+            Some(replicas) if replicas.is_empty() => {
+                policy.evacuating.insert(*id);
+            }
             _ => {}
         }
-        policy.slow.extend(device.is_slow.then_some(*id));
+        if device.is_slow {
+            policy.slow.insert(*id);
+        }
     }
     let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
     policy.layouts = local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();

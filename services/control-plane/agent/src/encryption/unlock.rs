@@ -16,6 +16,13 @@ use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
 
+/// Whether the gates of a volume have its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LockState {
+    Locked,
+    Unlocked,
+}
+
 pub(crate) struct Unlocker<E: Environment> {
     node: Rc<LocalNode<E>>,
     keys: Rc<MasterKeys<E>>,
@@ -38,14 +45,14 @@ impl<E: Environment> Unlocker<E> {
         }
     }
 
-    /// Stores a new volume's key on the devices, and gives the data cores the key. Returns false if the volume stays
-    /// locked, and reports the cause.
+    /// Stores a new volume's key on the devices, and gives the data cores the key. If the volume stays locked,
+    /// reports the cause.
     pub(crate) async fn unlock(
         &self,
         id: VolumeId,
         volume: &Volume,
         encryption: &VolumeEncryption,
-    ) -> Result<bool, AgentError> {
+    ) -> Result<LockState, AgentError> {
         let key = DataKey::unwrap(&self.keys.keyring(), &encryption.data_key, volume.block_size.bytes());
         let cause = key.as_ref().err().map(ToString::to_string);
         if self.reporter.lock_cause(id) != cause {
@@ -54,7 +61,7 @@ impl<E: Environment> Unlocker<E> {
             }
             self.reporter.update(|report| report.update_volume(id, |volume| volume.lock_cause = cause));
         }
-        let Ok(key) = key else { return Ok(false) };
+        let Ok(key) = key else { return Ok(LockState::Locked) };
         if !encryption.is_stored && !self.node.bug(Bug::ServeBeforeKeyIsStored) {
             let VersionedState { revision, state } = self.node.env().read_local().await?;
             let operation = Operation::StoreKey { volume: id, incarnation: revision.incarnation };
@@ -63,6 +70,6 @@ impl<E: Environment> Unlocker<E> {
                 .await?;
         }
         self.node.engine().gates().unlock(id.0, &key).await??;
-        Ok(true)
+        Ok(LockState::Unlocked)
     }
 }

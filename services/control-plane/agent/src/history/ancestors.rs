@@ -28,6 +28,12 @@ pub(super) struct Flatten<'a, E: Environment> {
     session: &'a Session<'a, E>,
 }
 
+impl<'a, E: Environment> Flatten<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session }
+    }
+}
+
 impl<E: Environment> Activity for Flatten<'_, E> {
     type Work = CopyStage;
 
@@ -52,12 +58,6 @@ impl<E: Environment> Activity for Flatten<'_, E> {
         }
         self.session.wait_for_effect(|history| flatten_stage(history) != Some(stage)).await;
         Ok(())
-    }
-}
-
-impl<'a, E: Environment> Flatten<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
-        Self { session }
     }
 }
 

@@ -46,6 +46,78 @@ pub(super) struct Cuts<'a, E: Environment> {
     calls: &'a AgentCalls<E>,
 }
 
+impl<'a, E: Environment> Cuts<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>, calls: &'a AgentCalls<E>) -> Self {
+        Self { session, calls }
+    }
+
+    /// Records a seal and waits until the nodes of all in-sync replicas have persisted it, or the snapshot has been
+    /// aborted. A restore of the control plane then keeps the snapshot (CONTROL C39).
+    async fn persist_seal(
+        &self,
+        layer: Layer,
+        segments: &BTreeMap<u32, SnapshotUsage>,
+    ) -> Result<(), AgentError> {
+        if self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
+            return Ok(());
+        }
+        let change = SnapshotChange::RecordSeal {
+            proposer: self.session.proposer(),
+            layer,
+            segments: segments.clone(),
+        };
+        self.session.commit_snapshots(change).await?;
+        let is_recorded = |volume: Rc<Volume>| {
+            volume.history.cut.as_ref().filter(|cut| cut.layer == layer).map(|cut| cut.is_recorded)
+        };
+        self.session
+            .history()
+            .wait_until(|history| {
+                history.applied().and_then(is_recorded) == Some(true)
+                    || is_recorded(history.committed()).is_none()
+            })
+            .await;
+        Ok(())
+    }
+
+    async fn coordinate(
+        &self,
+        snapshot: SnapshotId,
+        group: impl IntoIterator<Item = VolumeId>,
+    ) -> Result<(), AgentError> {
+        let state = self.session.node().env().read_local().await?.state;
+        let mut by_node = BTreeMap::<NodeId, Vec<VolumeId>>::new();
+        for id in group {
+            let primary = state.volumes.get(&id).and_then(|volume| volume.primary);
+            by_node.entry(primary.ok_or(AgentError::Superseded)?.node).or_default().push(id);
+        }
+        let state = &state;
+        let by_node = &by_node;
+        let calls = |step| {
+            by_node.iter().map(move |(node, volumes)| {
+                self.calls.call(state, *node, Operation::Cut { snapshot, volumes: volumes.clone(), step })
+            })
+        };
+        try_join_all(calls(CutStep::Prepare)).await?;
+        let start = self.session.node().platform().now();
+        if let Err(error) = try_join_all(calls(CutStep::Hold)).await {
+            join_all(calls(CutStep::Release)).await;
+            return Err(error);
+        }
+        join_all(calls(CutStep::Switch)).await.into_iter().collect::<Result<(), _>>()?;
+        let write_pause_us = self.session.node().platform().now().since(start).as_micros();
+        tracing::info!(volume = %self.session.history().committed().name, %snapshot, write_pause_us, "cut snapshot");
+        Ok(())
+    }
+
+    async fn seal(&self, layer: Layer) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
+        if !self.session.node().bug(Bug::AgentSkipsSeal) {
+            self.session.on_cores(async move |shards| shards.seal(store_layer(layer)).await).await?;
+        }
+        measure(self.session).await
+    }
+}
+
 impl<E: Environment> Activity for Cuts<'_, E> {
     type Work = PendingSnapshot;
 
@@ -77,7 +149,8 @@ impl<E: Environment> Activity for Cuts<'_, E> {
                 SnapshotChange::Seal { proposer, layer, segments }
             }
             Err(error) => {
-                tracing::warn!(volume = %self.session.history().committed().name, %error, "failed to take snapshot; aborting it");
+                let volume = self.session.history().committed();
+                tracing::warn!(volume = %volume.name, %error, "failed to take snapshot; aborting it");
                 SnapshotChange::Abort { volume: self.session.id(), layer, cause: error.abort_cause() }
             }
         };
@@ -86,79 +159,5 @@ impl<E: Environment> Activity for Cuts<'_, E> {
             self.session.wait_for_effect(is_over).await;
         }
         Ok(())
-    }
-}
-
-impl<'a, E: Environment> Cuts<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>, calls: &'a AgentCalls<E>) -> Self {
-        Self { session, calls }
-    }
-
-    /// Records a seal and waits until the nodes of all in-sync replicas have persisted it, or the snapshot has been
-    /// aborted. A restore of the control plane then keeps the snapshot (CONTROL C39).
-    async fn persist_seal(
-        &self,
-        layer: Layer,
-        segments: &BTreeMap<u32, SnapshotUsage>,
-    ) -> Result<(), AgentError> {
-        if self.session.node().bug(Bug::ReadyBeforeSealIsPersisted) {
-            return Ok(());
-        }
-        self.session
-            .commit_snapshots(SnapshotChange::RecordSeal {
-                proposer: self.session.proposer(),
-                layer,
-                segments: segments.clone(),
-            })
-            .await?;
-        let is_recorded = |volume: Rc<Volume>| {
-            volume.history.cut.as_ref().filter(|cut| cut.layer == layer).map(|cut| cut.is_recorded)
-        };
-        self.session
-            .history()
-            .wait_until(|history| {
-                history.applied().and_then(is_recorded) == Some(true)
-                    || is_recorded(history.committed()).is_none()
-            })
-            .await;
-        Ok(())
-    }
-
-    async fn coordinate(
-        &self,
-        snapshot: SnapshotId,
-        group: impl IntoIterator<Item = VolumeId>,
-    ) -> Result<(), AgentError> {
-        let state = self.session.node().env().read_local().await?.state;
-        let mut by_node = BTreeMap::<NodeId, Vec<VolumeId>>::new();
-        for id in group {
-            let primary = state.volumes.get(&id).and_then(|volume| volume.primary);
-            by_node.entry(primary.ok_or(AgentError::Superseded)?.node).or_default().push(id);
-        }
-
-        let state = &state;
-        let by_node = &by_node;
-        let calls = |step| {
-            by_node.iter().map(move |(node, volumes)| {
-                self.calls.call(state, *node, Operation::Cut { snapshot, volumes: volumes.clone(), step })
-            })
-        };
-        try_join_all(calls(CutStep::Prepare)).await?;
-        let start = self.session.node().platform().now();
-        if let Err(error) = try_join_all(calls(CutStep::Hold)).await {
-            join_all(calls(CutStep::Release)).await;
-            return Err(error);
-        }
-        join_all(calls(CutStep::Switch)).await.into_iter().collect::<Result<(), _>>()?;
-        let write_pause_us = self.session.node().platform().now().since(start).as_micros();
-        tracing::info!(volume = %self.session.history().committed().name, %snapshot, write_pause_us, "cut snapshot");
-        Ok(())
-    }
-
-    async fn seal(&self, layer: Layer) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
-        if !self.session.node().bug(Bug::AgentSkipsSeal) {
-            self.session.on_cores(async move |shards| shards.seal(store_layer(layer)).await).await?;
-        }
-        measure(self.session).await
     }
 }

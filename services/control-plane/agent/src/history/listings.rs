@@ -15,8 +15,8 @@ use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::session::Session;
 
-/// Number of extents that one call of [`crate::Agent::changed_ranges`] inspects (1 GiB). It returns at most 512 ranges for
-/// each.
+/// Number of extents that one call of [`crate::Agent::changed_ranges`] inspects (1 GiB). It returns at most 512 ranges
+/// for each.
 const WINDOW_EXTENTS_MAX: u32 = 256;
 
 /// The allocated space of a snapshot or the head in one replica. Data inherited from another volume is not counted.

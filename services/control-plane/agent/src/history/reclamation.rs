@@ -63,6 +63,40 @@ pub(super) struct Reclamation<'a, E: Environment> {
     last_run: RefCell<Option<LastRun>>,
 }
 
+impl<'a, E: Environment> Reclamation<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session, last_run: RefCell::default() }
+    }
+
+    async fn report_usage(&self, volume: &Volume) -> Result<(), AgentError> {
+        let revision = volume.history.revision;
+        let segments = measure(self.session).await?;
+        let is_recorded = (0..).zip(&volume.segments).all(|(index, segment)| {
+            segment.history.usage == segments.get(&index).copied().unwrap_or_default()
+        });
+        if is_recorded && volume.history.reported_revision == revision {
+            return Ok(());
+        }
+        // The snapshots that a report covers survive the loss of the control plane (CONTROL C37).
+        let node = self.session.node();
+        save_records(node, &node.env().read_local().await?, [self.session.id()]).await?;
+        let change = SnapshotChange::ReportUsage { proposer: self.session.proposer(), revision, segments };
+        match self.session.commit_snapshots(change).await {
+            // A newer revision causes another run.
+            Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}
+            Err(error) => return Err(error),
+        }
+        self.session
+            .wait_for_effect(|history| {
+                history.applied().is_some_and(|new| {
+                    new.history.revision != revision || new.history.reported_revision == revision
+                })
+            })
+            .await;
+        Ok(())
+    }
+}
+
 impl<E: Environment> Activity for Reclamation<'_, E> {
     type Work = Rc<Volume>;
 
@@ -90,9 +124,10 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
         {
             return self.report_usage(&volume).await;
         }
-        let results = match self.session.node().bug(Bug::AgentSkipsReclaim) {
-            true => Vec::new(),
-            false => self.session.on_cores(async |shards| Ok(shards.reclaim().await?)).await?,
+        let results = if self.session.node().bug(Bug::AgentSkipsReclaim) {
+            Vec::new()
+        } else {
+            self.session.on_cores(async |shards| Ok(shards.reclaim().await?)).await?
         };
         let corrupt_blocks = results.iter().map(|result| result.corrupt_blocks).fold(0, u64::saturating_add);
         // Blocks that no replica can repair must not cause a scrub after every run.
@@ -103,10 +138,13 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
         let previous =
             self.last_run.take().filter(|last| !last.is_outdated(&volume)).and_then(|last| last.backoff);
         let delay = previous.map_or(RETRY_INTERVAL, |delay| delay * 2);
-        let backoff = match results.iter().any(|result| result.is_deferred) {
-            true => Some(delay.min(DEFERRED_INTERVAL)),
+        let backoff = if results.iter().any(|result| result.is_deferred) {
+            Some(delay.min(DEFERRED_INTERVAL))
+        } else if corrupt_blocks > 0 {
             // A read error may be transient, and a host's read or the scrub may repair a block at any time.
-            false => (corrupt_blocks > 0).then_some(delay.min(IDLE_INTERVAL)),
+            Some(delay.min(IDLE_INTERVAL))
+        } else {
+            None
         };
         self.last_run.replace(Some(LastRun {
             volume,
@@ -114,51 +152,6 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
             backoff,
             corrupt_blocks,
         }));
-        Ok(())
-    }
-}
-
-impl<'a, E: Environment> Reclamation<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
-        Self { session, last_run: RefCell::default() }
-    }
-
-    async fn report_usage(&self, volume: &Volume) -> Result<(), AgentError> {
-        let revision = volume.history.revision;
-        let segments = measure(self.session).await?;
-        let is_recorded = (0..).zip(&volume.segments).all(|(index, segment)| {
-            segment.history.usage == segments.get(&index).copied().unwrap_or_default()
-        });
-        if is_recorded && volume.history.reported_revision == revision {
-            return Ok(());
-        }
-        // The snapshots that a report covers survive the loss of the control plane (CONTROL C37).
-        save_records(
-            self.session.node(),
-            &self.session.node().env().read_local().await?,
-            [self.session.id()],
-        )
-        .await?;
-        match self
-            .session
-            .commit_snapshots(SnapshotChange::ReportUsage {
-                proposer: self.session.proposer(),
-                revision,
-                segments,
-            })
-            .await
-        {
-            // A newer revision causes another run.
-            Ok(()) | Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => {}
-            Err(error) => return Err(error),
-        }
-        self.session
-            .wait_for_effect(|history| {
-                history.applied().is_some_and(|new| {
-                    new.history.revision != revision || new.history.reported_revision == revision
-                })
-            })
-            .await;
         Ok(())
     }
 }

@@ -17,6 +17,12 @@ pub(super) struct Revert<'a, E: Environment> {
     session: &'a Session<'a, E>,
 }
 
+impl<'a, E: Environment> Revert<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
+        Self { session }
+    }
+}
+
 impl<E: Environment> Activity for Revert<'_, E> {
     type Work = CopyStage;
 
@@ -30,19 +36,9 @@ impl<E: Environment> Activity for Revert<'_, E> {
         if stage == CopyStage::Copying {
             self.session.on_cores(async |shards| Ok(shards.revert().await?)).await?;
         }
-        self.session
-            .commit_snapshots(SnapshotChange::AdvanceRevert {
-                proposer: self.session.proposer(),
-                completed: stage,
-            })
-            .await?;
+        let change = SnapshotChange::AdvanceRevert { proposer: self.session.proposer(), completed: stage };
+        self.session.commit_snapshots(change).await?;
         self.session.wait_for_effect(|history| revert_stage(history) != Some(stage)).await;
         Ok(())
-    }
-}
-
-impl<'a, E: Environment> Revert<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>) -> Self {
-        Self { session }
     }
 }

@@ -16,6 +16,12 @@ pub(super) struct Revisions<'a, E: Environment> {
     calls: &'a AgentCalls<E>,
 }
 
+impl<'a, E: Environment> Revisions<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>, calls: &'a AgentCalls<E>) -> Self {
+        Self { session, calls }
+    }
+}
+
 impl<E: Environment> Activity for Revisions<'_, E> {
     type Work = Rc<Volume>;
 
@@ -55,11 +61,5 @@ impl<E: Environment> Activity for Revisions<'_, E> {
         }
         self.session.history().set_applied(volume);
         Ok(())
-    }
-}
-
-impl<'a, E: Environment> Revisions<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>, calls: &'a AgentCalls<E>) -> Self {
-        Self { session, calls }
     }
 }

@@ -43,13 +43,14 @@ impl Unverified {
         self.0.borrow().iter().copied().collect()
     }
 
-    /// Removes a range, or moves it to the end of the queue, so that it does not hold up the others.
-    fn update(&self, range: LostRange, is_verified: bool) {
-        let mut queue = self.0.borrow_mut();
-        queue.retain(|other| *other != range);
-        if !is_verified {
-            queue.push_back(range);
-        }
+    fn remove(&self, range: LostRange) {
+        self.0.borrow_mut().retain(|other| *other != range);
+    }
+
+    /// Moves a range to the end of the queue, so that it does not hold up the others.
+    fn postpone(&self, range: LostRange) {
+        self.remove(range);
+        self.0.borrow_mut().push_back(range);
     }
 }
 
@@ -84,33 +85,6 @@ pub(super) struct LostBlocks<'a, E: Environment> {
     unverified: Unverified,
 }
 
-impl<E: Environment> Activity for LostBlocks<'_, E> {
-    type Work = ();
-
-    async fn due(&self) {
-        self.session.history().wait_until(is_due).await;
-    }
-
-    /// Performs about [`POLL_INTERVAL`] of work, so that a long list delays neither a request nor the record.
-    async fn perform(&self, (): ()) -> Result<(), AgentError> {
-        if let Some(acceptance) = &self.session.history().committed().integrity.acceptance {
-            return self.accept(acceptance).await;
-        }
-        let platform = self.session.node().platform();
-        let mut verified = Ok(());
-        let deadline = platform.now() + POLL_INTERVAL;
-        for range in self.unverified.ranges() {
-            if platform.now() >= deadline {
-                break;
-            }
-            verified = verified.and(self.recheck(range).await);
-        }
-        self.record().await?;
-        platform.sleep(deadline.since(platform.now())).await;
-        verified
-    }
-}
-
 impl<'a, E: Environment> LostBlocks<'a, E> {
     pub(super) fn new(session: &'a Session<'a, E>) -> Self {
         Self { session, unverified: Unverified::new(&session.history().committed()) }
@@ -131,7 +105,11 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
             Ok(())
         };
         let result = verify.await;
-        self.unverified.update(range, result.is_ok());
+        if result.is_ok() {
+            self.unverified.remove(range);
+        } else {
+            self.unverified.postpone(range);
+        }
         match result {
             // The verdict has to wait for a replica that may still be booting.
             Err(AgentError::Volume(VolumeError::Shard(ShardError::Unrecovered { .. }))) => Ok(()),
@@ -154,11 +132,9 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         let ranges = new.chain(kept.iter().copied()).collect();
         let ranges = merge_lost_ranges(ranges);
         let before = self.session.history().committed();
-
         if ranges != before.integrity.lost {
-            self.session
-                .commit_integrity(IntegrityChange::RecordLost { proposer: self.session.proposer(), ranges })
-                .await?;
+            let change = IntegrityChange::RecordLost { proposer: self.session.proposer(), ranges };
+            self.session.commit_integrity(change).await?;
             self.session
                 .wait_for_effect(|history| history.committed().integrity.lost != before.integrity.lost)
                 .await;
@@ -204,16 +180,38 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         }
         self.record().await?;
         tracing::warn!(volume = %self.session.history().committed().name, blocks, "accepted lost blocks as they are");
-        self.session
-            .commit_integrity(IntegrityChange::FinishAcceptance {
-                proposer: self.session.proposer(),
-                id: *id,
-                blocks,
-            })
-            .await?;
+        let change = IntegrityChange::FinishAcceptance { proposer: self.session.proposer(), id: *id, blocks };
+        self.session.commit_integrity(change).await?;
         self.session
             .wait_for_effect(|history| history.committed().integrity.acceptance.as_ref() != Some(acceptance))
             .await;
         Ok(())
+    }
+}
+
+impl<E: Environment> Activity for LostBlocks<'_, E> {
+    type Work = ();
+
+    async fn due(&self) {
+        self.session.history().wait_until(is_due).await;
+    }
+
+    /// Performs about [`POLL_INTERVAL`] of work, so that a long list delays neither a request nor the record.
+    async fn perform(&self, (): ()) -> Result<(), AgentError> {
+        if let Some(acceptance) = &self.session.history().committed().integrity.acceptance {
+            return self.accept(acceptance).await;
+        }
+        let platform = self.session.node().platform();
+        let mut verified = Ok(());
+        let deadline = platform.now() + POLL_INTERVAL;
+        for range in self.unverified.ranges() {
+            if platform.now() >= deadline {
+                break;
+            }
+            verified = verified.and(self.recheck(range).await);
+        }
+        self.record().await?;
+        platform.sleep(deadline.since(platform.now())).await;
+        verified
     }
 }

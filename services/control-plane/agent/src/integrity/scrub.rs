@@ -23,6 +23,36 @@ pub(super) struct RequestedScrub<'a, E: Environment> {
     lost_blocks: &'a LostBlocks<'a, E>,
 }
 
+impl<'a, E: Environment> RequestedScrub<'a, E> {
+    pub(super) fn new(session: &'a Session<'a, E>, lost_blocks: &'a LostBlocks<'a, E>) -> Self {
+        Self { session, lost_blocks }
+    }
+
+    /// Returns the scrub `id`, unless it has ended.
+    fn running_scrub(&self, id: u64) -> Option<Scrub> {
+        self.session.history().committed().integrity.running_scrub().filter(|scrub| scrub.id == id)
+    }
+
+    /// Returns the counters of all cores, which have accumulated since the volume was opened.
+    async fn scrub_counters(&self) -> Result<ScrubCounts, AgentError> {
+        let cores = self.session.on_shards(async |shards| {
+            let status = shards.status();
+            ScrubCounts {
+                verified_bytes: status.scrub.verified_bytes,
+                bad_blocks: status.scrub.bad_blocks,
+                repaired_blocks: status.counts.repaired,
+                divergent_blocks: status.scrub.divergent_blocks,
+                lost_blocks: status.scrub.lost_blocks,
+                unread_blocks: status.scrub.unread_blocks,
+            }
+        });
+        Ok(cores
+            .await?
+            .into_iter()
+            .fold(ScrubCounts::default(), |sum, core| sum.combine(core, u64::saturating_add)))
+    }
+}
+
 impl<E: Environment> Activity for RequestedScrub<'_, E> {
     type Work = Scrub;
 
@@ -47,14 +77,9 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
         let report = async |offset| {
             let found = self.scrub_counters().await?.combine(baseline, u64::saturating_sub);
             let counts = scrub.counts.combine(found, u64::saturating_add);
-            self.session
-                .commit_integrity(IntegrityChange::ReportScrub {
-                    proposer: self.session.proposer(),
-                    id,
-                    offset,
-                    counts,
-                })
-                .await
+            let change =
+                IntegrityChange::ReportScrub { proposer: self.session.proposer(), id, offset, counts };
+            self.session.commit_integrity(change).await
         };
         let checkpoint = async |Position { segment, extent }| {
             // Without the checkpoint, a new primary merely repeats more work.
@@ -84,35 +109,5 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
         }
         self.session.wait_for_effect(|_| has_ended()).await;
         Ok(())
-    }
-}
-
-impl<'a, E: Environment> RequestedScrub<'a, E> {
-    pub(super) fn new(session: &'a Session<'a, E>, lost_blocks: &'a LostBlocks<'a, E>) -> Self {
-        Self { session, lost_blocks }
-    }
-
-    /// Returns the scrub `id`, unless it has ended.
-    fn running_scrub(&self, id: u64) -> Option<Scrub> {
-        self.session.history().committed().integrity.running_scrub().filter(|scrub| scrub.id == id)
-    }
-
-    /// Returns the counters of all cores, which have accumulated since the volume was opened.
-    async fn scrub_counters(&self) -> Result<ScrubCounts, AgentError> {
-        let cores = self.session.on_shards(async |shards| {
-            let status = shards.status();
-            ScrubCounts {
-                verified_bytes: status.scrub.verified_bytes,
-                bad_blocks: status.scrub.bad_blocks,
-                repaired_blocks: status.counts.repaired,
-                divergent_blocks: status.scrub.divergent_blocks,
-                lost_blocks: status.scrub.lost_blocks,
-                unread_blocks: status.scrub.unread_blocks,
-            }
-        });
-        Ok(cores
-            .await?
-            .into_iter()
-            .fold(ScrubCounts::default(), |sum, core| sum.combine(core, u64::saturating_add)))
     }
 }

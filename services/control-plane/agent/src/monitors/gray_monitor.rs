@@ -73,7 +73,9 @@ impl Sample {
             measurements.scheduling_delay_us = micros(worst.scheduling_delay);
             measurements.cpu_percent = micros(worst.cpu_time * 100) / micros(elapsed).max(1);
         }
-        suspicious.extend(measurements.lacks_cpu(micros(threshold)).then_some(Subject::Node));
+        if measurements.lacks_cpu(micros(threshold)) {
+            suspicious.insert(Subject::Node);
+        }
         for (device, lane) in cores.iter().flat_map(|core| &core.lanes) {
             let subject = Subject::Device(*device);
             let rate = device_rates.entry(*device).or_default();

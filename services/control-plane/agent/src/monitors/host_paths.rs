@@ -137,9 +137,8 @@ impl<E: Environment> HostPaths<E> {
 
     async fn commit_paths(&self, changes: &[PathChange]) -> Result<(), AgentError> {
         for changes in changes.chunks(ITEMS_MAX) {
-            self.node
-                .commit(Command::ReportPaths { node: self.node.id(), changes: changes.to_vec() })
-                .await?;
+            let command = Command::ReportPaths { node: self.node.id(), changes: changes.to_vec() };
+            self.node.commit(command).await?;
         }
         Ok(())
     }

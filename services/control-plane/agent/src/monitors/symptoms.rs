@@ -41,9 +41,12 @@ fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> Volume
         let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
         for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
             let pool = replica.pool;
-            let is_blocking = core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id);
-            merged.blocking.extend(is_blocking.then_some(pool));
-            merged.resyncing.extend(core.replicas.resyncing.contains(id).then_some(pool));
+            if core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id) {
+                merged.blocking.insert(pool);
+            }
+            if core.replicas.resyncing.contains(id) {
+                merged.resyncing.insert(pool);
+            }
             if let Some(reason) = core.replicas.failures.get(id) {
                 merged.failures.entry(pool).or_insert_with(|| reason.clone());
             }

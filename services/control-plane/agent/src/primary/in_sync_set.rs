@@ -42,8 +42,10 @@ fn unavailable(error: impl ToString) -> MembershipError {
 }
 
 fn respond(replies: impl IntoIterator<Item = Reply>, result: &ChangeResult) {
-    // A requester may have been canceled.
-    replies.into_iter().for_each(|reply| drop(reply.send(result.clone())));
+    for reply in replies {
+        // A requester may have been canceled.
+        let _ = reply.send(result.clone());
+    }
 }
 
 /// What a core's resync was based on.
@@ -207,11 +209,11 @@ impl<E: Environment> Proposer<E> {
         };
         let versioned = self.node.env().read().await.map_err(unavailable)?;
         let Some(volume) = versioned.state.volumes.get(&self.volume) else {
-            return Err(match versioned.state.may_be_stale(self.volume, self.node.id()) {
-                true => unavailable("control plane recovery is waiting for node reports"),
-                // The volume was deleted.
-                false => MembershipError::NotPrimary { epoch: self.epoch.next() },
-            });
+            if versioned.state.may_be_stale(self.volume, self.node.id()) {
+                return Err(unavailable("control plane recovery is waiting for node reports"));
+            }
+            // The volume was deleted.
+            return Err(MembershipError::NotPrimary { epoch: self.epoch.next() });
         };
         let set = in_sync_set_of(
             volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?,

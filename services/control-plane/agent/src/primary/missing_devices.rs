@@ -15,7 +15,7 @@ use ashlar_volume::data_core::Eviction;
 use crate::environment::{Environment, OpenScope, RemoteReplicas};
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
-use crate::primary::open_volume::OpenVolume;
+use crate::primary::open_volume::{Convergence, OpenVolume};
 use crate::primary::unwritten::UnwrittenSegments;
 use crate::replicas::locator::{Locations, ReplicaLocator};
 
@@ -116,7 +116,7 @@ pub(super) struct MissingDevices {
 }
 
 impl MissingDevices {
-    /// Evicts the replicas that have shards on missing remote devices. Returns false if a node could not be queried.
+    /// Evicts the replicas that have shards on missing remote devices. Pending if a node could not be queried.
     pub(super) async fn evict_incomplete<E: Environment>(
         &mut self,
         locator: &ReplicaLocator<E>,
@@ -124,8 +124,8 @@ impl MissingDevices {
         unwritten: &UnwrittenSegments<E>,
         state: &State,
         missing: &MissingStorage,
-    ) -> Result<bool, AgentError> {
-        let mut all_checked = true;
+    ) -> Result<Convergence, AgentError> {
+        let mut convergence = Convergence::Converged;
         self.handled.retain(|device| missing.devices.contains_key(device));
         for (device, (pool, node)) in &missing.devices {
             if self.handled.contains(device) || !primary.spec().pools().contains(pool) {
@@ -134,7 +134,7 @@ impl MissingDevices {
             let Some(RemoteReplicas { opened, .. }) =
                 locator.open_remote(state, *node, primary.id(), OpenScope::Assigned).await
             else {
-                all_checked = false;
+                convergence = Convergence::Pending;
                 continue;
             };
             let mut evictions = incomplete_replicas(primary.spec(), *pool, &opened.shards);
@@ -142,7 +142,7 @@ impl MissingDevices {
             primary.evict(Vec::new(), evictions).await?;
             self.handled.insert(*device);
         }
-        Ok(all_checked)
+        Ok(convergence)
     }
 }
 

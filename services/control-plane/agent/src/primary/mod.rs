@@ -13,7 +13,7 @@
 
 mod in_sync_set;
 pub(crate) mod missing_devices;
-mod open_volume;
+pub(crate) mod open_volume;
 pub(crate) mod primary_volume;
 mod resync;
 mod shard_owners;

@@ -26,7 +26,9 @@ use crate::primary::shard_owners::set_owners;
 /// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
 fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shards: u32) -> ReachedReplicas {
     let mut counts = BTreeMap::<_, u32>::new();
-    fenced.for_each(|key| *counts.entry(key).or_default() += 1);
+    for key in fenced {
+        *counts.entry(key).or_default() += 1;
+    }
     counts.retain(|_, count| *count == shards);
     counts.into_keys().map(|(segment, id, instance)| ((segment, id), Instance(instance))).collect()
 }
@@ -41,6 +43,14 @@ pub(crate) async fn change_primary<E: Environment>(
         Err(AgentError::Rejected(Rejection::StaleEpoch { .. })) => Ok(()),
         result => result,
     }
+}
+
+/// Result of a successful step in reconciling an open volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Convergence {
+    Converged,
+    /// The step must be repeated soon, even if the cluster state does not change.
+    Pending,
 }
 
 /// Exists from the start of a takeover until [`OpenVolume::close`].
@@ -168,7 +178,9 @@ impl<E: Environment> OpenVolume<E> {
         if !evictions.is_empty() {
             let started = self.node.engine().on_all_cores(move |core| async move {
                 let Some(volume) = core.volume(id) else { return };
-                sets.into_iter().for_each(|(segment, set)| volume.apply_set(segment, set));
+                for (segment, set) in sets {
+                    volume.apply_set(segment, set);
+                }
                 volume.start_evictions(evictions);
             });
             started.await?;

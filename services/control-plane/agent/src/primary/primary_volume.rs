@@ -1,7 +1,8 @@
 //! Keeps an open volume in line with the control plane, and repairs its redundancy.
 //!
 //! An open volume's segments and shards are fixed. After a resize, the primary therefore reopens it in a new epoch and
-//! only then announces the new size to hosts. Other nodes announce it immediately, because their paths are inaccessible.
+//! only then announces the new size to hosts. Other nodes announce it immediately, because their paths are
+//! inaccessible.
 
 use std::rc::Rc;
 
@@ -13,20 +14,12 @@ use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
 use crate::primary::missing_devices::{MissingDevices, MissingStorage};
-use crate::primary::open_volume::OpenVolume;
+use crate::primary::open_volume::{Convergence, OpenVolume};
 use crate::primary::resync::start_resyncs;
 use crate::primary::slow_replicas::avoid_slow_replicas;
 use crate::primary::unwritten::UnwrittenSegments;
 use crate::replicas::locator::ReplicaLocator;
 use crate::state::slow_pools::SlowPools;
-
-/// Result of a successful pass over an open volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Convergence {
-    Converged,
-    /// A resize, a resync or an eviction needs polling.
-    Pending,
-}
 
 /// A volume that this node has taken over.
 pub(crate) struct PrimaryVolume<E: Environment> {
@@ -87,15 +80,19 @@ impl<E: Environment> PrimaryVolume<E> {
         reporter
             .update(|report| report.update_volume(open.id(), |volume| volume.unwritten = unwritten.ranges()));
         // A failure here must not hold up the written segments.
-        let are_sets_current = unwritten.reconcile(open, state).await;
+        let unwritten_sets = unwritten.reconcile(open, state).await;
         let missing = MissingStorage::from_state(state, node.id());
-        let all_checked = missing_devices.evict_incomplete(locator, open, unwritten, state, &missing).await?;
+        let evictions = missing_devices.evict_incomplete(locator, open, unwritten, state, &missing).await?;
         let avoided = avoid_slow_replicas(node, locator, open, unwritten, state, slow).await?;
         let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
             start_resyncs(node, locator, open, unwritten, &avoided).await?;
         }
-        if are_sets_current? && all_checked && !can_resync && avoided.is_empty() {
+        if unwritten_sets? == Convergence::Converged
+            && evictions == Convergence::Converged
+            && !can_resync
+            && avoided.is_empty()
+        {
             Ok(Convergence::Converged)
         } else {
             Ok(Convergence::Pending)

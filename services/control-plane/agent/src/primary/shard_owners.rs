@@ -46,7 +46,9 @@ pub(crate) fn assign_shards<'a>(
 pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) {
     let owners = Arc::make_mut(&mut route.cores);
     for (core, plans) in plans {
-        plans.iter().for_each(|plan| owners[route.layout.shard_position(plan.segment, plan.shard)] = *core);
+        for plan in plans {
+            owners[route.layout.shard_position(plan.segment, plan.shard)] = *core;
+        }
     }
 }
 
@@ -54,7 +56,9 @@ pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<Sh
 pub(crate) fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
     let mut first = vec![CoreId::FIRST; layout.shards() as usize];
     for (core, plans) in plans {
-        plans.iter().filter(|plan| plan.segment == 0).for_each(|plan| first[plan.shard.position()] = *core);
+        for plan in plans.iter().filter(|plan| plan.segment == 0) {
+            first[plan.shard.position()] = *core;
+        }
     }
     let mut route = ShardRoute::new(layout, first.clone());
     route.cores = first.repeat(layout.segments() as usize).into();

@@ -70,9 +70,9 @@ pub(super) async fn avoid_slow_replicas<E: Environment>(
         let id = primary.id().0;
         let suspended = node.engine().on_all_cores(move |core| async move {
             let Some(volume) = core.volume(id) else { return };
-            out_of_sync
-                .into_iter()
-                .for_each(|(segment, replica)| volume.suspend_replica(segment, replica, REASON));
+            for (segment, replica) in out_of_sync {
+                volume.suspend_replica(segment, replica, REASON);
+            }
         });
         suspended.await?;
     }

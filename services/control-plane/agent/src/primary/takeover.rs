@@ -96,8 +96,8 @@ impl<E: Environment> Takeover<E> {
         }
     }
 
-    /// Claims the only takeover that an epoch permits. Returns false if the volume has failed in this epoch, or a restored
-    /// control plane has returned to it (PROTOCOL R1).
+    /// Claims the only takeover that an epoch permits. Returns false if the volume has failed in this epoch, or a
+    /// restored control plane has returned to it (PROTOCOL R1).
     pub(crate) fn claim_epoch(&self, id: VolumeId, epoch: PrimaryEpoch) -> bool {
         let mut used_epochs = self.used_epochs.borrow_mut();
         if used_epochs.get(&id).is_some_and(|used| *used >= epoch) {
@@ -269,12 +269,9 @@ impl<E: Environment> Takeover<E> {
 
     async fn commit_members(&self, changes: Vec<InSyncChange>) -> Result<(), AgentError> {
         for changes in changes.chunks(ITEMS_MAX) {
-            self.node
-                .commit(Command::ChangeInSyncSets {
-                    primary: self.node.as_primary(),
-                    changes: changes.to_vec(),
-                })
-                .await?;
+            let command =
+                Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: changes.to_vec() };
+            self.node.commit(command).await?;
         }
         Ok(())
     }

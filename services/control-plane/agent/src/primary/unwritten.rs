@@ -32,7 +32,7 @@ use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::save_records;
 use crate::primary::in_sync_set::in_sync_set_of;
-use crate::primary::open_volume::OpenVolume;
+use crate::primary::open_volume::{Convergence, OpenVolume};
 use crate::primary::shard_owners::assign_shards;
 use crate::replicas::locator::{Locations, ReplicaLocator, Responder, UnwrittenReplica};
 
@@ -154,7 +154,9 @@ impl<E: Environment> UnwrittenSegments<E> {
         let mut reached = ReachedReplicas::new();
         for (&index, segment) in &self.segments {
             for (id, replica) in &segment.replicas {
-                reached.extend(instance(index, *id, replica).map(|instance| ((index, *id), instance)));
+                if let Some(instance) = instance(index, *id, replica) {
+                    reached.insert((index, *id), instance);
+                }
             }
         }
         reached
@@ -221,7 +223,6 @@ impl<E: Environment> UnwrittenSegments<E> {
         &self,
         id: VolumeId,
         volume: &Volume,
-
         locations: &mut Locations,
     ) -> Result<(), AgentError> {
         let mut replicas = Vec::new();
@@ -258,14 +259,13 @@ impl<E: Environment> UnwrittenSegments<E> {
             self.in_doubt.extend(&changed);
         }
         let primary_epoch = primary.epoch();
-        self.node
-            .commit(Command::ReplaceUnwrittenSets {
-                volume: id,
-                primary: self.node.as_primary(),
-                primary_epoch,
-                sets,
-            })
-            .await?;
+        let command = Command::ReplaceUnwrittenSets {
+            volume: id,
+            primary: self.node.as_primary(),
+            primary_epoch,
+            sets,
+        };
+        self.node.commit(command).await?;
         let versioned = self.node.env().read().await?;
         let volume = primary.record_in(&versioned.state)?;
         // As for any in-sync set, persist it before a write depends on it (PROTOCOL R10).
@@ -275,16 +275,15 @@ impl<E: Environment> UnwrittenSegments<E> {
         Ok(())
     }
 
-    /// Updates the in-sync sets and opens the wanted segments. Returns false if the sets must be checked again.
+    /// Updates the in-sync sets and opens the wanted segments.
     pub(crate) async fn reconcile(
         &mut self,
         primary: &mut OpenVolume<E>,
         state: &State,
-    ) -> Result<bool, AgentError> {
+    ) -> Result<Convergence, AgentError> {
         if self.open_wanted(primary, state).await.is_ok() && !self.may_be_outdated(state) {
-            return Ok(true);
+            return Ok(Convergence::Converged);
         }
-
         let locations = self.locate_fenced(primary.id(), primary.spec()).await?;
         // A returning replica may have a write that was never acknowledged, so it needs a regular resync.
         let used = self.segments.iter().filter(|(index, segment)| has_shards(&locations, **index, segment));
@@ -295,7 +294,8 @@ impl<E: Environment> UnwrittenSegments<E> {
                 self.node.timeout(QUORUM_TIMEOUT, self.node.env().read()).await.ok_or_else(no_quorum)??;
             self.commit_sets(primary, &current.state, &locations).await?;
         }
-        self.open_wanted(primary, state).await.map(|()| false)
+        self.open_wanted(primary, state).await?;
+        Ok(Convergence::Pending)
     }
 
     /// Opens each wanted segment whose in-sync replicas are all available, and fails if any other remains.
@@ -320,7 +320,10 @@ impl<E: Environment> UnwrittenSegments<E> {
         if !ready.is_empty() {
             self.open_segments(primary, state, ready).await?;
         }
-        self.wanted.first().map_or(Ok(()), |index| Err(AgentError::FirstWriteBlocked(*index)))
+        match self.wanted.first() {
+            Some(index) => Err(AgentError::FirstWriteBlocked(*index)),
+            None => Ok(()),
+        }
     }
 
     async fn open_segments(
@@ -367,7 +370,9 @@ impl<E: Environment> UnwrittenSegments<E> {
             self.segments.remove(index);
             self.wanted.remove(index);
         }
-        plans.values_mut().for_each(|plans| plans.retain(|plan| segments.contains_key(&plan.segment)));
+        for plans in plans.values_mut() {
+            plans.retain(|plan| segments.contains_key(&plan.segment));
+        }
         primary.add_owners(&plans).await
     }
 }

@@ -33,7 +33,6 @@ pub(crate) struct OpenHistory {
     has_lost_blocks: Cell<bool>,
     /// Notified when any of the above changes.
     changed: Notify,
-
     measurements: Semaphore,
     /// Orders the flushes of a transfer after its earlier writes.
     writes: Semaphore,
