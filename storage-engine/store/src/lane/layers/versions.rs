@@ -157,7 +157,8 @@ mod tests {
             let mut cells = Vec::new();
             for (pack, (layer, is_zero, blocks)) in (0..).zip(runs) {
                 let kind = if is_zero { TagKind::Zero } else { TagKind::Data };
-                let run = Entry { layer: Layer(layer), kind, cell: Location { index: crate::ExtentIndex(pack), block: 40 }, blocks };
+                let cell = Location { index: crate::ExtentIndex(pack), block: 40 };
+                let run = Entry { layer: Layer(layer), kind, cell, blocks };
                 versions.insert(run);
                 cells.extend(run.cells());
             }
