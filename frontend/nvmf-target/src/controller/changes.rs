@@ -32,8 +32,10 @@ impl SubsystemDiff {
                 None => difference.mark_changed(before),
             }
         }
-        for added in new.iter().filter(|(nsid, _)| !old.contains_key(nsid)).map(|(_, added)| added) {
-            difference.mark_changed(added);
+        for (nsid, after) in new {
+            if !old.contains_key(nsid) {
+                difference.mark_changed(after);
+            }
         }
         difference
     }
@@ -93,9 +95,8 @@ impl Controller {
 
     fn discovery_changed(&self, new: &Inventory) {
         let entries = discovery::entries(new, &self.shared.host_nqn, self.binding, self.local_address);
-        if self.discovery.borrow_mut().replace(entries, new.revision)
-            && self.features.borrow().async_events().discovery_change()
-        {
+        let has_changed = self.discovery.borrow_mut().replace(entries, new.revision);
+        if has_changed && self.features.borrow().async_events().discovery_change() {
             self.events.raise(AsyncEvent::DiscoveryLogChange);
         }
     }

@@ -57,12 +57,14 @@ fn advertised_address(portal: &Portal, local: SocketAddr) -> Option<SocketAddr> 
         return Some(configured);
     }
     let listen_ip = portal.listen.ip();
-    let ip = if listen_ip.is_unspecified() { local.ip() } else { listen_ip }.to_canonical();
+    let ip = if listen_ip.is_unspecified() { local.ip() } else { listen_ip };
+    let ip = ip.to_canonical();
     // A wildcard listener accepts only its own address family.
     if portal.listen.is_ipv4() != ip.is_ipv4() {
         return None;
     }
-    Some(SocketAddr::new(ip, portal.listen.port())).filter(usable)
+    let address = SocketAddr::new(ip, portal.listen.port());
+    usable(&address).then_some(address)
 }
 
 /// Returns whether `portal` accepted the connection with this local address.
@@ -134,8 +136,10 @@ pub fn entries(
             entries.push(entry(binding, SubsystemType::Nvm, &subsystem.nqn, address, port_id(portal), tls));
         }
     }
-    for (nqn, subsystem) in inventory.remote_subsystems.iter().filter(|(_, remote)| remote.hosts.allows(host))
-    {
+    for (nqn, subsystem) in inventory.remote_subsystems.iter() {
+        if !subsystem.hosts.allows(host) {
+            continue;
+        }
         // In a cluster, a host has the same keys for discovery and for every volume that lists it.
         let tls = match subsystem.hosts {
             HostAccess::Listed(_) => tls(&inventory.discovery_security, subsystem.tls),

@@ -41,6 +41,7 @@ impl Controller {
             Ok(FusedOperation::Normal) => Ok(()),
             _ => Err(Status::INVALID_FIELD),
         };
+        // Each arm makes the check itself, because an unsupported opcode takes precedence.
         match opcode {
             AdminOpcode::Identify => {
                 check_not_fused()?;

@@ -71,6 +71,13 @@ const FSP_CONTROLLER: u16 = 1 << 1;
 /// TMPSEL value for all sensors; valid only in Set Features.
 const TMPSEL_ALL: u8 = 0xF;
 
+/// TMPSEL value for the composite temperature.
+const TMPSEL_COMPOSITE: u8 = 0;
+
+/// THSEL values for the over and under temperature thresholds.
+const THSEL_OVER: u8 = 0;
+const THSEL_UNDER: u8 = 1;
+
 /// Reserved queue count; requesting it is an error.
 const QUEUES_RESERVED: u16 = 0xFFFF;
 
@@ -106,10 +113,11 @@ impl Controller {
         let command = GetFeaturesCommand::from_sqe(sqe);
         let feature = self.feature(command.fid)?;
         let select = Select::try_from(command.sel).map_err(|_| Status::INVALID_FIELD)?;
-        if (feature.fid, select) == (FeatureId::ReservationPersistence, Select::Current) {
+        if feature.fid == FeatureId::ReservationPersistence && select == Select::Current {
             expect_length(sqe, 0)?;
             self.check_reservable(sqe.namespace())?;
-            return Ok(CommandOutput::dw0(self.persistence.get(sqe.namespace()).await?.into()));
+            let ptpl = self.persistence.get(sqe.namespace()).await?;
+            return Ok(CommandOutput::dw0(u32::from(ptpl)));
         }
         let defaults;
         let current;
@@ -167,8 +175,8 @@ impl Controller {
                 let requested = TemperatureThreshold(cdw11);
                 // Only the composite temperature exists.
                 match (requested.tmpsel(), requested.thsel()) {
-                    (0, 0) => Ok(u32::from(values.over_temperature)),
-                    (0, 1) => Ok(u32::from(values.under_temperature)),
+                    (TMPSEL_COMPOSITE, THSEL_OVER) => Ok(u32::from(values.over_temperature)),
+                    (TMPSEL_COMPOSITE, THSEL_UNDER) => Ok(u32::from(values.under_temperature)),
                     _ => Err(Status::INVALID_FIELD),
                 }
             }
@@ -185,7 +193,8 @@ impl Controller {
             FeatureId::WriteAtomicity => Ok(values.write_atomicity.0),
             FeatureId::AsyncEventConfiguration => Ok(values.async_events.0),
             FeatureId::ReservationNotificationMask => {
-                self.check_reservable(nsid).map(|()| values.notification_mask(nsid).0)
+                self.check_reservable(nsid)?;
+                Ok(values.notification_mask(nsid).0)
             }
             // The default. The current value comes from the backend.
             FeatureId::ReservationPersistence => self.check_reservable(nsid).map(|()| 0),
@@ -239,18 +248,20 @@ impl Controller {
             FeatureId::TemperatureThreshold => {
                 let requested = TemperatureThreshold(cdw11);
                 match (requested.tmpsel(), requested.thsel()) {
-                    (0 | TMPSEL_ALL, 0) => features.over_temperature = requested.tmpth(),
-                    (0 | TMPSEL_ALL, 1) => features.under_temperature = requested.tmpth(),
+                    (TMPSEL_COMPOSITE | TMPSEL_ALL, THSEL_OVER) => {
+                        features.over_temperature = requested.tmpth()
+                    }
+                    (TMPSEL_COMPOSITE | TMPSEL_ALL, THSEL_UNDER) => {
+                        features.under_temperature = requested.tmpth()
+                    }
                     _ => return Err(Status::INVALID_FIELD),
                 }
             }
             FeatureId::ErrorRecovery => self.set_error_recovery(&mut features, nsid, ErrorRecovery(cdw11))?,
             FeatureId::VolatileWriteCache => {
-                self.shared.set_write_cache(if VolatileWriteCache(cdw11).wce() {
-                    WriteCache::Enabled
-                } else {
-                    WriteCache::Disabled
-                })
+                let is_enabled = VolatileWriteCache(cdw11).wce();
+                let write_cache = if is_enabled { WriteCache::Enabled } else { WriteCache::Disabled };
+                self.shared.set_write_cache(write_cache);
             }
             FeatureId::NumberOfQueues => {
                 return self.set_number_of_queues(&mut features, NumberOfQueues(cdw11));
@@ -279,9 +290,9 @@ impl Controller {
         }
         if nsid == Nsid::BROADCAST {
             if let Some(subsystem) = self.subsystem() {
-                features
-                    .error_recovery
-                    .extend(subsystem.namespaces.keys().map(|nsid| (*nsid, requested.tler())));
+                for nsid in subsystem.namespaces.keys() {
+                    features.error_recovery.insert(*nsid, requested.tler());
+                }
             }
             return Ok(());
         }

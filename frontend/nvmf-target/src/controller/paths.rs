@@ -126,11 +126,15 @@ impl HostPath {
 
     /// Returns whether commands that a stall has delayed `since` then may still start. If so, this path has a hold.
     pub(crate) fn survives_stall(&self, since: Instant) -> bool {
-        let Some((id, siblings)) = self.siblings.get().filter(|(id, all)| all.has_used_only(*id, since))
-        else {
+        let Some((id, siblings)) = self.siblings.get() else { return false };
+        if !siblings.has_used_only(*id, since) {
             return false;
-        };
-        siblings.try_hold(*id, clock::read()) && siblings.has_used_only(*id, since) && !self.is_closed()
+        }
+        if !siblings.try_hold(*id, clock::read()) {
+            return false;
+        }
+        // Check again now that the hold is visible: the host may have switched in between.
+        siblings.has_used_only(*id, since) && !self.is_closed()
     }
 
     /// Gives up a hold, after all commands of the controller have been canceled.

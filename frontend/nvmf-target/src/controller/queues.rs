@@ -17,6 +17,7 @@ pub enum Aborted {
 /// Future returned by [`Queues::abort`].
 pub type AbortFuture = Pin<Box<dyn Future<Output = Aborted>>>;
 
+/// The admin and I/O queues of one controller.
 pub trait Queues {
     /// Aborts a command, or returns [`Aborted::No`] if the queue does not exist. The aborted command's completion is
     /// sent before the future resolves.

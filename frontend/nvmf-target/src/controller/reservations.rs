@@ -11,7 +11,9 @@ impl Controller {
     /// Returns whether any namespace supports reservations (ONCS).
     pub(super) fn supports_reservations(&self) -> bool {
         let subsystem = self.subsystem();
-        subsystem.is_some_and(|subsystem| subsystem.namespaces.values().any(|one| one.supports_reservations))
+        subsystem.is_some_and(|subsystem| {
+            subsystem.namespaces.values().any(|namespace| namespace.supports_reservations)
+        })
     }
 
     /// Logs a reservation notification and raises its event, unless the host has masked it.
@@ -45,19 +47,22 @@ impl Controller {
     fn reservable_namespaces(&self, nsid: Nsid) -> Result<Vec<Nsid>, Status> {
         let nsids = match self.subsystem() {
             Some(subsystem) if nsid == Nsid::BROADCAST => {
-                let supported = subsystem.namespaces.values().filter(|one| one.supports_reservations);
+                let supported =
+                    subsystem.namespaces.values().filter(|namespace| namespace.supports_reservations);
                 supported.map(|namespace| namespace.nsid).collect()
             }
             _ => vec![nsid],
         };
-        nsids.iter().try_for_each(|nsid| self.check_reservable(*nsid))?;
+        for nsid in &nsids {
+            self.check_reservable(*nsid)?;
+        }
         Ok(nsids)
     }
 
     pub(super) fn set_notification_mask(&self, nsid: Nsid, cdw11: u32) -> Result<(), Status> {
-        let masks = self.reservable_namespaces(nsid)?.into_iter();
-        let masks = masks.map(|nsid| (nsid, NotificationMask::from_dword(cdw11)));
-        self.features.borrow_mut().notification_masks.extend(masks);
+        for nsid in self.reservable_namespaces(nsid)? {
+            self.features.borrow_mut().notification_masks.insert(nsid, NotificationMask::from_dword(cdw11));
+        }
         Ok(())
     }
 
@@ -65,8 +70,9 @@ impl Controller {
         if self.shared.permission == Permission::ReadOnly {
             return Err(Status::NAMESPACE_WRITE_PROTECTED);
         }
+        let ptpl = cdw11 & 1 == 1;
         for nsid in self.reservable_namespaces(nsid)? {
-            self.persistence.set(nsid, cdw11 & 1 == 1).await?;
+            self.persistence.set(nsid, ptpl).await?;
         }
         Ok(())
     }

@@ -72,7 +72,7 @@ pub struct ControllerShared {
     pub host_nqn: Nqn,
     /// Host identifier given at Connect.
     pub host_id: HostId,
-    /// Both of them, for reservations.
+    /// The host NQN and identifier in the form that reservations use.
     pub issuer: Issuer,
     /// The host's permission at Connect. The association ends if it changes.
     pub permission: Permission,

@@ -53,8 +53,8 @@ pub(super) async fn fetch_ranges<B: Backend, P: DataPort>(
 /// Splits a range at multiples of [`CLEAR_SLICE_BYTES`]. A backend could not free a unit of allocation that is split
 /// between two slices (NVME N28).
 fn aligned_slices(range: ByteRange) -> impl Iterator<Item = ByteRange> {
-    let head =
-        ByteRange { len: range.len.min(CLEAR_SLICE_BYTES - range.offset % CLEAR_SLICE_BYTES), ..range };
+    let bytes_to_boundary = CLEAR_SLICE_BYTES - range.offset % CLEAR_SLICE_BYTES;
+    let head = ByteRange { len: range.len.min(bytes_to_boundary), ..range };
     let rest = slices(ByteRange { offset: head.end(), len: range.len - head.len }, CLEAR_SLICE_BYTES);
     std::iter::once(head).chain(rest.map(|(_, slice)| slice))
 }

@@ -47,7 +47,8 @@ impl Fence {
         if self.aborted.borrow().get(&host.id).is_some_and(|aborted| ticket < *aborted) {
             return Err(Status::ABORTED_PREEMPT);
         }
-        self.admit(host, Some(group)).map(drop)
+        self.admit(host, Some(group))?;
+        Ok(())
     }
 
     /// Replaces the reservations, and aborts the commands that the hosts in `aborted` have issued so far. Only hosts
@@ -60,7 +61,8 @@ impl Fence {
     ) {
         let version = Ticket(self.version.get().0 + 1);
         self.version.set(version);
-        self.held.replace(reservations.rtype().map(|_| reservations));
+        let is_held = reservations.rtype().is_some();
+        self.held.replace(is_held.then_some(reservations));
         let mut hosts = self.aborted.borrow_mut();
         hosts.extend(aborted.iter().map(|host| (*host, version)));
         hosts.retain(|host, _| has_queue(host));

@@ -154,8 +154,11 @@ async fn fetch_and_run<B: Backend, P: DataPort>(
         }
     };
     let outcome = spawn_join(gate::run_exclusive(id, home, range, pair)).await;
-    // There is no outcome if a core is stopping.
-    outcome.ok().flatten().unwrap_or(FusedStatus::first_failed(Status::COMMAND_INTERRUPTED))
+    match outcome {
+        Ok(Some(status)) => status,
+        // A core is stopping.
+        Ok(None) | Err(_) => FusedStatus::first_failed(Status::COMMAND_INTERRUPTED),
+    }
 }
 
 /// Awaits `future` on behalf of both commands. Aborting either one fails both.
@@ -214,7 +217,10 @@ impl<T> Pairing<T> {
             (FusedOperation::Normal, Some(first)) => Arrival::MissingSecond { first, then: Some(command) },
             (FusedOperation::First, pending) => {
                 self.first = Some(command);
-                pending.map_or(Arrival::Pending, |first| Arrival::MissingSecond { first, then: None })
+                match pending {
+                    Some(first) => Arrival::MissingSecond { first, then: None },
+                    None => Arrival::Pending,
+                }
             }
             (FusedOperation::Second, Some(first)) => Arrival::Pair(first, command),
             (FusedOperation::Second, None) => Arrival::MissingFirst(command),

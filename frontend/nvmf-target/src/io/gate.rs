@@ -171,11 +171,13 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     let calls: Vec<_> = (0..core_count()).map(|core| call(CoreId(core as u16), function)).collect();
-    let mut all = true;
+    let mut all_replied = true;
     for reply in calls {
-        all &= reply.await.is_ok();
+        if reply.await.is_err() {
+            all_replied = false;
+        }
     }
-    all
+    all_replied
 }
 
 #[cfg(test)]

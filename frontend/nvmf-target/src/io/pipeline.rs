@@ -54,7 +54,9 @@ impl<'a, P: DataPort> Pipeline<'a, P> {
             };
             while let Some((offset, slice)) = self.next_slice() {
                 if let Err(status) = process(offset, slice).await {
-                    self.outcome.update(|first| first.and(Err(status)));
+                    if self.outcome.get().is_ok() {
+                        self.outcome.set(Err(status));
+                    }
                     self.changed.notify_all();
                 }
             }

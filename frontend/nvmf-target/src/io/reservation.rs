@@ -19,7 +19,11 @@ pub(super) async fn change<B: Backend + ReservationStore, P: DataPort>(
     data_bytes: u8,
     port: &P,
 ) -> Result<(), Status> {
-    let change = Change::decode(opcode, cdw10, &port.fetch(0, data_bytes.into()).await?)?;
+    // The data may be in a receive buffer, which must not be held while the change is stored.
+    let change = {
+        let data = port.fetch(0, data_bytes.into()).await?;
+        Change::decode(opcode, cdw10, &data)?
+    };
     namespace.backend().change_reservations(*port.issuer(), change).await
 }
 

@@ -87,7 +87,8 @@ impl<F: OpenBackend> Association<F> {
         if self.admin.credentials.borrow().tls.is_some() && credentials.tls.is_none() {
             return Err(ConnectRejection::UNKNOWN_CONTROLLER);
         }
-        self.controller.check_io_queue(command, data).map(drop)
+        self.controller.check_io_queue(command, data)?;
+        Ok(())
     }
 
     /// Validates an I/O Connect. On success the caller must later call [`Association::finish_placement`].

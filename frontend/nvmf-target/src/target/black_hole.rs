@@ -80,7 +80,9 @@ impl Flow {
         }
         if delivered == 0 && before.is_missing_data(direction) && sample.is_missing_data(direction) {
             let since = *self.stuck_since.get_or_insert(before.at);
-            self.active_intervals += u32::from(sample.host_activity > before.host_activity);
+            if sample.host_activity > before.host_activity {
+                self.active_intervals += 1;
+            }
             self.is_blocked =
                 sample.at.since(since) >= STUCK_MIN && self.active_intervals >= ACTIVE_INTERVALS_MIN;
         } else {
@@ -147,7 +149,8 @@ impl BlackHoles {
         self.0.retain(|_, evidence| {
             // The progress of one queue must not hide that another is still blocked.
             let has_recovered = evidence.progressed_at > Some(evidence.blocked_at);
-            now.since(evidence.blocked_at) < if has_recovered { STUCK_MIN } else { BLACK_HOLE_HOLD_DOWN }
+            let hold_down = if has_recovered { STUCK_MIN } else { BLACK_HOLE_HOLD_DOWN };
+            now.since(evidence.blocked_at) < hold_down
         });
         self.0.keys().cloned().collect()
     }

@@ -183,8 +183,9 @@ impl<F: OpenBackend> CoreState<F> {
         let mut subsystems = self.subsystems.borrow_mut();
         for (nqn, subsystem) in old.changed(inventory) {
             let Some(subsystem) = subsystem else {
-                let core = subsystems.remove(nqn);
-                removed.extend(core.into_iter().flat_map(|core| core.remove_all()));
+                if let Some(core) = subsystems.remove(nqn) {
+                    removed.extend(core.remove_all());
+                }
                 continue;
             };
             let core = subsystems.entry(nqn.clone()).or_insert_with(SubsystemCore::empty);

@@ -70,15 +70,13 @@ impl<F: OpenBackend> ControlState<F> {
     fn remove_storage(&mut self, is_removed: impl Fn(&(Nqn, Nsid)) -> bool) {
         let removed = &mut self.removed;
         self.storage.retain(|key, storage| {
-            let keep = !is_removed(key);
-            if !keep {
-                let counted = storage.counts.snapshot().into_iter();
-                let ended = counted.map(|counts| Counts { in_flight: 0, ..counts });
-                for (sum, counts) in removed.iter_mut().zip(ended) {
-                    *sum += &counts;
-                }
+            if !is_removed(key) {
+                return true;
             }
-            keep
+            for (sum, counts) in removed.iter_mut().zip(storage.counts.snapshot()) {
+                *sum += &Counts { in_flight: 0, ..counts };
+            }
+            false
         });
     }
 }
@@ -239,10 +237,8 @@ impl<F: OpenBackend> Target<F> {
             self.shared
                 .run_on(core, move |state: Rc<CoreState<F>>| async move { state.end_associations(&nqn) })
         };
-        for reply in self.shared.cores.ids().map(disconnect).collect::<Vec<_>>() {
-            reply.await?.ok_or(ChangeError::Stopped)?;
-        }
-        Ok(())
+        let replies: Replies = self.shared.cores.ids().map(disconnect).collect();
+        await_all(replies).await
     }
 
     /// Adds a namespace backed by `opener`, and notifies hosts with an asynchronous event.
@@ -266,21 +262,25 @@ impl<F: OpenBackend> Target<F> {
         match result {
             Ok(replies) => await_all(replies).await,
             Err(error) => {
-                let discard = |core| {
-                    let nqn = nqn.clone();
-                    let nsid = namespace.nsid;
-                    self.shared.run_on(core, move |state: Rc<CoreState<F>>| async move {
-                        state.discard_opened(&nqn, nsid)
-                    })
-                };
-                let discarded: Replies = self.shared.cores.ids().map(discard).collect();
                 // Report the original error, not a cleanup failure.
-                let _ = await_all(discarded).await;
+                let _ = self.discard_on_all_cores(nqn, namespace.nsid).await;
                 Err(error)
             }
         }
     }
 
+    /// Closes a namespace that was opened but could not be added.
+    async fn discard_on_all_cores(&self, nqn: &Nqn, nsid: Nsid) -> Result<(), ChangeError> {
+        let discard = |core| {
+            let nqn = nqn.clone();
+            self.shared
+                .run_on(core, move |state: Rc<CoreState<F>>| async move { state.discard_opened(&nqn, nsid) })
+        };
+        let replies: Replies = self.shared.cores.ids().map(discard).collect();
+        await_all(replies).await
+    }
+
+    /// Validates a new namespace, and reserves its NSID, UUID and NGUID while it is being opened.
     fn reserve(&self, nqn: &Nqn, new: NewNamespace, opener: &F) -> Result<Arc<Namespace>, ChangeError> {
         let mut control = self.control();
         if control.stopped {

@@ -103,6 +103,7 @@ impl CoreCounts {
     }
 
     pub(crate) fn command_finished(&self) {
+        // The addition wraps, so this subtracts one.
         add(&self.in_flight, u64::MAX);
     }
 
@@ -129,7 +130,8 @@ impl CoreCounts {
         // Code 0 (success) marks a free slot.
         let code = u32::from(status.code());
         let slot = self.errors.iter().position(|(existing, _)| {
-            matches!(existing.load(Ordering::Relaxed), 0) || existing.load(Ordering::Relaxed) == code
+            let existing = existing.load(Ordering::Relaxed);
+            existing == 0 || existing == code
         });
         let (existing, count) = &self.errors[slot.unwrap_or(ERROR_SLOTS - 1)];
         if existing.load(Ordering::Relaxed) == 0 {
@@ -269,8 +271,10 @@ mod tests {
         counts.record(Operation::Read, 4096, Status::LBA_OUT_OF_RANGE, Duration::ZERO);
         counts.record(Operation::Write, 4096, Status::LBA_OUT_OF_RANGE, Duration::ZERO);
         let seen = counts.snapshot();
-        assert_eq!((seen.operations[0], seen.operations[1]), (2, 1));
-        assert_eq!((seen.bytes[0], seen.bytes[1]), (4096, 0));
+        assert_eq!(seen.operations[Operation::Read as usize], 2);
+        assert_eq!(seen.operations[Operation::Write as usize], 1);
+        assert_eq!(seen.bytes[Operation::Read as usize], 4096);
+        assert_eq!(seen.bytes[Operation::Write as usize], 0);
         assert_eq!(seen.errors, [(Status::LBA_OUT_OF_RANGE, 2)]);
     }
 

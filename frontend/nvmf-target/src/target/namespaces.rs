@@ -127,6 +127,6 @@ impl<B: Backend> SubsystemCore<B> {
         if namespaces.len() <= index {
             namespaces.resize_with(index + 1, || None);
         }
-        namespaces.get_mut(index).and_then(|slot| std::mem::replace(slot, served))
+        std::mem::replace(&mut namespaces[index], served)
     }
 }

@@ -38,7 +38,10 @@ impl<F: OpenBackend> Queues for RemoteQueues<F> {
                     None => Aborted::No,
                 }
             };
-            shared.run_on(core, abort).await.ok().flatten().unwrap_or(Aborted::No)
+            match shared.run_on(core, abort).await {
+                Ok(Some(aborted)) => aborted,
+                Ok(None) | Err(_) => Aborted::No,
+            }
         })
     }
 }

@@ -31,7 +31,8 @@ pub(super) async fn enforce<F: OpenBackend>(
         })
     };
     for reply in shared.cores.ids().map(update).collect::<Vec<_>>() {
-        reply.await?.ok_or(ChangeError::Stopped)??;
+        let updated = reply.await?.ok_or(ChangeError::Stopped)?;
+        updated?;
     }
     let nqn = nqn.clone();
     let drain =
@@ -85,7 +86,11 @@ impl<F: OpenBackend> BackendPersistence<F> {
 
 impl<F: OpenBackend> PersistenceFeature for BackendPersistence<F> {
     fn get(&self, nsid: Nsid) -> LocalBoxFuture<'_, Result<bool, Status>> {
-        Box::pin(async move { Ok(self.namespace(nsid)?.core().backend().reservations().await?.ptpl()) })
+        Box::pin(async move {
+            let namespace = self.namespace(nsid)?;
+            let reservations = namespace.core().backend().reservations().await?;
+            Ok(reservations.ptpl())
+        })
     }
 
     fn set(&self, nsid: Nsid, ptpl: bool) -> LocalBoxFuture<'_, Result<(), Status>> {

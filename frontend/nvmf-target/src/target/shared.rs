@@ -209,9 +209,9 @@ mod tests {
             for _ in 0..hosts * 4 {
                 connection_counts.assign_core(QueueKind::Io, |_| PlacementCost::default());
                 let counts = connection_counts.per_core();
-                let most = counts.iter().map(|c| c.io).max();
-                let fewest = counts.iter().map(|c| c.io).min();
-                assert!(most.zip(fewest).is_some_and(|(most, fewest)| most - fewest <= 1), "{counts:?}");
+                let most = counts.iter().map(|core| core.io).max().expect("there are cores");
+                let fewest = counts.iter().map(|core| core.io).min().expect("there are cores");
+                assert!(most - fewest <= 1, "{counts:?}");
             }
         }
     }
@@ -223,7 +223,9 @@ mod tests {
             PlacementCost::new(usize::from(core % 2 == 0), Some(NumaNode(core / 2)), Some(NumaNode(2)))
         };
         let counts = ConnectionCounts::new(8);
-        assert_eq!([(); 9].map(|()| counts.assign_core(QueueKind::Io, cost).0), [5, 1, 3, 7, 4, 0, 2, 6, 5]);
+        for expected in [5, 1, 3, 7, 4, 0, 2, 6, 5] {
+            assert_eq!(counts.assign_core(QueueKind::Io, cost), CoreId(expected));
+        }
     }
 
     #[test]

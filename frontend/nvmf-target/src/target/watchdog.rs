@@ -97,14 +97,15 @@ impl<F: OpenBackend> CoreState<F> {
         // Closing a queue only wakes its tasks, which remove it later.
         for queue in self.queues.borrow().iter().filter(|queue| !queue.is_closed()) {
             let older = |since: Option<Instant>, limit| since.is_some_and(|since| now.since(since) > limit);
-            let received = queue.partial_since.get();
+            let partial_since = queue.partial_since.get();
             let r2t_stalled_since = queue.transfers.stalled_since(receive_progress);
-            if older(received, receive_progress) || older(r2t_stalled_since, receive_progress) {
+            if older(partial_since, receive_progress) || older(r2t_stalled_since, receive_progress) {
                 queue.close(CloseReason::ReceiveStalled);
             } else if older(queue.outbox.stalled_since(), send_progress) {
                 queue.close(CloseReason::SendStalled);
             } else if !queue.qid.is_admin() {
-                self.check_black_hole(queue, now, received.or(r2t_stalled_since).is_some());
+                let awaits_data = partial_since.is_some() || r2t_stalled_since.is_some();
+                self.check_black_hole(queue, now, awaits_data);
             }
         }
     }

@@ -60,10 +60,12 @@ impl Aborts {
     /// Aborts a waiting command. Returns false if no command with this ID is waiting.
     pub(crate) fn abort(&self, cid: CommandId) -> bool {
         let mut stopped = false;
-        for (_, waiting) in self.waiting.borrow_mut().iter_mut().filter(|(_, waiting)| waiting.cid == cid) {
-            waiting.aborted = true;
-            waiting.waker.wake_by_ref();
-            stopped = true;
+        for (_, waiting) in self.waiting.borrow_mut().iter_mut() {
+            if waiting.cid == cid {
+                waiting.aborted = true;
+                waiting.waker.wake_by_ref();
+                stopped = true;
+            }
         }
         stopped
     }

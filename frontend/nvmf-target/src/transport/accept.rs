@@ -79,43 +79,52 @@ fn handle_connection<F: OpenBackend>(state: &Rc<CoreState<F>>, stream: Stream, p
     if let Err(error) = stream.set_options(options) {
         tracing::debug!(%peer, %error, "failed to set socket options");
     }
-    let state = Rc::clone(state);
-    ashlar_reactor::spawn(async move {
-        let deadline = now() + limits.connect_timeout;
-        let negotiation = async {
-            let (accepted, received) = tls::accept(&state, stream.clone(), peer, deadline).await?;
-            let handshake =
-                timeout(deadline.since(now()), handshake::negotiate(&accepted.stream, received)).await;
-            Some((accepted, handshake.ok()?))
-        };
-        // An idle peer must not prevent the core from stopping.
-        let Ok(negotiation) = first(negotiation, ashlar_reactor::stop_requested()).await else {
-            return stream.shut_down();
-        };
-        match negotiation {
-            Some((accepted, Ok(Handshake { params, connect, surplus }))) => {
-                // A stream can move to another core only if it has no clone.
-                drop(stream);
-                let AcceptedConnection { stream, identity, credentials } = accepted;
-                let pending = PendingConnection {
-                    stream,
-                    identity,
-                    credentials,
-                    params,
-                    connect,
-                    surplus,
-                    portal,
-                    local,
-                    peer,
-                    slot,
-                };
-                placement::place(&state, pending).await;
-            }
-            Some((accepted, Err(error))) => handshake::reject(&accepted.stream, error).await,
-            None => {
-                tracing::debug!(%peer, "connection dropped: it failed or timed out before Connect");
-                stream.shut_down();
-            }
+    ashlar_reactor::spawn(establish(Rc::clone(state), stream, portal, local, peer, slot));
+}
+
+/// Runs the TLS and NVMe/TCP handshakes, then has the connection placed on a core.
+async fn establish<F: OpenBackend>(
+    state: Rc<CoreState<F>>,
+    stream: Stream,
+    portal: Portal,
+    local: SocketAddr,
+    peer: SocketAddr,
+    slot: ConnectionSlot<F>,
+) {
+    let deadline = now() + state.shared.limits.connect_timeout;
+    let negotiation = async {
+        let (accepted, received) = tls::accept(&state, stream.clone(), peer, deadline).await?;
+        let handshake =
+            timeout(deadline.since(now()), handshake::negotiate(&accepted.stream, received)).await;
+        Some((accepted, handshake.ok()?))
+    };
+    // An idle peer must not prevent the core from stopping.
+    let Ok(negotiation) = first(negotiation, ashlar_reactor::stop_requested()).await else {
+        return stream.shut_down();
+    };
+    match negotiation {
+        Some((accepted, Ok(Handshake { params, connect, surplus }))) => {
+            // A stream can move to another core only if it has no clone.
+            drop(stream);
+            let AcceptedConnection { stream, identity, credentials } = accepted;
+            let pending = PendingConnection {
+                stream,
+                identity,
+                credentials,
+                params,
+                connect,
+                surplus,
+                portal,
+                local,
+                peer,
+                slot,
+            };
+            placement::place(&state, pending).await;
         }
-    });
+        Some((accepted, Err(error))) => handshake::reject(&accepted.stream, error).await,
+        None => {
+            tracing::debug!(%peer, "connection dropped: it failed or timed out before Connect");
+            stream.shut_down();
+        }
+    }
 }

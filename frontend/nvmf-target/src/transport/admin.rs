@@ -129,8 +129,10 @@ async fn execute<F: OpenBackend>(controller: Rc<Controller>, incoming: IncomingC
     };
     port.drain_transfers().await;
     drop(port);
-    let data = reply.data.take().filter(|data| !data.is_empty() && reply.status.is_success());
-    if let Some(data) = data {
+    if let Some(data) = reply.data.take()
+        && !data.is_empty()
+        && reply.status.is_success()
+    {
         match deliver_all(&running.queue, running.cid, pointer, data, reply.dw0).await {
             Ok(Completion::ByData) => return running.completed_by_data(),
             Ok(Completion::NeedsResponse) => {}
@@ -175,23 +177,33 @@ pub(super) async fn deliver_all<F: OpenBackend>(
     if dw0 != 0 {
         port.require_response();
     }
-    // Log pages are padded with zeroes to the requested length. Those need no memory while the host is not reading.
     let len = data.len();
     let slice_bytes = SLICE_BYTES as usize;
-    let is_zero = |slice: &[u8]| slice.first() == Some(&0) && slice[1..] == slice[..slice.len() - 1];
-    let used = data.chunks(slice_bytes).rposition(|slice| !is_zero(slice)).map_or(0, |last| last + 1);
-    data.truncate(used * slice_bytes);
-    data.shrink_to_fit();
+    // Log pages are padded with zeroes to the requested length. Those need no memory while the host is not reading.
+    drop_trailing_zero_slices(&mut data);
     let _held = queue.budgets.large.charge(data.len().saturating_sub(slice_bytes));
     for offset in (0..len).step_by(slice_bytes) {
         let bytes = slice_bytes.min(len - offset);
-        let slice = data.get(offset..offset + bytes).map_or(ReadData::Zeroes, |slice| {
-            // Use the heap so as not to compete with I/O commands for pool buffers.
-            let mut buffer = IoBuf::heap(bytes);
-            buffer.copy_from_slice(slice);
-            ReadData::Buffer(buffer)
-        });
+        let slice = match data.get(offset..offset + bytes) {
+            Some(slice) => {
+                // Use the heap so as not to compete with I/O commands for pool buffers.
+                let mut buffer = IoBuf::heap(bytes);
+                buffer.copy_from_slice(slice);
+                ReadData::Buffer(buffer)
+            }
+            None => ReadData::Zeroes,
+        };
         port.deliver(offset as u32, bytes as u32, slice).await?;
     }
     Ok(port.completion())
+}
+
+/// Frees the slices at the end of `data` that contain only zeroes.
+fn drop_trailing_zero_slices(data: &mut Vec<u8>) {
+    let slice_bytes = SLICE_BYTES as usize;
+    // The first byte is zero and each byte equals its predecessor. This is faster than a loop over the bytes.
+    let is_zero = |slice: &[u8]| slice.first() == Some(&0) && slice[1..] == slice[..slice.len() - 1];
+    let used_slices = data.chunks(slice_bytes).rposition(|slice| !is_zero(slice)).map_or(0, |last| last + 1);
+    data.truncate(used_slices * slice_bytes);
+    data.shrink_to_fit();
 }

@@ -129,10 +129,13 @@ impl Exchange<'_> {
             match Request::parse(&capsule) {
                 Ok(Request::Send(message)) => {
                     let sent = self.core.process_message(self.peer, authenticator, message.to_vec()).await;
-                    (authenticator, event) = sent.map_err(|failure| {
-                        self.failure = Some(failure);
-                        HandshakeError::Disconnected
-                    })?;
+                    (authenticator, event) = match sent {
+                        Ok(processed) => processed,
+                        Err(failure) => {
+                            self.failure = Some(failure);
+                            return Err(HandshakeError::Disconnected);
+                        }
+                    };
                 }
                 Ok(Request::Receive(length)) => (data, event) = next_message(&mut authenticator, length),
                 Err(invalid) => status = invalid,
@@ -187,7 +190,8 @@ impl<'a> Request<'a> {
             || AuthenticationCommand::of(&capsule.sqe).length(capsule.data_len(), ADMIN_IN_CAPSULE_BYTES);
         match (capsule.sqe.opcode, fabrics::fctype(&capsule.sqe)) {
             (FABRICS, Ok(FabricsType::AuthenticationSend)) => {
-                length().and_then(|_| capsule.in_capsule_data()).map(Self::Send)
+                length()?;
+                capsule.in_capsule_data().map(Self::Send)
             }
             (FABRICS, Ok(FabricsType::AuthenticationReceive)) => length().map(Self::Receive),
             _ => Err(Status::AUTHENTICATION_REQUIRED),

@@ -45,12 +45,13 @@ impl CoreAccount {
     pub(crate) fn host(self: &Rc<Self>, host: &Nqn, subsystem: &Nqn) -> Rc<HostAccount> {
         let mut hosts = self.hosts.borrow_mut();
         let key = (host.clone(), subsystem.clone());
-        hosts.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            hosts.retain(|_, account| account.strong_count() > 0);
-            let account = Rc::new(HostAccount { core: Rc::clone(self), used: Cell::new(0) });
-            hosts.insert(key, Rc::downgrade(&account));
-            account
-        })
+        if let Some(account) = hosts.get(&key).and_then(Weak::upgrade) {
+            return account;
+        }
+        hosts.retain(|_, account| account.strong_count() > 0);
+        let account = Rc::new(HostAccount { core: Rc::clone(self), used: Cell::new(0) });
+        hosts.insert(key, Rc::downgrade(&account));
+        account
     }
 
     /// Returns whether usage exceeds the pool by more than [`BUFFER_OVERDRAFT_BYTES_MAX`].
@@ -96,7 +97,10 @@ impl Budget {
     /// Returns a permit if one is available immediately.
     #[inline]
     pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit<'_>> {
-        (!self.waiters.is_locked() && self.has_capacity(bytes)).then(|| self.charge(bytes))
+        if self.waiters.is_locked() || !self.has_capacity(bytes) {
+            return None;
+        }
+        Some(self.charge(bytes))
     }
 
     /// Waits for a permit. `bytes` must not exceed a slice.
@@ -160,7 +164,9 @@ mod tests {
         let fill = |host: usize| {
             let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:{host}")).expect("parse NQN");
             let budget = Budget::new(&core.host(&nqn, &nqn));
-            while budget.try_acquire(RESERVE_BYTES).map(BudgetPermit::forget).is_some() {}
+            while let Some(permit) = budget.try_acquire(RESERVE_BYTES) {
+                permit.forget();
+            }
             budget
         };
         let mut queues = Vec::from([0; 64].map(fill));

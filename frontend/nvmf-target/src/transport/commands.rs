@@ -88,18 +88,12 @@ impl<F: OpenBackend> Queue<F> {
             Arrival::Pending => {}
             Arrival::Pair(first, second) => self.start_pair(first, second),
             Arrival::MissingSecond { first, then } => {
-                first
-                    .running
-                    .reject(CommandLocation::from_sqe(&first.sqe), Pairing::<IncomingCommand<F>>::MISSING);
+                reject_unpaired(first);
                 if let Some(then) = then {
                     self.start_single(then);
                 }
             }
-            Arrival::MissingFirst(second) => {
-                second
-                    .running
-                    .reject(CommandLocation::from_sqe(&second.sqe), Pairing::<IncomingCommand<F>>::MISSING);
-            }
+            Arrival::MissingFirst(second) => reject_unpaired(second),
         }
     }
 
@@ -108,6 +102,13 @@ impl<F: OpenBackend> Queue<F> {
     }
 }
 
+/// Fails one half of a fused pair whose other half is missing.
+fn reject_unpaired<F: OpenBackend>(half: IncomingCommand<F>) {
+    let location = CommandLocation::from_sqe(&half.sqe);
+    half.running.reject(location, Pairing::<IncomingCommand<F>>::MISSING);
+}
+
+/// Why a command does not run on a single namespace.
 enum NotPrepared {
     Rejected(Status),
     BroadcastFlush,
@@ -163,11 +164,8 @@ async fn execute<F: OpenBackend>(
     let backend_time = port.backend_time();
     drop(port);
     running.report(location, status);
-    record_frontend_latency(
-        operation,
-        bytes,
-        ashlar_reactor::now().since(arrived_at).saturating_sub(backend_time),
-    );
+    let frontend_time = ashlar_reactor::now().since(arrived_at).saturating_sub(backend_time);
+    record_frontend_latency(operation, bytes, frontend_time);
     namespace.end(operation, bytes, status, arrived_at);
     if completion == Completion::ByData {
         return running.completed_by_data();

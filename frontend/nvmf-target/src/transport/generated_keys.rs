@@ -54,8 +54,9 @@ mod tests {
         let mut keys = GeneratedKeys::default();
         let start = Instant::default();
         keys.insert(first.clone(), key.clone(), start);
-        let counts = [(&first, start), (&second, start), (&first, start + GENERATED_KEY_LIFETIME)];
-        assert_eq!(counts.map(|(identity, now)| keys.find(identity, now).count()), [1, 0, 0]);
+        assert_eq!(keys.find(&first, start).count(), 1);
+        assert_eq!(keys.find(&second, start).count(), 0);
+        assert_eq!(keys.find(&first, start + GENERATED_KEY_LIFETIME).count(), 0);
         for _ in 0..GENERATED_KEYS_MAX {
             keys.insert(second.clone(), key.clone(), start);
         }

@@ -121,11 +121,12 @@ impl Outbox {
         }
         let filling = self.filling.borrow();
         let Some(gather) = filling.as_ref() else { return self.sending.get() <= UNSENT_BYTES_MAX };
-        gather.has_capacity(HEADERS_MAX)
-            && self.sending.get() + gather.remaining() <= UNSENT_BYTES_MAX
-            && (payload <= SMALL_BYTES
-                || self.bulk.get() == 0
-                || self.bulk.get() + payload <= self.batch_limit.bytes())
+        if !gather.has_capacity(HEADERS_MAX) || self.sending.get() + gather.remaining() > UNSENT_BYTES_MAX {
+            return false;
+        }
+        // The batch limit applies only to large payloads, and never to the first of them.
+        let bulk = self.bulk.get();
+        payload <= SMALL_BYTES || bulk == 0 || bulk + payload <= self.batch_limit.bytes()
     }
 
     /// Waits for space for a data PDU with `payload` bytes. The caller must append it before its next await. Small and
@@ -231,7 +232,8 @@ impl Outbox {
             self.bulk.set(self.bulk.get() + bytes);
         }
         if let ReadData::Buffer(buffer) = &data {
-            self.charged.update(|bytes| bytes + self.budget.charge(buffer.capacity()).forget());
+            let charged = self.budget.charge(buffer.capacity()).forget();
+            self.charged.update(|total| total + charged);
         }
         let header = C2hData::new(self.framing, cid, offset, len, last);
         let padding = usize::from(self.framing.padding(PduKind::C2hData, len));
@@ -285,7 +287,11 @@ impl Outbox {
         let written = TermReq::put_with(Direction::ControllerToHost, error, offending, &mut pdu);
         if let Ok(len) = written {
             // If the gather list is full, the connection closes without the request.
-            self.with_gather(|gather| gather.header(len).map(|space| space.copy_from_slice(&pdu[..len])));
+            self.with_gather(|gather| {
+                if let Some(space) = gather.header(len) {
+                    space.copy_from_slice(&pdu[..len]);
+                }
+            });
         }
         self.space_freed.notify_all();
     }
@@ -319,8 +325,11 @@ impl Outbox {
                 Some(gather) => Poll::Ready(Some(gather)),
                 None if self.state.get() == OutboxState::Terminating => Poll::Ready(None),
                 None => {
-                    let existing = self.sender.take().filter(|waker| waker.will_wake(context.waker()));
-                    self.sender.set(Some(existing.unwrap_or_else(|| context.waker().clone())));
+                    let waker = match self.sender.take() {
+                        Some(waker) if waker.will_wake(context.waker()) => waker,
+                        _ => context.waker().clone(),
+                    };
+                    self.sender.set(Some(waker));
                     Poll::Pending
                 }
             }

@@ -112,8 +112,8 @@ pub(crate) async fn place<F: OpenBackend>(state: &Rc<CoreState<F>>, mut pending:
     let error = rejected(rejection);
     if let Some(stream) = stream {
         // Once Connect has been answered, only closing the connection can make the host retry.
-        handshake::reject(&stream, if answered.is_some() { HandshakeError::Disconnected } else { error })
-            .await;
+        let error = if answered.is_some() { HandshakeError::Disconnected } else { error };
+        handshake::reject(&stream, error).await;
     }
 }
 
@@ -164,10 +164,15 @@ fn open_admin<F: OpenBackend>(
     if !state.context.inventory().accepts(&subsystem, &host_nqn, &credentials) {
         return busy(socket);
     }
-    let cntlid = answered.map(|answered| answered.cntlid).or_else(|| state.next_cntlid(&subsystem));
+    let cntlid = match answered {
+        Some(answered) => Some(answered.cntlid),
+        None => state.next_cntlid(&subsystem),
+    };
+    let Some(cntlid) = cntlid else { return busy(socket) };
     // Another host may have taken the proposed ID while this one authenticated.
-    let is_free = |cntlid: &Cntlid| state.association(&(subsystem.clone(), *cntlid)).is_none();
-    let Some(cntlid) = cntlid.filter(is_free) else { return busy(socket) };
+    if state.association(&(subsystem.clone(), cntlid)).is_some() {
+        return busy(socket);
+    }
     let Some(namespaces) = state.subsystem(&subsystem) else { return busy(socket) };
     let cores = state.shared.cores.count();
     let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };

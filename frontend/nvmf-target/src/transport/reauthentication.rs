@@ -38,11 +38,13 @@ impl<F: OpenBackend> Queue<F> {
         ashlar_reactor::spawn_now(async move {
             let mut authenticator = Some(authenticator);
             let result = queue.authentication_command(&mut authenticator, running.cid, &sqe, capsule).await;
-            let authenticator = authenticator.filter(|authenticator| !authenticator.is_closed());
-            let must_close = authenticator.is_none();
-            if let Some(authenticator) = authenticator {
-                queue.reauthentication.set(Reauthentication::Waiting(Box::new(authenticator)));
-            }
+            let must_close = match authenticator {
+                Some(authenticator) if !authenticator.is_closed() => {
+                    queue.reauthentication.set(Reauthentication::Waiting(Box::new(authenticator)));
+                    false
+                }
+                _ => true,
+            };
             match result {
                 Ok(Completion::ByData) => running.completed_by_data(),
                 result => {

@@ -80,8 +80,9 @@ impl HeaderBuf {
 
     /// Returns the header without digest or padding, as echoed in a termination request.
     pub(crate) fn header(&self) -> &[u8] {
-        let hlen = self.bytes.get(2).copied().map_or(0, usize::from);
-        let echoed = if hlen < CH_BYTES { CH_BYTES } else { hlen };
+        // HLEN is the third byte of the common header.
+        let hlen = usize::from(self.bytes[2]);
+        let echoed = hlen.max(CH_BYTES);
         self.bytes().get(..echoed).unwrap_or(self.bytes())
     }
 }
@@ -232,7 +233,8 @@ impl<F: OpenBackend> Parser<'_, F> {
         let mut commands = 0;
         let round = self.queue.core.round_limit.pdus(id, now);
         let is_first_round = *offset == 0;
-        while let Some(rest) = bytes.get(*offset..).filter(|rest| !rest.is_empty()) {
+        while *offset < bytes.len() {
+            let rest = &bytes[*offset..];
             if self.queue.outbox.is_over_limit() {
                 return Ok(ParsePause::Backpressure);
             }

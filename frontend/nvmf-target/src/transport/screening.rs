@@ -141,5 +141,8 @@ async fn propose_cntlid<F: OpenBackend>(
             association.check(&command, &data, &credentials).map(|()| cntlid)
         })
     };
-    proposed.await.ok().flatten().unwrap_or(Err(ConnectRejection::BUSY))
+    match proposed.await {
+        Ok(Some(result)) => result,
+        Ok(None) | Err(_) => Err(ConnectRejection::BUSY),
+    }
 }

@@ -47,10 +47,8 @@ pub(super) async fn accept<F: OpenBackend>(
     drop(received);
     if first != [FIRST_BYTE] {
         let stream = MaybeTlsStream::plaintext(stream);
-        return Some((
-            AcceptedConnection { stream, identity: None, credentials: Credentials::default() },
-            first,
-        ));
+        let connection = AcceptedConnection { stream, identity: None, credentials: Credentials::default() };
+        return Some((connection, first));
     }
     let record_failure = |error: AcceptError| {
         let (identity, failure) = match &error {
@@ -62,13 +60,17 @@ pub(super) async fn accept<F: OpenBackend>(
         state.context.record_failure_with_cause(identity, peer, failure, &error);
     };
     let result = timeout(deadline.since(now()), handshake(state, &stream, peer)).await;
-    let Accepted { session, identity, key } =
-        result.unwrap_or(Err(AcceptError::Timeout)).map_err(record_failure).ok()?;
+    let Accepted { session, identity, key } = match result.unwrap_or(Err(AcceptError::Timeout)) {
+        Ok(accepted) => accepted,
+        Err(error) => {
+            record_failure(error);
+            return None;
+        }
+    };
     let stream = MaybeTlsStream::encrypted(stream, session).ok()?;
-    Some((
-        AcceptedConnection { stream, identity: Some(identity), credentials: Credentials::from_tls(key) },
-        Vec::new(),
-    ))
+    let connection =
+        AcceptedConnection { stream, identity: Some(identity), credentials: Credentials::from_tls(key) };
+    Some((connection, Vec::new()))
 }
 
 /// Continues after the first byte. Only the I/O runs on this core.
@@ -93,7 +95,10 @@ async fn handshake<F: OpenBackend>(
             }
             None => Vec::new(),
         };
-        let job = move || (handshake.step(&record, keys), handshake);
+        let job = move || {
+            let step = handshake.step(&record, keys);
+            (step, handshake)
+        };
         let (Step { output, result }, returned) = state.shared.workers.run(peer.ip(), job).await?;
         handshake = returned;
         // As for Connect, the host may be ahead of this node's copy of the configuration.

@@ -280,7 +280,8 @@ impl Transfers {
         let Some(slot) = slots.get_mut(usize::from(ttag.0)) else { return };
         slot.progress = ashlar_reactor::now();
         // There is no buffer if the data is being discarded.
-        if let Some(to) = slot.buffer.as_mut().and_then(|buffer| buffer.get_mut(offset..offset + bytes.len()))
+        if let Some(buffer) = &mut slot.buffer
+            && let Some(to) = buffer.get_mut(offset..offset + bytes.len())
         {
             to.copy_from_slice(bytes);
         }
@@ -324,21 +325,20 @@ impl Transfers {
         }
     }
 
+    /// Fails the waiting transfers that match `predicate`, and returns how many there were.
     fn fail(&self, status: Status, predicate: impl Fn(&TransferSlot) -> bool) -> usize {
         let mut failed = 0;
         for slot in self.slots.borrow_mut().iter_mut() {
-            if let SlotState::Waiting(waker) = &mut slot.state {
-                let waker = waker.take();
-                if predicate(slot) {
-                    slot.state = SlotState::Failed(status);
-                    slot.buffer = None;
-                    failed += 1;
-                    if let Some(waker) = waker {
-                        waker.wake();
-                    }
-                } else {
-                    slot.state = SlotState::Waiting(waker);
-                }
+            if !predicate(slot) {
+                continue;
+            }
+            let SlotState::Waiting(waker) = &mut slot.state else { continue };
+            let waker = waker.take();
+            slot.state = SlotState::Failed(status);
+            slot.buffer = None;
+            failed += 1;
+            if let Some(waker) = waker {
+                waker.wake();
             }
         }
         failed

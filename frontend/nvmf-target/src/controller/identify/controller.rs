@@ -98,11 +98,10 @@ impl Controller {
             id.oncs |= oncs::RESERVATIONS;
         }
         id.fuses = U16::new(FUSES_COMPARE_AND_WRITE);
-        id.vwc = vwc::FLUSH_BROADCAST_SUPPORTED
-            | match self.reported_cache {
-                ReportedCache::Present => vwc::PRESENT,
-                ReportedCache::Absent => 0,
-            };
+        id.vwc = vwc::FLUSH_BROADCAST_SUPPORTED;
+        if self.reported_cache == ReportedCache::Present {
+            id.vwc |= vwc::PRESENT;
+        }
         // AWUN, AWUPF and ACWU stay at one block, which is atomic in every LBA format (NVME N8). Namespaces may report
         // larger values.
         id.ioccsz = U32::new((CAPSULE_ENTRY_BYTES + limits::IN_CAPSULE_BYTES) / 16);

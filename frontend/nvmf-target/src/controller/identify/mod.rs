@@ -76,8 +76,9 @@ impl Controller {
             return Err(Status::INVALID_NAMESPACE_OR_FORMAT);
         }
         let subsystem = self.subsystem();
-        let after =
-            subsystem.iter().flat_map(|s| s.namespaces.range(Nsid(nsid.0 + 1)..)).map(|(nsid, _)| *nsid);
+        let first = Nsid(nsid.0 + 1);
+        let namespaces = subsystem.iter().flat_map(|subsystem| subsystem.namespaces.range(first..));
+        let after = namespaces.map(|(nsid, _)| *nsid);
         Ok(NamespaceList::from_ids(after).bytes().to_vec())
     }
 }

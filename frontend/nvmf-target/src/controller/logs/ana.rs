@@ -29,8 +29,8 @@ impl Controller {
         let subsystem = self.subsystem();
         let mut groups: BTreeMap<u32, (inventory::AnaState, Vec<Nsid>)> = BTreeMap::new();
         for namespace in subsystem.iter().flat_map(|subsystem| subsystem.namespaces.values()) {
-            let group = groups.entry(namespace.ana_group).or_insert((namespace.ana_state, Vec::new()));
-            group.1.push(namespace.nsid);
+            let (_, nsids) = groups.entry(namespace.ana_group).or_insert((namespace.ana_state, Vec::new()));
+            nsids.push(namespace.nsid);
         }
         let counts = self.ana.borrow();
         // At most as many groups as namespaces, 4096.

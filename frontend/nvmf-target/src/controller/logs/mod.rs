@@ -44,15 +44,17 @@ impl Controller {
             ControllerKind::Io => IO_LOGS,
             ControllerKind::Discovery => DISCOVERY_LOGS,
         };
-        pages.iter().copied().chain(self.supports_reservations().then_some(LogId::ReservationNotification))
+        let reservation_pages: &[LogId] =
+            if self.supports_reservations() { &[LogId::ReservationNotification] } else { &[] };
+        pages.iter().chain(reservation_pages).copied()
     }
 
     pub(super) fn get_log_page(&self, sqe: &Sqe) -> Result<CommandOutput, Status> {
         let command = GetLogPageCommand::from_sqe(sqe);
-        let lid = LogId::try_from(command.lid)
-            .ok()
-            .filter(|lid| self.log_pages().any(|page| page == *lid))
-            .ok_or(Status::INVALID_LOG_PAGE)?;
+        let lid = LogId::try_from(command.lid).map_err(|_| Status::INVALID_LOG_PAGE)?;
+        if !self.log_pages().any(|page| page == lid) {
+            return Err(Status::INVALID_LOG_PAGE);
+        }
         // No page is namespace specific (LPA bit 0 is 0).
         let nsid = sqe.namespace();
         if nsid != Nsid::NONE && nsid != Nsid::BROADCAST {
@@ -139,8 +141,8 @@ impl Controller {
 /// Returns `len` bytes of `page` at `offset`, zero-filled past its end (NVME N11). An offset equal to the page length
 /// is valid; a larger one is Invalid Field (NVMe Base 2.0 §5.16).
 fn read_range(page: &[u8], offset: u64, len: u64) -> Result<Vec<u8>, Status> {
-    let rest =
-        usize::try_from(offset).ok().and_then(|offset| page.get(offset..)).ok_or(Status::INVALID_FIELD)?;
+    let offset = usize::try_from(offset).map_err(|_| Status::INVALID_FIELD)?;
+    let rest = page.get(offset..).ok_or(Status::INVALID_FIELD)?;
     let len = usize::try_from(len).map_err(|_| Status::INVALID_FIELD)?;
     let mut data = vec![0; len];
     for (to, from) in data.iter_mut().zip(rest) {
