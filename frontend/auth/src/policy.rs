@@ -125,12 +125,15 @@ impl SecurityPolicy {
 
     /// Returns whether a connection of `host` depends on a key that a rotation is replacing.
     pub fn uses_previous_key(&self, host: &Nqn, credentials: &Credentials) -> bool {
-        let dhchap = credentials.dhchap.as_ref().zip(self.dhchap_keys(host).first());
+        let is_dhchap_previous = match (&credentials.dhchap, self.dhchap_keys(host).first()) {
+            (Some(used), Some(current)) => *used != current.host,
+            _ => false,
+        };
         let is_tls_previous = match &credentials.tls {
             Some(TlsCredential::Configured(key)) => self.tls_keys(host).first() != Some(key),
             Some(TlsCredential::Generated { .. }) | None => false,
         };
-        is_tls_previous || dhchap.is_some_and(|(used, current)| *used != current.host)
+        is_tls_previous || is_dhchap_previous
     }
 
     /// Checks whether a connection of `host` may run commands.
@@ -182,7 +185,9 @@ mod tests {
     #[test]
     fn policy_admits_only_connections_that_meet_every_requirement() {
         let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
-        let [current, previous, other] = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
+        let current = DhchapKey::generate().expect("generate key");
+        let previous = DhchapKey::generate().expect("generate key");
+        let other = DhchapKey::generate().expect("generate key");
         let check = |policy: &SecurityPolicy, key: Option<&DhchapKey>| {
             policy.check(&host, &Credentials { dhchap: key.cloned(), tls: None })
         };

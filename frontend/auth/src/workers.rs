@@ -43,12 +43,14 @@ impl WorkerPool {
     /// # Errors
     /// Fails if a thread cannot be created.
     pub fn start() -> std::io::Result<Self> {
-        let start = |index| {
+        let mut workers = Vec::new();
+        for index in 0..WORKERS {
             let (sender, receiver) = sync_channel(JOBS_MAX);
             let thread = std::thread::Builder::new().name(format!("key-exchange-{index}"));
-            thread.spawn(move || work(&receiver)).map(|_| sender)
-        };
-        Ok(Self { workers: (0..WORKERS).map(start).collect::<Result<_, _>>()?, hasher: RandomState::new() })
+            thread.spawn(move || work(&receiver))?;
+            workers.push(sender);
+        }
+        Ok(Self { workers, hasher: RandomState::new() })
     }
 
     /// Runs `job` on behalf of `peer` without blocking the caller. Dropping the future cancels a job that has not
@@ -81,7 +83,13 @@ fn work(receiver: &Receiver<(IpAddr, Job)>) {
         for (peer, job) in receiver.try_iter().take(JOBS_MAX) {
             queue.push(peer, job);
         }
-        let Some(job) = queue.pop().or_else(|| receiver.recv().ok().map(|(_, job)| job)) else { return };
+        let job = match queue.pop() {
+            Some(job) => job,
+            None => {
+                let Ok((_, job)) = receiver.recv() else { return };
+                job
+            }
+        };
         let started = Instant::now();
         job();
         std::thread::sleep(limit.charge(started, Instant::now()));
@@ -120,8 +128,11 @@ impl<T> Default for FairQueue<T> {
 impl<T> FairQueue<T> {
     fn push(&mut self, peer: IpAddr, job: T) {
         if self.len == JOBS_MAX {
-            let longest = self.peers.values_mut().max_by_key(|jobs| jobs.len());
-            let Some(longest) = longest.filter(|jobs| jobs.len() > 1) else { return };
+            // Drop the newest job of the peer that has the most, or the new job if every peer has only one.
+            let Some(longest) = self.peers.values_mut().max_by_key(|jobs| jobs.len()) else { return };
+            if longest.len() <= 1 {
+                return;
+            }
             longest.pop_back();
             self.len -= 1;
         }
@@ -178,8 +189,12 @@ mod tests {
             now += job + pause;
             pause
         };
-        assert_eq!([Duration::ZERO; 10].map(&mut run), [Duration::ZERO; 10]);
-        assert_eq!([Duration::ZERO; 3].map(&mut run), [job; 3]);
+        for _ in 0..10 {
+            assert_eq!(run(Duration::ZERO), Duration::ZERO);
+        }
+        for _ in 0..3 {
+            assert_eq!(run(Duration::ZERO), job);
+        }
         assert_eq!(run(BURST), Duration::ZERO);
     }
 }

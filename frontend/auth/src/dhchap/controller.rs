@@ -6,7 +6,8 @@ use super::failure::{Failure, Refusal};
 use super::group::{DhGroup, KeyPair};
 use super::message::{Challenge, Explanation, Message, Offer, Reply, transaction_id};
 use super::response::{
-    NEW_TLS_PSK, Parties, Prover, REPLACE_TLS_PSK, Session, Transaction, Transcript, new_challenge,
+    NEW_TLS_PSK, NO_CONCATENATION, Parties, Prover, REPLACE_TLS_PSK, Session, Transaction, Transcript,
+    new_challenge,
 };
 use crate::keys::{DhchapKey, Hash};
 use crate::policy::{DhchapKeys, TlsCredential};
@@ -86,7 +87,7 @@ impl Authenticator {
     pub fn new(parties: Parties) -> Self {
         Self {
             parties,
-            transaction: Transaction { id: 0, secure_channel: 0 },
+            transaction: Transaction { id: 0, secure_channel: NO_CONCATENATION },
             state: State::Idle,
             is_concatenation_required: false,
         }
@@ -161,20 +162,20 @@ impl Authenticator {
     }
 
     fn enter(&mut self, state: State) -> Option<Event> {
-        let (state, event) = match state {
-            State::Succeeded(authenticated) => (State::Idle, Some(Event::Authenticated(authenticated))),
-            state => (state, None),
-        };
+        if let State::Succeeded(authenticated) = state {
+            self.state = State::Idle;
+            return Some(Event::Authenticated(authenticated));
+        }
         self.state = state;
-        event
+        None
     }
 
     fn challenge(&self, offer: Option<Offer<'_>>, algorithms: &Algorithms) -> Result<State, Refusal> {
         let generates_psk = match self.transaction.secure_channel {
-            0 if self.is_concatenation_required => {
+            NO_CONCATENATION if self.is_concatenation_required => {
                 return Err(Refusal(Failure::TlsRequired, Explanation::ConcatenationMismatch));
             }
-            0 => false,
+            NO_CONCATENATION => false,
             NEW_TLS_PSK | REPLACE_TLS_PSK => true,
             _ => return Err(Explanation::ConcatenationMismatch.into()),
         };
@@ -202,10 +203,8 @@ impl Authenticator {
             public_value: &pair.public_value()?,
         })
         .encode(self.transaction.id);
-        Ok(State::Sending(
-            message,
-            Box::new(State::AwaitingReply(Challenged { hash, pair, challenge, sequence })),
-        ))
+        let next = State::AwaitingReply(Challenged { hash, pair, challenge, sequence });
+        Ok(State::Sending(message, Box::new(next)))
     }
 
     fn verify(
@@ -239,7 +238,7 @@ impl Authenticator {
         };
         let message = Message::Success1 { length: hash.length() as u8, response: response.as_deref() };
         let generated = match self.transaction.secure_channel {
-            0 => None,
+            NO_CONCATENATION => None,
             _ => Some(session.generate_psk(&keys.host)?.ok_or(Explanation::IncorrectPayload)?),
         };
         let authenticated = Authenticated { key: keys.host.clone(), generated };

@@ -71,8 +71,9 @@ pub(super) struct KeyPair(Option<PKey<Private>>);
 
 impl KeyPair {
     pub(super) fn generate(group: DhGroup) -> Result<Self, ErrorStack> {
-        let generate = |pem| PKey::from_dh(Dh::params_from_pem(pem)?.generate_key()?);
-        group.parameters().map(generate).transpose().map(Self)
+        let Some(pem) = group.parameters() else { return Ok(Self(None)) };
+        let pair = Dh::params_from_pem(pem)?.generate_key()?;
+        Ok(Self(Some(PKey::from_dh(pair)?)))
     }
 
     /// Returns the public value: big-endian, and as long as the prime.
@@ -96,7 +97,8 @@ impl KeyPair {
         if peer_value.len() > length || peer.num_bits() <= 1 || peer >= limit {
             return Err(ExchangeError::InvalidValue);
         }
-        let peer = PKey::from_dh(Dh::params_from_der(&pair.params_to_der()?)?.set_public_key(peer)?)?;
+        let parameters = Dh::params_from_der(&pair.params_to_der()?)?;
+        let peer = PKey::from_dh(parameters.set_public_key(peer)?)?;
         // Not `Dh::compute_key`, which puts the padding of a short secret at the wrong end.
         let mut deriver = Deriver::new(key)?;
         // OpenSSL's own validation would add a full-size exponentiation.
@@ -131,8 +133,8 @@ mod tests {
         let parameters = DhGroup::Ffdhe2048.parameters().expect("group is not null");
         let exponent = BigNum::from_u32(3).expect("create number");
         let pair = Dh::params_from_pem(parameters).and_then(|group| group.set_private_key(exponent));
-        let secret =
-            KeyPair(Some(pair.and_then(PKey::from_dh).expect("create key pair"))).agree(&[4]).expect("agree");
+        let key = pair.and_then(PKey::from_dh).expect("create key pair");
+        let secret = KeyPair(Some(key)).agree(&[4]).expect("agree");
         assert_eq!(secret.expect("group is not null")[..], [&[0; 255][..], &[64]].concat());
     }
 }

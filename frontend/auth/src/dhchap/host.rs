@@ -4,7 +4,9 @@ use openssl::error::ErrorStack;
 
 use super::group::{DhGroup, ExchangeError, KeyPair};
 use super::message::{Explanation, Message, Offer, Reply, transaction_id};
-use super::response::{NEW_TLS_PSK, Parties, Prover, Session, Transaction, Transcript, new_challenge};
+use super::response::{
+    NEW_TLS_PSK, NO_CONCATENATION, Parties, Prover, Session, Transaction, Transcript, new_challenge,
+};
 use crate::keys::Hash;
 use crate::policy::{DhchapKeys, TlsCredential};
 
@@ -57,7 +59,7 @@ pub struct AwaitingSuccess<'a> {
 impl<'a> HostTransaction<'a> {
     /// Starts the transaction `id`.
     pub fn new(parties: &'a Parties, keys: &'a DhchapKeys, id: u16) -> Self {
-        Self { parties, keys, transaction: Transaction { id, secure_channel: 0 } }
+        Self { parties, keys, transaction: Transaction { id, secure_channel: NO_CONCATENATION } }
     }
 
     /// Asks for secure channel concatenation, so that the transaction generates a PSK for TLS.
@@ -96,7 +98,7 @@ impl<'a> HostTransaction<'a> {
             return Err(HostFailure::Rejected(Explanation::IncorrectPayload));
         }
         let is_bidirectional = self.keys.controller.is_some();
-        let needs_c2 = is_bidirectional || self.transaction.secure_channel != 0;
+        let needs_c2 = is_bidirectional || self.transaction.secure_channel != NO_CONCATENATION;
         let mut c2 = None;
         // S2 is 0 unless the controller must authenticate itself.
         let mut sequence = 0;
@@ -109,12 +111,10 @@ impl<'a> HostTransaction<'a> {
         }
         let pair = KeyPair::generate(group)?;
         let session = Session::agree(hash, &pair, challenge.public_value, challenge.challenge.to_vec(), c2)?;
+        let response =
+            self.transcript(&session).response(Prover::Host, &self.keys.host, challenge.sequence)?;
         let message = Message::Reply(Reply {
-            response: &self.transcript(&session).response(
-                Prover::Host,
-                &self.keys.host,
-                challenge.sequence,
-            )?,
+            response: &response,
             sequence,
             challenge: session.c2.as_deref(),
             public_value: &pair.public_value()?,
@@ -147,21 +147,15 @@ impl AwaitingSuccess<'_> {
         let Message::Success1 { response, .. } = host.decode(bytes)? else {
             return Err(HostFailure::Rejected(Explanation::IncorrectMessage));
         };
-        let generated = match host.transaction.secure_channel {
-            0 => None,
-            _ => Some(
-                session
-                    .generate_psk(&host.keys.host)?
-                    .ok_or(HostFailure::Rejected(Explanation::ConcatenationMismatch))?,
-            ),
+        let generated = if host.transaction.secure_channel == NO_CONCATENATION {
+            None
+        } else {
+            let psk = session.generate_psk(&host.keys.host)?;
+            Some(psk.ok_or(HostFailure::Rejected(Explanation::ConcatenationMismatch))?)
         };
         let Some(key) = &host.keys.controller else { return Ok((None, generated)) };
-        if !host.transcript(&session).verify(
-            Prover::Controller,
-            key,
-            sequence,
-            response.unwrap_or_default(),
-        )? {
+        let response = response.unwrap_or_default();
+        if !host.transcript(&session).verify(Prover::Controller, key, sequence, response)? {
             return Err(HostFailure::Rejected(Explanation::Failed));
         }
         Ok((Some(Message::Success2.encode(host.transaction.id)), generated))

@@ -130,21 +130,29 @@ pub(super) fn transaction_id(bytes: &[u8]) -> u16 {
 }
 
 fn flag(value: u8) -> Result<bool, Explanation> {
-    if value <= 1 { Ok(value == 1) } else { Err(Explanation::IncorrectPayload) }
+    match value {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Explanation::IncorrectPayload),
+    }
 }
 
 fn decode_offer(descriptors: &[u8]) -> Result<Option<Offer<'_>>, Explanation> {
     let mut descriptors = descriptors.chunks_exact(DESCRIPTOR_BYTES);
     let Some(descriptor) = descriptors.find(|descriptor| descriptor[0] == PROTOCOL) else { return Ok(None) };
     let mut reader = Reader(descriptor);
-    let [_, _, hashes, groups] = reader.array()?;
-    let hashes = Reader(reader.bytes(IDS_MAX)?).bytes(hashes)?;
-    Ok(Some(Offer { hashes, groups: reader.bytes(groups)? }))
+    let [_, _, hash_count, group_count] = reader.array()?;
+    let hash_list = reader.bytes(IDS_MAX)?;
+    let hashes = Reader(hash_list).bytes(hash_count)?;
+    let groups = reader.bytes(group_count)?;
+    Ok(Some(Offer { hashes, groups }))
 }
 
 impl<'a> Message<'a> {
     pub(super) fn decode(bytes: &'a [u8]) -> Result<Self, Explanation> {
         let mut reader = Reader(bytes);
+        // Bytes 6 and 7 depend on the message: SC_C and NAPD in Negotiate, RCODE and RCODEEX in a failure message.
+        // In the others, byte 6 is the hash length (HL).
         let [kind, id, _, _, _, _, byte6, byte7] = reader.array()?;
         Ok(match [kind, id] {
             NEGOTIATE => {
@@ -164,7 +172,10 @@ impl<'a> Message<'a> {
                 let value_length = u16::from_le_bytes(reader.array()?);
                 let sequence = u32::from_le_bytes(reader.array()?);
                 let response = reader.bytes(byte6)?;
-                let challenge = flag(has_challenge)?.then_some(reader.bytes(byte6)?);
+                let has_challenge = flag(has_challenge)?;
+                // The field is present even if it is not valid.
+                let challenge_field = reader.bytes(byte6)?;
+                let challenge = has_challenge.then_some(challenge_field);
                 Self::Reply(Reply {
                     response,
                     sequence,

@@ -48,8 +48,12 @@ impl Session {
         c1: Vec<u8>,
         c2: Option<Vec<u8>>,
     ) -> Result<Self, ExchangeError> {
-        let key = pair.agree(peer_value)?.map(|secret| openssl::hash::hash(digest(hash), &secret));
-        Ok(Self { hash, key: key.transpose()?.map(|key| Zeroizing::new(key.to_vec())), c1, c2 })
+        let mut key = None;
+        if let Some(secret) = pair.agree(peer_value)? {
+            let hashed = openssl::hash::hash(digest(hash), &secret)?;
+            key = Some(Zeroizing::new(hashed.to_vec()));
+        }
+        Ok(Self { hash, key, c1, c2 })
     }
 
     /// Returns the generated PSK, or `None` if the transaction lacks a session key, C2 or a hash function that TLS has.
@@ -62,8 +66,11 @@ impl Session {
     }
 }
 
-/// Values of SC_C (TP 8018): generate a PSK on a connection without TLS, or replace the PSK of one with TLS.
+/// SC_C (TP 8018): only authenticate.
+pub(super) const NO_CONCATENATION: u8 = 0;
+/// SC_C: generate a PSK on a connection without TLS.
 pub(super) const NEW_TLS_PSK: u8 = 2;
+/// SC_C: replace the PSK of a connection with TLS.
 pub(super) const REPLACE_TLS_PSK: u8 = 3;
 
 /// The fields of the Negotiate message that responses cover.
@@ -156,6 +163,8 @@ fn digest(hash: Hash) -> MessageDigest {
 fn hmac(hash: Hash, key: &[u8], parts: &[&[u8]]) -> Result<Vec<u8>, ErrorStack> {
     let key = PKey::hmac(key)?;
     let mut signer = Signer::new(digest(hash), &key)?;
-    parts.iter().try_for_each(|part| signer.update(part))?;
+    for part in parts {
+        signer.update(part)?;
+    }
     signer.sign_to_vec()
 }

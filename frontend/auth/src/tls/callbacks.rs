@@ -69,11 +69,9 @@ pub(super) fn install(context: &mut SslContextBuilder) {
 
 /// Stores a traffic secret, given as `LABEL CLIENT_RANDOM SECRET` in hexadecimal. OpenSSL has no other way to read it.
 fn log_secret(ssl: &SslRef, line: &str) {
-    let (Some(state), Some((label, _)), Some((_, hex))) =
-        (CallbackState::of(ssl), line.split_once(' '), line.rsplit_once(' '))
-    else {
-        return;
-    };
+    let Some(state) = CallbackState::of(ssl) else { return };
+    let Some((label, _)) = line.split_once(' ') else { return };
+    let Some((_, hex)) = line.rsplit_once(' ') else { return };
     let slot = match label {
         "CLIENT_TRAFFIC_SECRET_0" => &state.client_secret,
         "SERVER_TRAFFIC_SECRET_0" => &state.server_secret,
@@ -81,9 +79,11 @@ fn log_secret(ssl: &SslRef, line: &str) {
     };
     let mut secret = Zeroizing::new(Vec::with_capacity(hex.len() / 2));
     // Invalid text yields a secret of the wrong length, which the record layer rejects.
-    secret.extend(
-        (0..hex.len() / 2).map_while(|index| u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()),
-    );
+    for index in 0..hex.len() / 2 {
+        let Some(digits) = hex.get(2 * index..2 * index + 2) else { break };
+        let Ok(byte) = u8::from_str_radix(digits, 16) else { break };
+        secret.push(byte);
+    }
     slot.get_or_init(|| secret);
 }
 

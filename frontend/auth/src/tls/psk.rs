@@ -62,10 +62,11 @@ impl Psk {
     /// Derives the TLS PSK. Returns `None` for an identity of version 0 that is too long to be an HKDF context.
     pub(super) fn derive(
         credential: &TlsCredential,
-        Parties { host, subsystem }: &Parties,
+        parties: &Parties,
         version: Version,
         encoding: LabelEncoding,
     ) -> Result<Option<Self>, ErrorStack> {
+        let Parties { host, subsystem } = parties;
         let (input, kind) = match credential {
             TlsCredential::Configured(key) => (key, 'R'),
             TlsCredential::Generated { key, .. } => (key, 'G'),
@@ -92,7 +93,8 @@ impl Psk {
                 format!("{:02} {digest}", hash as u8)
             }
         };
-        Ok(Some(Self { identity, suite, key: hkdf(digest, &retained, "nvme-tls-psk", &context, encoding)? }))
+        let key = hkdf(digest, &retained, "nvme-tls-psk", &context, encoding)?;
+        Ok(Some(Self { identity, suite, key }))
     }
 }
 

@@ -72,34 +72,41 @@ impl ServerHandshake {
         let parsed = parser.step(&client_hello);
         let mut alert = UNKNOWN_PSK_IDENTITY.to_vec();
         let mut failure = TlsHandshakeError::NoIdentity;
-        match parsed.result {
-            _ if parser.offered().next().is_some() => {}
-            // The ClientHello continues in the next record.
-            Ok(_) if parsed.output.is_empty() => return Ok(Step { output: Vec::new(), result: Ok(None) }),
-            Ok(_) => {}
-            Err(error) => (alert, failure) = (parsed.output, error),
+        if parser.offered().next().is_none() {
+            match parsed.result {
+                // The ClientHello continues in the next record.
+                Ok(_) if parsed.output.is_empty() => {
+                    return Ok(Step { output: Vec::new(), result: Ok(None) });
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    alert = parsed.output;
+                    failure = error;
+                }
+            }
         }
         for offered in parser.offered() {
             let Some((identity, version)) = parse_identity(offered) else { continue };
             if failure == TlsHandshakeError::NoIdentity {
                 failure = TlsHandshakeError::UnknownIdentity(identity.clone());
             }
-            let encodings = [LabelEncoding::Standard, LabelEncoding::Compat];
-            for (key, encoding) in
-                keys(&identity).iter().flat_map(|key| encodings.map(|encoding| (key, encoding)))
-            {
-                let psk = Psk::derive(key, &identity, version, encoding)?;
-                let Some(psk) = psk.filter(|psk| psk.identity.as_bytes() == offered) else { continue };
-                let mut engine = Engine::new(Role::Server, Some(psk))?;
-                let Step { output, result } = engine.step(&client_hello);
-                if let Err(error) = result {
-                    alert = output;
-                    failure = TlsHandshakeError::Rejected(identity.clone(), error.to_string());
-                    continue;
+            for key in keys(&identity) {
+                for encoding in [LabelEncoding::Standard, LabelEncoding::Compat] {
+                    let Some(psk) = Psk::derive(&key, &identity, version, encoding)? else { continue };
+                    if psk.identity.as_bytes() != offered {
+                        continue;
+                    }
+                    let mut engine = Engine::new(Role::Server, Some(psk))?;
+                    let Step { output, result } = engine.step(&client_hello);
+                    if let Err(error) = result {
+                        alert = output;
+                        failure = TlsHandshakeError::Rejected(identity.clone(), error.to_string());
+                        continue;
+                    }
+                    self.client_hello = Vec::new();
+                    self.selected = Some((engine, identity, key));
+                    return Ok(Step { output, result: Ok(None) });
                 }
-                self.client_hello = Vec::new();
-                self.selected = Some((engine, identity, key.clone()));
-                return Ok(Step { output, result: Ok(None) });
             }
         }
         Ok(Step { output: alert, result: Err(failure) })
