@@ -26,7 +26,7 @@ const LOG_CHUNK_MAX: u32 = 64 * 1024;
 const CID: CommandId = CommandId(0);
 
 impl Controller {
-    /// Runs an admin command that reads `len` bytes.
+    /// Runs an admin command that reads `len` bytes. Returns the result field of its completion, and the data.
     async fn read_bytes(&self, sqe: Sqe, len: u32) -> Result<(u64, Vec<u8>), HostError> {
         let data = if len == 0 { Data::None } else { Data::into_buffer(IoBuf::heap(len as usize)) };
         let completion = self.admin_command(sqe, data).await?;
@@ -38,7 +38,8 @@ impl Controller {
     /// # Errors
     /// See [`Controller::admin_command`].
     pub async fn identify(&self, command: IdentifyCommand, nsid: Nsid) -> Result<Vec<u8>, HostError> {
-        Ok(self.read_bytes(command.to_sqe(CID, nsid), IDENTIFY_SIZE as u32).await?.1)
+        let (_, data) = self.read_bytes(command.to_sqe(CID, nsid), IDENTIFY_SIZE as u32).await?;
+        Ok(data)
     }
 
     async fn identify_as<T: Wire>(&self, cns: Cns, nsid: Nsid) -> Result<Box<T>, HostError> {
@@ -119,7 +120,8 @@ impl Controller {
             let len = (total - offset).min(max);
             let rae = if offset + len < total { RetainEvent::Retain } else { command.rae };
             let chunk = GetLogPageCommand { len, lpo: command.lpo + offset, rae, ..command };
-            log.extend(self.read_bytes(chunk.to_sqe(CID, nsid), len as u32).await?.1);
+            let (_, data) = self.read_bytes(chunk.to_sqe(CID, nsid), len as u32).await?;
+            log.extend(data);
         }
         Ok(log)
     }
@@ -142,10 +144,13 @@ impl Controller {
         let groups = AnaLogHeader::read_from(&head).map_or(0, |header| header.ngrps.get());
         let log = self.log_page(command(u64::from(groups)), Nsid::BROADCAST).await?;
         let id = namespace.identify.anagrpid;
-        let group = AnaGroups::new(&log).ok().and_then(|mut all| all.find(|(group, _)| group.anagrpid == id));
-        group.and_then(|(group, _)| group.state().ok()).ok_or_else(|| {
-            ProtocolError::InvalidData { field: "ANA group ID", value: u64::from(id.get()) }.into()
-        })
+        if let Ok(mut all) = AnaGroups::new(&log)
+            && let Some((group, _)) = all.find(|(group, _)| group.anagrpid == id)
+            && let Ok(state) = group.state()
+        {
+            return Ok(state);
+        }
+        Err(ProtocolError::InvalidData { field: "ANA group ID", value: u64::from(id.get()) }.into())
     }
 
     /// Runs Get Features and returns DW0 and `data_len` bytes of feature data.
@@ -196,7 +201,8 @@ impl Controller {
     /// # Errors
     /// As for [`Controller::admin_command`].
     pub async fn keep_alive(&self) -> Result<(), HostError> {
-        self.admin_command(ashlar_nvme::admin::keep_alive(CID), Data::None).await.map(drop)
+        self.admin_command(ashlar_nvme::admin::keep_alive(CID), Data::None).await?;
+        Ok(())
     }
 
     /// Reads a controller property (Property Get).
@@ -218,6 +224,7 @@ impl Controller {
     /// See [`Controller::admin_command`].
     pub async fn set_property(&self, property: Property, value: u64) -> Result<(), HostError> {
         let command = PropertyCommand::set(CID, property.code(), property.size(), value);
-        self.admin_command(*command.as_sqe(), Data::None).await.map(drop)
+        self.admin_command(*command.as_sqe(), Data::None).await?;
+        Ok(())
     }
 }

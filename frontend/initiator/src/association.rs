@@ -63,11 +63,12 @@ impl Association {
             waits.push(Box::pin(queue.lost()));
         }
         poll_fn(|context| {
-            let first_error = waits.iter_mut().find_map(|wait| match wait.as_mut().poll(context) {
-                Poll::Ready(error) => Some(error),
-                Poll::Pending => None,
-            });
-            first_error.map_or(Poll::Pending, Poll::Ready)
+            for wait in &mut waits {
+                if let Poll::Ready(error) = wait.as_mut().poll(context) {
+                    return Poll::Ready(error);
+                }
+            }
+            Poll::Pending
         })
         .await
     }
@@ -75,6 +76,8 @@ impl Association {
     /// Aborts all remaining connections so that their outstanding commands fail and can be retried on another path.
     pub(crate) fn tear_down(&self) {
         self.controller.tear_down();
-        self.queues.iter().for_each(IoQueue::tear_down);
+        for queue in &self.queues {
+            queue.tear_down();
+        }
     }
 }

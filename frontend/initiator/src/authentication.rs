@@ -61,7 +61,8 @@ async fn exchange(
 
 async fn send(connection: &Rc<Connection>, message: &[u8]) -> Result<(), HostError> {
     let command = AuthenticationCommand::send(CommandId(0), message.len() as u32);
-    connection.submit(*command.as_sqe(), Data::Out(Payload::copy_of(message))).await?.await.map(drop)
+    connection.submit(*command.as_sqe(), Data::Out(Payload::copy_of(message))).await?.await?;
+    Ok(())
 }
 
 async fn receive(connection: &Rc<Connection>) -> Result<IoBuf, HostError> {

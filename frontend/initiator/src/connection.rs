@@ -185,7 +185,8 @@ impl Connection {
         }
         self.wait_for_slots(2).await?;
         let first = self.submit_now(first, first_data)?;
-        Ok((first, self.submit_now(second, second_data)?))
+        let second = self.submit_now(second, second_data)?;
+        Ok((first, second))
     }
 
     fn submit_now(self: &Rc<Self>, sqe: Sqe, data: Data) -> Result<PendingCommand, HostError> {
@@ -325,14 +326,17 @@ impl Connection {
     }
 
     async fn receive_plaintext(&self, stream: &Stream) -> Result<(), DisconnectReason> {
-        let mut buffer =
-            IoBuf::heap(if self.qid.is_admin() { ADMIN_RECEIVE_BUFFER_BYTES } else { RECEIVE_BUFFER_BYTES });
+        let buffer_bytes =
+            if self.qid.is_admin() { ADMIN_RECEIVE_BUFFER_BYTES } else { RECEIVE_BUFFER_BYTES };
+        let mut buffer = IoBuf::heap(buffer_bytes);
         while self.disconnect_reason().is_none() {
             let direct = {
                 let state = self.state.borrow();
-                state.parser.direct(&state.queue_state).filter(|direct| direct.len >= DIRECT_RECEIVE_MIN)
+                state.parser.direct(&state.queue_state)
             };
-            if let Some(direct) = direct {
+            if let Some(direct) = direct
+                && direct.len >= DIRECT_RECEIVE_MIN
+            {
                 self.receive_directly(stream, direct).await?;
                 continue;
             }
@@ -463,18 +467,22 @@ impl Connection {
 
 /// Maps an error to the FES and FEI of a termination request. Returns `None` if it is not a transport error.
 fn header_error(error: &ProtocolError) -> Option<HeaderError> {
+    // Byte offsets of the fields within their PDUs.
+    const FLAGS: u32 = 1;
+    const CCCID: u32 = 8;
+    const RESPONSE_SQHD: u32 = 16;
+    const RESPONSE_CID: u32 = 20;
     let invalid = |fei| HeaderError { fes: FatalErrorStatus::InvalidHeaderField, fei };
     Some(match *error {
         ProtocolError::UnexpectedPdu { .. } | ProtocolError::IcResp { .. } => HeaderError::sequence(),
         ProtocolError::Field { offset, .. } => invalid(u32::from(offset)),
         ProtocolError::HeaderDigest { received, .. } => HeaderError::header_digest(received),
-        // CCCID, or CID within the completion.
-        ProtocolError::UnknownCommand { kind: crate::pdu_header::CAPSULE_RESP, .. } => invalid(20),
-        ProtocolError::UnknownCommand { .. } | ProtocolError::WrongDirection { .. } => invalid(8),
+        ProtocolError::UnknownCommand { kind: crate::pdu_header::CAPSULE_RESP, .. } => invalid(RESPONSE_CID),
+        ProtocolError::UnknownCommand { .. } | ProtocolError::WrongDirection { .. } => invalid(CCCID),
         ProtocolError::OutOfRange { .. } => HeaderError::out_of_range(),
-        ProtocolError::LastFlag { .. } | ProtocolError::SuccessFlag { .. } => invalid(1),
+        ProtocolError::LastFlag { .. } | ProtocolError::SuccessFlag { .. } => invalid(FLAGS),
         ProtocolError::TooManyR2ts { .. } => HeaderError::limit_exceeded(),
-        ProtocolError::Sqhd { .. } => invalid(16),
+        ProtocolError::Sqhd { .. } => invalid(RESPONSE_SQHD),
         ProtocolError::ShortTransfer { .. } => HeaderError::sequence(),
         ProtocolError::InvalidData { .. } => return None,
     })
@@ -498,11 +506,13 @@ impl Drop for WaiterGuard<'_> {
 
 /// Closes the connection when dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionGuard(pub(crate) Rc<Connection>);
+pub(crate) struct ConnectionGuard {
+    pub(crate) connection: Rc<Connection>,
+}
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.0.close();
+        self.connection.close();
     }
 }
 

@@ -64,7 +64,7 @@ impl QueueConnector {
             TlsMode::Concatenation => Some(connector.generate_tls_key().await?),
         };
         let link = connector.open(Qid::ADMIN, ADMIN_ENTRIES).await?;
-        connector.cntlid = connect_command(&link.0, &connector, Qid::ADMIN, ADMIN_ENTRIES).await?;
+        connector.cntlid = connect_command(&link.connection, &connector, Qid::ADMIN, ADMIN_ENTRIES).await?;
         Ok((connector, link))
     }
 
@@ -83,7 +83,8 @@ impl QueueConnector {
         connection: &Rc<Connection>,
         keys: &DhchapKeys,
     ) -> Result<(), HostError> {
-        self.run_transaction(connection, keys, Purpose::Authentication).await.map(drop)
+        self.run_transaction(connection, keys, Purpose::Authentication).await?;
+        Ok(())
     }
 
     async fn run_transaction(
@@ -98,20 +99,20 @@ impl QueueConnector {
 
     async fn open(&self, qid: Qid, entries: u16) -> Result<ConnectionGuard, HostError> {
         let Self { address, subsystem, tls_key, config, .. } = self;
-        Connection::open(*address, subsystem, tls_key.as_ref(), qid, entries, config)
-            .await
-            .map(ConnectionGuard)
+        let connection =
+            Connection::open(*address, subsystem, tls_key.as_ref(), qid, entries, config).await?;
+        Ok(ConnectionGuard { connection })
     }
 
     /// Authenticates on a temporary connection without TLS, and returns the PSK that this generates (NVME N24).
     async fn generate_tls_key(&self) -> Result<TlsCredential, HostError> {
         let keys = self.config.dhchap.as_ref().ok_or(HostError::AuthenticationRequired)?;
         let link = self.open(Qid::ADMIN, ADMIN_ENTRIES).await?;
-        let response = send_connect(&link.0, self, Qid::ADMIN, ADMIN_ENTRIES).await?;
+        let response = send_connect(&link.connection, self, Qid::ADMIN, ADMIN_ENTRIES).await?;
         if !response.atr() && !response.ascr() {
             return Err(HostError::ConcatenationUnavailable);
         }
-        self.run_transaction(&link.0, keys, Purpose::Concatenation)
+        self.run_transaction(&link.connection, keys, Purpose::Concatenation)
             .await?
             .ok_or(HostError::ConcatenationUnavailable)
     }
@@ -125,10 +126,11 @@ impl QueueConnector {
             });
         }
         let link = self.open(qid, self.limits.entries).await?;
-        connect_command(&link.0, self, qid, self.limits.entries).await?;
-        link.0.with_queue_state(|queue_state| queue_state.in_capsule_max = self.limits.in_capsule_max);
+        connect_command(&link.connection, self, qid, self.limits.entries).await?;
+        link.connection
+            .with_queue_state(|queue_state| queue_state.in_capsule_max = self.limits.in_capsule_max);
         if !self.config.io_timeout.is_zero() {
-            spawn(run_watchdog(Rc::clone(&link.0), self.config.io_timeout));
+            spawn(run_watchdog(Rc::clone(&link.connection), self.config.io_timeout));
         }
         Ok(link)
     }

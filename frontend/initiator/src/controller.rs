@@ -127,6 +127,7 @@ impl Controller {
         let limit = READY_UNIT * units.max(1);
         // 110b: all supported I/O command sets.
         let css = if cap.css() & CSS_IOCS != 0 { 0b110 } else { 0 };
+        // Entry sizes are powers of two: 64 bytes for a command, 16 for a completion.
         let cc = Cc(0).with_en(true).with_css(css).with_iosqes(6).with_iocqes(4);
         self.set_property(Property::Cc, u64::from(cc.0)).await?;
         let deadline = now() + limit;
@@ -201,7 +202,7 @@ impl Controller {
         if limit.is_zero() || self.info.identify.kas.get() == 0 {
             return;
         }
-        let connection = Rc::clone(&self.link.0);
+        let connection = Rc::clone(&self.link.connection);
         spawn(async move {
             while timeout(limit / 2, connection.until_lost()).await.is_err() {
                 let response = async {
@@ -243,7 +244,7 @@ impl Controller {
 
     /// Authenticates again on the admin queue.
     pub(crate) async fn reauthenticate(&self, keys: &DhchapKeys) -> Result<(), HostError> {
-        self.connector.authenticate(&self.link.0, keys).await
+        self.connector.authenticate(&self.link.connection, keys).await
     }
 
     /// Runs an arbitrary admin command, filling in its command identifier and data pointer.
@@ -251,7 +252,7 @@ impl Controller {
     /// # Errors
     /// If the command fails or times out, or the connection is lost.
     pub async fn admin_command(&self, sqe: Sqe, data: Data) -> Result<Completion, HostError> {
-        let connection = &self.link.0;
+        let connection = &self.link.connection;
         let response = async { connection.submit(sqe, data).await?.await };
         with_timeout(connection, self.connector.config.admin_timeout, "admin command", response).await
     }
@@ -263,7 +264,7 @@ impl Controller {
     pub async fn next_event(&self) -> Result<Event, HostError> {
         if self.event.borrow().is_none() {
             let request = ashlar_nvme::admin::async_event_request(CommandId(0));
-            let pending = self.link.0.submit(request, Data::None).await?;
+            let pending = self.link.connection.submit(request, Data::None).await?;
             *self.event.borrow_mut() = Some(pending);
         }
         // The request stays here when this future is dropped, so that no event is missed.
@@ -279,18 +280,18 @@ impl Controller {
 
     /// Aborts the admin connection because the association has failed.
     pub(crate) fn tear_down(&self) {
-        self.link.0.disconnect(DisconnectReason::Association, None);
+        self.link.connection.disconnect(DisconnectReason::Association, None);
     }
 
     /// Returns whether the admin connection is lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.link.0.disconnect_reason().is_some()
+        self.link.connection.disconnect_reason().is_some()
     }
 
     /// Waits until the admin connection is lost and returns the cause.
     pub async fn lost(&self) -> HostError {
-        self.link.0.until_lost().await
+        self.link.connection.until_lost().await
     }
 
     /// Performs a normal controller shutdown and closes the connection. Close the I/O queues first.

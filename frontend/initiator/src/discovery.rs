@@ -63,7 +63,9 @@ pub async fn read_log(controller: &Controller) -> Result<DiscoveryLog, HostError
             };
             let bytes = controller.log_page(command, Nsid::NONE).await?;
             for chunk in bytes.chunks_exact(DiscoveryEntry::SIZE) {
-                entries.extend(DiscoveryEntry::read_from(chunk).ok());
+                if let Ok(entry) = DiscoveryEntry::read_from(chunk) {
+                    entries.push(entry);
+                }
             }
         }
         let after = read_header(controller, RetainEvent::Clear).await?;

@@ -127,10 +127,7 @@ pub enum ProtocolError {
     LastFlag { cid: u16 },
     /// The success flag although flow control is on (NVME N1).
     #[error("C2HData for command {cid:#06x} has the success flag, but flow control is enabled")]
-    SuccessFlag {
-        /// The command.
-        cid: u16,
-    },
+    SuccessFlag { cid: u16 },
     /// A successful completion before all data was transferred.
     #[error("command {cid:#06x} succeeded after transferring only {transferred} of {total} bytes")]
     ShortTransfer {
@@ -182,11 +179,7 @@ pub enum HostError {
     },
     /// The TLS handshake failed.
     #[error("TLS handshake with {address} failed: {cause}")]
-    Tls {
-        address: SocketAddr,
-        /// What went wrong.
-        cause: TlsHandshakeError,
-    },
+    Tls { address: SocketAddr, cause: TlsHandshakeError },
     #[error("{operation} timed out after {limit:?}")]
     TimedOut {
         /// The operation that timed out.
@@ -210,12 +203,7 @@ pub enum HostError {
     ControllerFatal,
     /// A parameter is outside the supported range.
     #[error("invalid {parameter}: {value} (maximum {max})")]
-    Limit {
-        parameter: &'static str,
-        value: u64,
-        /// The maximum value.
-        max: u64,
-    },
+    Limit { parameter: &'static str, value: u64, max: u64 },
     /// The namespace does not exist or is inactive.
     #[error("namespace {0} is not active")]
     NoNamespace(Nsid),
@@ -236,11 +224,7 @@ pub enum HostError {
     Authentication(#[from] HostFailure),
     /// A path leads to a different namespace than the session's other paths.
     #[error("namespace {nsid} at {address} does not match the namespace on the other paths")]
-    NamespaceMismatch {
-        address: SocketAddr,
-        /// The namespace identifier.
-        nsid: Nsid,
-    },
+    NamespaceMismatch { address: SocketAddr, nsid: Nsid },
     /// No path to the namespace could be used in time.
     #[error("no usable path to the namespace within {0:?}")]
     NoPath(Duration),
@@ -329,7 +313,6 @@ pub enum DisconnectReason {
     Io(io::ErrorKind),
     #[error("command timed out after {0:?}")]
     CommandTimeout(Duration),
-    /// Keep Alive timed out.
     #[error("Keep Alive timed out after {0:?}")]
     KeepAlive(Duration),
     /// Another connection to the same controller was lost, and the controller with it.

@@ -17,17 +17,13 @@ pub trait Handler {
     fn begin(&mut self, queue: &mut Submitter<'_>);
 
     /// Receives the data of a command with [`Sink::Handler`], chunk by chunk and in order.
-    fn data(&mut self, token: Token, offset: u32, bytes: &[u8]) {
-        let _ = (token, offset, bytes);
-    }
+    fn data(&mut self, _token: Token, _offset: u32, _bytes: &[u8]) {}
 
     /// Handles a completion. May submit new commands.
     fn complete(&mut self, queue: &mut Submitter<'_>, done: CompletedCommand);
 
     /// Called after `begin` and after each batch of received PDUs, before new commands are sent.
-    fn end_of_batch(&mut self, queue: &mut Submitter<'_>) {
-        let _ = queue;
-    }
+    fn end_of_batch(&mut self, _queue: &mut Submitter<'_>) {}
 
     /// Returns whether to stop once the handler has no outstanding commands.
     fn is_done(&self) -> bool {
@@ -69,7 +65,8 @@ impl Submitter<'_> {
     /// # Errors
     /// If the queue is full or lost.
     pub fn submit(&mut self, token: Token, sqe: Sqe, data: Data) -> Result<(), SubmitError> {
-        self.queue_state.submit(Owner::Handler(token), sqe, data).map(|_| ())
+        self.queue_state.submit(Owner::Handler(token), sqe, data)?;
+        Ok(())
     }
 
     /// Submits a Read of `len` bytes, which must be the bytes of `blocks` blocks.

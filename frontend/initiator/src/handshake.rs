@@ -8,7 +8,7 @@ use ashlar_reactor::net::{Gather, MaybeTlsStream};
 
 use crate::config::HostConfig;
 use crate::error::{DisconnectReason, HostError, ProtocolError};
-use crate::pdu_header::C2H_TERM_REQ;
+use crate::pdu_header::{C2H_TERM_REQ, HEADER_BYTES};
 use crate::queue_state::NegotiatedParams;
 
 /// Size of an ICResp PDU.
@@ -50,7 +50,7 @@ pub(crate) async fn negotiate(
 fn expected_len(bytes: &[u8]) -> usize {
     match bytes.first() {
         // A termination request can be shorter than ICResp, and only its header is needed.
-        Some(&C2H_TERM_REQ) => 24,
+        Some(&C2H_TERM_REQ) => HEADER_BYTES,
         _ => IC_RESP_BYTES,
     }
 }
@@ -60,28 +60,34 @@ fn parse_response(bytes: &[u8], config: &HostConfig) -> Result<NegotiatedParams,
     let read_le = |offset: usize, len: usize| {
         (0..len).fold(0, |value, i| value | u32::from(byte(offset + i)) << (8 * i))
     };
-    if byte(0) == C2H_TERM_REQ {
+    let kind = byte(0);
+    if kind == C2H_TERM_REQ {
         let reason = FatalErrorStatus::try_from(read_le(8, 2) as u16).ok();
         return Err(DisconnectReason::Terminated { reason, information: read_le(10, 4) });
     }
+    let hlen = byte(2);
+    let plen = read_le(4, 4);
+    let pfv = read_le(8, 2);
+    let cpda = byte(10);
+    let dgst = read_le(11, 1);
+    let data_max = read_le(12, 4);
     let invalid = |field, value, expected| {
         Err(DisconnectReason::Protocol(ProtocolError::IcResp { field, value, expected }))
     };
-    if byte(0) != IC_RESP_TYPE {
-        return invalid("PDU-Type", byte(0).into(), "01h");
+    if kind != IC_RESP_TYPE {
+        return invalid("PDU-Type", kind.into(), "01h");
     }
-    if byte(2) as usize != IC_RESP_BYTES || read_le(4, 4) as usize != IC_RESP_BYTES {
-        return invalid("PLEN", read_le(4, 4), "128, with HLEN 128");
+    if hlen as usize != IC_RESP_BYTES || plen as usize != IC_RESP_BYTES {
+        return invalid("PLEN", plen, "128, with HLEN 128");
     }
-    if read_le(8, 2) != 0 {
-        return invalid("PFV", read_le(8, 2), "0");
+    if pfv != 0 {
+        return invalid("PFV", pfv, "0");
     }
-    let Some(alignment) = Pda::new(byte(10)) else { return invalid("CPDA", byte(10).into(), "0 to 31") };
+    let Some(alignment) = Pda::new(cpda) else { return invalid("CPDA", cpda.into(), "0 to 31") };
     let requested = u32::from(config.header_digest.is_on()) | u32::from(config.data_digest.is_on()) << 1;
-    if read_le(11, 1) != requested {
-        return invalid("DGST", read_le(11, 1), "the requested digests");
+    if dgst != requested {
+        return invalid("DGST", dgst, "the requested digests");
     }
-    let data_max = read_le(12, 4);
     if data_max < MAXH2CDATA_MIN || !data_max.is_multiple_of(4) {
         return invalid("MAXH2CDATA", data_max, "at least 4096 and a multiple of 4");
     }

@@ -148,12 +148,11 @@ impl Parser {
     /// Returns the pending data range if it can be received directly into its buffer, which requires data digests to be
     /// off.
     pub(crate) fn direct(&self, queue_state: &QueueState) -> Option<DirectReceive> {
-        let body = self.body.as_ref().filter(|body| body.padding == 0 && !self.digests.data)?;
-        queue_state.has_buffer(body.index).then_some(DirectReceive {
-            index: body.index,
-            offset: body.offset,
-            len: body.remaining,
-        })
+        let body = self.body.as_ref()?;
+        if body.padding > 0 || self.digests.data || !queue_state.has_buffer(body.index) {
+            return None;
+        }
+        Some(DirectReceive { index: body.index, offset: body.offset, len: body.remaining })
     }
 
     /// Records that `bytes` bytes of the [`Parser::direct`] range were received.
@@ -245,7 +244,6 @@ mod tests {
     #[derive(Default)]
     struct Counter {
         completed: Vec<u64>,
-        delivered: usize,
     }
 
     impl Handler for Counter {
@@ -253,7 +251,6 @@ mod tests {
 
         fn data(&mut self, _: Token, offset: u32, bytes: &[u8]) {
             assert!(offset as usize + bytes.len() <= LEN as usize, "data exceeds the transfer length");
-            self.delivered += bytes.len();
         }
 
         fn complete(&mut self, _: &mut Submitter<'_>, done: CompletedCommand) {
@@ -316,9 +313,9 @@ mod tests {
             [0, 0, 0, 0, 3, 0, cid, status]
         } else {
             let halves = |number: u32| (number as u16, (number >> 16) as u16);
-            let (o0, o1) = halves(offset);
-            let (l0, l1) = halves(len);
-            [cid, 1, o0, o1, l0, l1, 0, 0]
+            let (offset_low, offset_high) = halves(offset);
+            let (len_low, len_high) = halves(len);
+            [cid, 1, offset_low, offset_high, len_low, len_high, 0, 0]
         };
         bytes.extend(fields.iter().flat_map(|field| field.to_le_bytes()));
         bytes.resize(24 + data as usize, 0x55);
@@ -348,17 +345,16 @@ mod tests {
                     queue_state.finish_drained(&mut counter);
                     rest = after;
                 }
-                let before = counter.completed.clone();
                 queue_state.disconnect(DisconnectReason::Closed, &mut counter);
                 let mut completed = counter.completed;
                 completed.sort_unstable();
                 assert_eq!(completed, (0..COMMANDS).collect::<Vec<_>>(), "each command must complete exactly once");
-                (result, before.len(), counter.delivered)
+                result
             };
             let whole = outcome(&[usize::MAX]);
             let pieces = outcome(&cuts);
             // Chunking may change how much data is delivered before an error, but not the error itself.
-            prop_assert_eq!(whole.0, pieces.0);
+            prop_assert_eq!(whole, pieces);
         }
 
         #[test]

@@ -74,6 +74,14 @@ pub(crate) struct SessionState {
     pub(crate) changed: Notify,
 }
 
+/// What the monitor of a connected path reacts to.
+enum Wakeup {
+    Lost(HostError),
+    AnaInvalidated,
+    /// The Asynchronous Event Request has completed.
+    Event(Result<Event, HostError>),
+}
+
 /// One path to a namespace.
 #[derive(Debug)]
 pub(crate) struct Path {
@@ -174,7 +182,10 @@ impl Path {
         let association = Association::connect(self.address, subsystem, config).await?;
         let namespace_info = NamespaceInfo::identify(&association, *nsid).await?;
         let ana_state = association.controller.ana_state(&namespace_info.namespace).await?;
-        if !known.borrow_mut().get_or_insert_with(|| namespace_info.clone()).is_compatible(&namespace_info) {
+        // The first path to connect defines the namespace.
+        let is_compatible =
+            known.borrow_mut().get_or_insert_with(|| namespace_info.clone()).is_compatible(&namespace_info);
+        if !is_compatible {
             return Err(HostError::NamespaceMismatch { address: self.address, nsid: *nsid });
         }
         let association = Rc::new(association);
@@ -196,28 +207,36 @@ impl Path {
         let controller = &association.controller;
         let mut has_events = true;
         loop {
-            let event = async { if has_events { controller.next_event().await } else { pending().await } };
-            let result = match first(association.lost(), first(self.ana_invalidated.notified(), event)).await
-            {
-                Ok(lost) => return lost,
-                Err(Ok(())) => {
+            let result = match self.next_wakeup(association, has_events).await {
+                Wakeup::Lost(error) => return error,
+                Wakeup::AnaInvalidated => {
                     sleep(RETRY_DELAY).await;
                     self.refresh_ana_state(controller).await
                 }
-                Err(Err(Ok(event))) if event.decoded == Some(AsyncEvent::AnaChange) => {
+                Wakeup::Event(Ok(event)) if event.decoded == Some(AsyncEvent::AnaChange) => {
                     self.refresh_ana_state(controller).await
                 }
-                Err(Err(Ok(event))) => unmask(controller, event).await,
+                Wakeup::Event(Ok(event)) => unmask(controller, event).await,
                 // The controller does not support events; rely on command errors instead.
-                Err(Err(Err(error))) if !error.is_lost() => {
+                Wakeup::Event(Err(error)) if !error.is_lost() => {
                     has_events = false;
                     Ok(())
                 }
-                Err(Err(Err(error))) => Err(error),
+                Wakeup::Event(Err(error)) => Err(error),
             };
             if let Err(error) = result {
                 return error;
             }
+        }
+    }
+
+    async fn next_wakeup(&self, association: &Association, has_events: bool) -> Wakeup {
+        let controller = &association.controller;
+        let event = async { if has_events { controller.next_event().await } else { pending().await } };
+        match first(association.lost(), first(self.ana_invalidated.notified(), event)).await {
+            Ok(error) => Wakeup::Lost(error),
+            Err(Ok(())) => Wakeup::AnaInvalidated,
+            Err(Err(event)) => Wakeup::Event(event),
         }
     }
 
@@ -241,7 +260,8 @@ async fn unmask(controller: &Controller, event: Event) -> Result<(), HostError> 
     const BYTES: u32 = 512;
     match LogId::try_from(EventDw0(event.dw0).lid()) {
         Ok(log) => {
-            controller.log_page(GetLogPageCommand::new(log, 0, BYTES), Nsid::BROADCAST).await.map(drop)
+            controller.log_page(GetLogPageCommand::new(log, 0, BYTES), Nsid::BROADCAST).await?;
+            Ok(())
         }
         Err(_) => Ok(()),
     }

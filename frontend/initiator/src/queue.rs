@@ -59,7 +59,7 @@ impl IoQueue {
     }
 
     pub(crate) fn connection(&self) -> &Rc<Connection> {
-        &self.link.0
+        &self.link.connection
     }
 
     #[must_use]
@@ -103,7 +103,8 @@ impl IoQueue {
     ) -> Result<(), HostError> {
         let mut sqe = blocks_command(NvmOpcode::Write, nsid, slba, blocks);
         sqe.cdw12 = U32::new(RwControl(sqe.cdw12.get()).with_fua(fua == Fua::Yes).0);
-        self.command(sqe, Data::Out(payload)).await.map(drop)
+        self.command(sqe, Data::Out(payload)).await?;
+        Ok(())
     }
 
     /// Makes all previously completed writes durable.
@@ -111,7 +112,8 @@ impl IoQueue {
     /// # Errors
     /// See [`IoQueue::command`].
     pub async fn flush(&self, nsid: Nsid) -> Result<(), HostError> {
-        self.command(ashlar_nvme::nvm::flush(CommandId(0), nsid), Data::None).await.map(drop)
+        self.command(ashlar_nvme::nvm::flush(CommandId(0), nsid), Data::None).await?;
+        Ok(())
     }
 
     /// Makes blocks read as zeroes.
@@ -127,7 +129,8 @@ impl IoQueue {
     ) -> Result<(), HostError> {
         let mut sqe = blocks_command(NvmOpcode::WriteZeroes, nsid, slba, blocks);
         sqe.cdw12 = U32::new(RwControl(sqe.cdw12.get()).with_deac(deac == Deac::Yes).0);
-        self.command(sqe, Data::None).await.map(drop)
+        self.command(sqe, Data::None).await?;
+        Ok(())
     }
 
     /// Deallocates 1 to 256 ranges.
@@ -146,7 +149,8 @@ impl IoQueue {
         let command = DsmCommand { nr: ranges.len() as u16, attributes };
         let sqe = command.to_sqe(CommandId(0), nsid, DataPointer::None);
         let bytes: Vec<u8> = ranges.iter().flat_map(|range| range.bytes().iter().copied()).collect();
-        self.command(sqe, Data::Out(Payload::copy_of(&bytes))).await.map(drop)
+        self.command(sqe, Data::Out(Payload::copy_of(&bytes))).await?;
+        Ok(())
     }
 
     /// Compares blocks with `payload`. A mismatch fails with Compare Failure.
@@ -161,7 +165,8 @@ impl IoQueue {
         payload: Payload,
     ) -> Result<(), HostError> {
         let sqe = blocks_command(NvmOpcode::Compare, nsid, slba, blocks);
-        self.command(sqe, Data::Out(payload)).await.map(drop)
+        self.command(sqe, Data::Out(payload)).await?;
+        Ok(())
     }
 
     /// Runs a fused Compare and Write: writes `new` if the blocks contain `expected`.
@@ -197,7 +202,8 @@ impl IoQueue {
     /// See [`IoQueue::command`].
     pub async fn verify(&self, nsid: Nsid, slba: Lba, blocks: u32) -> Result<(), HostError> {
         let sqe = blocks_command(NvmOpcode::Verify, nsid, slba, blocks);
-        self.command(sqe, Data::None).await.map(drop)
+        self.command(sqe, Data::None).await?;
+        Ok(())
     }
 
     /// Runs an arbitrary command once a slot is free, filling in its command identifier and data pointer. Dropping the

@@ -341,7 +341,9 @@ impl QueueState {
             return Err(ProtocolError::WrongDirection { kind: C2H_DATA, cid });
         }
         advance(C2H_DATA, slot, offset, len)?;
-        if (slot.transferred == slot.len) != (flags != DataFlags::More) {
+        let is_complete = slot.transferred == slot.len;
+        let is_marked_last = flags != DataFlags::More;
+        if is_complete != is_marked_last {
             return Err(ProtocolError::LastFlag { cid });
         }
         if flags == DataFlags::LastWithSuccess && flow_control {
@@ -422,7 +424,9 @@ impl QueueState {
                     waker.wake();
                 }
             }
-            Owner::Detached => drop(self.release(index)),
+            Owner::Detached => {
+                self.release(index);
+            }
         }
     }
 
@@ -520,19 +524,21 @@ impl QueueState {
 
 /// Checks that a range is contiguous with the previous one and within the transfer, then advances the slot.
 fn advance(kind: u8, slot: &mut Slot, offset: u32, len: u32) -> Result<(), ProtocolError> {
-    let end = offset.checked_add(len).filter(|end| *end <= slot.len && offset == slot.transferred);
-    let Some(end) = end else {
-        return Err(ProtocolError::OutOfRange {
-            kind,
-            cid: slot.cid,
-            offset,
-            len,
-            expected: slot.transferred,
-            total: slot.len,
-        });
-    };
-    slot.transferred = end;
-    Ok(())
+    if let Some(end) = offset.checked_add(len)
+        && end <= slot.len
+        && offset == slot.transferred
+    {
+        slot.transferred = end;
+        return Ok(());
+    }
+    Err(ProtocolError::OutOfRange {
+        kind,
+        cid: slot.cid,
+        offset,
+        len,
+        expected: slot.transferred,
+        total: slot.len,
+    })
 }
 
 /// Appends a PDU: header, header digest, padding, data and data digest. Requires [`PDU_OVERHEAD_MAX`] bytes of header
@@ -556,8 +562,11 @@ fn put_pdu(gather: &mut Gather, framing: Framing, header: &[u8], data: Option<Pd
     space[digest_end..].fill(0);
     let Some(PduData { payload, offset, len }) = data else { return true };
     let range = offset as usize..offset as usize + len as usize;
-    let crc =
-        framing.data_digest.is_on().then(|| digest(payload.buffer.get(range.clone()).unwrap_or_default()));
+    let crc = if framing.data_digest.is_on() {
+        Some(digest(payload.buffer.get(range.clone()).unwrap_or_default()))
+    } else {
+        None
+    };
     // Cannot fail: the caller checked `has_send_capacity`, and the range is within the payload.
     if gather.shared(payload.buffer, range).is_err() {
         return false;

@@ -90,14 +90,19 @@ impl Paths {
     /// Selects a usable path, preferring optimized paths and then the current one.
     fn best(&self) -> Option<(Rc<Path>, Rc<Association>)> {
         let current = self.current.get();
-        let usable = self.all.iter().enumerate().filter_map(|(index, path)| match path.ana_state() {
-            Some(AnaState::Optimized) => Some((2, Some(index) == current, Reverse(index))),
-            Some(AnaState::NonOptimized) => Some((1, Some(index) == current, Reverse(index))),
-            _ => None,
+        let usable = self.all.iter().enumerate().filter_map(|(index, path)| {
+            let is_optimized = match path.ana_state()? {
+                AnaState::Optimized => true,
+                AnaState::NonOptimized => false,
+                _ => return None,
+            };
+            let is_current = Some(index) == current;
+            Some((is_optimized, is_current, Reverse(index)))
         });
         let (.., Reverse(index)) = usable.max()?;
         let path = self.all.get(index)?;
-        if self.current.replace(Some(index)).is_some_and(|last| last != index) {
+        self.current.set(Some(index));
+        if current.is_some_and(|last| last != index) {
             tracing::info!(address = %path.address, "switched to another path");
             self.changes.set(self.changes.get() + 1);
         }
@@ -118,10 +123,15 @@ impl Paths {
     /// Returns an error if all paths have failed. Prefers a controller's rejection, which is more informative than a
     /// connection error.
     fn check_not_all_failed(&self) -> Result<(), HostError> {
-        let Some(failures) = self.all.iter().map(|path| path.failure()).collect::<Option<Vec<_>>>() else {
-            return Ok(());
-        };
-        failures.into_iter().min_by_key(HostError::is_lost).map_or(Ok(()), Err)
+        let mut failures = Vec::new();
+        for path in &self.all {
+            let Some(failure) = path.failure() else { return Ok(()) };
+            failures.push(failure);
+        }
+        match failures.into_iter().min_by_key(HostError::is_lost) {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
     }
 
     /// Shuts down all associations gracefully.
@@ -141,7 +151,11 @@ impl Paths {
             .collect();
         let mut result = Ok(());
         for shutdown in shutdowns {
-            result = result.and(shutdown.await.unwrap_or(Ok(())));
+            if let Ok(Err(error)) = shutdown.await
+                && result.is_ok()
+            {
+                result = Err(error);
+            }
         }
         result
     }
@@ -252,23 +266,21 @@ impl Session {
         let deadline = now() + self.limit;
         let mut last_error = None;
         loop {
-            let error = match timeout(deadline - now(), self.paths.usable()).await {
-                Err(_) => return Err(last_error.unwrap_or(HostError::NoPath(self.limit))),
+            let (path, association) = match timeout(deadline - now(), self.paths.usable()).await {
+                Ok(Ok(usable)) => usable,
                 Ok(Err(error)) => return Err(last_error.unwrap_or(error)),
-                Ok(Ok((path, association))) => {
-                    let queue = self.queue(&association)?;
-                    // Commands in flight do not keep an association alive.
-                    drop(association);
-                    match attempt(queue).await {
-                        Ok(result) => return Ok(result),
-                        Err(error) if error.is_path_error() && !error.is_lost() && error.is_retryable() => {
-                            path.invalidate_ana_state();
-                            error
-                        }
-                        Err(error) => error,
-                    }
-                }
+                Err(_) => return Err(last_error.unwrap_or(HostError::NoPath(self.limit))),
             };
+            let queue = self.queue(&association)?;
+            // Commands in flight do not keep an association alive.
+            drop(association);
+            let error = match attempt(queue).await {
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+            if error.is_path_error() && !error.is_lost() && error.is_retryable() {
+                path.invalidate_ana_state();
+            }
             if !error.is_retryable() || now() >= deadline {
                 return Err(error);
             }
@@ -284,9 +296,11 @@ impl Session {
         let counter = self.next_queue.get();
         self.next_queue.set(counter.wrapping_add(1));
         let queues = &association.queues;
-        let queue = counter.checked_rem(queues.len()).and_then(|index| queues.get(index)).cloned();
-        // `NamespaceInfo::identify` rejects paths without I/O queues.
-        queue.ok_or_else(|| ProtocolError::InvalidData { field: "number of I/O queues", value: 0 }.into())
+        if queues.is_empty() {
+            // Not expected: `NamespaceInfo::identify` rejects paths without I/O queues.
+            return Err(ProtocolError::InvalidData { field: "number of I/O queues", value: 0 }.into());
+        }
+        Ok(queues[counter % queues.len()].clone())
     }
 
     fn blocks(&self, len: u32) -> Result<u32, HostError> {
