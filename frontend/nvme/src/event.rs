@@ -61,8 +61,8 @@ macro_rules! events {
 
             /// Decodes DW0, ignoring its log page identifier.
             pub fn from_dw0(dw0: u32) -> Result<AsyncEvent, DecodeError> {
-                let d = EventDw0(dw0);
-                match (EventType::try_from(d.event_type())?, d.info()) {
+                let fields = EventDw0(dw0);
+                match (EventType::try_from(fields.event_type())?, fields.info()) {
                     $((EventType::$ty, $info) => Ok(AsyncEvent::$name),)+
                     _ => Err(DecodeError::Undefined {
                         what: "asynchronous event",

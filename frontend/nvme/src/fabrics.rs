@@ -65,17 +65,17 @@ impl ConnectCommand {
         cattr: ConnectAttributes,
         kato_ms: u32,
     ) -> ConnectCommand {
-        let mut c = ConnectCommand::zeroed();
-        c.opcode = FABRICS;
-        c.flags = Psdt::SglMptrAddress.code() << 6;
-        c.cid = U16::new(cid.0);
-        c.fctype = FabricsType::Connect.code();
-        c.sgl1 = SglDescriptor::in_capsule(0, ConnectData::SIZE as u32);
-        c.qid = U16::new(qid.0);
-        c.sqsize = U16::new(sqsize);
-        c.cattr = cattr.0;
-        c.kato = U32::new(kato_ms);
-        c
+        let mut command = ConnectCommand::zeroed();
+        command.opcode = FABRICS;
+        command.flags = Psdt::SglMptrAddress.code() << 6;
+        command.cid = U16::new(cid.0);
+        command.fctype = FabricsType::Connect.code();
+        command.sgl1 = SglDescriptor::in_capsule(0, ConnectData::SIZE as u32);
+        command.qid = U16::new(qid.0);
+        command.sqsize = U16::new(sqsize);
+        command.cattr = cattr.0;
+        command.kato = U32::new(kato_ms);
+        command
     }
 
     #[must_use]
@@ -104,12 +104,12 @@ impl ConnectData {
     /// Builds the data for the host.
     #[must_use]
     pub fn new(hostid: HostId, cntlid: Cntlid, subnqn: &Nqn, hostnqn: &Nqn) -> ConnectData {
-        let mut d = ConnectData::zeroed();
-        d.hostid = hostid.0;
-        d.cntlid = U16::new(cntlid.0);
-        d.subnqn = subnqn.to_field();
-        d.hostnqn = hostnqn.to_field();
-        d
+        let mut data = ConnectData::zeroed();
+        data.hostid = hostid.0;
+        data.cntlid = U16::new(cntlid.0);
+        data.subnqn = subnqn.to_field();
+        data.hostnqn = hostnqn.to_field();
+        data
     }
 
     /// Controller identifier.
@@ -228,17 +228,17 @@ pub struct PropertyCommand {
 
 impl PropertyCommand {
     fn base(cid: CommandId, fctype: FabricsType, ofst: u32, size: PropertySize) -> PropertyCommand {
-        let mut c = PropertyCommand::zeroed();
-        c.opcode = FABRICS;
-        c.flags = Psdt::SglMptrAddress.code() << 6;
-        c.cid = U16::new(cid.0);
-        c.fctype = fctype.code();
-        c.attrib = match size {
+        let mut command = PropertyCommand::zeroed();
+        command.opcode = FABRICS;
+        command.flags = Psdt::SglMptrAddress.code() << 6;
+        command.cid = U16::new(cid.0);
+        command.fctype = fctype.code();
+        command.attrib = match size {
             PropertySize::Four => 0,
             PropertySize::Eight => 1,
         };
-        c.ofst = U32::new(ofst);
-        c
+        command.ofst = U32::new(ofst);
+        command
     }
 
     /// Builds Property Get.
@@ -250,9 +250,9 @@ impl PropertyCommand {
     /// Builds Property Set.
     #[must_use]
     pub fn set(cid: CommandId, ofst: u32, size: PropertySize, value: u64) -> PropertyCommand {
-        let mut c = PropertyCommand::base(cid, FabricsType::PropertySet, ofst, size);
-        c.value = U64::new(value);
-        c
+        let mut command = PropertyCommand::base(cid, FabricsType::PropertySet, ofst, size);
+        command.value = U64::new(value);
+        command
     }
 
     /// Returns the requested size; reserved values are Invalid Field.
@@ -286,12 +286,12 @@ impl DisconnectCommand {
     /// Builds the command.
     #[must_use]
     pub fn new(cid: CommandId) -> DisconnectCommand {
-        let mut c = DisconnectCommand::zeroed();
-        c.opcode = FABRICS;
-        c.flags = Psdt::SglMptrAddress.code() << 6;
-        c.cid = U16::new(cid.0);
-        c.fctype = FabricsType::Disconnect.code();
-        c
+        let mut command = DisconnectCommand::zeroed();
+        command.opcode = FABRICS;
+        command.flags = Psdt::SglMptrAddress.code() << 6;
+        command.cid = U16::new(cid.0);
+        command.fctype = FabricsType::Disconnect.code();
+        command
     }
 }
 
@@ -335,15 +335,15 @@ impl AuthenticationCommand {
     }
 
     fn new(cid: CommandId, fctype: FabricsType, sgl1: SglDescriptor) -> AuthenticationCommand {
-        let mut c = AuthenticationCommand::zeroed();
-        c.opcode = FABRICS;
-        c.flags = Psdt::SglMptrAddress.code() << 6;
-        c.cid = U16::new(cid.0);
-        c.fctype = fctype.code();
-        c.sgl1 = sgl1;
-        c.protocol = AuthenticationCommand::IN_BAND_PROTOCOL;
-        c.length = sgl1.length;
-        c
+        let mut command = AuthenticationCommand::zeroed();
+        command.opcode = FABRICS;
+        command.flags = Psdt::SglMptrAddress.code() << 6;
+        command.cid = U16::new(cid.0);
+        command.fctype = fctype.code();
+        command.sgl1 = sgl1;
+        command.protocol = AuthenticationCommand::IN_BAND_PROTOCOL;
+        command.length = sgl1.length;
+        command
     }
 
     /// Validates the command, whose capsule has `capsule_data` bytes of data, and returns its length: a multiple of 4

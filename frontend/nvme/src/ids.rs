@@ -190,15 +190,10 @@ impl Nqn {
 fn has_date_form(text: &str) -> bool {
     let Some(rest) = text.strip_prefix("nqn.") else { return false };
     let Some((date, domain)) = rest.split_once('.') else { return false };
-    let mut bytes = date.bytes();
-    let digits =
-        |n: usize, bytes: &mut std::str::Bytes<'_>| bytes.by_ref().take(n).all(|b| b.is_ascii_digit());
-    date.len() == 7
-        && digits(4, &mut bytes)
-        && bytes.next() == Some(b'-')
-        && digits(2, &mut bytes)
-        && !domain.is_empty()
-        && !domain.starts_with(':')
+    let Some((year, month)) = date.split_once('-') else { return false };
+    let is_number =
+        |text: &str, digits: usize| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
+    is_number(year, 4) && is_number(month, 2) && !domain.is_empty() && !domain.starts_with(':')
 }
 
 /// Length of a UUID in text form.

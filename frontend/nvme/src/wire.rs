@@ -38,7 +38,7 @@ pub trait Wire: FromBytes + IntoBytes + Immutable + KnownLayout + Unaligned + Si
 
     /// Borrows the structure at the start of `bytes`.
     fn ref_from(bytes: &[u8]) -> Result<&Self, DecodeError> {
-        Self::ref_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(bytes.len()))
+        Self::ref_from_prefix(bytes).map(|(value, _)| value).map_err(|_| Self::truncated(bytes.len()))
     }
 
     /// Borrows the structure at the start of `bytes`, and returns it with the remaining bytes.
@@ -48,13 +48,13 @@ pub trait Wire: FromBytes + IntoBytes + Immutable + KnownLayout + Unaligned + Si
 
     /// Copies the structure from the start of `bytes`.
     fn read_from(bytes: &[u8]) -> Result<Self, DecodeError> {
-        Self::read_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(bytes.len()))
+        Self::read_from_prefix(bytes).map(|(value, _)| value).map_err(|_| Self::truncated(bytes.len()))
     }
 
     /// Mutably borrows the structure at the start of `bytes`, without clearing it.
     fn mut_from(bytes: &mut [u8]) -> Result<&mut Self, DecodeError> {
         let have = bytes.len();
-        Self::mut_from_prefix(bytes).map(|(v, _)| v).map_err(|_| Self::truncated(have))
+        Self::mut_from_prefix(bytes).map(|(value, _)| value).map_err(|_| Self::truncated(have))
     }
 
     /// Returns the wire representation.

@@ -36,12 +36,12 @@ impl NamespaceList {
     /// Returns whether the list is the overflow marker.
     #[must_use]
     pub fn is_overflow(&self) -> bool {
-        self.nsid.first().is_some_and(|n| n.get() == Nsid::BROADCAST.0)
+        self.nsid.first().is_some_and(|nsid| nsid.get() == Nsid::BROADCAST.0)
     }
 
     /// Iterates over the namespace IDs.
     pub fn iter(&self) -> impl Iterator<Item = Nsid> + '_ {
-        self.nsid.iter().map(|n| Nsid(n.get())).take_while(|n| n.0 != 0)
+        self.nsid.iter().map(|nsid| Nsid(nsid.get())).take_while(|nsid| nsid.0 != 0)
     }
 }
 
@@ -74,7 +74,7 @@ impl ControllerList {
 
     /// Iterates over the controller IDs.
     pub fn iter(&self) -> impl Iterator<Item = Cntlid> + '_ {
-        self.cntlid.iter().take(usize::from(self.num.get())).map(|c| Cntlid(c.get()))
+        self.cntlid.iter().take(usize::from(self.num.get())).map(|id| Cntlid(id.get()))
     }
 }
 

@@ -26,10 +26,10 @@ impl NsIdDescriptor {
 
     fn parts(&self) -> (u8, &[u8]) {
         match self {
-            NsIdDescriptor::Eui64(v) => (1, &v.0),
-            NsIdDescriptor::Nguid(v) => (2, &v.0),
-            NsIdDescriptor::Uuid(v) => (3, v),
-            NsIdDescriptor::Csi(v) => (4, std::slice::from_ref(v)),
+            NsIdDescriptor::Eui64(id) => (1, &id.0),
+            NsIdDescriptor::Nguid(id) => (2, &id.0),
+            NsIdDescriptor::Uuid(id) => (3, id),
+            NsIdDescriptor::Csi(id) => (4, std::slice::from_ref(id)),
         }
     }
 }
@@ -101,10 +101,10 @@ impl Iterator for NsIdDescriptors<'_> {
             };
             self.0 = rest;
             let found = match nidt {
-                1 => nid.try_into().ok().map(|v| NsIdDescriptor::Eui64(Eui64(v))),
-                2 => nid.try_into().ok().map(|v| NsIdDescriptor::Nguid(Nguid(v))),
+                1 => nid.try_into().ok().map(|id| NsIdDescriptor::Eui64(Eui64(id))),
+                2 => nid.try_into().ok().map(|id| NsIdDescriptor::Nguid(Nguid(id))),
                 3 => nid.try_into().ok().map(NsIdDescriptor::Uuid),
-                4 => <[u8; 1]>::try_from(nid).ok().map(|[v]| NsIdDescriptor::Csi(v)),
+                4 => <[u8; 1]>::try_from(nid).ok().map(|[id]| NsIdDescriptor::Csi(id)),
                 _ => None,
             };
             if found.is_some() {

@@ -53,12 +53,12 @@ pub struct AnaGroupDescriptor {
 impl AnaGroupDescriptor {
     #[must_use]
     pub fn new(anagrpid: u32, nnsids: u32, chgcnt: u64, state: AnaState) -> AnaGroupDescriptor {
-        let mut d = AnaGroupDescriptor::zeroed();
-        d.anagrpid = U32::new(anagrpid);
-        d.nnsids = U32::new(nnsids);
-        d.chgcnt = U64::new(chgcnt);
-        d.state = state.code();
-        d
+        let mut descriptor = AnaGroupDescriptor::zeroed();
+        descriptor.anagrpid = U32::new(anagrpid);
+        descriptor.nnsids = U32::new(nnsids);
+        descriptor.chgcnt = U64::new(chgcnt);
+        descriptor.state = state.code();
+        descriptor
     }
 
     /// Decodes the ANA state.

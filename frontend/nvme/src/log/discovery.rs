@@ -134,8 +134,8 @@ impl DiscoveryEntry {
 
 fn trimmed<'a>(field: &'a [u8], name: &'static str) -> Result<&'a str, DecodeError> {
     let end = field.iter().position(|&b| b == 0).unwrap_or(field.len());
-    std::str::from_utf8(field.get(..end).unwrap_or_default()).map(str::trim_end).map_err(|e| {
-        let at = e.valid_up_to();
+    std::str::from_utf8(field.get(..end).unwrap_or_default()).map(str::trim_end).map_err(|error| {
+        let at = error.valid_up_to();
         let value = u64::from(field.get(at).copied().unwrap_or_default());
         DecodeError::Undefined { what: "discovery log entry", field: name, value }
     })

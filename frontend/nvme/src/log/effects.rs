@@ -39,15 +39,15 @@ pub struct CommandsEffectsLog {
 
 impl CommandsEffectsLog {
     pub fn set_admin(&mut self, opcode: u8, effects: CommandEffects) {
-        if let Some(e) = self.acs.get_mut(usize::from(opcode)) {
-            *e = U32::new(effects.0);
+        if let Some(entry) = self.acs.get_mut(usize::from(opcode)) {
+            *entry = U32::new(effects.0);
         }
     }
 
     /// Sets an I/O command's effects.
     pub fn set_io(&mut self, opcode: u8, effects: CommandEffects) {
-        if let Some(e) = self.iocs.get_mut(usize::from(opcode)) {
-            *e = U32::new(effects.0);
+        if let Some(entry) = self.iocs.get_mut(usize::from(opcode)) {
+            *entry = U32::new(effects.0);
         }
     }
 }
@@ -82,8 +82,8 @@ pub struct FeatureEffectsLog {
 
 impl FeatureEffectsLog {
     pub fn set(&mut self, fid: u8, effects: FeatureEffects) {
-        if let Some(e) = self.fis.get_mut(usize::from(fid)) {
-            *e = U32::new(effects.0);
+        if let Some(entry) = self.fis.get_mut(usize::from(fid)) {
+            *entry = U32::new(effects.0);
         }
     }
 }

@@ -28,15 +28,15 @@ pub struct SupportedLogPages {
 impl SupportedLogPages {
     /// Marks a page as supported.
     pub fn set(&mut self, lid: LogId) {
-        if let Some(e) = self.lid.get_mut(usize::from(lid.code())) {
-            *e = U32::new(LogSupport(0).with_lsupp(true).0);
+        if let Some(entry) = self.lid.get_mut(usize::from(lid.code())) {
+            *entry = U32::new(LogSupport(0).with_lsupp(true).0);
         }
     }
 
     /// Whether a page is supported.
     #[must_use]
     pub fn has(&self, lid: LogId) -> bool {
-        self.lid.get(usize::from(lid.code())).is_some_and(|e| LogSupport(e.get()).lsupp())
+        self.lid.get(usize::from(lid.code())).is_some_and(|entry| LogSupport(entry.get()).lsupp())
     }
 }
 

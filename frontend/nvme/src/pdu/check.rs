@@ -217,14 +217,19 @@ impl HeaderRules {
     /// Checks that the digest flags match the negotiated settings. Reserved flags are ignored.
     fn check_flags(&self, kind: PduKind, ch: &CommonHeader) -> Result<(), HeaderError> {
         let has = |flag: u8| ch.flags & flag != 0;
-        let header_digest = self.header_digest.is_on();
         // FLAGS is reserved in PDU types that never have a header digest.
-        let bad = kind.has_header_digest()
-            && (has(flags::HDGSTF) != header_digest
-                || (has(flags::DDGSTF) && (!self.data_digest.is_on() || !kind.carries_data()))
-                // SUCCESS belongs to the last PDU of a transfer (NVMe-TCP 1.0 §3.6.2.9).
-                || (kind == PduKind::C2hData && has(flags::SUCCESS) && !has(flags::LAST_PDU)));
-        if bad { Err(HeaderError::invalid(offset::FLAGS)) } else { Ok(()) }
+        if !kind.has_header_digest() {
+            return Ok(());
+        }
+        let is_header_digest_wrong = has(flags::HDGSTF) != self.header_digest.is_on();
+        let may_have_data_digest = self.data_digest.is_on() && kind.carries_data();
+        let is_data_digest_wrong = has(flags::DDGSTF) && !may_have_data_digest;
+        // SUCCESS belongs to the last PDU of a transfer (NVMe-TCP 1.0 §3.6.2.9).
+        let is_success_early = kind == PduKind::C2hData && has(flags::SUCCESS) && !has(flags::LAST_PDU);
+        if is_header_digest_wrong || is_data_digest_wrong || is_success_early {
+            return Err(HeaderError::invalid(offset::FLAGS));
+        }
+        Ok(())
     }
 
     fn with_data(

@@ -49,13 +49,13 @@ impl H2cData {
     /// Builds the header. SUCCESS does not exist in this direction and is left out.
     #[must_use]
     pub fn new(framing: Framing, cid: CommandId, ttag: u16, datao: u32, datal: u32, last: Last) -> H2cData {
-        let mut p = H2cData::zeroed();
-        p.ch = framing.header(PduKind::H2cData, last.flags() & flags::LAST_PDU, datal);
-        p.cccid = U16::new(cid.0);
-        p.ttag = U16::new(ttag);
-        p.datao = U32::new(datao);
-        p.datal = U32::new(datal);
-        p
+        let mut pdu = H2cData::zeroed();
+        pdu.ch = framing.header(PduKind::H2cData, last.flags() & flags::LAST_PDU, datal);
+        pdu.cccid = U16::new(cid.0);
+        pdu.ttag = U16::new(ttag);
+        pdu.datao = U32::new(datao);
+        pdu.datal = U32::new(datal);
+        pdu
     }
 
     /// Checks DATAO and DATAL against the layout that the common header gave.
@@ -90,12 +90,12 @@ impl C2hData {
     /// Builds the header.
     #[must_use]
     pub fn new(framing: Framing, cid: CommandId, datao: u32, datal: u32, last: Last) -> C2hData {
-        let mut p = C2hData::zeroed();
-        p.ch = framing.header(PduKind::C2hData, last.flags(), datal);
-        p.cccid = U16::new(cid.0);
-        p.datao = U32::new(datao);
-        p.datal = U32::new(datal);
-        p
+        let mut pdu = C2hData::zeroed();
+        pdu.ch = framing.header(PduKind::C2hData, last.flags(), datal);
+        pdu.cccid = U16::new(cid.0);
+        pdu.datao = U32::new(datao);
+        pdu.datal = U32::new(datal);
+        pdu
     }
 
     /// Checks DATAO and DATAL against the layout that the common header gave.

@@ -15,6 +15,14 @@ pub const MAXH2CDATA_MIN: u32 = 4096;
 const HDGST_ENABLE: u8 = 1 << 0;
 const DDGST_ENABLE: u8 = 1 << 1;
 
+/// Byte offsets of the fields after the common header.
+mod offset {
+    pub(super) const PFV: u32 = 8;
+    pub(super) const PDA: u32 = 10;
+    pub(super) const DGST: u32 = 11;
+    pub(super) const MAXH2CDATA: u32 = 12;
+}
+
 /// ICReq.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
@@ -105,22 +113,22 @@ impl IcReq {
     /// Builds an ICReq. `r2t_max` is 1-based; 0 is treated as 1.
     #[must_use]
     pub fn new(hpda: Pda, digests: DigestGrant, r2t_max: u32) -> IcReq {
-        let mut p = IcReq::zeroed();
-        p.ch = Framing::PLAIN.header(PduKind::IcReq, 0, 0);
-        p.pfv = U16::new(PFV);
-        p.hpda = hpda.code();
-        p.dgst = digests.code();
-        p.maxr2t = U32::new(r2t_max.saturating_sub(1));
-        p
+        let mut pdu = IcReq::zeroed();
+        pdu.ch = Framing::PLAIN.header(PduKind::IcReq, 0, 0);
+        pdu.pfv = U16::new(PFV);
+        pdu.hpda = hpda.code();
+        pdu.dgst = digests.code();
+        pdu.maxr2t = U32::new(r2t_max.saturating_sub(1));
+        pdu
     }
 
     /// Checks the fields after the common header.
     pub fn params(&self) -> Result<IcReqParams, HeaderError> {
         if self.pfv.get() != PFV {
-            return Err(HeaderError::unsupported(8));
+            return Err(HeaderError::unsupported(offset::PFV));
         }
-        let hpda = Pda::new(self.hpda).ok_or(HeaderError::invalid(10))?;
-        let digests = DigestGrant::parse(self.dgst).ok_or(HeaderError::invalid(11))?;
+        let hpda = Pda::new(self.hpda).ok_or(HeaderError::invalid(offset::PDA))?;
+        let digests = DigestGrant::parse(self.dgst).ok_or(HeaderError::invalid(offset::DGST))?;
         Ok(IcReqParams { hpda, digests, r2t_max: u64::from(self.maxr2t.get()) + 1 })
     }
 }
@@ -129,25 +137,25 @@ impl IcResp {
     /// Builds an ICResp. MAXH2CDATA is raised to at least 4096 and rounded down to a multiple of 4 (NVME N4).
     #[must_use]
     pub fn new(cpda: Pda, digests: DigestGrant, maxh2cdata: u32) -> IcResp {
-        let mut p = IcResp::zeroed();
-        p.ch = Framing::PLAIN.header(PduKind::IcResp, 0, 0);
-        p.pfv = U16::new(PFV);
-        p.cpda = cpda.code();
-        p.dgst = digests.code();
-        p.maxh2cdata = U32::new(maxh2cdata.max(MAXH2CDATA_MIN) & !3);
-        p
+        let mut pdu = IcResp::zeroed();
+        pdu.ch = Framing::PLAIN.header(PduKind::IcResp, 0, 0);
+        pdu.pfv = U16::new(PFV);
+        pdu.cpda = cpda.code();
+        pdu.dgst = digests.code();
+        pdu.maxh2cdata = U32::new(maxh2cdata.max(MAXH2CDATA_MIN) & !3);
+        pdu
     }
 
     /// Checks the fields after the common header.
     pub fn params(&self) -> Result<IcRespParams, HeaderError> {
         if self.pfv.get() != PFV {
-            return Err(HeaderError::unsupported(8));
+            return Err(HeaderError::unsupported(offset::PFV));
         }
-        let cpda = Pda::new(self.cpda).ok_or(HeaderError::invalid(10))?;
-        let digests = DigestGrant::parse(self.dgst).ok_or(HeaderError::invalid(11))?;
+        let cpda = Pda::new(self.cpda).ok_or(HeaderError::invalid(offset::PDA))?;
+        let digests = DigestGrant::parse(self.dgst).ok_or(HeaderError::invalid(offset::DGST))?;
         let maxh2cdata = self.maxh2cdata.get();
         if maxh2cdata < MAXH2CDATA_MIN || !maxh2cdata.is_multiple_of(4) {
-            return Err(HeaderError::invalid(12));
+            return Err(HeaderError::invalid(offset::MAXH2CDATA));
         }
         Ok(IcRespParams { cpda, digests, maxh2cdata })
     }

@@ -135,7 +135,8 @@ impl Change {
     pub fn decode(opcode: ChangeOpcode, cdw10: u32, data: &[u8]) -> Result<Self, Status> {
         let control = Control::new(cdw10);
         let key_at = |index: usize| {
-            let bytes = data.as_chunks().0.get(index).ok_or(Status::DATA_SGL_LENGTH_INVALID)?;
+            let (keys, _) = data.as_chunks::<8>();
+            let bytes = keys.get(index).ok_or(Status::DATA_SGL_LENGTH_INVALID)?;
             Ok::<_, Status>(U64::from_bytes(*bytes).get())
         };
         let rtype = || ReservationType::try_from(control.rtype).map_err(|_| Status::INVALID_FIELD);

@@ -155,7 +155,10 @@ impl Reservations {
             Change::Acquire { key, rtype } => next.acquire(host, key, rtype)?,
             Change::Preempt { key, preempted, rtype, .. } => next.preempt(host, key, preempted, rtype)?,
             Change::Release { key, rtype } => next.release(host, key, rtype)?,
-            Change::Clear { key } => next = self.check_key(host, Some(key)).map(|()| self.cleared())?,
+            Change::Clear { key } => {
+                self.check_key(host, Some(key))?;
+                next = self.cleared();
+            }
             Change::SetPersistence { ptpl } => next.ptpl = ptpl,
         }
         next.nqns.retain(|host, _| next.registrants.contains_key(host));
@@ -166,7 +169,9 @@ impl Reservations {
             for &other in removed.filter(|other| **other != host) {
                 // Even if no registrant is left, which otherwise indicates a clear.
                 effects.notifications.insert(other, NotificationType::RegistrationPreempted);
-                effects.aborted.extend((commands == OutstandingCommands::Abort).then_some(other));
+                if commands == OutstandingCommands::Abort {
+                    effects.aborted.push(other);
+                }
             }
         }
         Ok((next, effects))
@@ -186,17 +191,20 @@ impl Reservations {
             Some(after) => after != before,
             None => before.admits_registrants(),
         });
-        let notification = |host| {
-            if self.registrants.contains_key(host) {
-                is_released.then_some(NotificationType::ReservationReleased)
-            } else if self.registrants.is_empty() {
-                Some(NotificationType::ReservationPreempted)
+        let mut notifications = BTreeMap::new();
+        for host in earlier.registrants.keys() {
+            let notification = if self.registrants.is_empty() {
+                NotificationType::ReservationPreempted
+            } else if !self.registrants.contains_key(host) {
+                NotificationType::RegistrationPreempted
+            } else if is_released {
+                NotificationType::ReservationReleased
             } else {
-                Some(NotificationType::RegistrationPreempted)
-            }
-        };
-        let notifications = earlier.registrants.keys().filter_map(|host| Some((*host, notification(host)?)));
-        Effects { notifications: notifications.collect(), aborted: Vec::new() }
+                continue;
+            };
+            notifications.insert(*host, notification);
+        }
+        Effects { notifications, aborted: Vec::new() }
     }
 
     /// Fails unless `host` is a registrant and, if `key` is given, has that key.
@@ -210,7 +218,8 @@ impl Reservations {
     fn register(&mut self, host: HostId, action: Registration) -> Result<(), Status> {
         match action {
             Registration::Register { new } => {
-                if *self.registrants.entry(host).or_insert(new) != new {
+                let registered = *self.registrants.entry(host).or_insert(new);
+                if registered != new {
                     return Err(Status::RESERVATION_CONFLICT);
                 }
             }
@@ -244,16 +253,20 @@ impl Reservations {
     fn acquire(&mut self, host: HostId, key: Key, rtype: ReservationType) -> Result<(), Status> {
         self.check_key(host, Some(key))?;
         let requested = Reservation::new(rtype, host);
-        if *self.reservation.get_or_insert(requested) != requested {
+        if self.reservation.is_some_and(|held| held != requested) {
             return Err(Status::RESERVATION_CONFLICT);
         }
+        self.reservation = Some(requested);
         Ok(())
     }
 
     fn release(&mut self, host: HostId, key: Key, rtype: ReservationType) -> Result<(), Status> {
         self.check_key(host, Some(key))?;
         if self.is_holder(host) {
-            self.reservation.take_if(|held| held.rtype == rtype).ok_or(Status::INVALID_FIELD)?;
+            if self.rtype() != Some(rtype) {
+                return Err(Status::INVALID_FIELD);
+            }
+            self.reservation = None;
         }
         Ok(())
     }
@@ -266,16 +279,21 @@ impl Reservations {
         rtype: ReservationType,
     ) -> Result<(), Status> {
         self.check_key(host, Some(key))?;
-        match self.reservation.map(|reservation| reservation.holder) {
-            Some(Some(holder)) if self.registrants.get(&holder) == Some(&preempted) => {
+        match self.reservation {
+            // The single holder is preempted.
+            Some(Reservation { holder: Some(holder), .. })
+                if self.registrants.get(&holder) == Some(&preempted) =>
+            {
                 self.unregister(|other, key| other != host && key == preempted);
                 self.reservation = Some(Reservation::new(rtype, host));
             }
-            Some(Some(_)) if preempted == 0 => return Err(Status::INVALID_FIELD),
-            Some(None) if preempted == 0 => {
+            Some(Reservation { holder: Some(_), .. }) if preempted == 0 => return Err(Status::INVALID_FIELD),
+            // All registrants are holders, and a key of 0 preempts them all.
+            Some(Reservation { holder: None, .. }) if preempted == 0 => {
                 self.unregister(|other, _| other != host);
                 self.reservation = Some(Reservation::new(rtype, host));
             }
+            // Only registrations are removed.
             _ if self.registrants.values().any(|key| *key == preempted) => {
                 self.unregister(|_, key| key == preempted);
             }
