@@ -23,7 +23,8 @@ fn counting_key(transform: u8) -> DhchapKey {
 }
 
 fn new_keys() -> DhchapKeys {
-    let [host, controller] = [(); 2].map(|()| DhchapKey::generate().expect("generate key"));
+    let host = DhchapKey::generate().expect("generate key");
+    let controller = DhchapKey::generate().expect("generate key");
     DhchapKeys { host, controller: Some(controller) }
 }
 
@@ -208,7 +209,9 @@ fn steps_cannot_be_skipped() {
         match steps {
             0 => {}
             1 => controller.send(&negotiate),
-            _ => drop(controller.exchange(&negotiate)),
+            _ => {
+                controller.exchange(&negotiate);
+            }
         }
         controller.exchange(&Message::Success2.encode(7));
         controller.assert_refused(Failure::InvalidMessage);

@@ -45,18 +45,25 @@ fn derivation_matches_nvme_cli() {
         (&sha256, Standard, 1, 0x8d57_71af_e68c_94f3, "L3360qla7dLKzxuj", 0x8380_27af_2b11_87d2),
         (&sha384, Standard, 2, 0xcd16_87bc_0466_7de9, "ctkx2T2WW8KvdvYY", 0x0e72_3e3d_2aec_3061),
     ] {
-        let [v0, v1] = [WithoutDigest, WithDigest].map(|version| derive(key, version, encoding));
+        let v0 = derive(key, WithoutDigest, encoding);
+        let v1 = derive(key, WithDigest, encoding);
         let names = "nqn.2014-08.io.ashlar:host nqn.2014-08.io.ashlar:db";
         assert_eq!(v0.identity, format!("NVMe0R0{hash} {names}"));
         assert!(v1.identity.starts_with(&format!("NVMe1R0{hash} {names} {digest}")), "{}", v1.identity);
-        assert_eq!([&v0.key[..8], &v1.key[..8]], [psk_v0, psk_v1].map(u64::to_be_bytes));
+        assert_eq!(v0.key[..8], u64::to_be_bytes(psk_v0));
+        assert_eq!(v1.key[..8], u64::to_be_bytes(psk_v1));
         assert_eq!(v1.key.len(), 16 + 16 * hash);
     }
 }
 
 fn split(mut bytes: &[u8]) -> Vec<Vec<u8>> {
-    let next = || Some(bytes.split_off(..record_bytes(bytes).expect("parse header")?)?.to_vec());
-    std::iter::from_fn(next).collect()
+    let mut records = Vec::new();
+    while let Some(len) = record_bytes(bytes).expect("parse header")
+        && let Some(record) = bytes.split_off(..len)
+    {
+        records.push(record.to_vec());
+    }
+    records
 }
 
 /// Runs a handshake, with the ClientHello split into two records.
@@ -85,10 +92,13 @@ fn every_variant_of_every_configured_key_is_accepted() {
             [(WithoutDigest, Standard), (WithoutDigest, Compat), (WithDigest, Standard), (WithDigest, Compat)]
         {
             let (client, accepted) = handshake(derive(&key, version, encoding), &keys()).expect("handshake");
-            assert_eq!((&accepted.identity, &accepted.key), (&identity(), &key));
-            let client = client.into_halves().expect("derive keys");
-            let server = accepted.session.into_halves().expect("derive keys");
-            for (mut encryptor, mut decryptor) in [(client.0, server.1), (server.0, client.1)] {
+            assert_eq!(accepted.identity, identity());
+            assert_eq!(accepted.key, key);
+            let (client_encryptor, client_decryptor) = client.into_halves().expect("derive keys");
+            let (server_encryptor, server_decryptor) = accepted.session.into_halves().expect("derive keys");
+            for (mut encryptor, mut decryptor) in
+                [(client_encryptor, server_decryptor), (server_encryptor, client_decryptor)]
+            {
                 let mut record = [7; HEADER_BYTES + 3 + TRAILER_BYTES];
                 encryptor.encrypt(&mut record).expect("encrypt record");
                 assert_eq!(decryptor.decrypt_all(&mut record).content_bytes, 3);
@@ -118,7 +128,8 @@ fn replayed_handshake_is_rejected() {
     let mut client =
         Engine::new(Role::Client, Some(derive(&key, WithDigest, Standard))).expect("start client");
     let client_hello = client.step(&[]).output;
-    let [mut original, mut victim] = [(); 2].map(|()| ServerHandshake::default());
+    let mut original = ServerHandshake::default();
+    let mut victim = ServerHandshake::default();
     let finished = client.step(&original.step(&client_hello, |_| vec![key.clone()]).output).output;
     assert!(matches!(victim.step(&client_hello, |_| vec![key.clone()]).result, Ok(None)));
     assert!(matches!(original.step(&finished, |_| Vec::new()).result, Ok(Some(_))));
