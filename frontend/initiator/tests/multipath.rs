@@ -149,7 +149,9 @@ async fn write_during(session: Rc<Session>, fault: impl Future<Output = ()>) {
             let mut round = 0;
             let mut remaining = 2 * BLOCKS;
             while remaining > 0 {
-                remaining -= u32::from(fault_done.get());
+                if fault_done.get() {
+                    remaining -= 1;
+                }
                 let lba = Lba(u64::from(task * BLOCKS + round % BLOCKS));
                 let data = Payload::copy_of(&pattern(task << 24 | round));
                 session.write(lba, data, Fua::No).await.expect("write with retries");

@@ -233,7 +233,8 @@ fn admin_commands_and_discovery_succeed() {
             let controller = Controller::connect(address, &subsystem(), &config()).await?;
             assert_eq!(controller.active_namespaces().await?, [NSID]);
             let namespace = controller.namespace(NSID).await?;
-            assert_eq!((namespace.blocks, namespace.block_bytes), (BLOCKS, BLOCK as u32));
+            assert_eq!(namespace.blocks, BLOCKS);
+            assert_eq!(namespace.block_bytes, BLOCK as u32);
             match controller.namespace(Nsid(9)).await {
                 Err(HostError::NoNamespace(Nsid(9))) => {}
                 Err(error) => return Err(error),
@@ -449,10 +450,13 @@ fn abort_finds_a_command_by_its_identifier() {
 #[test]
 fn host_authenticates_and_verifies_the_controller() {
     TargetFixture::start().with_host(|address, target| async move {
-        let [old, new, wrong] = [(); 3].map(|()| {
-            let [host, controller] = [(); 2].map(|()| DhchapKey::generate().expect("generate key"));
-            DhchapKeys { host, controller: Some(controller) }
-        });
+        let new_keys = || DhchapKeys {
+            host: DhchapKey::generate().expect("generate key"),
+            controller: Some(DhchapKey::generate().expect("generate key")),
+        };
+        let old = new_keys();
+        let new = new_keys();
+        let wrong = new_keys();
         let connect = async |keys: Option<&DhchapKeys>| {
             let config = HostConfig { dhchap: keys.cloned(), io_queues: 2, ..config() };
             Association::connect(address, &subsystem(), &config).await

@@ -18,7 +18,10 @@ pub(crate) struct Proxy {
 
 /// Injects faults into a proxy's connections.
 #[derive(Debug)]
-pub(crate) struct FaultInjector(Arc<Mutex<Vec<TcpStream>>>, Arc<AtomicBool>);
+pub(crate) struct FaultInjector {
+    open: Arc<Mutex<Vec<TcpStream>>>,
+    blackholed: Arc<AtomicBool>,
+}
 
 impl Proxy {
     pub(crate) fn start(target: SocketAddr) -> Self {
@@ -51,13 +54,13 @@ impl Proxy {
     }
 
     pub(crate) fn fault_injector(&self) -> FaultInjector {
-        FaultInjector(Arc::clone(&self.open), Arc::clone(&self.blackholed))
+        FaultInjector { open: Arc::clone(&self.open), blackholed: Arc::clone(&self.blackholed) }
     }
 }
 
 impl FaultInjector {
     pub(crate) fn disconnect_all(&self) {
-        for stream in self.0.lock().drain(..) {
+        for stream in self.open.lock().drain(..) {
             // The connection may already be closed.
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -65,7 +68,7 @@ impl FaultInjector {
 
     /// Discards all further traffic without closing any connection.
     pub(crate) fn blackhole(&self) {
-        self.1.store(true, Ordering::Relaxed);
+        self.blackholed.store(true, Ordering::Relaxed);
     }
 }
 

@@ -16,7 +16,7 @@ use ashlar_nvme::pdu::{DigestUse, FatalErrorStatus};
 use ashlar_nvme::{HostId, Lba, Nqn, Nsid, Qid, Sqe, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
 
-use peer::{PeerConfig, PeerConnection, listen, listen_raw};
+use peer::{LAST, PeerConfig, PeerConnection, SUCCESS, listen, listen_raw};
 
 const NSID: Nsid = Nsid(1);
 
@@ -83,14 +83,16 @@ fn check_fragmented_read(peer_config: PeerConfig, config: HostConfig, slowly: bo
     let half = len / 2;
     let respond = move |wire: &mut PeerConnection| {
         let command = wire.command();
-        assert_eq!((command.opcode(), command.dword(1), command.dword(10)), (2, 1, 5), "Read of block 5");
+        assert_eq!(command.opcode(), 2, "Read of block 5");
+        assert_eq!(command.dword(1), 1, "Read of block 5");
+        assert_eq!(command.dword(10), 5, "Read of block 5");
         assert_eq!(command.dword(12) & 0xffff, 1, "two blocks");
         assert_eq!(command.sgl(), (len as u32, 0x5a), "a transport data block");
         let data = pattern(len);
         let cid = command.cid();
         let mut bytes = wire.data(cid, 0, &data[..half], 0);
         bytes.extend(wire.data(cid, half as u32, &data[half..half + 4], 0));
-        bytes.extend(wire.data(cid, half as u32 + 4, &data[half + 4..], 4));
+        bytes.extend(wire.data(cid, half as u32 + 4, &data[half + 4..], LAST));
         bytes.extend(wire.response(cid, 0, 2, 0));
         if slowly { wire.send_slowly(&bytes) } else { wire.send(&bytes) }
     };
@@ -124,7 +126,7 @@ fn large_read_is_received_directly_into_buffer() {
         let command = wire.command();
         let data = pattern(LEN);
         for (i, chunk) in data.chunks(256 * 1024).enumerate() {
-            let flags = if (i + 1) * 256 * 1024 == LEN { 4 } else { 0 };
+            let flags = if (i + 1) * 256 * 1024 == LEN { LAST } else { 0 };
             let pdu = wire.data(command.cid(), (i * 256 * 1024) as u32, chunk, flags);
             wire.send(&pdu);
         }
@@ -142,7 +144,7 @@ fn success_flag_completes_read_when_flow_control_is_disabled() {
     let config = HostConfig { flow_control: FlowControl::Disabled, ..config() };
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
-        let pdu = wire.data(command.cid(), 0, &pattern(4096), 4 | 8);
+        let pdu = wire.data(command.cid(), 0, &pattern(4096), LAST | SUCCESS);
         wire.send(&pdu);
     };
     let data = with_queue(peer_config, config, respond, |queue| async move {
@@ -157,7 +159,8 @@ fn small_writes_go_in_the_capsule() {
     let (peer_config, config) = with_digests();
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
-        assert_eq!((command.opcode(), command.sgl()), (1, (8192, 0x01)), "data at an offset in the capsule");
+        assert_eq!(command.opcode(), 1, "data at an offset in the capsule");
+        assert_eq!(command.sgl(), (8192, 0x01), "data at an offset in the capsule");
         assert!(command.data == pattern(8192));
         assert_eq!(command.dword(12), 1 << 30 | 1, "FUA, two blocks");
         wire.succeed(&command, 0);
@@ -186,7 +189,9 @@ fn large_writes_answer_every_r2t_in_order_and_within_maxh2cdata() {
             let mut position = offset;
             while position < offset + len {
                 let data_pdu = wire.host_data();
-                assert_eq!((data_pdu.cid, data_pdu.ttag, data_pdu.offset), (command.cid(), ttag, position));
+                assert_eq!(data_pdu.cid, command.cid());
+                assert_eq!(data_pdu.ttag, ttag);
+                assert_eq!(data_pdu.offset, position);
                 assert!(data_pdu.data.len() <= 8192, "MAXH2CDATA");
                 assert!(
                     data_pdu.data
@@ -210,7 +215,8 @@ fn fused_pair_is_adjacent_while_others_submit() {
         let commands: Vec<_> = (0..22).map(|_| wire.command()).collect();
         let first = commands.iter().position(|command| command.sqe[1] & 3 == 1).expect("the first half");
         assert_eq!(commands[first].opcode(), 5, "Compare");
-        assert_eq!((commands[first + 1].opcode(), commands[first + 1].sqe[1] & 3), (1, 2), "then Write");
+        assert_eq!(commands[first + 1].opcode(), 1, "then Write");
+        assert_eq!(commands[first + 1].sqe[1] & 3, 2, "then Write");
         for command in &commands {
             wire.succeed(command, 0);
         }
@@ -258,7 +264,9 @@ fn error_status_is_reported_and_queue_stays_usable() {
         error
     });
     let HostError::Command(error) = error else { panic!("{error}") };
-    assert_eq!((error.status(), error.dnr(), error.more()), (Status::LBA_OUT_OF_RANGE, true, true));
+    assert_eq!(error.status(), Status::LBA_OUT_OF_RANGE);
+    assert!(error.dnr());
+    assert!(error.more());
     assert_eq!(error.result, 5);
 }
 
@@ -267,7 +275,7 @@ fn data_digest_mismatch_fails_only_its_command() {
     let (peer_config, config) = with_digests();
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
-        let mut pdu = wire.data(command.cid(), 0, &pattern(4096), 4);
+        let mut pdu = wire.data(command.cid(), 0, &pattern(4096), LAST);
         pdu[100] ^= 1;
         wire.send(&pdu);
         wire.succeed(&command, 0);
@@ -374,7 +382,7 @@ fn handler_sees_all_data_and_every_completion() {
     let respond = |wire: &mut PeerConnection| {
         for _ in 0..10 {
             let command = wire.command();
-            let mut bytes = wire.data(command.cid(), 0, &pattern(4096), 4);
+            let mut bytes = wire.data(command.cid(), 0, &pattern(4096), LAST);
             bytes.extend(wire.response(command.cid(), 0, 1, 0));
             wire.send(&bytes);
         }
@@ -428,7 +436,8 @@ fn read_violation_with(
         wire.send(&bytes);
         let rest = wire.read_to_end();
         assert!(rest.len() >= 24, "expected a termination request before the close");
-        assert_eq!((rest[0], rest[2]), (2, 24), "H2CTermReq");
+        assert_eq!(rest[0], 2, "H2CTermReq");
+        assert_eq!(rest[2], 24, "H2CTermReq");
         assert_eq!(u16::from_le_bytes([rest[8], rest[9]]), reason.code(), "FES");
     };
     with_queue(peer_config, config, script, |queue| async move {
@@ -481,14 +490,16 @@ fn duplicate_response_is_fatal() {
 #[test]
 fn data_beyond_transfer_length_is_fatal() {
     let error =
-        read_violation(|wire, cid| wire.data(cid, 0, &pattern(8196), 4), FatalErrorStatus::DataOutOfRange);
+        read_violation(|wire, cid| wire.data(cid, 0, &pattern(8196), LAST), FatalErrorStatus::DataOutOfRange);
     assert!(matches!(error, ProtocolError::OutOfRange { len: 8196, total: 8192, .. }), "{error}");
 }
 
 #[test]
 fn out_of_order_data_is_fatal() {
-    let error =
-        read_violation(|wire, cid| wire.data(cid, 4096, &pattern(4096), 4), FatalErrorStatus::DataOutOfRange);
+    let error = read_violation(
+        |wire, cid| wire.data(cid, 4096, &pattern(4096), LAST),
+        FatalErrorStatus::DataOutOfRange,
+    );
     assert!(matches!(error, ProtocolError::OutOfRange { offset: 4096, expected: 0, .. }), "{error}");
 }
 
@@ -506,7 +517,7 @@ fn duplicate_data_is_fatal() {
 #[test]
 fn early_last_flag_is_fatal() {
     let error = read_violation(
-        |wire, cid| wire.data(cid, 0, &pattern(4096), 4),
+        |wire, cid| wire.data(cid, 0, &pattern(4096), LAST),
         FatalErrorStatus::InvalidHeaderField,
     );
     assert!(matches!(error, ProtocolError::LastFlag { .. }), "{error}");
@@ -523,7 +534,7 @@ fn missing_last_flag_is_fatal() {
 
 #[test]
 fn success_flag_with_flow_control_is_fatal() {
-    let respond = |wire: &mut PeerConnection, cid| wire.data(cid, 0, &pattern(8192), 4 | 8);
+    let respond = |wire: &mut PeerConnection, cid| wire.data(cid, 0, &pattern(8192), LAST | SUCCESS);
     let error = read_violation(respond, FatalErrorStatus::InvalidHeaderField);
     assert!(matches!(error, ProtocolError::SuccessFlag { .. }), "{error}");
 }
@@ -531,7 +542,7 @@ fn success_flag_with_flow_control_is_fatal() {
 #[test]
 fn success_flag_is_fatal_if_disabling_flow_control_was_not_granted() {
     let config = HostConfig { flow_control: FlowControl::Disabled, ..config() };
-    let respond = |wire: &mut PeerConnection, cid| wire.data(cid, 0, &pattern(8192), 4 | 8);
+    let respond = |wire: &mut PeerConnection, cid| wire.data(cid, 0, &pattern(8192), LAST | SUCCESS);
     let error =
         read_violation_with(PeerConfig::default(), config, respond, FatalErrorStatus::InvalidHeaderField);
     assert!(matches!(error, ProtocolError::SuccessFlag { .. }), "{error}");
@@ -652,7 +663,8 @@ fn termination_request_of_the_controller_is_reported() {
         panic!("{error}");
     };
     assert_eq!(qid, Qid(1));
-    assert_eq!((reason, information), (Some(FatalErrorStatus::InvalidHeaderField), 72));
+    assert_eq!(reason, Some(FatalErrorStatus::InvalidHeaderField));
+    assert_eq!(information, 72);
 }
 
 #[test]
@@ -693,7 +705,7 @@ fn dropped_future_leaves_queue_usable() {
         let second = wire.command();
         wire.succeed(&second, 0);
         let third = wire.command();
-        let pdu = wire.data(first.cid(), 0, &pattern(4096), 4);
+        let pdu = wire.data(first.cid(), 0, &pattern(4096), LAST);
         wire.send(&pdu);
         wire.succeed(&first, 0);
         wire.succeed(&third, 0);

@@ -87,10 +87,8 @@ fn neither_side_falls_back_to_plaintext() {
             assert_invalid_host(address, &config()).await;
         }
         assert!(is_refused(&wrong).await);
-        assert_eq!(
-            [Failure::TlsHandshake, Failure::TlsRequired].map(|reason| failures(&target, reason)),
-            [2, 3]
-        );
+        assert_eq!(failures(&target, Failure::TlsHandshake), 2);
+        assert_eq!(failures(&target, Failure::TlsRequired), 3);
         retry_on_disconnect(async || connect(strict, &with_key(&key)).await).await;
     });
 }
@@ -116,7 +114,9 @@ fn removing_a_key_closes_only_its_connections() {
 #[test]
 fn concatenation_encrypts_every_queue_until_the_host_key_is_removed() {
     TargetFixture::start().with_host(|address, target| async move {
-        let [host, controller, other] = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
+        let host = DhchapKey::generate().expect("generate key");
+        let controller = DhchapKey::generate().expect("generate key");
+        let other = DhchapKey::generate().expect("generate key");
         let set_policy = async |dhchap: &[DhchapKeys], tls_keys: &[TlsKey], tls| {
             let keys = Arc::new(HostKeys { dhchap: dhchap.to_vec(), tls: tls_keys.to_vec() });
             let policy = SecurityPolicy {
@@ -196,7 +196,8 @@ async fn tunnel(address: SocketAddr, key: &TlsKey, identity: Parties) -> SocketA
         while let Ok(Some(bytes)) = from.receive().await {
             let mut gather = Box::<Gather>::default();
             gather.header(bytes.len()).expect("append to gather").copy_from_slice(&bytes);
-            to.send(gather).await.0.expect("forward bytes");
+            let (sent, _) = to.send(gather).await;
+            sent.expect("forward bytes");
         }
     }
     let stream = Stream::connect(&address, StreamOptions::default()).await.expect("connect");

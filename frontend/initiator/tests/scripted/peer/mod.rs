@@ -11,6 +11,10 @@ use ashlar_nvme::digest::crc32c;
 /// Upper bound that only a hang exceeds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Flags of a data PDU.
+pub(crate) const LAST: u8 = 4;
+pub(crate) const SUCCESS: u8 = 8;
+
 /// A received command capsule.
 #[derive(Debug, Clone)]
 pub(crate) struct Command {
@@ -152,7 +156,8 @@ impl PeerConnection {
     /// Reads the next PDU, which must be a command capsule.
     pub(crate) fn command(&mut self) -> Command {
         let (header, data) = self.pdu();
-        assert_eq!((header[0], header[2]), (4, 72), "a command capsule");
+        assert_eq!(header[0], 4, "a command capsule");
+        assert_eq!(header[2], 72, "a command capsule");
         let sqe: [u8; 64] = header[8..72].try_into().expect("64 bytes");
         assert_eq!(sqe[1] >> 6, 1, "PSDT is SGL");
         Command { sqe, data }
@@ -161,7 +166,8 @@ impl PeerConnection {
     /// Reads the next PDU, which must be H2CData.
     pub(crate) fn host_data(&mut self) -> HostData {
         let (header, data) = self.pdu();
-        assert_eq!((header[0], header[2]), (6, 24), "H2CData");
+        assert_eq!(header[0], 6, "H2CData");
+        assert_eq!(header[2], 24, "H2CData");
         let number = |offset: usize| {
             u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
         };
@@ -170,7 +176,7 @@ impl PeerConnection {
             cid: u16::from_le_bytes([header[8], header[9]]),
             ttag: u16::from_le_bytes([header[10], header[11]]),
             offset: number(12),
-            last: header[1] & 4 != 0,
+            last: header[1] & LAST != 0,
             data,
         }
     }
@@ -209,7 +215,7 @@ impl PeerConnection {
         self.header(5, 0, &fields, None)
     }
 
-    /// Builds a C2HData PDU. In `flags`, 4 is LAST and 8 is SUCCESS.
+    /// Builds a C2HData PDU. `flags` may contain [`LAST`] and [`SUCCESS`].
     pub(crate) fn data(&self, cid: u16, offset: u32, data: &[u8], flags: u8) -> Vec<u8> {
         let mut fields = cid.to_le_bytes().to_vec();
         fields.extend_from_slice(&[0, 0]);
@@ -269,7 +275,8 @@ impl PeerConnection {
     pub(crate) fn accept_queue(&mut self) -> u16 {
         self.handshake();
         let command = self.command();
-        assert_eq!((command.opcode(), command.sqe[4]), (0x7f, 1), "Connect");
+        assert_eq!(command.opcode(), 0x7f, "Connect");
+        assert_eq!(command.sqe[4], 1, "Connect");
         assert_eq!(command.data.len(), 1024, "Connect's data is in the capsule");
         let sqhd = if self.peer_config.disable_flow_control { 0xffff } else { 1 };
         let response = self.response(command.cid(), 7, sqhd, 0);
@@ -294,7 +301,7 @@ impl PeerConnection {
                 }
                 (0x06, _) => {
                     let data = self.identify_controller();
-                    let pdu = self.data(command.cid(), 0, &data, 4);
+                    let pdu = self.data(command.cid(), 0, &data, LAST);
                     self.send(&pdu);
                     self.succeed(&command, 0);
                 }
