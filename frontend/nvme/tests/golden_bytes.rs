@@ -73,20 +73,20 @@ fn get_log_page_command() {
 #[test]
 fn connect_command() {
     let cattr = ConnectAttributes(0).with_disable_flow_control(true);
-    let c = ConnectCommand::new(CommandId(7), Qid(1), 127, cattr, 120_000);
+    let command = ConnectCommand::new(CommandId(7), Qid(1), 127, cattr, 120_000);
     let want = "7f 40 07 00  01 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00 \
                 00 00 00 00  00 00 00 00  00 04 00 00  00 00 00 01  00 00 01 00  7f 00 04 00  c0 d4 01 00";
-    assert_eq!(c.bytes(), bytes(want, 64));
-    assert_eq!(ConnectCommand::of(c.as_sqe()), &c);
+    assert_eq!(command.bytes(), bytes(want, 64));
+    assert_eq!(ConnectCommand::of(command.as_sqe()), &command);
 }
 
 #[test]
 fn property_set_of_cc() {
     let cc = Cc(0).with_en(true).with_iosqes(6).with_iocqes(4);
-    let c = PropertyCommand::set(CommandId(2), 0x14, PropertySize::Four, u64::from(cc.0));
+    let command = PropertyCommand::set(CommandId(2), 0x14, PropertySize::Four, u64::from(cc.0));
     let want = "7f 40 02 00  00 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00 \
                 00 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00  00 00 00 00  14 00 00 00  01 00 46 00";
-    assert_eq!(c.bytes(), bytes(want, 64));
+    assert_eq!(command.bytes(), bytes(want, 64));
 }
 
 #[test]
@@ -107,8 +107,8 @@ fn connect_invalid_parameters_name_the_field() {
 
 #[test]
 fn connect_response_asks_for_authentication() {
-    let r = ConnectResponse(0).with_cntlid(0x1234).with_atr(true);
-    assert_eq!(r.0, 0x0002_1234);
+    let response = ConnectResponse(0).with_cntlid(0x1234).with_atr(true);
+    assert_eq!(response.0, 0x0002_1234);
 }
 
 #[test]
@@ -158,15 +158,15 @@ fn response_and_data_pdus() {
 fn termination_echoes_the_header_up_to_128_bytes() {
     let mut out = [0xEE; 200];
     let error = HeaderError::header_digest(0xAABB_CCDD);
-    let n = TermReq::put_with(Direction::ControllerToHost, error, &[0x11; 300], &mut out)
+    let len = TermReq::put_with(Direction::ControllerToHost, error, &[0x11; 300], &mut out)
         .expect("encode termination request");
-    assert_eq!(n, 152);
+    assert_eq!(len, 152);
     assert_eq!(out[..24], bytes("03 00 18 00  98 00 00 00  03 00 dd cc bb aa", 24));
     assert_eq!(out[24..152], [0x11; 128]);
     assert_eq!(out[152..], [0xEE; 48]);
-    let n = TermReq::put_with(Direction::HostToController, HeaderError::invalid(3), &[9; 8], &mut out)
+    let len = TermReq::put_with(Direction::HostToController, HeaderError::invalid(3), &[9; 8], &mut out)
         .expect("encode termination request");
-    assert_eq!(out[..n], [bytes("02 00 18 00  20 00 00 00  01 00 03", 24), vec![9; 8]].concat());
+    assert_eq!(out[..len], [bytes("02 00 18 00  20 00 00 00  01 00 03", 24), vec![9; 8]].concat());
     assert!(TermReq::put_with(Direction::HostToController, error, &[9; 8], &mut [0; 31]).is_err());
 }
 
@@ -178,7 +178,9 @@ fn register_bits_match_specification() {
     assert_eq!(Cc(0xC000).shn(), 3);
     assert_eq!(Csts(0).with_rdy(true).with_shst(2).0, 9);
     assert_eq!(Crto(0).with_crwmt(10).with_crimt(1).0, 0x0001_000A);
-    assert_eq!((Vs::V2_0.mjr(), Vs::V2_0.mnr(), Vs::V1_4.mnr()), (2, 0, 4));
+    assert_eq!(Vs::V2_0.mjr(), 2);
+    assert_eq!(Vs::V2_0.mnr(), 0);
+    assert_eq!(Vs::V1_4.mnr(), 4);
 }
 
 #[test]
@@ -216,10 +218,10 @@ fn dnr_is_set_for_host_errors_and_clear_for_transient_errors() {
     }
     let field = StatusField::new(Status::COMPARE_FAILURE, Retry::Futile).with_more().with_crd(2);
     assert_eq!(field.0, 0b1110_0101_0000_1010);
-    assert_eq!(
-        (field.status(), field.dnr(), field.more(), field.crd()),
-        (Status::COMPARE_FAILURE, true, true, 2)
-    );
+    assert_eq!(field.status(), Status::COMPARE_FAILURE);
+    assert!(field.dnr());
+    assert!(field.more());
+    assert_eq!(field.crd(), 2);
 }
 
 #[test]

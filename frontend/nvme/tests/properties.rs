@@ -24,7 +24,7 @@ fn digest_use() -> impl Strategy<Value = DigestUse> {
     any::<bool>().prop_map(DigestUse::from)
 }
 
-fn framing() -> impl Strategy<Value = Framing> {
+fn any_framing() -> impl Strategy<Value = Framing> {
     (digest_use(), digest_use(), 0..=Pda::MAX).prop_map(|(header_digest, data_digest, pda)| Framing {
         header_digest,
         data_digest,
@@ -61,93 +61,93 @@ fn direction_of(kind: PduKind) -> Direction {
 proptest! {
     #[test]
     fn built_headers_pass_validation(
-        f in framing(), kind in data_pdu_kind(), dwords in 0u32..4096, last in any::<bool>(),
+        framing in any_framing(), kind in data_pdu_kind(), dwords in 0u32..4096, last in any::<bool>(),
     ) {
         let len = dwords * 4;
         prop_assume!(len > 0 || kind == PduKind::CapsuleCmd);
         let extra = if last && kind != PduKind::CapsuleCmd { flags::LAST_PDU } else { 0 };
-        let ch = f.header(kind, extra, len);
-        let layout = rules_for(f, direction_of(kind)).check(&ch).expect("valid");
+        let ch = framing.header(kind, extra, len);
+        let layout = rules_for(framing, direction_of(kind)).check(&ch).expect("valid");
         prop_assert_eq!(layout.data_len, len);
         prop_assert_eq!(layout.plen(), ch.plen.get());
-        prop_assert_eq!(layout.padding(), u32::from(f.padding(kind, len)));
+        prop_assert_eq!(layout.padding(), u32::from(framing.padding(kind, len)));
         if len > 0 {
-            prop_assert_eq!(layout.data_offset % f.alignment.bytes(), 0);
+            prop_assert_eq!(layout.data_offset % framing.alignment.bytes(), 0);
             prop_assert!(layout.padding() < 128);
         }
     }
 
     #[test]
     fn data_pdus_round_trip(
-        f in framing(), cid: u16, ttag: u16, at in 0u32..0x4000_0000, dwords in 1u32..0x8000,
+        framing in any_framing(), cid: u16, ttag: u16, at in 0u32..0x4000_0000, dwords in 1u32..0x8000,
     ) {
         let datao = at & !3;
         let datal = dwords * 4;
-        let p = H2cData::new(f, CommandId(cid), ttag, datao, datal, Last::Yes);
-        let layout = rules_for(f, Direction::HostToController).check(&p.ch).expect("valid");
-        prop_assert_eq!(p.check(&layout), Ok(()));
-        prop_assert!(p.is_last());
-        prop_assert_eq!(H2cData::read_from(p.bytes()), Ok(p));
+        let pdu = H2cData::new(framing, CommandId(cid), ttag, datao, datal, Last::Yes);
+        let layout = rules_for(framing, Direction::HostToController).check(&pdu.ch).expect("valid");
+        prop_assert_eq!(pdu.check(&layout), Ok(()));
+        prop_assert!(pdu.is_last());
+        prop_assert_eq!(H2cData::read_from(pdu.bytes()), Ok(pdu));
         for last in [Last::No, Last::Yes, Last::YesWithSuccess] {
-            let p = C2hData::new(f, CommandId(cid), datao, datal, last);
-            let layout = rules_for(f, Direction::ControllerToHost).check(&p.ch).expect("valid");
-            prop_assert_eq!(p.check(&layout), Ok(()));
-            prop_assert_eq!(p.last(), last);
+            let pdu = C2hData::new(framing, CommandId(cid), datao, datal, last);
+            let layout = rules_for(framing, Direction::ControllerToHost).check(&pdu.ch).expect("valid");
+            prop_assert_eq!(pdu.check(&layout), Ok(()));
+            prop_assert_eq!(pdu.last(), last);
         }
-        let p = R2t::new(f, CommandId(cid), ttag, datao, datal);
-        prop_assert!(rules_for(f, Direction::ControllerToHost).check(&p.ch).is_ok());
-        prop_assert_eq!(p.check(), Ok(()));
+        let pdu = R2t::new(framing, CommandId(cid), ttag, datao, datal);
+        prop_assert!(rules_for(framing, Direction::ControllerToHost).check(&pdu.ch).is_ok());
+        prop_assert_eq!(pdu.check(), Ok(()));
     }
 
     #[test]
-    fn invalid_hlen_is_reported(f in framing(), kind in data_pdu_kind(), hlen: u8) {
-        let mut ch = f.header(kind, 0, 4);
+    fn invalid_hlen_is_reported(framing in any_framing(), kind in data_pdu_kind(), hlen: u8) {
+        let mut ch = framing.header(kind, 0, 4);
         prop_assume!(ch.hlen != hlen);
         ch.hlen = hlen;
-        prop_assert_eq!(rules_for(f, direction_of(kind)).check(&ch), Err(HeaderError::invalid(2)));
+        prop_assert_eq!(rules_for(framing, direction_of(kind)).check(&ch), Err(HeaderError::invalid(2)));
     }
 
     #[test]
-    fn invalid_pdo_is_reported(f in framing(), kind in data_pdu_kind(), pdo: u8) {
-        let mut ch = f.header(kind, 0, 1024);
-        prop_assume!(pdo < ch.pdo || u32::from(pdo) % f.alignment.bytes() != 0);
+    fn invalid_pdo_is_reported(framing in any_framing(), kind in data_pdu_kind(), pdo: u8) {
+        let mut ch = framing.header(kind, 0, 1024);
+        prop_assume!(pdo < ch.pdo || u32::from(pdo) % framing.alignment.bytes() != 0);
         ch.pdo = pdo;
-        prop_assert_eq!(rules_for(f, direction_of(kind)).check(&ch), Err(HeaderError::invalid(3)));
+        prop_assert_eq!(rules_for(framing, direction_of(kind)).check(&ch), Err(HeaderError::invalid(3)));
     }
 
     #[test]
-    fn too_small_plen_is_reported(f in framing(), kind in data_pdu_kind(), plen in 0u32..300) {
-        let mut ch = f.header(kind, 0, 4);
-        let head = u32::from(kind.hlen()) + f.header_digest.bytes();
+    fn too_small_plen_is_reported(framing in any_framing(), kind in data_pdu_kind(), plen in 0u32..300) {
+        let mut ch = framing.header(kind, 0, 4);
+        let head = u32::from(kind.hlen()) + framing.header_digest.bytes();
         prop_assume!(plen < ch.plen.get() - 3 && plen != head);
         ch.plen = U32::new(plen);
-        prop_assert_eq!(rules_for(f, direction_of(kind)).check(&ch), Err(HeaderError::invalid(4)));
+        prop_assert_eq!(rules_for(framing, direction_of(kind)).check(&ch), Err(HeaderError::invalid(4)));
     }
 
     #[test]
     fn digest_flag_mismatch_is_reported(
-        f in framing(), kind in data_pdu_kind(), flip in 1u8..4,
+        framing in any_framing(), kind in data_pdu_kind(), flip in 1u8..4,
     ) {
-        let mut ch = f.header(kind, 0, 512);
+        let mut ch = framing.header(kind, 0, 512);
         ch.flags ^= flip;
-        prop_assert_eq!(rules_for(f, direction_of(kind)).check(&ch), Err(HeaderError::invalid(1)));
+        prop_assert_eq!(rules_for(framing, direction_of(kind)).check(&ch), Err(HeaderError::invalid(1)));
     }
 
     #[test]
-    fn undefined_types_are_reported(pdu_type: u8, f in framing(), from_host: bool) {
+    fn undefined_types_are_reported(pdu_type: u8, framing in any_framing(), from_host: bool) {
         prop_assume!(PduKind::try_from(pdu_type).is_err());
-        let mut ch = f.header(PduKind::CapsuleCmd, 0, 0);
+        let mut ch = framing.header(PduKind::CapsuleCmd, 0, 0);
         ch.pdu_type = pdu_type;
         let direction = if from_host { Direction::HostToController } else { Direction::ControllerToHost };
-        prop_assert_eq!(rules_for(f, direction).check(&ch), Err(HeaderError::invalid(0)));
+        prop_assert_eq!(rules_for(framing, direction).check(&ch), Err(HeaderError::invalid(0)));
     }
 
     #[test]
-    fn data_beyond_the_limit_is_rejected(f in framing(), over in 1u32..1_000_000) {
-        let rules = rules_for(f, Direction::HostToController);
-        let ch = f.header(PduKind::H2cData, 0, rules.data_max + over);
+    fn data_beyond_the_limit_is_rejected(framing in any_framing(), over in 1u32..1_000_000) {
+        let rules = rules_for(framing, Direction::HostToController);
+        let ch = framing.header(PduKind::H2cData, 0, rules.data_max + over);
         prop_assert_eq!(rules.check(&ch), Err(HeaderError::limit_exceeded()));
-        let ch = f.header(PduKind::CapsuleCmd, 0, rules.in_capsule_max + over);
+        let ch = framing.header(PduKind::CapsuleCmd, 0, rules.in_capsule_max + over);
         prop_assert_eq!(rules.check(&ch), Err(HeaderError::limit_exceeded()));
     }
 
@@ -157,10 +157,14 @@ proptest! {
     ) {
         let pda = Pda::new(hpda).expect("in range");
         let digests = DigestGrant { header: DigestUse::from(header), data: DigestUse::from(data) };
-        let p = IcReq::new(pda, digests, r2t).params().expect("valid");
-        prop_assert_eq!((p.hpda, p.digests, p.r2t_max), (pda, digests, u64::from(r2t)));
-        let p = IcResp::new(pda, digests, max).params().expect("valid");
-        prop_assert_eq!((p.cpda, p.digests, p.maxh2cdata), (pda, digests, max & !3));
+        let params = IcReq::new(pda, digests, r2t).params().expect("valid");
+        prop_assert_eq!(params.hpda, pda);
+        prop_assert_eq!(params.digests, digests);
+        prop_assert_eq!(params.r2t_max, u64::from(r2t));
+        let params = IcResp::new(pda, digests, max).params().expect("valid");
+        prop_assert_eq!(params.cpda, pda);
+        prop_assert_eq!(params.digests, digests);
+        prop_assert_eq!(params.maxh2cdata, max & !3);
     }
 
     #[test]
@@ -169,7 +173,8 @@ proptest! {
         let rw = RwCommand { slba: Lba(slba), nlb, control };
         let sqe = rw.to_sqe(NvmOpcode::WriteZeroes, CommandId(cid), Nsid(nsid), DataPointer::None);
         prop_assert_eq!(RwCommand::from_sqe(&sqe), rw);
-        prop_assert_eq!((sqe.command_id(), sqe.namespace()), (CommandId(cid), Nsid(nsid)));
+        prop_assert_eq!(sqe.command_id(), CommandId(cid));
+        prop_assert_eq!(sqe.namespace(), Nsid(nsid));
     }
 
     #[test]
@@ -214,9 +219,9 @@ proptest! {
     #[test]
     fn unsupported_sgl_types_are_rejected(identifier: u8, len: u32) {
         prop_assume!(identifier != 0x01 && identifier != 0x5A);
-        let mut d = SglDescriptor::transport(len);
-        d.identifier = identifier;
-        prop_assert_eq!(d.locate(u32::MAX), Err(Status::SGL_DESCRIPTOR_TYPE_INVALID));
+        let mut descriptor = SglDescriptor::transport(len);
+        descriptor.identifier = identifier;
+        prop_assert_eq!(descriptor.locate(u32::MAX), Err(Status::SGL_DESCRIPTOR_TYPE_INVALID));
     }
 
     #[test]
@@ -255,18 +260,21 @@ proptest! {
         let data = ConnectData::new(HostId(hostid), Cntlid(cntlid), &Nqn::discovery(), &nqn);
         prop_assert_eq!(data.host(), Ok(nqn));
         prop_assert!(data.subsystem().expect("valid").is_discovery());
-        prop_assert_eq!((data.host_id(), data.controller()), (HostId(hostid), Cntlid(cntlid)));
+        prop_assert_eq!(data.host_id(), HostId(hostid));
+        prop_assert_eq!(data.controller(), Cntlid(cntlid));
         let attributes = ConnectAttributes(4);
-        let c = ConnectCommand::new(CommandId(1), Qid(qid), sqsize, attributes, kato);
-        let got = ConnectCommand::of(c.as_sqe());
-        prop_assert_eq!((got.qid.get(), got.sqsize.get(), got.kato.get()), (qid, sqsize, kato));
+        let command = ConnectCommand::new(CommandId(1), Qid(qid), sqsize, attributes, kato);
+        let got = ConnectCommand::of(command.as_sqe());
+        prop_assert_eq!(got.qid.get(), qid);
+        prop_assert_eq!(got.sqsize.get(), sqsize);
+        prop_assert_eq!(got.kato.get(), kato);
         prop_assert!(got.attributes().disable_flow_control());
     }
 
     #[test]
     fn invalid_parameters_round_trip(ipo: u16) {
-        for p in [InvalidParameter::Command { ipo }, InvalidParameter::Data { ipo }] {
-            prop_assert_eq!(InvalidParameter::from_dw0(p.dw0()), p);
+        for parameter in [InvalidParameter::Command { ipo }, InvalidParameter::Data { ipo }] {
+            prop_assert_eq!(InvalidParameter::from_dw0(parameter.dw0()), parameter);
         }
     }
 
@@ -275,8 +283,11 @@ proptest! {
         let status = Status::from_parts(sct, sc);
         let cqe = Cqe::new(CommandId(cid), sqhd, status).with_result(result);
         let field = cqe.status_field();
-        prop_assert_eq!((field.status(), field.dnr(), field.phase()), (status, status.dnr(), false));
-        prop_assert_eq!((cqe.command_id(), cqe.result()), (CommandId(cid), result));
+        prop_assert_eq!(field.status(), status);
+        prop_assert_eq!(field.dnr(), status.dnr());
+        prop_assert!(!field.phase());
+        prop_assert_eq!(cqe.command_id(), CommandId(cid));
+        prop_assert_eq!(cqe.result(), result);
         prop_assert!(StatusField::new(status, Retry::Futile).dnr());
     }
 
@@ -288,11 +299,13 @@ proptest! {
     #[test]
     fn register_fields_are_independent(raw: u64, mqes: u16, css: u8) {
         let cap = Cap(raw).with_mqes(mqes).with_css(css);
-        prop_assert_eq!((cap.mqes(), cap.css()), (mqes, css));
+        prop_assert_eq!(cap.mqes(), mqes);
+        prop_assert_eq!(cap.css(), css);
         let others = !(0xFFFF | (0xFF << 37));
         prop_assert_eq!(cap.0 & others, raw & others);
         let cc = Cc(raw as u32).with_shn(0xFF);
-        prop_assert_eq!((cc.shn(), cc.0 | 0xC000), (3, raw as u32 | 0xC000));
+        prop_assert_eq!(cc.shn(), 3);
+        prop_assert_eq!(cc.0 | 0xC000, raw as u32 | 0xC000);
     }
 
     #[test]
@@ -328,7 +341,7 @@ proptest! {
             NsIdDescriptor::Uuid(uuid),
             NsIdDescriptor::Csi(csi),
         ];
-        let bytes = want.iter().fold(NsIdWriter::default(), |w, &d| w.with(d)).finish();
+        let bytes = want.iter().fold(NsIdWriter::default(), |writer, &id| writer.with(id)).finish();
         prop_assert_eq!(NsIdDescriptors::new(&bytes[..]).collect::<Vec<_>>(), want);
     }
 
@@ -390,12 +403,12 @@ fn success_without_last_is_rejected() {
 
 #[test]
 fn a_data_digest_flag_without_data_means_no_digest() {
-    let f = Framing { data_digest: DigestUse::On, ..Framing::PLAIN };
-    let mut ch = f.header(PduKind::CapsuleCmd, 0, 0);
-    let rules = rules_for(f, Direction::HostToController);
-    assert_eq!(rules.check(&ch).map(|l| l.data_digest), Ok(DigestUse::Off));
+    let framing = Framing { data_digest: DigestUse::On, ..Framing::PLAIN };
+    let mut ch = framing.header(PduKind::CapsuleCmd, 0, 0);
+    let rules = rules_for(framing, Direction::HostToController);
+    assert_eq!(rules.check(&ch).map(|layout| layout.data_digest), Ok(DigestUse::Off));
     ch.flags |= flags::DDGSTF;
-    assert_eq!(rules.check(&ch).map(|l| (l.data_digest, l.plen())), Ok((DigestUse::Off, 72)));
+    assert_eq!(rules.check(&ch).map(|layout| (layout.data_digest, layout.plen())), Ok((DigestUse::Off, 72)));
 }
 
 #[test]
@@ -410,30 +423,30 @@ fn empty_data_pdus_are_rejected() {
 #[test]
 fn inconsistent_data_fields_are_reported() {
     let rules = rules_for(Framing::PLAIN, Direction::HostToController);
-    let mut p = H2cData::new(Framing::PLAIN, CommandId(0), 0, 4, 512, Last::Yes);
-    let layout = rules.check(&p.ch).expect("valid");
-    p.datal = U32::new(508);
-    assert_eq!(p.check(&layout), Err(HeaderError::invalid(16)));
-    p.datal = U32::new(512);
-    p.datao = U32::new(2);
-    assert_eq!(p.check(&layout), Err(HeaderError::invalid(12)));
-    p.datao = U32::new(u32::MAX - 3);
-    assert_eq!(p.check(&layout), Err(HeaderError::out_of_range()));
+    let mut pdu = H2cData::new(Framing::PLAIN, CommandId(0), 0, 4, 512, Last::Yes);
+    let layout = rules.check(&pdu.ch).expect("valid");
+    pdu.datal = U32::new(508);
+    assert_eq!(pdu.check(&layout), Err(HeaderError::invalid(16)));
+    pdu.datal = U32::new(512);
+    pdu.datao = U32::new(2);
+    assert_eq!(pdu.check(&layout), Err(HeaderError::invalid(12)));
+    pdu.datao = U32::new(u32::MAX - 3);
+    assert_eq!(pdu.check(&layout), Err(HeaderError::out_of_range()));
 }
 
 #[test]
 fn invalid_icreq_and_icresp_fields_are_reported() {
-    let mut p = IcReq::new(Pda::NONE, DigestGrant::default(), 1);
-    p.dgst = 4;
-    assert_eq!(p.params(), Err(HeaderError::invalid(11)));
-    p.hpda = 32;
-    assert_eq!(p.params(), Err(HeaderError::invalid(10)));
-    p.pfv = 1.into();
-    assert_eq!(p.params(), Err(HeaderError::unsupported(8)));
-    let mut p = IcResp::new(Pda::NONE, DigestGrant::default(), 0);
-    assert_eq!(p.params().map(|p| p.maxh2cdata), Ok(4096));
-    p.maxh2cdata = U32::new(4098);
-    assert_eq!(p.params(), Err(HeaderError::invalid(12)));
+    let mut pdu = IcReq::new(Pda::NONE, DigestGrant::default(), 1);
+    pdu.dgst = 4;
+    assert_eq!(pdu.params(), Err(HeaderError::invalid(11)));
+    pdu.hpda = 32;
+    assert_eq!(pdu.params(), Err(HeaderError::invalid(10)));
+    pdu.pfv = 1.into();
+    assert_eq!(pdu.params(), Err(HeaderError::unsupported(8)));
+    let mut pdu = IcResp::new(Pda::NONE, DigestGrant::default(), 0);
+    assert_eq!(pdu.params().map(|params| params.maxh2cdata), Ok(4096));
+    pdu.maxh2cdata = U32::new(4098);
+    assert_eq!(pdu.params(), Err(HeaderError::invalid(12)));
 }
 
 #[test]

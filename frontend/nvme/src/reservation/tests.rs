@@ -41,10 +41,14 @@ fn changed(state: &Reservations, name: char, change: Change) -> Reservations {
 
 /// Host a has key 1 and acquires `rtype`, b and c share key 2, d has key 4, and x is not registered.
 fn initial(rtype: Option<ReservationType>) -> Reservations {
-    let registrations = [('a', 1), ('b', 2), ('c', 2), ('d', 4)].map(|(name, key)| (name, register(key)));
-    let changes =
-        registrations.into_iter().chain(rtype.map(|rtype| ('a', Change::Acquire { key: 1, rtype })));
-    changes.fold(Reservations::default(), |state, (name, change)| changed(&state, name, change))
+    let mut state = Reservations::default();
+    for (name, key) in [('a', 1), ('b', 2), ('c', 2), ('d', 4)] {
+        state = changed(&state, name, register(key));
+    }
+    if let Some(rtype) = rtype {
+        state = changed(&state, 'a', Change::Acquire { key: 1, rtype });
+    }
+    state
 }
 
 /// Formats the outcome of a change: the registrants with their keys (holders in uppercase), RTYPE, the increase of the
@@ -63,7 +67,9 @@ fn outcome(rtype: Option<ReservationType>, name: char, change: Change) -> String
         let name = char::from(host.0[0]);
         words.push(format!("{}{key}", if after.is_holder(*host) { name.to_ascii_uppercase() } else { name }));
     }
-    words.extend(after.rtype().map(|rtype| format!("type{}", rtype.code())));
+    if let Some(rtype) = after.rtype() {
+        words.push(format!("type{}", rtype.code()));
+    }
     words.push(format!("+{}", after.generation() - before.generation()));
     let labels = [
         (RegistrationPreempted, "preempted"),
@@ -73,7 +79,9 @@ fn outcome(rtype: Option<ReservationType>, name: char, change: Change) -> String
     for (kind, label) in labels {
         let hosts = effects.notifications.iter().filter(|(_, other)| **other == kind);
         let names: String = hosts.map(|(host, _)| char::from(host.0[0])).collect();
-        words.extend((!names.is_empty()).then(|| format!("{label}:{names}")));
+        if !names.is_empty() {
+            words.push(format!("{label}:{names}"));
+        }
     }
     words.join(" ")
 }
@@ -262,17 +270,21 @@ fn status_has_the_layout_of_the_specification() {
 fn registration_is_bound_to_an_nqn_until_it_ends() {
     let id = HostId([1; 16]);
     let rtype = ReservationType::ExclusiveAccess;
-    let [owner, other] = ["owner", "other"].map(|name| {
+    let issuer = |name: &str| {
         Issuer::new(id, &crate::Nqn::parse(&format!("nqn.2014-08.org.example:{name}")).expect("parse NQN"))
-    });
+    };
+    let owner = issuer("owner");
+    let other = issuer("other");
     let register = Change::decode(ChangeOpcode::Register, 0, &[[0; 8], 7_u64.to_le_bytes()].concat());
     let (mut state, _) = Reservations::default().apply(id, register.expect("decode")).expect("register");
     state.bind(&owner);
     state.bind(&other);
     let (state, _) = state.apply(id, Change::Acquire { key: 7, rtype }).expect("acquire");
     for group in [CommandGroup::Read, CommandGroup::Write] {
-        assert_eq!([&owner, &other].map(|issuer| state.admits(issuer, group)), [true, false]);
+        assert!(state.admits(&owner, group));
+        assert!(!state.admits(&other, group));
     }
     let unregister = Change::decode(ChangeOpcode::Register, 1, &[7_u64.to_le_bytes(), [0; 8]].concat());
-    assert!(!state.apply(id, unregister.expect("decode")).expect("unregister").0.is_impostor(&other));
+    let (state, _) = state.apply(id, unregister.expect("decode")).expect("unregister");
+    assert!(!state.is_impostor(&other));
 }
