@@ -16,7 +16,7 @@ use ashlar_target::inventory::{HostAccess, Permission};
 use parking_lot::Mutex;
 
 use crate::fixture::backend::{Disk, DiskOpener};
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, pdu_type, read, rw};
 use crate::fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
 
 const WRITE: u8 = 0x01;
@@ -43,6 +43,7 @@ const PREEMPT_AND_ABORT: u32 = 0x102;
 
 const CONFLICT: u16 = 0x83;
 const FAILED_FUSED: u16 = 0x09;
+const WRITE_PROTECTED: u16 = 0x20;
 
 /// A disk that keeps its reservations in memory.
 #[derive(Clone)]
@@ -114,12 +115,8 @@ impl ReservationStore for Reservable {
         Ok(Arc::clone(&self.shared.lock().state))
     }
 
-    async fn change_reservations(
-        &self,
-        Issuer { id: host, .. }: Issuer,
-        change: Change,
-    ) -> Result<(), Status> {
-        let (state, effects) = self.reservations().await?.apply(host, change)?;
+    async fn change_reservations(&self, issuer: Issuer, change: Change) -> Result<(), Status> {
+        let (state, effects) = self.reservations().await?.apply(issuer.id, change)?;
         let state = Arc::new(state);
         let target = self.shared.lock().target.clone().expect("target has started");
         target.enforce_reservations(&nqn(), Nsid(1), &state, &effects).await.expect("enforce reservations");
@@ -296,8 +293,10 @@ fn reservations_are_advertised_only_when_enabled() {
     let fixture = Fixture::without_reservations();
     let mut host = Host::connect(fixture.address, 1);
     assert_eq!(host.capabilities(), [0; 4]);
-    assert_eq!((host.change(REGISTER, 0, [0, 1]), host.report(64, 1).1), (1, 1), "Invalid Command Opcode");
-    assert_eq!((host.feature(GET_FEATURES, 0x82, 0).status(), host.log(0x80, 64).1), (2, 0x109));
+    assert_eq!(host.change(REGISTER, 0, [0, 1]), 1, "Invalid Command Opcode");
+    assert_eq!(host.report(64, 1).1, 1, "Invalid Command Opcode");
+    assert_eq!(host.feature(GET_FEATURES, 0x82, 0).status(), 2);
+    assert_eq!(host.log(0x80, 64).1, 0x109);
     fixture.run(|target| async move { target.enable_reservations(&nqn(), Nsid(1)).await.expect("enable") });
     assert_eq!(host.capabilities(), [1, 0xFF, 0xFF, 1]);
     fixture.stop();
@@ -323,7 +322,10 @@ fn report_is_truncated_or_zero_filled() {
     let (fixture, mut host, _other) = Fixture::start();
     assert_eq!(host.report(8, 1), (vec![2, 0, 0, 0, 0, 2, 0, 0], 0));
     let (data, status) = host.report(256 << 10, 1);
-    assert_eq!((status, data.len(), data[136], &data[144..160]), (0, 256 << 10, 2, &[2; 16][..]));
+    assert_eq!(status, 0);
+    assert_eq!(data.len(), 256 << 10);
+    assert_eq!(data[136], 2);
+    assert_eq!(&data[144..160], &[2; 16][..]);
     assert!(data[160..].iter().all(|byte| *byte == 0));
     assert_eq!(host.report(64, 0).1, 0x18, "Host Identifier Inconsistent Format");
     fixture.stop();
@@ -386,7 +388,8 @@ fn preempt_fails_commands_that_wait_for_their_data() {
         io.send(&pdu);
         // The target may have requested the last slice ahead.
         let next = io.pdu();
-        assert_eq!(if next.kind == 9 { supply(io, &next, &[1; 512]) } else { next.status() }, CONFLICT);
+        let status = if next.kind == pdu_type::R2T { supply(io, &next, &[1; 512]) } else { next.status() };
+        assert_eq!(status, CONFLICT);
         assert_eq!(fixture.backend.disk.read(0, 512), before);
         fixture.stop();
     }
@@ -398,14 +401,16 @@ fn preempt_fails_a_fused_pair_that_waits_for_its_data() {
     assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
     let mut compare = rw(COMPARE, 1, 0, 1, Sgl::Capsule(512));
     let mut write = rw(WRITE, 2, 0, 1, Sgl::Transport(512));
-    compare[1] = compare[1] | 1;
-    write[1] = write[1] | 2;
+    // FUSE: the first and the second half.
+    compare[1] |= 1;
+    write[1] |= 2;
     let io = &mut victim.io[1];
     send(io, &compare, &fixture.backend.disk.read(0, 512));
     send(io, &write, &[]);
     let r2t = io.pdu();
     assert_eq!(host.change(ACQUIRE, PREEMPT, [2, 1]), 0);
-    assert_eq!((supply(io, &r2t, &[1; 512]), io.pdu().status()), (FAILED_FUSED, CONFLICT));
+    assert_eq!(supply(io, &r2t, &[1; 512]), FAILED_FUSED);
+    assert_eq!(io.pdu().status(), CONFLICT);
     fixture.stop();
 }
 
@@ -429,7 +434,8 @@ fn preempt_and_abort_fails_only_earlier_commands_of_the_preempted_host() {
 fn preempted_host_is_notified_unless_it_masks_the_notification() {
     let (fixture, mut victim, mut host) = Fixture::start();
     let mut preempt = |victim: &mut Host| {
-        assert_eq!((victim.change(REGISTER, 0, [0, 1]), host.change(ACQUIRE, PREEMPT, [2, 1])), (0, 0));
+        assert_eq!(victim.change(REGISTER, 0, [0, 1]), 0);
+        assert_eq!(host.change(ACQUIRE, PREEMPT, [2, 1]), 0);
     };
     preempt(&mut victim);
     preempt(&mut victim);
@@ -442,7 +448,8 @@ fn preempted_host_is_notified_unless_it_masks_the_notification() {
     assert_eq!(victim.feature(SET_FEATURES, 0x82, 0b10).status(), 0);
     assert_eq!(victim.feature(GET_FEATURES, 0x82, 0).dw0(), 0b10);
     preempt(&mut victim);
-    assert_eq!((victim.log(0x80, 64), host.log(0x80, 64)), ((vec![0; 64], 0), (vec![0; 64], 0)));
+    assert_eq!(victim.log(0x80, 64), (vec![0; 64], 0));
+    assert_eq!(host.log(0x80, 64), (vec![0; 64], 0));
     fixture.stop();
 }
 
@@ -464,7 +471,9 @@ fn read_only_host_cannot_change_reservations() {
     );
     fixture.run(|target| async move { target.set_hosts(&nqn(), hosts).await.expect("set hosts") });
     let mut host = Host::connect(fixture.address, 1);
-    let statuses = [host.change(RELEASE, 1, [1, 0]), host.feature(SET_FEATURES, 0x83, 1).status()];
-    assert_eq!((statuses, host.report(64, 1).1), ([0x20; 2], 0));
+    assert_eq!(host.change(RELEASE, 1, [1, 0]), WRITE_PROTECTED);
+    assert_eq!(host.feature(SET_FEATURES, 0x83, 1).status(), WRITE_PROTECTED);
+    let (_, status) = host.report(64, 1);
+    assert_eq!(status, 0);
     fixture.stop();
 }

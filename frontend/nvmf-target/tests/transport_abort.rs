@@ -1,6 +1,6 @@
 //! Abort stops waiting commands but not executing ones, and reports which case applied (NVMe Base 2.0 §5.1).
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Fixture, Host, eventually};
 
 const ABORT_REQUESTED: u16 = 0x007;
@@ -59,7 +59,7 @@ fn write_waiting_for_r2t_budget_is_aborted_immediately() {
     let fixture = Fixture::start(2);
     let mut host = fixture.host();
     let mut io = host.io(1, 127, 0);
-    let write = |cid| rw(1, cid, 0, SLICE / 512, Sgl::Transport(SLICE));
+    let write = |cid| rw(nvm::WRITE, cid, 0, SLICE / 512, Sgl::Transport(SLICE));
     for cid in 0..SLICES_PER_QUEUE + 2 {
         send(&mut io, &write(cid), &[]);
     }
@@ -81,7 +81,7 @@ fn write_waiting_for_r2t_budget_is_aborted_immediately() {
             continue;
         }
         let pdu = io.pdu();
-        if pdu.kind == 9 {
+        if pdu.kind == pdu_type::R2T {
             open.push(pdu);
         } else {
             assert_eq!(pdu.status(), 0);
@@ -110,7 +110,9 @@ fn read_waiting_for_buffer_is_aborted_but_executing_read_is_not() {
     let mut done = 0;
     while done < SLICES_PER_QUEUE {
         let pdu = io.pdu();
-        done += u16::from(pdu.kind == 5 && pdu.status() == 0);
+        if pdu.kind == pdu_type::CAPSULE_RESP && pdu.status() == 0 {
+            done += 1;
+        }
     }
     assert_eq!(abort(&mut host, 1, 0), AbortResult::NotAborted, "command has already completed");
     assert_eq!(abort(&mut host, 2, 0), AbortResult::NotAborted, "no such queue");
@@ -123,15 +125,15 @@ fn aborting_write_blocked_by_fused_pair_does_not_affect_pair() {
     let (fixture, mut host, mut io) = Fixture::with_io(2);
     let old = fixture.disk.read(4096, 512);
     fixture.disk.hold(true);
-    send(&mut io, &half(rw(5, 1, 8, 1, Sgl::Capsule(512)), 1), &old);
-    send(&mut io, &half(rw(1, 2, 8, 1, Sgl::Capsule(512)), 2), &[8; 512]);
+    send(&mut io, &half(rw(nvm::COMPARE, 1, 8, 1, Sgl::Capsule(512)), 1), &old);
+    send(&mut io, &half(rw(nvm::WRITE, 2, 8, 1, Sgl::Capsule(512)), 2), &[8; 512]);
     eventually("pair reaches the backend", || fixture.disk.waiting() == 1);
-    send(&mut io, &rw(1, 3, 8, 1, Sgl::Capsule(512)), &[9; 512]);
-    let mut zeroes = rw(8, 4, 8, 1, Sgl::Transport(0));
+    send(&mut io, &rw(nvm::WRITE, 3, 8, 1, Sgl::Capsule(512)), &[9; 512]);
+    let mut zeroes = rw(nvm::WRITE_ZEROES, 4, 8, 1, Sgl::Transport(0));
     zeroes[40..42].copy_from_slice(&8u16.to_le_bytes());
     send(&mut io, &zeroes, &[]);
     // This write does not overlap the pair. Once it executes, the earlier commands have been received too.
-    send(&mut io, &rw(1, 5, 1024, 1, Sgl::Capsule(512)), &[5; 512]);
+    send(&mut io, &rw(nvm::WRITE, 5, 1024, 1, Sgl::Capsule(512)), &[5; 512]);
     eventually("non-overlapping write reaches the backend", || fixture.disk.waiting() == 2);
     for cid in [1, 2, 5] {
         assert_eq!(abort(&mut host, 1, cid), AbortResult::NotAborted, "command {cid} is executing");
@@ -146,7 +148,7 @@ fn aborting_write_blocked_by_fused_pair_does_not_affect_pair() {
     assert_eq!(done, [(1, 0), (2, 0), (5, 0)]);
     assert!(fixture.disk.read(4096, 512) == [8; 512], "the pair's data, not the aborted write's");
     // The gate must be open again.
-    send(&mut io, &rw(1, 3, 8, 1, Sgl::Capsule(512)), &[9; 512]);
+    send(&mut io, &rw(nvm::WRITE, 3, 8, 1, Sgl::Capsule(512)), &[9; 512]);
     assert_eq!(next_completion(&mut io), (3, 0));
     drop((host, io));
     fixture.stop();
@@ -155,7 +157,7 @@ fn aborting_write_blocked_by_fused_pair_does_not_affect_pair() {
 #[test]
 fn pending_first_half_of_fused_pair_is_aborted() {
     let (fixture, mut host, mut io) = Fixture::with_io(2);
-    send(&mut io, &half(rw(5, 1, 8, 1, Sgl::Capsule(512)), 1), &[0; 512]);
+    send(&mut io, &half(rw(nvm::COMPARE, 1, 8, 1, Sgl::Capsule(512)), 1), &[0; 512]);
     // Send only part of the next header, so that the first half stays pending.
     let next = io.capsule(&flush(2), &[]);
     io.send(&next[..4]);
@@ -163,7 +165,7 @@ fn pending_first_half_of_fused_pair_is_aborted() {
     assert_eq!(next_completion(&mut io), (1, ABORT_REQUESTED));
     io.send(&next[4..]);
     assert_eq!(next_completion(&mut io), (2, 0), "next command runs unfused");
-    send(&mut io, &half(rw(1, 3, 8, 1, Sgl::Capsule(512)), 2), &[1; 512]);
+    send(&mut io, &half(rw(nvm::WRITE, 3, 8, 1, Sgl::Capsule(512)), 2), &[1; 512]);
     assert_eq!(next_completion(&mut io), (3, MISSING_FUSED));
     assert_eq!(fixture.disk.writes(), 0);
     drop((host, io));
@@ -178,15 +180,16 @@ fn aborting_either_half_waiting_for_data_fails_both() {
         for compared in [false, true] {
             let (fixture, mut host, mut io) = Fixture::with_io(2);
             let sgl = Sgl::Transport(512);
-            send(&mut io, &half(rw(5, 1, 8, 1, sgl), 1), &[]);
-            send(&mut io, &half(rw(1, 2, 8, 1, sgl), 2), &[]);
+            send(&mut io, &half(rw(nvm::COMPARE, 1, 8, 1, sgl), 1), &[]);
+            send(&mut io, &half(rw(nvm::WRITE, 2, 8, 1, sgl), 2), &[]);
             let mut r2t = io.pdu();
             if compared {
                 let data = io.h2c_data(1, r2t.ttag(), 0, &fixture.disk.read(4096, 512), true);
                 io.send(&data);
                 r2t = io.pdu();
             }
-            assert_eq!((r2t.kind, r2t.cccid()), (9, if compared { 2 } else { 1 }));
+            assert_eq!(r2t.kind, pdu_type::R2T);
+            assert_eq!(r2t.cccid(), if compared { 2 } else { 1 });
             send_abort(&mut host, 1, aborted);
             // Wait until the Abort has reached the core of the I/O queue.
             fixture.barrier(&mut host);
@@ -244,7 +247,9 @@ fn an_admin_command_that_waits_for_its_data_is_aborted() {
     sqe[44] = 1;
     send(&mut host.admin, &sqe, &[]);
     let r2t = host.admin.pdu();
-    assert_eq!((r2t.kind, r2t.cccid(), r2t.length()), (9, 30, 16));
+    assert_eq!(r2t.kind, pdu_type::R2T);
+    assert_eq!(r2t.cccid(), 30);
+    assert_eq!(r2t.length(), 16);
     send_abort(&mut host, 0, 30);
     fixture.barrier(&mut host);
     let data = host.admin.h2c_data(30, r2t.ttag(), 0, &[1; 16], true);
@@ -258,8 +263,8 @@ fn an_admin_command_that_waits_for_its_data_is_aborted() {
 #[test]
 fn pending_abort_does_not_block_association_teardown() {
     let (fixture, mut host, mut io) = Fixture::with_io(2);
-    send(&mut io, &rw(1, 1, 0, 1, Sgl::Transport(512)), &[]);
-    assert_eq!(io.pdu().kind, 9);
+    send(&mut io, &rw(nvm::WRITE, 1, 0, 1, Sgl::Transport(512)), &[]);
+    assert_eq!(io.pdu().kind, pdu_type::R2T);
     send_abort(&mut host, 1, 1);
     fixture.barrier(&mut host);
     // The host never sends the data or closes the I/O queue, so the target must close it.

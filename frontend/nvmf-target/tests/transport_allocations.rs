@@ -1,6 +1,6 @@
 //! Reads and writes do not allocate in steady state.
 
-use crate::fixture::wire::{Sgl, read, rw};
+use crate::fixture::wire::{Sgl, nvm, read, rw};
 use crate::fixture::{Digests, Host, TIMEOUT};
 use ashlar_reactor::allocations::{self, CountingAllocator};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
@@ -23,8 +23,8 @@ fn reads_and_writes_do_not_allocate() {
     let mut allocations_in_round = || {
         let before = total();
         for lba in [0, 2048].repeat(8) {
-            assert_eq!(io.command(&rw(1, 1, lba, 8, Sgl::Capsule(4096)), &[1; 4096]).status(), 0);
-            io.send(&io.capsule(&rw(1, 2, lba, 256, Sgl::Transport(LARGE as u32)), &[]));
+            assert_eq!(io.command(&rw(nvm::WRITE, 1, lba, 8, Sgl::Capsule(4096)), &[1; 4096]).status(), 0);
+            io.send(&io.capsule(&rw(nvm::WRITE, 2, lba, 256, Sgl::Transport(LARGE as u32)), &[]));
             let ttag = io.pdu().ttag();
             io.send(&io.h2c_data(2, ttag, 0, &[2; LARGE], true));
             assert_eq!(io.pdu().status(), 0);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, read, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, nvm, read, rw};
 use crate::fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually, limits, nqn};
 use ashlar_auth::dhchap::{Algorithms, DhGroup, Explanation, Failure, HostFailure, HostTransaction, Parties};
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, Requirement, SecurityPolicy};
@@ -22,7 +22,8 @@ fn parties() -> Parties {
 }
 
 fn new_keys() -> DhchapKeys {
-    let [host, controller] = [(); 2].map(|()| DhchapKey::generate().expect("generate key"));
+    let host = DhchapKey::generate().expect("generate key");
+    let controller = DhchapKey::generate().expect("generate key");
     DhchapKeys { host, controller: Some(controller) }
 }
 
@@ -112,7 +113,8 @@ fn connect(fixture: &Fixture, subsystem: &str, qid: u16, cntlid: u16) -> (Wire, 
 /// Connects a queue that must authenticate. Also returns the controller ID.
 fn challenged(fixture: &Fixture, qid: u16, cntlid: u16) -> (Wire, u16) {
     let (wire, response) = connect(fixture, SUBSYSTEM, qid, cntlid);
-    assert_eq!((response.status(), response.dw0() & ATR), (0, ATR), "Connect");
+    assert_eq!(response.status(), 0, "Connect");
+    assert_eq!(response.dw0() & ATR, ATR, "Connect");
     (wire, response.dw0() as u16)
 }
 
@@ -131,7 +133,7 @@ fn io_queue(fixture: &Fixture, cntlid: u16, keys: &DhchapKeys) -> Wire {
 }
 
 fn write(io: &mut Wire, byte: u8) -> Pdu {
-    let sqe = rw(1, io.cid(), 0, 1, Sgl::Capsule(512));
+    let sqe = rw(nvm::WRITE, io.cid(), 0, 1, Sgl::Capsule(512));
     io.command(&sqe, &[byte; 512])
 }
 
@@ -152,18 +154,21 @@ fn no_other_command_runs_before_authentication() {
     assert_eq!(authenticate(&mut admin, &keys), Ok(()));
     // Connect, Property Set, five authentication commands and this one.
     let enabled = admin.property_set(0x14, 0x0046_0001);
-    assert_eq!((enabled.status(), enabled.sqhd()), (0, 8 % 4));
+    assert_eq!(enabled.status(), 0);
+    assert_eq!(enabled.sqhd(), 8 % 4);
     assert_eq!(controllers(&fixture), [true]);
 
     let before = fixture.disk.read(0, 512);
     let (mut io, _) = challenged(&fixture, 1, cntlid);
     let response = write(&mut io, 0xEE);
-    assert_eq!((response.status(), response.sqhd()), (AUTHENTICATION_REQUIRED, 2));
+    assert_eq!(response.status(), AUTHENTICATION_REQUIRED);
+    assert_eq!(response.sqhd(), 2);
     assert!(fixture.disk.read(0, 512) == before);
     assert_eq!(authenticate(&mut io, &DhchapKeys { controller: None, ..keys }), Ok(()));
     assert_eq!(write(&mut io, 1).sqhd(), 7 % 4);
     verify_io(&mut io, 2);
-    assert_eq!((fixture.target.metrics().authentication.succeeded, failures(&fixture)), (2, vec![]));
+    assert_eq!(fixture.target.metrics().authentication.succeeded, 2);
+    assert_eq!(failures(&fixture), Vec::<(Failure, u64)>::new());
     fixture.stop();
 }
 
@@ -176,7 +181,8 @@ fn wrong_replayed_and_missing_credentials_are_refused_and_counted() {
 
     let parties = parties();
     let host = HostTransaction::new(&parties, &keys, 1);
-    let [(mut original, _), (mut replay, _)] = [(); 2].map(|()| challenged(&fixture, 0, DYNAMIC));
+    let (mut original, _) = challenged(&fixture, 0, DYNAMIC);
+    let (mut replay, _) = challenged(&fixture, 0, DYNAMIC);
     let (reply, awaiting) = host.reply(&exchange(&mut original, &host.negotiate())).expect("reply");
     exchange(&mut replay, &host.negotiate());
     assert_eq!(awaiting.finish(&exchange(&mut replay, &reply)).map(drop), REFUSED);
@@ -212,7 +218,8 @@ fn unauthenticated_connections_take_nothing_from_the_real_host() {
     let (fixture, keys) = secure(Fixture::limited(Limits { controllers_per_host: 1, ..limits() }));
     fixture.target.set_controller_ids(&(1..3));
     let (_discovery, response) = connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC);
-    assert_eq!((response.status(), response.dw0() & ATR), (0, 0));
+    assert_eq!(response.status(), 0);
+    assert_eq!(response.dw0() & ATR, 0);
     let _admins = [(); 5].map(|()| challenged(&fixture, 0, DYNAMIC));
     let (_admin, cntlid) = enabled_controller(&fixture, &keys);
 
@@ -232,7 +239,8 @@ fn controller_id_goes_to_the_first_host_that_authenticates() {
     fixture.target.set_controller_ids(&(1..2));
     let (mut late, proposed) = challenged(&fixture, 0, DYNAMIC);
     let (_admin, cntlid) = enabled_controller(&fixture, &keys);
-    assert_eq!((proposed, authenticate(&mut late, &keys)), (cntlid, Ok(())));
+    assert_eq!(proposed, cntlid);
+    assert_eq!(authenticate(&mut late, &keys), Ok(()));
     late.expect_closed();
     io_queue(&fixture, cntlid, &keys);
     fixture.stop();
@@ -242,19 +250,21 @@ fn controller_id_goes_to_the_first_host_that_authenticates() {
 fn key_rotation_keeps_only_the_queues_that_reauthenticated() {
     let (fixture, old) = secure(Fixture::start(2));
     let new = new_keys();
-    let [(mut admin, mut io), (mut stale_admin, mut stale_io)] = [(); 2].map(|()| {
-        let (admin, cntlid) = enabled_controller(&fixture, &old);
-        (admin, io_queue(&fixture, cntlid, &old))
-    });
+    let (mut admin, cntlid) = enabled_controller(&fixture, &old);
+    let mut io = io_queue(&fixture, cntlid, &old);
+    let (mut stale_admin, stale_cntlid) = enabled_controller(&fixture, &old);
+    let mut stale_io = io_queue(&fixture, stale_cntlid, &old);
     set_policy(&fixture, nqn(), policy(&[&new, &old]));
     verify_io(&mut stale_io, 2);
     // Linux re-authenticates after each of its two keys is replaced.
     let half = DhchapKeys { host: new.host.clone(), ..old.clone() };
     assert_eq!(authenticate(&mut admin, &half), Err(HostFailure::Rejected(Explanation::Failed)));
-    assert_eq!((authenticate(&mut admin, &new), authenticate(&mut io, &new)), (Ok(()), Ok(())));
+    assert_eq!(authenticate(&mut admin, &new), Ok(()));
+    assert_eq!(authenticate(&mut io, &new), Ok(()));
     let connections = fixture.block_on(|target| async move { target.connections().await.expect("list") });
     let stale = connections.iter().filter(|connection| connection.uses_previous_key);
-    assert_eq!((stale.count(), connections.len()), (1, 2));
+    assert_eq!(stale.count(), 1);
+    assert_eq!(connections.len(), 2);
 
     set_policy(&fixture, nqn(), policy(&[&new]));
     stale_admin.expect_closed();

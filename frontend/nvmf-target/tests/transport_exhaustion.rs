@@ -5,12 +5,15 @@ use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
-use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Fixture, eventually, limits};
 use ashlar_reactor::{BufferCounts, CoresConfig};
 
 /// Receive buffers that the connections of a core share.
 const RECEIVE_BUFFERS: u16 = 256;
+
+const GET_LOG_PAGE: u8 = 0x02;
+const ASYNC_EVENT_REQUEST: u8 = 0x0C;
 
 /// Queue depth of the workload.
 const DEPTH: u16 = 24;
@@ -33,15 +36,16 @@ fn run_workload(io: &mut Wire, base: u64, rounds: u16) {
         let blocks = |cid: u16| LENGTHS[usize::from(cid) % LENGTHS.len()].min(64);
         let mut bytes = Vec::new();
         for cid in 0..DEPTH {
-            bytes.extend(
-                io.capsule(&rw(1, cid, lba(cid), blocks(cid), Sgl::Transport(blocks(cid) * 512)), &[]),
-            );
+            bytes.extend(io.capsule(
+                &rw(nvm::WRITE, cid, lba(cid), blocks(cid), Sgl::Transport(blocks(cid) * 512)),
+                &[],
+            ));
         }
         io.send(&bytes);
         let mut remaining = DEPTH;
         while remaining > 0 {
             let pdu = io.pdu();
-            if pdu.kind == 9 {
+            if pdu.kind == pdu_type::R2T {
                 let data = vec![fill(pdu.cccid()); pdu.length() as usize];
                 let data = io.h2c_data(pdu.cccid(), pdu.ttag(), pdu.offset(), &data, true);
                 io.send(&data);
@@ -61,7 +65,7 @@ fn run_workload(io: &mut Wire, base: u64, rounds: u16) {
         let mut remaining = 2 * DEPTH;
         while remaining > 0 {
             let pdu = io.pdu();
-            if pdu.kind == 5 {
+            if pdu.kind == pdu_type::CAPSULE_RESP {
                 assert_eq!(pdu.status(), 0);
                 remaining -= 1;
                 continue;
@@ -103,11 +107,11 @@ fn disconnect_frees_buffers_for_waiting_queues() {
     let mut greedy = host.io_with_r2ts(1, 127, 0, 3);
     let mut waiting = host.io(2, 127, 0);
     for cid in 0..DEPTH {
-        let capsule = greedy.capsule(&rw(1, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
+        let capsule = greedy.capsule(&rw(nvm::WRITE, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
         greedy.send(&capsule);
     }
     // This host pins buffers by never sending the requested data.
-    assert_eq!(greedy.pdu().kind, 9);
+    assert_eq!(greedy.pdu().kind, pdu_type::R2T);
     let mut bytes = Vec::new();
     for cid in 0..DEPTH {
         bytes.extend(waiting.capsule(&read(cid, 0, 256), &[]));
@@ -117,7 +121,9 @@ fn disconnect_frees_buffers_for_waiting_queues() {
     let mut remaining = DEPTH;
     while remaining > 0 {
         let pdu = waiting.pdu();
-        remaining -= u16::from(pdu.kind == 5 && pdu.status() == 0);
+        if pdu.kind == pdu_type::CAPSULE_RESP && pdu.status() == 0 {
+            remaining -= 1;
+        }
     }
     drop((host, waiting));
     fixture.stop();
@@ -130,14 +136,14 @@ fn stalled_host_cannot_pin_all_buffers() {
     let mut stalled = host.io_with_r2ts(1, 127, 0, 3);
     let mut other = host.io(2, 127, 0);
     for cid in 0..DEPTH {
-        let capsule = stalled.capsule(&rw(1, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
+        let capsule = stalled.capsule(&rw(nvm::WRITE, cid, 0, 1024, Sgl::Transport(1024 * 512)), &[]);
         stalled.send(&capsule);
     }
-    assert_eq!(stalled.pdu().kind, 9);
+    assert_eq!(stalled.pdu().kind, pdu_type::R2T);
     for cid in 0..DEPTH {
         let capsule = other.capsule(&read(cid, 0, 256), &[]);
         other.send(&capsule);
-        while other.pdu().kind != 5 {}
+        while other.pdu().kind != pdu_type::CAPSULE_RESP {}
     }
     drop((host, stalled, other));
     fixture.stop();
@@ -146,7 +152,7 @@ fn stalled_host_cannot_pin_all_buffers() {
 #[test]
 fn frozen_queues_do_not_block_another_controller() {
     // Each case asks for more than the socket buffers hold: large reads, small reads, and writes without their data.
-    for (opcode, blocks) in [(2, 2048), (2, 32), (1, 2048)] {
+    for (opcode, blocks) in [(nvm::READ, 2048), (nvm::READ, 32), (nvm::WRITE, 2048)] {
         let fixture = starved(64, 16, 16);
         let frozen = fixture.host();
         let host = fixture.host();
@@ -172,14 +178,14 @@ fn backlog_of_in_capsule_writes_does_not_block_r2t_data() {
     let mut io = host.io(1, 127, 0);
     // The first eight writes use up the queue's budget, and their data follows the others.
     let command = |cid| match cid {
-        0..8 => io.capsule(&rw(1, cid, 0, 32, Sgl::Transport(16384)), &[]),
-        _ => io.capsule(&rw(1, cid, 0, 32, Sgl::Capsule(16384)), &[1; 16384]),
+        0..8 => io.capsule(&rw(nvm::WRITE, cid, 0, 32, Sgl::Transport(16384)), &[]),
+        _ => io.capsule(&rw(nvm::WRITE, cid, 0, 32, Sgl::Capsule(16384)), &[1; 16384]),
     };
     let commands: Vec<u8> = (0..100).flat_map(command).collect();
     io.send(&commands);
     for _ in 0..108 {
         let pdu = io.pdu();
-        if pdu.kind == 9 {
+        if pdu.kind == pdu_type::R2T {
             let data = io.h2c_data(pdu.cccid(), pdu.ttag(), 0, &[1; 16384], true);
             io.send(&data);
         } else {
@@ -197,12 +203,12 @@ fn unreferenced_capsule_data_does_not_pin_receive_buffer() {
     let mut io = host.io(1, 1023, 0);
     for cid in 0..RECEIVE_BUFFERS + 10 {
         // The SGL selects R2T data, which is never sent. The in-capsule bytes are unreferenced.
-        let capsule = io.capsule(&rw(1, cid, 0, 1, Sgl::Transport(512)), &[1; 512]);
+        let capsule = io.capsule(&rw(nvm::WRITE, cid, 0, 1, Sgl::Transport(512)), &[1; 512]);
         io.send(&capsule);
         // A round trip ensures that the next command arrives in a different buffer.
         let capsule = io.capsule(&flush(1000 + cid), &[]);
         io.send(&capsule);
-        while io.pdu().kind == 9 {}
+        while io.pdu().kind == pdu_type::R2T {}
     }
     drop((host, io));
     fixture.stop();
@@ -213,7 +219,7 @@ fn unread_responses_are_bounded_by_queue_size() {
     /// Far more than the socket buffers can hold.
     const BYTES_MAX: usize = 64 << 20;
     let (fixture, host, mut io) = Fixture::with_io(1);
-    let capsule = io.capsule(&rw(1, 5, 0, 1, Sgl::Transport(512)), &[]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 5, 0, 1, Sgl::Transport(512)), &[]);
     io.send(&capsule);
     // Each of these reuses the ID of the pending command.
     let many = io.capsule(&flush(5), &[]).repeat(1000);
@@ -237,7 +243,8 @@ fn commands_complete_after_receive_buffer_exhaustion() {
     // Send one at a time, so that each write pins its own receive buffer.
     let writes = RECEIVE_BUFFERS + 60;
     for cid in 0..writes {
-        let capsule = io.capsule(&rw(1, cid, u64::from(cid), 1, Sgl::Capsule(512)), &[cid as u8; 512]);
+        let capsule =
+            io.capsule(&rw(nvm::WRITE, cid, u64::from(cid), 1, Sgl::Capsule(512)), &[cid as u8; 512]);
         io.send(&capsule);
         if cid < RECEIVE_BUFFERS {
             eventually("write reaches the backend", || fixture.disk.waiting() == usize::from(cid) + 1);
@@ -270,7 +277,7 @@ fn unread_admin_responses_do_not_block_reads() {
     let host = fixture.host();
     for cid in 1..=30 {
         // Read 1 MiB of the error log (NVMe Base Specification section 5.1.12).
-        let mut log = rw(2, cid, 0, 1, Sgl::Transport(1 << 20));
+        let mut log = rw(GET_LOG_PAGE, cid, 0, 1, Sgl::Transport(1 << 20));
         // NSID FFFFFFFFh selects controller scope.
         log[4..8].fill(0xFF);
         log[40..].fill(0);
@@ -279,11 +286,11 @@ fn unread_admin_responses_do_not_block_reads() {
         let capsule = idle.admin.capsule(&log, &[]);
         idle.admin.send(&capsule);
     }
-    assert_eq!(idle.admin.pdu().kind, 7, "expected C2HData");
+    assert_eq!(idle.admin.pdu().kind, pdu_type::C2H_DATA, "expected C2HData");
     let mut io = host.io(1, 31, 0);
     let capsule = io.capsule(&read(1, 0, 256), &[]);
     io.send(&capsule);
-    while io.pdu().kind == 7 {}
+    while io.pdu().kind == pdu_type::C2H_DATA {}
     drop((idle, host, io));
     fixture.stop();
 }
@@ -297,7 +304,7 @@ fn event_requests_with_capsule_data_do_not_pin_receive_buffers() {
     for _ in 0..=RECEIVE_BUFFERS / REQUESTS_PER_CONTROLLER {
         let mut host = fixture.host();
         for cid in 0..REQUESTS_PER_CONTROLLER {
-            let capsule = host.admin.capsule(&rw(0x0C, cid, 0, 1, Sgl::Transport(0)), &[1; 4]);
+            let capsule = host.admin.capsule(&rw(ASYNC_EVENT_REQUEST, cid, 0, 1, Sgl::Transport(0)), &[1; 4]);
             host.admin.send(&capsule);
             // The round trip needs a free buffer, and puts the next request in a different one.
             fixture.barrier(&mut host);

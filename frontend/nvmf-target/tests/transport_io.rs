@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::fixture::backend::pattern;
-use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Digests, Fixture, Host, eventually};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
@@ -35,7 +35,8 @@ fn success_flag_is_used_only_without_flow_control() {
     let capsule = io.capsule(&read(5, 0, 8), &[]);
     io.send(&capsule);
     let (data, response) = io.collect(5);
-    assert_eq!((data.len(), response), (4096, None));
+    assert_eq!(data.len(), 4096);
+    assert_eq!(response, None);
     let response = io.command(&flush(6), &[]);
     assert_eq!(response.sqhd(), 0xFFFF);
     // A failed read has no data PDU, so it needs a response capsule.
@@ -65,7 +66,7 @@ fn a_write_in_the_capsule_is_read_back() {
         let mut io = host.io(1, 31, 0);
         let data: Vec<u8> = (0..16384u32).map(|i| (i * 31) as u8).collect();
         let cid = io.cid();
-        let response = io.command(&rw(1, cid, 8, 32, Sgl::Capsule(16384)), &data);
+        let response = io.command(&rw(nvm::WRITE, cid, 8, 32, Sgl::Capsule(16384)), &data);
         assert_eq!(response.status(), 0);
         assert!(fixture.disk.read(4096, 16384) == data);
         let cid = io.cid();
@@ -83,11 +84,12 @@ fn feed(io: &mut Wire, cid: u16, data: &[u8], piece: usize) -> (Vec<(u32, u32)>,
     let mut requested = Vec::new();
     loop {
         let pdu = io.pdu();
-        if pdu.kind == 5 {
+        if pdu.kind == pdu_type::CAPSULE_RESP {
             assert_eq!(pdu.response_cid(), cid);
             return (requested, pdu.status());
         }
-        assert_eq!((pdu.kind, pdu.cccid()), (9, cid), "R2T");
+        assert_eq!(pdu.kind, pdu_type::R2T, "R2T");
+        assert_eq!(pdu.cccid(), cid, "R2T");
         requested.push((pdu.offset(), pdu.length()));
         let from = pdu.offset() as usize;
         let len = pdu.length() as usize;
@@ -117,7 +119,7 @@ fn r2ts_ascend_without_gaps_at_every_size() {
             let data: Vec<u8> = (0..len).map(|i| (i * 7 + blocks as usize) as u8).collect();
             for piece in [512, 65536, 131_072] {
                 let cid = io.cid();
-                let capsule = io.capsule(&rw(1, cid, 0, blocks, Sgl::Transport(len as u32)), &[]);
+                let capsule = io.capsule(&rw(nvm::WRITE, cid, 0, blocks, Sgl::Transport(len as u32)), &[]);
                 io.send(&capsule);
                 let (requested, status) = feed(&mut io, cid, &data, piece);
                 assert_eq!(status, 0);
@@ -146,7 +148,9 @@ fn script(io: &Wire) -> (Vec<u8>, Vec<u16>) {
             0 => bytes.extend(io.capsule(&flush(cid), &[])),
             1 => {
                 let data: Vec<u8> = (0..2048u32).map(|i| (i + u32::from(index)) as u8).collect();
-                bytes.extend(io.capsule(&rw(1, cid, u64::from(index) * 8, 4, Sgl::Capsule(2048)), &data));
+                bytes.extend(
+                    io.capsule(&rw(nvm::WRITE, cid, u64::from(index) * 8, 4, Sgl::Capsule(2048)), &data),
+                );
             }
             _ => bytes.extend(io.capsule(&read(cid, 4096, 1), &[])),
         }
@@ -167,7 +171,7 @@ fn replay(digests: Digests, cut: &mut dyn FnMut() -> usize) {
     }
     while !cids.is_empty() {
         let pdu = io.pdu();
-        if pdu.kind == 5 {
+        if pdu.kind == pdu_type::CAPSULE_RESP {
             assert_eq!(pdu.status(), 0);
             cids.retain(|cid| *cid != pdu.response_cid());
         }
@@ -206,7 +210,8 @@ fn c2h_data_honors_hpda() {
     let capsule = io.capsule(&read(9, 0, 8), &[]);
     io.send(&capsule);
     let pdu = io.pdu();
-    assert_eq!((pdu.kind, pdu.header[3]), (7, 128), "PDO");
+    assert_eq!(pdu.kind, pdu_type::C2H_DATA, "PDO");
+    assert_eq!(pdu.header[3], 128, "PDO");
     assert!(pdu.data == expected(0, 4096));
     assert_eq!(io.pdu().status(), 0);
     drop((io, host));
@@ -229,7 +234,10 @@ fn small_read_overtakes_large_reads() {
     let mut small_seen = false;
     while remaining > 0 {
         let pdu = io.pdu();
-        remaining -= i32::from(pdu.flags & 8 != 0);
+        // The SUCCESS flag completes a read.
+        if pdu.flags & 8 != 0 {
+            remaining -= 1;
+        }
         if pdu.cccid() == 100 {
             small_seen = true;
         } else if !small_seen {
@@ -281,18 +289,18 @@ fn rejected_commands_count_as_errors_but_not_operations() {
     assert_eq!(io.command(&read(1, 1 << 40, 1), &[]).status(), LBA_OUT_OF_RANGE);
     assert_eq!(io.command(&read(1, 1 << 41, 1), &[]).status(), LBA_OUT_OF_RANGE);
     assert_eq!(io.command(&rw(0x7D, 1, 0, 1, sgl), &[]).status(), INVALID_OPCODE);
-    assert_eq!(io.command(&rw(2, 1, 0, 2, sgl), &[]).status(), LENGTH_INVALID);
+    assert_eq!(io.command(&rw(nvm::READ, 1, 0, 2, sgl), &[]).status(), LENGTH_INVALID);
     assert_eq!(io.command(&half(read(1, 0, 1), 3), &[]).status(), INVALID_FIELD, "a reserved FUSE");
-    assert_eq!(io.command(&half(rw(1, 1, 0, 1, sgl), 2), &[]).status(), MISSING_FUSED);
-    let mut capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    assert_eq!(io.command(&half(rw(nvm::WRITE, 1, 0, 1, sgl), 2), &[]).status(), MISSING_FUSED);
+    let mut capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     *capsule.last_mut().expect("PDU has a digest") ^= 1;
     io.send(&capsule);
     assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
     // Pairs with mismatched or out-of-range LBAs, then a first half followed by an unfused command.
     for bytes in [
-        [half(rw(5, 1, 0, 1, sgl), 1), half(rw(1, 2, 8, 1, sgl), 2)],
-        [half(rw(5, 1, 0, 1, sgl), 1), half(rw(1, 2, 1 << 40, 1, sgl), 2)],
-        [half(rw(5, 1, 0, 1, sgl), 1), rw(2, 2, 1 << 40, 1, sgl)],
+        [half(rw(nvm::COMPARE, 1, 0, 1, sgl), 1), half(rw(nvm::WRITE, 2, 8, 1, sgl), 2)],
+        [half(rw(nvm::COMPARE, 1, 0, 1, sgl), 1), half(rw(nvm::WRITE, 2, 1 << 40, 1, sgl), 2)],
+        [half(rw(nvm::COMPARE, 1, 0, 1, sgl), 1), rw(nvm::READ, 2, 1 << 40, 1, sgl)],
     ] {
         let bytes = bytes.map(|sqe| io.capsule(&sqe, &[])).concat();
         io.send(&bytes);
@@ -348,8 +356,8 @@ fn fused_commands_are_paired_and_complete_in_order() {
         (0..count).map(|_| io.pdu()).map(|pdu| (pdu.response_cid(), pdu.status())).collect()
     };
     let pair = |io: &Wire, old: &[u8], new: &[u8]| {
-        let mut bytes = io.capsule(&half(rw(5, 1, 8, 1, Sgl::Capsule(512)), 1), old);
-        bytes.extend(io.capsule(&half(rw(1, 2, 8, 1, Sgl::Capsule(512)), 2), new));
+        let mut bytes = io.capsule(&half(rw(nvm::COMPARE, 1, 8, 1, Sgl::Capsule(512)), 1), old);
+        bytes.extend(io.capsule(&half(rw(nvm::WRITE, 2, 8, 1, Sgl::Capsule(512)), 2), new));
         bytes
     };
     let bytes = pair(&io, &expected(4096, 512), &[8; 512]);
@@ -361,9 +369,9 @@ fn fused_commands_are_paired_and_complete_in_order() {
     assert_eq!(completions(&mut io, 2), [(1, COMPARE_FAILURE), (2, FAILED_FUSED)]);
     assert!(fixture.disk.read(4096, 512) == [8; 512]);
     // A first half without its second, then a second without its first.
-    let mut bytes = io.capsule(&half(rw(5, 1, 8, 1, Sgl::Capsule(512)), 1), &[8; 512]);
+    let mut bytes = io.capsule(&half(rw(nvm::COMPARE, 1, 8, 1, Sgl::Capsule(512)), 1), &[8; 512]);
     bytes.extend(io.capsule(&flush(3), &[]));
-    bytes.extend(io.capsule(&half(rw(1, 2, 8, 1, Sgl::Capsule(512)), 2), &[9; 512]));
+    bytes.extend(io.capsule(&half(rw(nvm::WRITE, 2, 8, 1, Sgl::Capsule(512)), 2), &[9; 512]));
     io.send(&bytes);
     assert_eq!(completions(&mut io, 3), [(1, MISSING_FUSED), (3, 0), (2, MISSING_FUSED)]);
     drop((io, host));

@@ -6,7 +6,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use crate::fixture::backend::{Disk, DiskOpener};
-use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
 use ashlar_reactor::CoreId;
@@ -169,12 +169,16 @@ fn read_only_host_cannot_modify_the_namespace() {
     old_io.drain();
     let mut host = fixture.host();
     let mut io = host.io(1, 31, 0);
-    let write = rw(1, 1, 0, 1, Sgl::Capsule(512));
+    let write = rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512));
     assert_eq!(io.command(&write, &[1; 512]).status(), WRITE_PROTECTED);
-    assert_eq!(io.command(&rw(8, 1, 0, 1, Sgl::Transport(0)), &[]).status(), WRITE_PROTECTED, "Write Zeroes");
-    let deallocate = rw(9, 1, 4 << 32, 1, Sgl::Capsule(16));
+    assert_eq!(
+        io.command(&rw(nvm::WRITE_ZEROES, 1, 0, 1, Sgl::Transport(0)), &[]).status(),
+        WRITE_PROTECTED,
+        "Write Zeroes"
+    );
+    let deallocate = rw(nvm::DATASET_MANAGEMENT, 1, 4 << 32, 1, Sgl::Capsule(16));
     assert_eq!(io.command(&deallocate, &[0; 16]).status(), WRITE_PROTECTED);
-    for (mut half, fuse) in [(rw(5, 2, 0, 1, Sgl::Capsule(512)), 1), (write, 2)] {
+    for (mut half, fuse) in [(rw(nvm::COMPARE, 2, 0, 1, Sgl::Capsule(512)), 1), (write, 2)] {
         half[1] |= fuse;
         let capsule = io.capsule(&half, &[0; 512]);
         io.send(&capsule);
@@ -265,9 +269,9 @@ fn losing_the_admin_queue_ends_the_io_queues() {
     let cntlid = host.cntlid;
     let mut queues: Vec<Wire> = (1..=4).map(|qid| host.io(qid, 31, 0)).collect();
     // Leave an R2T outstanding.
-    let capsule = queues[1].capsule(&rw(1, 1, 0, 1, Sgl::Transport(512)), &[]);
+    let capsule = queues[1].capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Transport(512)), &[]);
     queues[1].send(&capsule);
-    assert_eq!(queues[1].pdu().kind, 9);
+    assert_eq!(queues[1].pdu().kind, pdu_type::R2T);
     drop(host);
     for queue in &mut queues {
         queue.drain();
@@ -369,7 +373,10 @@ fn slow_reader_does_not_block_other_queues_or_lose_data() {
     while last < 100 {
         let pdu = slow_reader.pdu();
         got += pdu.data.len();
-        last += usize::from(pdu.flags & 8 != 0);
+        // The SUCCESS flag completes a read.
+        if pdu.flags & 8 != 0 {
+            last += 1;
+        }
     }
     assert_eq!(got, 100 << 20);
     drop((host, slow_reader, busy));
@@ -382,14 +389,14 @@ fn disconnect_mid_transfer_leaks_nothing() {
     let host = fixture.host();
     let mut io = host.io(1, 127, 0);
     for cid in 0..100 {
-        let capsule = io.capsule(&rw(1, cid, 0, 2048, Sgl::Transport(1 << 20)), &[]);
+        let capsule = io.capsule(&rw(nvm::WRITE, cid, 0, 2048, Sgl::Transport(1 << 20)), &[]);
         io.send(&capsule);
     }
     let r2t = io.pdu();
     let bytes = io.h2c_data(r2t.cccid(), r2t.ttag(), r2t.offset(), &vec![1; r2t.length() as usize], true);
     io.send(&bytes[..bytes.len() / 2]);
     let mut other = host.io(2, 31, 0);
-    assert_eq!(other.command(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[5; 512]).status(), 0);
+    assert_eq!(other.command(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[5; 512]).status(), 0);
     drop(io);
     eventually("connection closes", || fixture.target.metrics().connections == 2);
     drop((host, other));
@@ -400,7 +407,7 @@ fn disconnect_mid_transfer_leaks_nothing() {
 fn namespace_removal_waits_for_running_commands() {
     let (fixture, host, mut io) = Fixture::with_io(2);
     fixture.disk.hold(true);
-    let capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
     eventually("command reaches the backend", || fixture.disk.waiting() == 1);
     let target = fixture.target.clone();
@@ -467,17 +474,14 @@ fn invalid_changes_are_rejected() {
             target.remove_namespace(&nqn(), Nsid(9)).await.expect_err("reject change"),
         ]
     });
-    let kinds: Vec<bool> = vec![
-        matches!(errors[0], ChangeError::NamespaceExists { nsid: Nsid(1), .. }),
-        matches!(errors[1], ChangeError::IdentityTaken { field: "UUID", .. }),
-        matches!(errors[2], ChangeError::IdentityTaken { field: "NGUID", .. }),
-        matches!(errors[3], ChangeError::NoIdentity { field: "NGUID", .. }),
-        matches!(errors[4], ChangeError::BadNsid(Nsid(4097))),
-        matches!(errors[5], ChangeError::BadSize { .. }),
-        matches!(errors[6], ChangeError::BadSize { .. }),
-        matches!(errors[7], ChangeError::NoNamespace { .. }),
-    ];
-    assert!(kinds.iter().all(|right| *right), "{kinds:?} {errors:?}");
+    assert!(matches!(errors[0], ChangeError::NamespaceExists { nsid: Nsid(1), .. }), "{errors:?}");
+    assert!(matches!(errors[1], ChangeError::IdentityTaken { field: "UUID", .. }), "{errors:?}");
+    assert!(matches!(errors[2], ChangeError::IdentityTaken { field: "NGUID", .. }), "{errors:?}");
+    assert!(matches!(errors[3], ChangeError::NoIdentity { field: "NGUID", .. }), "{errors:?}");
+    assert!(matches!(errors[4], ChangeError::BadNsid(Nsid(4097))), "{errors:?}");
+    assert!(matches!(errors[5], ChangeError::BadSize { .. }), "{errors:?}");
+    assert!(matches!(errors[6], ChangeError::BadSize { .. }), "{errors:?}");
+    assert!(matches!(errors[7], ChangeError::NoNamespace { .. }), "{errors:?}");
     fixture.stop();
 }
 
@@ -486,8 +490,12 @@ fn stall(fixture: &Fixture, core: u16) -> impl FnOnce() + use<> {
     let (blocked, is_blocked) = std::sync::mpsc::channel();
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
-    let done =
-        cores.run_on(CoreId(core), move || async move { _ = blocked.send(()).map(|()| resumed.recv()) });
+    let done = cores.run_on(CoreId(core), move || async move {
+        if blocked.send(()).is_ok() {
+            // Returns when `resume` is dropped.
+            let _ = resumed.recv();
+        }
+    });
     is_blocked.recv().expect("block the core");
     move || {
         drop(resume);
@@ -518,7 +526,7 @@ fn two_paths(fixture: &Fixture) -> [Path; 2] {
 fn write_during_stall(fixture: &Fixture, queues: &mut [&mut Wire]) {
     let resume = stall(fixture, 0);
     for io in queues {
-        let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+        let capsule = io.capsule(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
         io.send(&capsule);
     }
     std::thread::sleep(LONG_STALL);
@@ -531,7 +539,8 @@ fn stall_keeps_a_host_with_one_controller() {
     let host = fixture.host();
     let mut io = host.io(1, 31, 0);
     write_during_stall(&fixture, &mut [&mut io]);
-    assert_eq!((io.pdu().status(), fixture.disk.writes()), (0, 1));
+    assert_eq!(io.pdu().status(), 0);
+    assert_eq!(fixture.disk.writes(), 1);
     drop((host, io));
     fixture.stop();
 }
@@ -541,7 +550,8 @@ fn stall_keeps_the_active_and_the_standby_path_of_a_host() {
     let fixture = Fixture::limited(Limits::default());
     let [mut active, mut standby] = two_paths(&fixture);
     write_during_stall(&fixture, &mut [&mut active.io]);
-    assert_eq!((active.io.pdu().status(), fixture.disk.writes()), (0, 1));
+    assert_eq!(active.io.pdu().status(), 0);
+    assert_eq!(fixture.disk.writes(), 1);
     // Outlasts the hold.
     std::thread::sleep(Duration::from_secs(1));
     assert_eq!(standby.io.command(&flush(1), &[]).status(), 0);
@@ -557,7 +567,8 @@ fn stall_keeps_only_one_of_two_paths_with_commands() {
     write_during_stall(&fixture, &mut [&mut active.io, &mut standby.io]);
     standby.io.expect_closed();
     standby.host.admin.drain();
-    assert_eq!((active.io.pdu().status(), fixture.disk.writes()), (0, 1));
+    assert_eq!(active.io.pdu().status(), 0);
+    assert_eq!(fixture.disk.writes(), 1);
     drop((active, standby));
     fixture.stop();
 }
@@ -568,9 +579,9 @@ fn stalled_write_does_not_follow_its_retry_on_a_standby_path() {
     let fixture = Fixture::start_with(&ashlar_reactor::CoresConfig::unpinned(2), Limits::default());
     let [mut old, mut new] = two_paths(&fixture);
     let resume = stall(&fixture, 0);
-    let capsule = old.io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    let capsule = old.io.capsule(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     old.io.send(&capsule);
-    assert_eq!(new.io.command(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
+    assert_eq!(new.io.command(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
     std::thread::sleep(LONG_STALL);
     resume();
     old.io.expect_closed();
@@ -593,12 +604,12 @@ fn abandoned_write_does_not_follow_its_retry_on_another_core() {
     let mut old_io = old.io(1, 31, 0);
     assert_eq!(old_io.command(&flush(1), &[]).status(), 0);
     let resume = stall(&fixture, 1);
-    let capsule = old_io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    let capsule = old_io.capsule(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     old_io.send(&capsule);
     drop((old_io, old));
     let new = fixture.host();
     let mut io = new.io(1, 31, 0);
-    assert_eq!(io.command(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
+    assert_eq!(io.command(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[2; 512]).status(), 0);
     resume();
     let disk = fixture.disk.clone();
     drop((new, io, idle, idle_io));
@@ -625,7 +636,7 @@ fn stall_within_iteration_discards_delayed_commands() {
         std::thread::sleep(Duration::from_millis(600));
     });
     std::thread::sleep(Duration::from_millis(50));
-    let capsule = io.capsule(&rw(1, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 2, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
     stalled.wait().expect("run task on core");
     io.expect_closed();
@@ -639,7 +650,7 @@ fn stall_within_iteration_discards_delayed_commands() {
 fn discard_stops_when_controller_is_disabled() {
     let (fixture, mut host, mut io) = Fixture::with_io(1);
     fixture.disk.hold(true);
-    let mut discard = rw(9, 1, 0, 1, Sgl::Capsule(32));
+    let mut discard = rw(nvm::DATASET_MANAGEMENT, 1, 0, 1, Sgl::Capsule(32));
     // Two ranges, to be deallocated (NVM Command Set 1.0 section 3.2.3).
     discard[40..].fill(0);
     discard[40] = 1;
@@ -684,7 +695,9 @@ fn a_thousand_connects_leak_no_descriptor() {
         match round % 4 {
             0 => drop(fixture.host().io(1, 31, 0)),
             1 => drop(fixture.connect()),
-            2 => drop(fixture.connect().initialize(Digests::OFF, 0, 0)),
+            2 => {
+                fixture.connect().initialize(Digests::OFF, 0, 0);
+            }
             _ => drop(fixture.host()),
         }
     }
@@ -698,7 +711,7 @@ fn a_thousand_connects_leak_no_descriptor() {
 fn stop_waits_for_running_commands() {
     let (fixture, _host, mut io) = Fixture::with_io(2);
     fixture.disk.hold(true);
-    let capsule = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
     eventually("command reaches the backend", || fixture.disk.waiting() == 1);
     let disk = fixture.disk.clone();

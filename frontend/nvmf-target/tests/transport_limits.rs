@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 use ashlar_target::limits::Limits;
 
@@ -21,9 +21,9 @@ fn send(io: &mut Wire, sqe: &[u8; 64]) {
 }
 
 fn start_r2t_write(io: &mut Wire, blocks: u32) -> Pdu {
-    send(io, &rw(1, 7, 0, blocks, Sgl::Transport(blocks * 512)));
+    send(io, &rw(nvm::WRITE, 7, 0, blocks, Sgl::Transport(blocks * 512)));
     let r2t = io.pdu();
-    assert_eq!(r2t.kind, 9);
+    assert_eq!(r2t.kind, pdu_type::R2T);
     r2t
 }
 
@@ -38,7 +38,7 @@ fn receive_timeout_closes_only_the_stalled_connection() {
         (&|io| io.send(&flush_capsule(io)[..40]), "in a command"),
         (
             &|io| {
-                let capsule = io.capsule(&rw(1, 7, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+                let capsule = io.capsule(&rw(nvm::WRITE, 7, 0, 1, Sgl::Capsule(512)), &[1; 512]);
                 io.send(&capsule[..300]);
             },
             "in a capsule's data",
@@ -63,7 +63,7 @@ fn receive_timeout_closes_only_the_stalled_connection() {
                 fixture.disk.fail_at(0);
                 let data = io.h2c_data(7, r2t.ttag(), 0, &[1; SLICE as usize], true);
                 io.send(&data);
-                assert_eq!(io.pdu().kind, 9, "second R2T is sent before the first slice fails");
+                assert_eq!(io.pdu().kind, pdu_type::R2T, "second R2T is sent before the first slice fails");
             },
             "before R2T data of a failed command",
         ),
@@ -111,8 +111,10 @@ fn host_trickling_bytes_is_disconnected() {
     let data = io.h2c_data(7, r2t.ttag(), 0, &[3; SLICE as usize], true);
     let mut bytes = data.chunks(1);
     eventually("queue closes", || {
-        // Writes fail once the target has closed the connection.
-        let _ = bytes.next().map(|byte| io.stream.write_all(byte));
+        if let Some(byte) = bytes.next() {
+            // Writes fail once the target has closed the connection.
+            let _ = io.stream.write_all(byte);
+        }
         fixture.target.metrics().connections == 1
     });
     drop((host, io));
@@ -154,7 +156,7 @@ fn unreachable_host_is_disconnected_by_tcp_timeout() {
                 for cid in 0..30 {
                     send(io, &read(cid, 0, 2048));
                 }
-                assert_eq!(io.pdu().kind, 7);
+                assert_eq!(io.pdu().kind, pdu_type::C2H_DATA);
             },
             "disconnect during read",
         ),
@@ -189,7 +191,8 @@ fn controllers_are_limited_per_host() {
     let fixture = Fixture::limited(Limits { controllers_per_host: 2, ..limits() });
     let (first, first_status) = admin_connect(&fixture, HOST);
     let (second, second_status) = admin_connect(&fixture, HOST);
-    assert_eq!((first_status, second_status), (0, 0));
+    assert_eq!(first_status, 0);
+    assert_eq!(second_status, 0);
     for _ in 0..3 {
         let (mut third, status) = admin_connect(&fixture, HOST);
         assert_eq!(status, CONTROLLER_BUSY);
@@ -217,9 +220,11 @@ fn controllers_are_limited_per_host() {
             .await
             .expect("update target");
     });
-    let kept = [admin_connect(&fixture, HOST), admin_connect(&fixture, HOST)];
-    assert_eq!([kept[0].1, kept[1].1], [0, 0]);
-    drop(kept);
+    let (first, first_status) = admin_connect(&fixture, HOST);
+    let (second, second_status) = admin_connect(&fixture, HOST);
+    assert_eq!(first_status, 0);
+    assert_eq!(second_status, 0);
+    drop((first, second));
     fixture.stop();
 }
 
@@ -265,14 +270,13 @@ fn anonymous_discovery_is_limited_per_address_whatever_the_nqn() {
         let mut admin = fixture.connect();
         let host = format!("nqn.2026-01.io.ashlar:{number}");
         admin.initialize(Digests::OFF, 0, 0);
-        (
-            admin.fabrics_connect(0, 31, 0, 0xFFFF, ashlar_nvme::Nqn::discovery().as_str(), &host).status(),
-            admin,
-        )
+        let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, ashlar_nvme::Nqn::discovery().as_str(), &host);
+        (response.status(), admin)
     };
     let mut held = Vec::from_iter((0..ashlar_target::limits::DISCOVERY_CONTROLLERS_PER_PEER).map(discover));
     assert!(held.iter().all(|(status, _)| *status == 0));
-    assert_eq!((discover(held.len()).0, admin_connect(&fixture, HOST).1), (CONTROLLER_BUSY, 0));
+    assert_eq!(discover(held.len()).0, CONTROLLER_BUSY);
+    assert_eq!(admin_connect(&fixture, HOST).1, 0);
     held.pop();
     eventually("slot is released", || discover(0).0 == 0);
     drop(held);

@@ -1,6 +1,6 @@
 //! R2T transfers: multiple outstanding R2Ts, reordered data, and commands that fail mid-transfer.
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, rw};
 use crate::fixture::{Digests, Fixture, Host, eventually};
 
 const SLICE: usize = 128 * 1024;
@@ -46,11 +46,11 @@ fn sent_so_far(io: &mut Wire, flush_cid: u16) -> Vec<Pdu> {
     let mut r2ts = Vec::new();
     loop {
         let pdu = io.pdu();
-        if pdu.kind == 5 {
+        if pdu.kind == pdu_type::CAPSULE_RESP {
             assert_eq!(pdu.response_cid(), flush_cid, "command must not complete yet");
             return r2ts;
         }
-        assert_eq!(pdu.kind, 9, "an R2T");
+        assert_eq!(pdu.kind, pdu_type::R2T, "an R2T");
         r2ts.push(pdu);
     }
 }
@@ -64,7 +64,7 @@ fn outstanding_r2ts_honor_maxr2t() {
         let payload = data(8 * SLICE, maxr2t as usize);
         let mut io = host.io_with_r2ts(qid, 31, 0, maxr2t);
         fixture.disk.hold(true);
-        begin(&mut io, 1, 7, payload.len());
+        begin(&mut io, nvm::WRITE, 7, payload.len());
         let mut r2ts: Vec<Pdu> = (0..r2ts_max).map(|_| io.pdu()).collect();
         fixture.disk.hold(false);
         assert_eq!(sent_so_far(&mut io, 100), [], "no more than {r2ts_max}");
@@ -112,16 +112,15 @@ fn feed(io: &mut Wire, cid: u16, payload: &[u8], piece: usize, order: Order, r2t
         let expected = r2ts_max.min((payload.len() - next).div_ceil(SLICE) + waiting.len());
         if waiting.len() < expected || waiting.is_empty() {
             let pdu = io.pdu();
-            if pdu.kind == 5 {
-                assert_eq!(
-                    (pdu.response_cid(), waiting.len()),
-                    (cid, 0),
-                    "completion must follow all R2T data"
-                );
+            if pdu.kind == pdu_type::CAPSULE_RESP {
+                assert_eq!(pdu.response_cid(), cid, "completion must follow all R2T data");
+                assert_eq!(waiting.len(), 0, "completion must follow all R2T data");
                 assert_eq!(next, payload.len(), "all data must be requested");
                 return pdu.status();
             }
-            assert_eq!((pdu.kind, pdu.cccid(), pdu.offset() as usize), (9, cid, next), "without gaps");
+            assert_eq!(pdu.kind, pdu_type::R2T, "without gaps");
+            assert_eq!(pdu.cccid(), cid, "without gaps");
+            assert_eq!(pdu.offset() as usize, next, "without gaps");
             next += pdu.length() as usize;
             waiting.push(h2c_pdus(io, &pdu, payload, piece));
             continue;
@@ -159,7 +158,7 @@ fn writes_succeed_for_any_length_and_data_order() {
                 let payload = data(blocks * 512, blocks);
                 let piece = if order == Order::Mixed { 50 * 1024 } else { SLICE };
                 let cid = io.cid();
-                begin(&mut io, 1, cid, payload.len());
+                begin(&mut io, nvm::WRITE, cid, payload.len());
                 assert_eq!(feed(&mut io, cid, &payload, piece, order, r2ts_max), 0);
                 assert!(
                     fixture.disk.read(0, payload.len()) == payload,
@@ -180,7 +179,7 @@ fn fragmented_write_with_several_r2ts_succeeds() {
     let payload = data(4 * SLICE, 5);
     for cut in [1, 7, 23, 24, 25, 131, 4099, 131_101] {
         let cid = io.cid();
-        begin(&mut io, 1, cid, payload.len());
+        begin(&mut io, nvm::WRITE, cid, payload.len());
         let r2ts: Vec<Pdu> = (0..4).map(|_| io.pdu()).collect();
         let bytes: Vec<u8> =
             r2ts.iter().flat_map(|r2t| h2c_pdus(&io, r2t, &payload, 60_000).concat()).collect();
@@ -207,7 +206,7 @@ fn failed_write_completes_only_after_outstanding_data() {
         fixture.disk.fail_at(bad * SLICE + 5);
         let failures = fixture.disk.failed();
         let cid = io.cid();
-        begin(&mut io, 1, cid, payload.len());
+        begin(&mut io, nvm::WRITE, cid, payload.len());
         let mut outstanding: Vec<Pdu> = Vec::new();
         for _ in 0..=bad {
             if outstanding.is_empty() {
@@ -226,7 +225,8 @@ fn failed_write_completes_only_after_outstanding_data() {
             serve_r2t(&mut io, &r2t, &payload);
         }
         let response = io.pdu();
-        assert_eq!((response.response_cid(), response.status()), (cid, WRITE_FAULT), "slice {bad}");
+        assert_eq!(response.response_cid(), cid, "slice {bad}");
+        assert_eq!(response.status(), WRITE_FAULT, "slice {bad}");
         assert!(fixture.disk.read(0, bad * SLICE) == payload[..bad * SLICE], "earlier slices were written");
         assert!(
             fixture.disk.read((bad + 1) * SLICE, (7 - bad) * SLICE) != payload[(bad + 1) * SLICE..]
@@ -234,7 +234,7 @@ fn failed_write_completes_only_after_outstanding_data() {
         );
         fixture.disk.fail_at(usize::MAX);
         // The queue is still usable.
-        begin(&mut io, 1, cid, payload.len());
+        begin(&mut io, nvm::WRITE, cid, payload.len());
         assert_eq!(feed(&mut io, cid, &payload, SLICE, Order::OldestFirst, TARGET_R2TS_MAX), 0);
         assert!(fixture.disk.read(0, payload.len()) == payload);
     }
@@ -248,14 +248,14 @@ fn digest_error_or_miscompare_waits_for_outstanding_data() {
     let host = Host::new(fixture.address, Digests::ON);
     let mut io = host.io_with_r2ts(1, 31, 0, 3);
     let disk = fixture.disk.read(0, 4 * SLICE);
-    for (opcode, expected) in [(1, TRANSIENT_TRANSPORT_ERROR), (5, COMPARE_FAILURE)] {
-        let mut payload = if opcode == 1 { data(4 * SLICE, 77) } else { disk.clone() };
+    for (opcode, expected) in [(nvm::WRITE, TRANSIENT_TRANSPORT_ERROR), (nvm::COMPARE, COMPARE_FAILURE)] {
+        let mut payload = if opcode == nvm::WRITE { data(4 * SLICE, 77) } else { disk.clone() };
         payload[9] ^= 1;
         let cid = io.cid();
         begin(&mut io, opcode, cid, payload.len());
         let r2ts: Vec<Pdu> = (0..4).map(|_| io.pdu()).collect();
         let mut first = h2c_pdus(&io, &r2ts[0], &payload, SLICE).concat();
-        if opcode == 1 {
+        if opcode == nvm::WRITE {
             *first.last_mut().expect("PDU has a digest") ^= 1;
         }
         io.send(&first);
@@ -264,7 +264,8 @@ fn digest_error_or_miscompare_waits_for_outstanding_data() {
             serve_r2t(&mut io, r2t, &payload);
         }
         let response = io.pdu();
-        assert_eq!((response.response_cid(), response.status()), (cid, expected));
+        assert_eq!(response.response_cid(), cid);
+        assert_eq!(response.status(), expected);
     }
     assert!(fixture.disk.read(0, 4 * SLICE) == disk, "nothing was written");
     drop((io, host));
@@ -291,7 +292,7 @@ fn aborted_write_completes_after_outstanding_data() {
     let mut host = fixture.host();
     let mut io = host.io_with_r2ts(1, 31, 0, 1);
     let payload = data(4 * SLICE, 3);
-    begin(&mut io, 1, 77, payload.len());
+    begin(&mut io, nvm::WRITE, 77, payload.len());
     let r2ts = [io.pdu(), io.pdu()];
     abort(&fixture, &mut host, 77);
     assert_eq!(sent_so_far(&mut io, 0x8000), []);
@@ -301,11 +302,13 @@ fn aborted_write_completes_after_outstanding_data() {
     serve_r2t(&mut io, &r2ts[0], &payload);
     io.send(&half[1]);
     let aborted = io.pdu();
-    assert_eq!((aborted.response_cid(), aborted.status()), (77, ABORT_REQUESTED));
+    assert_eq!(aborted.response_cid(), 77);
+    assert_eq!(aborted.status(), ABORT_REQUESTED);
     let response = host.admin.pdu();
-    assert_eq!((response.status(), response.dw0() & 1), (0, 0), "aborted");
+    assert_eq!(response.status(), 0, "aborted");
+    assert_eq!(response.dw0() & 1, 0, "aborted");
     // The command ID can be reused immediately.
-    begin(&mut io, 1, 77, 1024);
+    begin(&mut io, nvm::WRITE, 77, 1024);
     let again = io.pdu();
     serve_r2t(&mut io, &again, &[2; 1024]);
     assert_eq!(io.pdu().status(), 0);
@@ -321,7 +324,7 @@ fn disconnect_with_outstanding_r2ts_leaks_nothing() {
     for round in 0..8 {
         let mut io = host.io_with_r2ts(1, 127, 0, 3);
         for cid in 0..20 {
-            begin(&mut io, 1, cid, 8 * SLICE);
+            begin(&mut io, nvm::WRITE, cid, 8 * SLICE);
         }
         let r2ts: Vec<Pdu> = (0..4 + round).map(|_| io.pdu()).collect();
         let payload = vec![1; 8 * SLICE];

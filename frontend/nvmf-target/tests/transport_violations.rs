@@ -1,7 +1,7 @@
 //! Transport protocol violations: the host receives a termination request with the correct FES and FEI, and only its
 //! connection is closed.
 
-use crate::fixture::wire::{Sgl, Wire, flush, read, rw};
+use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM};
 
 const INVALID_FIELD: u16 = 1;
@@ -15,7 +15,9 @@ const UNSUPPORTED: u16 = 6;
 fn expect_fatal(wire: &mut Wire, bytes: &[u8], fatal: (u16, u32), case: &str) {
     wire.send(bytes);
     let pdu = wire.pdu();
-    assert_eq!((pdu.kind, pdu.flags, pdu.header[3]), (3, 0, 0), "{case}: C2HTermReq");
+    assert_eq!(pdu.kind, pdu_type::C2H_TERM_REQ, "{case}: C2HTermReq");
+    assert_eq!(pdu.flags, 0, "{case}: C2HTermReq");
+    assert_eq!(pdu.header[3], 0, "{case}: C2HTermReq");
     assert_eq!(pdu.fatal(), fatal, "{case}");
     assert!(pdu.data.len() >= 8 && pdu.data.len() <= 128, "{case}: echoes {} bytes", pdu.data.len());
     assert!(bytes.starts_with(&pdu.data), "{case}: echoes the offending header");
@@ -52,7 +54,7 @@ fn termination_identifies_invalid_icreq_field() {
 fn termination_identifies_invalid_capsule_field() {
     let (fixture, host, mut other_queue) = Fixture::with_io(1);
     let plain = |io: &Wire| io.capsule(&flush(1), &[]);
-    let with_data = |io: &Wire| io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[0; 512]);
+    let with_data = |io: &Wire| io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[0; 512]);
     type Case<'a> = (&'a dyn Fn(&Wire) -> Vec<u8>, usize, u8, (u16, u32), &'a str);
     let cases: [Case<'_>; 11] = [
         (&plain, 0, 0x05, (INVALID_FIELD, 0), "a response from the host"),
@@ -106,10 +108,12 @@ fn termination_identifies_invalid_h2c_data_field() {
     ];
     for (make, fatal, case) in cases {
         let mut io = host.io(2, 31, 0);
-        let capsule = io.capsule(&rw(1, 7, 0, 2, Sgl::Transport(1024)), &[]);
+        let capsule = io.capsule(&rw(nvm::WRITE, 7, 0, 2, Sgl::Transport(1024)), &[]);
         io.send(&capsule);
         let r2t = io.pdu();
-        assert_eq!((r2t.kind, r2t.offset(), r2t.length()), (9, 0, 1024), "R2T");
+        assert_eq!(r2t.kind, pdu_type::R2T, "R2T");
+        assert_eq!(r2t.offset(), 0, "R2T");
+        assert_eq!(r2t.length(), 1024, "R2T");
         let bytes = make(&io, r2t.ttag());
         expect_fatal(&mut io, &bytes, fatal, case);
         drop(io);
@@ -150,12 +154,12 @@ fn a_wrong_data_digest_fails_its_command_only() {
     let fixture = Fixture::start(1);
     let host = Host::new(fixture.address, Digests { header: false, data: true });
     let mut io = host.io(1, 31, 0);
-    let mut bytes = io.capsule(&rw(1, 1, 0, 1, Sgl::Capsule(512)), &[9; 512]);
+    let mut bytes = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[9; 512]);
     let end = bytes.len() - 1;
     bytes[end] ^= 1;
     io.send(&bytes);
     assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
-    let capsule = io.capsule(&rw(1, 2, 0, 256, Sgl::Transport(131_072)), &[]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 2, 0, 256, Sgl::Transport(131_072)), &[]);
     io.send(&capsule);
     let r2t = io.pdu();
     // Large enough to be received in place.
@@ -194,14 +198,15 @@ fn a_termination_request_from_the_host_ends_its_connection() {
 fn duplicate_command_id_is_rejected_without_affecting_original() {
     const COMMAND_ID_CONFLICT: u16 = 0x003;
     let (fixture, host, mut io) = Fixture::with_io(1);
-    let capsule = io.capsule(&rw(1, 5, 0, 1, Sgl::Transport(512)), &[]);
+    let capsule = io.capsule(&rw(nvm::WRITE, 5, 0, 1, Sgl::Transport(512)), &[]);
     io.send(&capsule);
     let r2t = io.pdu();
     assert_eq!(io.command(&flush(5), &[]).status(), COMMAND_ID_CONFLICT);
     let data = io.h2c_data(5, r2t.ttag(), 0, &[3; 512], true);
     io.send(&data);
     let response = io.pdu();
-    assert_eq!((response.response_cid(), response.status()), (5, 0));
+    assert_eq!(response.response_cid(), 5);
+    assert_eq!(response.status(), 0);
     assert_eq!(io.command(&flush(5), &[]).status(), 0, "command ID is reusable");
     drop((io, host));
     fixture.stop();
@@ -223,7 +228,8 @@ fn host_can_shut_down_with_the_command_ids_of_outstanding_event_requests() {
         host.admin.send(&capsule);
     }
     let configuration = host.admin.property_get(CC, false);
-    assert_eq!((configuration.response_cid(), configuration.status()), (next, 0));
+    assert_eq!(configuration.response_cid(), next);
+    assert_eq!(configuration.status(), 0);
     assert_eq!(host.admin.property_set(CC, configuration.dw0() | 1 << 14).status(), 0);
     crate::fixture::eventually("shutdown is complete", || {
         let response = host.admin.property_get(CSTS, false);
@@ -260,7 +266,8 @@ fn out_of_range_queue_size_is_rejected() {
         let mut io = fixture.connect();
         io.initialize(Digests::OFF, 0, 0);
         let response = io.fabrics_connect(1, sqsize, 0, host.cntlid, SUBSYSTEM, HOST);
-        assert_eq!((response.status(), response.dw0()), (0x182, 44), "SQSIZE {sqsize}");
+        assert_eq!(response.status(), 0x182, "SQSIZE {sqsize}");
+        assert_eq!(response.dw0(), 44, "SQSIZE {sqsize}");
         io.expect_closed();
     }
     for sqsize in [1, 1023] {
@@ -290,7 +297,7 @@ fn a_first_command_that_is_not_connect_is_out_of_sequence() {
 fn invalid_sgl_descriptors_return_specific_statuses() {
     let (fixture, host, mut io) = Fixture::with_io(1);
     let mut bad = |change: &dyn Fn(&mut [u8; 64]), data: &[u8]| {
-        let mut sqe = rw(1, 1, 0, 1, Sgl::Capsule(512));
+        let mut sqe = rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512));
         change(&mut sqe);
         io.command(&sqe, data).status()
     };

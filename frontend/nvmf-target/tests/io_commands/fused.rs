@@ -57,26 +57,23 @@ fn concurrent_compare_and_write_loses_no_increments() {
     const EACH: u64 = 25;
     let fixture = Fixture::start(2, Memory::new(4 << 20), LbaSize::B4096);
     // Block 300 is in the second stripe, which core 1 owns.
-    let workers: Vec<_> = [0u16, 1]
-        .map(|core| {
-            fixture.spawn(core, |namespace| async move {
-                let tasks: Vec<_> = (0..TASKS)
-                    .map(|_| {
-                        let namespace = namespace.clone();
-                        spawn_join(async move {
-                            for _ in 0..EACH {
-                                increment(&namespace, 300).await;
-                            }
-                        })
-                    })
-                    .collect();
-                for task in tasks {
-                    task.await.expect("join task");
-                }
-            })
-        })
-        .into_iter()
-        .collect();
+    let mut workers = Vec::new();
+    for core in [0, 1] {
+        workers.push(fixture.spawn(core, |namespace| async move {
+            let mut tasks = Vec::new();
+            for _ in 0..TASKS {
+                let namespace = namespace.clone();
+                tasks.push(spawn_join(async move {
+                    for _ in 0..EACH {
+                        increment(&namespace, 300).await;
+                    }
+                }));
+            }
+            for task in tasks {
+                task.await.expect("join task");
+            }
+        }));
+    }
     for worker in workers {
         worker.wait().expect("run task on core");
     }

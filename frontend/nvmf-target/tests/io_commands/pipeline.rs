@@ -110,5 +110,6 @@ fn read_is_delivered_in_order_although_a_later_slice_takes_the_last_buffer() {
 #[test]
 fn failed_write_waits_for_its_concurrent_slices_and_starts_no_more() {
     let ((status, _), progress) = run(NvmOpcode::Write, vec![0; MAX_TRANSFER_BYTES as usize]);
-    assert_eq!((status, progress), (Status::CAPACITY_EXCEEDED, (CONCURRENT_SLICES, CONCURRENT_SLICES)));
+    assert_eq!(status, Status::CAPACITY_EXCEEDED);
+    assert_eq!(progress, (CONCURRENT_SLICES, CONCURRENT_SLICES));
 }

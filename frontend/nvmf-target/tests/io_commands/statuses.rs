@@ -145,7 +145,8 @@ fn reads_make_progress_during_large_discards() {
         while !ended.get() {
             let sqe = ranged(NvmOpcode::Read, 7, 1, BLOCK);
             let (status, data) = perform(&namespace, &sqe, Vec::new(), WriteCache::Enabled).await;
-            assert_eq!((status, data[0]), (Status::SUCCESS, 5));
+            assert_eq!(status, Status::SUCCESS);
+            assert_eq!(data[0], 5);
             reads += 1;
             yield_now().await;
         }

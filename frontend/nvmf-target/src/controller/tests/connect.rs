@@ -68,7 +68,7 @@ fn admin_connect_rejection_identifies_invalid_field() {
     );
     assert_eq!(check(|command, _| command.qid = 1.into()), Err(invalid(InvalidParameter::QID)));
     for size in [0, limits::ADMIN_QUEUE_ENTRIES_MAX, 0xFFFF] {
-        assert_eq!(check(|c, _| c.sqsize = size.into()), Err(invalid(InvalidParameter::SQSIZE)));
+        assert_eq!(check(|command, _| command.sqsize = size.into()), Err(invalid(InvalidParameter::SQSIZE)));
     }
     for cntlid in [0, 5, 0xFFFE] {
         assert_eq!(check(|_, data| data.cntlid = cntlid.into()), Err(invalid(InvalidParameter::CNTLID)));
@@ -145,12 +145,18 @@ fn an_io_connect_must_match_its_controller() {
 fn io_connect_requires_unused_qid_and_size_within_mqes() {
     let fixture = Fixture::io();
     for qid in [0, limits::IO_QUEUES_MAX + 1, 0xFFFF] {
-        assert_eq!(admit(&fixture, |c, _| c.qid = qid.into()), Err(invalid(InvalidParameter::QID)));
+        assert_eq!(
+            admit(&fixture, |command, _| command.qid = qid.into()),
+            Err(invalid(InvalidParameter::QID))
+        );
     }
     for size in [0, limits::QUEUE_ENTRIES_MAX, 0xFFFF] {
-        assert_eq!(admit(&fixture, |c, _| c.sqsize = size.into()), Err(invalid(InvalidParameter::SQSIZE)));
+        assert_eq!(
+            admit(&fixture, |command, _| command.sqsize = size.into()),
+            Err(invalid(InvalidParameter::SQSIZE))
+        );
     }
-    let admitted = admit(&fixture, |c, _| c.sqsize = (limits::QUEUE_ENTRIES_MAX - 1).into());
+    let admitted = admit(&fixture, |command, _| command.sqsize = (limits::QUEUE_ENTRIES_MAX - 1).into());
     let expected = IoQueueAdmission {
         qid: Qid(1),
         entries: limits::QUEUE_ENTRIES_MAX,

@@ -132,7 +132,8 @@ fn log_lists_accessible_remote_subsystems() {
     assert_eq!(read(&fixture).entries, [&local_entries[..], &[remote(SUBSYSTEM)]].concat());
     fixture.set_inventory(&with_remote(vec![(SUBSYSTEM, &allowed), (TWO, &allowed)], 2));
     let log = read(&fixture);
-    assert_eq!((log.generation, log.entries.len()), (2, 4), "granting access must update the log");
+    assert_eq!(log.generation, 2, "granting access must update the log");
+    assert_eq!(log.entries.len(), 4, "granting access must update the log");
     assert_eq!(log.entries[2..], [remote(SUBSYSTEM), remote(TWO)]);
 }
 

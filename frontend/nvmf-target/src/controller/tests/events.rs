@@ -236,11 +236,13 @@ fn abort_completes_only_the_specified_request() {
     let fixture = with_events_enabled();
     let mut first = request(&fixture, 1);
     let mut second = request(&fixture, 2);
-    assert_eq!((poll_status(&mut first), poll_status(&mut second)), (None, None));
+    assert_eq!(poll_status(&mut first), None);
+    assert_eq!(poll_status(&mut second), None);
     let abort = |cid| AbortCommand { sqid: Qid::ADMIN, cid: CommandId(cid) }.to_sqe(CommandId(9));
     assert_eq!(fixture.execute(&abort(3)).dw0, AbortCommand::DW0_NOT_ABORTED);
     assert_eq!(fixture.execute(&abort(2)).dw0, AbortCommand::DW0_ABORTED);
-    assert_eq!((poll_status(&mut first), poll_status(&mut second)), (None, Some(Status::ABORT_REQUESTED)));
+    assert_eq!(poll_status(&mut first), None);
+    assert_eq!(poll_status(&mut second), Some(Status::ABORT_REQUESTED));
     assert_eq!(fixture.execute(&abort(2)).dw0, AbortCommand::DW0_NOT_ABORTED);
 }
 

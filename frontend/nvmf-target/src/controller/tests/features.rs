@@ -133,9 +133,11 @@ fn error_recovery_belongs_to_a_namespace() {
         fixture.execute(&sqe)
     };
     assert_eq!(set_for(&fixture, 1, FeatureId::ErrorRecovery, 5), OK);
-    assert_eq!((get(1).dw0, get(2).dw0), (5, 0));
+    assert_eq!(get(1).dw0, 5);
+    assert_eq!(get(2).dw0, 0);
     assert_eq!(set_for(&fixture, u32::MAX, FeatureId::ErrorRecovery, 6), OK);
-    assert_eq!((get(1).dw0, get(2).dw0), (6, 6));
+    assert_eq!(get(1).dw0, 6);
+    assert_eq!(get(2).dw0, 6);
     for nsid in [0, 3, u32::MAX] {
         assert_eq!(get(nsid).status, Status::INVALID_NAMESPACE_OR_FORMAT);
     }

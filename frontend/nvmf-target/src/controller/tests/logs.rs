@@ -106,10 +106,14 @@ fn wrong_selector_or_length_is_rejected() {
 fn health_counts_units_of_512000_bytes_rounded_up() {
     let data = read_log(&Fixture::io(), LogId::Smart, 512);
     let log = SmartLog::read_from(&data).expect("parse log");
-    assert_eq!((log.data_units_read.get(), log.data_units_written.get()), (2, 1));
-    assert_eq!((log.host_reads.get(), log.host_writes.get()), (3, 4));
-    assert_eq!((log.media_errors.get(), log.ctrl_busy_time.get()), (5, 6));
-    assert_eq!((log.critical_warning, log.avail_spare), (0, 100));
+    assert_eq!(log.data_units_read.get(), 2);
+    assert_eq!(log.data_units_written.get(), 1);
+    assert_eq!(log.host_reads.get(), 3);
+    assert_eq!(log.host_writes.get(), 4);
+    assert_eq!(log.media_errors.get(), 5);
+    assert_eq!(log.ctrl_busy_time.get(), 6);
+    assert_eq!(log.critical_warning, 0);
+    assert_eq!(log.avail_spare, 100);
 }
 
 #[test]
@@ -126,8 +130,11 @@ fn failed_commands_are_in_the_error_log_newest_first() {
     assert_eq!(counts, (7..=70).rev().collect::<Vec<u64>>());
     let newest = entries.first().expect("read log entry");
     // Invalid Command Opcode with DNR, phase 0.
-    assert_eq!((newest.cid.get(), newest.status.get(), newest.nsid.get()), (69, 0x8002, 9));
-    assert_eq!((newest.location.get(), newest.trtype), (0xFFFF, 3));
+    assert_eq!(newest.cid.get(), 69);
+    assert_eq!(newest.status.get(), 0x8002);
+    assert_eq!(newest.nsid.get(), 9);
+    assert_eq!(newest.location.get(), 0xFFFF);
+    assert_eq!(newest.trtype, 3);
     let smart = read_log(&fixture, LogId::Smart, 512);
     assert_eq!(SmartLog::read_from(&smart).expect("parse log").num_err_log_entries.get(), 70);
 }
@@ -144,7 +151,9 @@ fn errors_of_other_queues_are_in_the_error_log_too() {
     });
     let data = read_log(&fixture, LogId::ErrorInformation, 64);
     let entry = ErrorEntry::read_from(&data).expect("read log entry");
-    assert_eq!((entry.sqid.get(), entry.cid.get(), entry.lba.get()), (3, 8, 77));
+    assert_eq!(entry.sqid.get(), 3);
+    assert_eq!(entry.cid.get(), 8);
+    assert_eq!(entry.lba.get(), 77);
 }
 
 #[test]
@@ -152,7 +161,7 @@ fn effects_log_lists_supported_commands() {
     let data = read_log(&Fixture::io(), LogId::CommandsEffects, 4096);
     let log = CommandsEffectsLog::read_from(&data).expect("parse log");
     let set = |effects: &[ashlar_nvme::wire::U32]| -> Vec<(usize, u32)> {
-        effects.iter().enumerate().filter(|(_, e)| e.get() != 0).map(|(index, e)| (index, e.get())).collect()
+        effects.iter().map(|entry| entry.get()).enumerate().filter(|(_, entry)| *entry != 0).collect()
     };
     let admin = [0x02, 0x06, 0x08, 0x09, 0x0A, 0x0C, 0x18, 0x7F];
     assert_eq!(set(&log.acs), admin.map(|opcode| (opcode, 1)));
@@ -220,7 +229,11 @@ fn the_largest_ana_log_is_read_in_one_transfer() {
     assert!(largest <= limits::MAX_TRANSFER_BYTES);
     let groups = groups(&ana(&fixture, 0, largest));
     assert_eq!(groups.len(), limits::NAMESPACES_MAX as usize);
-    assert!(groups.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].3 < pair[1].3));
+    for pair in groups.windows(2) {
+        let (id, _, _, nsids) = &pair[0];
+        let (next_id, _, _, next_nsids) = &pair[1];
+        assert!(id < next_id && nsids < next_nsids);
+    }
     // Linux reads the maximum log size even with few namespaces.
     assert_eq!(ana(&Fixture::io(), 0, largest).len(), largest as usize);
 }

@@ -90,7 +90,7 @@ pub(super) fn subsystem(name: &str, namespaces: impl IntoIterator<Item = Namespa
         model: "Ashlar".to_owned(),
         hosts: HostAccess::Listed([(nqn(HOST), Permission::ReadWrite)].into()),
         security: Arc::default(),
-        namespaces: namespaces.into_iter().map(|n| (n.nsid, Arc::new(n))).collect(),
+        namespaces: namespaces.into_iter().map(|namespace| (namespace.nsid, Arc::new(namespace))).collect(),
     }
 }
 
@@ -105,7 +105,8 @@ pub(super) fn portal(listen: &str) -> Portal {
 }
 
 pub(super) fn inventory(subsystems: impl IntoIterator<Item = Subsystem>, revision: u64) -> Arc<Inventory> {
-    let subsystems = subsystems.into_iter().map(|s| (s.nqn.clone(), Arc::new(s))).collect();
+    let subsystems =
+        subsystems.into_iter().map(|subsystem| (subsystem.nqn.clone(), Arc::new(subsystem))).collect();
     Arc::new(Inventory {
         subsystems,
         portals: vec![portal("0.0.0.0:4420")],

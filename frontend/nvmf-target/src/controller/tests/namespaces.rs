@@ -58,17 +58,20 @@ fn identify(namespace: Namespace) -> IdentifyNamespace {
 fn thin_namespace_reports_its_allocation_up_to_its_capacity() {
     for (nsid, nuse) in [(101, 0x2000), (102, 0x1_0000), (103, 0x1_0000)] {
         let id = identify(namespace(nsid));
-        assert_eq!(
-            (id.nsfeat, id.nsze.get(), id.ncap.get(), id.nuse.get()),
-            (0x13, 0x1_0000, 0x1_0000, nuse)
-        );
+        assert_eq!(id.nsfeat, 0x13);
+        assert_eq!(id.nsze.get(), 0x1_0000);
+        assert_eq!(id.ncap.get(), 0x1_0000);
+        assert_eq!(id.nuse.get(), nuse);
     }
 }
 
 #[test]
 fn inaccessible_namespace_reports_its_size_but_no_usage() {
     let id = identify(Namespace { ana_state: AnaState::Inaccessible, ..namespace(103) });
-    assert_eq!((id.nsfeat, id.ncap.get(), id.nuse.get(), id.nvmcap), (0x13, 0x1_0000, 0, [0; 16]));
+    assert_eq!(id.nsfeat, 0x13);
+    assert_eq!(id.ncap.get(), 0x1_0000);
+    assert_eq!(id.nuse.get(), 0);
+    assert_eq!(id.nvmcap, [0; 16]);
 }
 
 #[test]

@@ -26,7 +26,10 @@ fn capabilities_agree_with_the_limits_and_the_version() {
     assert_eq!(cap.mqes(), limits::QUEUE_ENTRIES_MAX - 1);
     assert!(cap.cqr());
     assert_eq!(cap.css(), CSS_NVM);
-    assert_eq!((cap.mpsmin(), cap.mpsmax(), cap.ams(), cap.nssrs()), (0, 0, 0, false));
+    assert_eq!(cap.mpsmin(), 0);
+    assert_eq!(cap.mpsmax(), 0);
+    assert_eq!(cap.ams(), 0);
+    assert!(!cap.nssrs());
     // Linux reads CRTO because of CRWMS, and complains if it is shorter than TO.
     assert!(cap.crwms() && !cap.crims());
     let crto = Crto(get(Property::Crto).expect("CRTO") as u32);
@@ -75,7 +78,8 @@ fn cc_can_be_written_before_enable() {
     let fixture = fresh();
     assert_eq!(fixture.set_cc(CC_ENABLE & !1), Ok(PropertyEffect::None));
     assert_eq!(fixture.controller.property_get(CC, PropertySize::Four), Ok(CC_ENABLE & !1));
-    assert_eq!((fixture.csts(), fixture.controller.shared().state()), (0, ControllerState::Disabled));
+    assert_eq!(fixture.csts(), 0);
+    assert_eq!(fixture.controller.shared().state(), ControllerState::Disabled);
     fixture.enable();
     assert_eq!(fixture.controller.property_get(CC, PropertySize::Four), Ok(CC_ENABLE));
 }
