@@ -101,15 +101,19 @@ impl<C: Client> Workflows<'_, C> {
     ) -> Result<ListChangedRangesResponse, Status> {
         let state = self.0.read().await?;
         let snapshot = find_ready(&state, &request.name)?;
-        let base = (!request.base.is_empty()).then(|| find_ready(&state, &request.base)).transpose()?;
+        let base = if request.base.is_empty() { None } else { Some(find_ready(&state, &request.base)?) };
         let start = request.start_offset;
         let size_bytes = snapshot.snapshot.bytes;
         if start > size_bytes {
             let text = format!("invalid start_offset {start}: the snapshot has {size_bytes} bytes");
             return Err(Reason::InvalidField.status(text));
         }
-        let mut window = start - start % ashlar_io::BLOCK_BYTES as u64..size_bytes;
-        let base = base.map(|base| lineage(base, &mut window)).unwrap_or_default();
+        let aligned_start = start - start % ashlar_io::BLOCK_BYTES as u64;
+        let mut window = aligned_start..size_bytes;
+        let base = match base {
+            Some(base) => lineage(base, &mut window),
+            None => Lineage::new(),
+        };
         let mut ranges = Vec::new();
         for LayerSpan { volume, from, to } in difference(&lineage(snapshot, &mut window), &base) {
             // An ancestor may be smaller than its clone.

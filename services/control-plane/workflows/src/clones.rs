@@ -58,8 +58,8 @@ impl<'a> CloneSpec<'a> {
             },
             access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
             policy,
-            replica_count: Some(volume.replica_count).filter(|count| *count > 0),
-            block_size: Some(volume.block_size).filter(|bytes| *bytes > 0),
+            replica_count: (volume.replica_count > 0).then_some(volume.replica_count),
+            block_size: (volume.block_size > 0).then_some(volume.block_size),
             volume: validate_create(volume)?,
         })
     }
@@ -89,7 +89,9 @@ impl<'a> CloneSpec<'a> {
     /// that it inherits.
     fn inherit(&self, source: &Volume) -> Result<Self, Status> {
         let expected = source.block_size.bytes();
-        if let Some(bytes) = self.block_size.filter(|bytes| *bytes != expected) {
+        if let Some(bytes) = self.block_size
+            && bytes != expected
+        {
             let text =
                 format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
             return Err(Reason::InvalidField.status(text));
@@ -161,11 +163,13 @@ impl<C: Client> Workflows<'_, C> {
         let id = match spec.existing(&state)? {
             Some(id) => id,
             None => match self.clone_source(&state, &spec, new).await {
+                Ok(()) => new,
                 // A concurrent call may have created the same clone.
                 Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => {
-                    spec.existing(&self.0.read().await?)?.ok_or(status)?
+                    let state = self.0.read().await?;
+                    spec.existing(&state)?.ok_or(status)?
                 }
-                result => result.map(|()| new)?,
+                Err(status) => return Err(status),
             },
         };
         Ok(CreatedClone { id, already_existed: id != new })

@@ -45,7 +45,8 @@ fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
     let unconfirmed =
         names(&|keyring| keyring.is_none_or(|keyring| keyring.stored_rewrap != rewrap_revision));
     let known = keyrings.iter().flat_map(|keyring| &keyring.report).flat_map(|report| &report.in_file);
-    let mut keys = Vec::from_iter(BTreeSet::from_iter(known.chain(in_use.keys())).into_iter().map(|id| {
+    let mut keys = Vec::new();
+    for id in BTreeSet::from_iter(known.chain(in_use.keys())) {
         let state = match in_use.get(id) {
             _ if settings.is_some_and(|settings| settings.current == *id) => MasterKeyState::Current,
             Some(_) => MasterKeyState::InUse,
@@ -53,7 +54,7 @@ fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
             None => MasterKeyState::Unused,
         };
         let usage = in_use.get(id).copied().unwrap_or_default();
-        MasterKey {
+        keys.push(MasterKey {
             id: id.to_string(),
             state: state.into(),
             volume_count: usage.volumes,
@@ -63,8 +64,8 @@ fn describe(state: &State, keyrings: &[NodeKeyring]) -> ListMasterKeysResponse {
                 MasterKeyState::Pending => unconfirmed.clone(),
                 _ => names(&|keyring| keyring.is_none()),
             },
-        }
-    }));
+        });
+    }
     keys.sort_by_key(|key| key.state);
     let errors = keyrings
         .iter()
@@ -85,7 +86,8 @@ impl<C: Client> Workflows<'_, C> {
         command: Command,
     ) -> Result<Command, Status> {
         let Request::CreateVolume { volume, spec } = request else { return Ok(command) };
-        if !spec.is_encrypted.unwrap_or(state.encryption.is_some_and(|settings| settings.is_default)) {
+        let encrypts_by_default = state.encryption.is_some_and(|settings| settings.is_default);
+        if !spec.is_encrypted.unwrap_or(encrypts_by_default) {
             return Ok(command);
         }
         let settings = state.encryption.ok_or_else(|| {

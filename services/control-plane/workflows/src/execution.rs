@@ -25,7 +25,7 @@ const FLATTEN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns how long to wait for the cause of an error to pass.
-fn patience(error: &PlanError) -> Duration {
+fn retry_timeout(error: &PlanError) -> Duration {
     match error {
         PlanError::PoolFull { is_temporary: true, .. } => SPACE_TIMEOUT,
         PlanError::Rejected(Rejection::Snapshot(SnapshotError::Flattening(_))) => FLATTEN_TIMEOUT,
@@ -108,11 +108,12 @@ impl<C: Client> Workflows<'_, C> {
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
             let state = self.0.read().await?;
             let command = match self.plan(&state, &live_nodes, &request).await {
-                Err(error) if self.0.now().since(started) < patience(&error) => {
+                Ok(command) => self.add_data_key(&state, &request, command)?,
+                Err(error) if self.0.now().since(started) < retry_timeout(&error) => {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                planned => self.add_data_key(&state, &request, planned.map_err(plan_status)?)?,
+                Err(error) => return Err(plan_status(error)),
             };
             attempt += 1;
             match self.0.propose(command).await? {

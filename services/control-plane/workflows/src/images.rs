@@ -46,7 +46,7 @@ impl<C: DataClient> Workflows<'_, C> {
         self.execute(Request::CreateVolume { volume, spec }).await?;
         let result = self.write_image(volume, bytes, batches).await;
         let is_incomplete =
-            |state: State| state.volumes.get(&volume).is_some_and(|it| it.history.is_populating());
+            |state: State| state.volumes.get(&volume).is_some_and(|created| created.history.is_populating());
         if result.is_err()
             && self.0.read().await.is_ok_and(is_incomplete)
             && let Err(error) = self.execute(Request::DeleteVolume { volume }).await

@@ -69,8 +69,11 @@ impl fmt::Display for Selector<'_> {
 
 /// Describes the first few `entries` for an error message.
 fn list<'a>(entries: &[Entry<'a>], describe: impl Fn(&Entry<'a>) -> String) -> String {
-    let rest = (entries.len() > LISTED_MAX).then(|| format!("and {} more", entries.len() - LISTED_MAX));
-    Vec::from_iter(entries.iter().take(LISTED_MAX).map(describe).chain(rest)).join(", ")
+    let mut items = Vec::from_iter(entries.iter().take(LISTED_MAX).map(describe));
+    if entries.len() > LISTED_MAX {
+        items.push(format!("and {} more", entries.len() - LISTED_MAX));
+    }
+    items.join(", ")
 }
 
 /// Returns a function that tells whether `key` is an object's UID or display name.
@@ -160,7 +163,9 @@ pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
             clones.entry(ancestor).or_default().push(volume.display_name(id));
         }
     }
-    clones.values_mut().for_each(|names| names.sort());
+    for names in clones.values_mut() {
+        names.sort();
+    }
     let convert = |entry: &Entry<'_>| {
         let Entry { volume_id, volume, layer, snapshot } = *entry;
         let state = match snapshot.state {
@@ -197,7 +202,7 @@ pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
     Some(v1::VolumeOrigin {
         snapshot_uid: source.snapshot.to_string(),
         snapshot: snapshot.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
-        volume_uid: parent.map(|_| source.volume.to_string()).unwrap_or_default(),
+        volume_uid: if parent.is_some() { source.volume.to_string() } else { String::new() },
         volume: parent.map(|parent| parent.name.clone()).unwrap_or_default(),
         dependent: volume.segments.iter().any(|segment| segment.parent().is_some()),
         flattening: volume.history.flatten.is_some(),

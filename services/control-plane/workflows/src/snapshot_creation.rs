@@ -81,7 +81,8 @@ fn next_step(state: &State, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<
         // The leader starts a flatten (CONTROL C48).
         if volume.depth() >= ANCESTORS_MAX {
             let error = SnapshotError::TooManyAncestors(volume.name.clone());
-            let reason = history.flatten.map_or(Reason::SnapshotLimit, |_| Reason::VolumeFlattening);
+            let reason =
+                if history.flatten.is_some() { Reason::VolumeFlattening } else { Reason::SnapshotLimit };
             return Ok(Step::Wait(reason.status(error.to_string())));
         }
         if volume.primary.is_none() {
@@ -122,8 +123,8 @@ impl<C: Client> Workflows<'_, C> {
         let volumes = resolve_group(&before, names)?;
         let state = self.take_snapshot(name, &volumes).await?;
         let entries = find(&state, name, &volumes);
-        let already_existed = find(&before, name, &volumes).first().map(Entry::reference)
-            == entries.first().map(Entry::reference);
+        let earlier = find(&before, name, &volumes).first().map(Entry::reference);
+        let already_existed = earlier == entries.first().map(Entry::reference);
         Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
     }
 
@@ -131,7 +132,9 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
         let entries = selector.members(&state)?;
-        entries.iter().try_for_each(|entry| check_adopted(&state, entry.volume_id).map(drop))?;
+        for entry in &entries {
+            check_adopted(&state, entry.volume_id)?;
+        }
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
         if first.volume.history.restore().is_some() {
             return Err(Reason::VolumeIncomplete.status(format!(
@@ -139,7 +142,7 @@ impl<C: Client> Workflows<'_, C> {
                 first.snapshot.name, first.volume.name
             )));
         }
-        let volume = selector.volume.map(|_| first.volume_id);
+        let volume = if selector.volume.is_some() { Some(first.volume_id) } else { None };
         self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
     }
 
@@ -200,8 +203,9 @@ impl<C: Client> Workflows<'_, C> {
             reports: &reports,
             now_ms: self.0.now_ms(),
         };
-        let admitted = volumes.iter().try_for_each(|id| view.check_headroom(*id));
-        admitted.map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        for id in volumes {
+            view.check_headroom(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        }
         let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
         let awaits_seal = |state: &State| {

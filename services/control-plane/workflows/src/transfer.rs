@@ -176,9 +176,11 @@ impl<C: DataClient> Workflows<'_, C> {
             let page = self.with_retries(&cached, async |_| self.changed_ranges(&request).await).await?;
             let ranges =
                 Vec::from_iter(page.ranges.iter().map(|range| range.offset..range.offset + range.length));
-            let next =
-                page.next_offset.map(|start_offset| ListChangedRangesRequest { start_offset, ..request });
-            Ok(Some(((ranges, page.next_offset.unwrap_or(page.size_bytes)), next.map(|next| (cached, next)))))
+            let end = page.next_offset.unwrap_or(page.size_bytes);
+            let next = page
+                .next_offset
+                .map(|start_offset| (cached, ListChangedRangesRequest { start_offset, ..request }));
+            Ok(Some(((ranges, end), next)))
         })
     }
 
@@ -195,7 +197,8 @@ impl<C: DataClient> Workflows<'_, C> {
             let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
                 .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
                 .collect::<Vec<_>>();
-            let last = requests.pop().unwrap_or_default().0;
+            // The last request, which may be empty, ends where the page does.
+            let (last, _) = requests.pop().unwrap_or_default();
             stream::iter(requests.into_iter().chain([(last, end)]).map(Ok::<_, Status>))
         });
         let reads = requests.try_flatten().map_ok(move |(ranges, end): (Vec<Range<u64>>, u64)| {
@@ -204,13 +207,8 @@ impl<C: DataClient> Workflows<'_, C> {
                 let (cached, name) = &*source;
                 let read = async |state: &State| {
                     let entry = Selector::parse(name)?.one(state)?;
-                    self.0
-                        .transfer(
-                            state,
-                            entry.volume_id,
-                            DataRequest::ReadSnapshot(entry.layer, ranges.clone()),
-                        )
-                        .await
+                    let request = DataRequest::ReadSnapshot(entry.layer, ranges.clone());
+                    self.0.transfer(state, entry.volume_id, request).await
                 };
                 let ranges =
                     if ranges.is_empty() { Vec::new() } else { self.with_retries(cached, read).await? };
@@ -235,10 +233,10 @@ mod tests {
         let parts = [DataRange { range: 0..3 << 19, data: data.clone().into() }].into_iter().chain(zeroes);
         let requests = Vec::from_iter(split_requests(parts, TRANSFER_SPAN_MAX));
         let span =
-            |request: &[DataRange]| request.iter().map(|it| it.range.end - it.range.start).sum::<u64>();
+            |request: &[DataRange]| request.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
         for request in &requests {
             assert!(request.len() <= TRANSFER_RANGES_MAX && span(request) <= TRANSFER_SPAN_MAX);
-            assert!(request.iter().map(|it| it.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX);
+            assert!(request.iter().map(|part| part.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX);
         }
         let all = requests.concat();
         assert_eq!(span(&all), (3 << 30) + 300 * 4096);

@@ -91,7 +91,7 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
             other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
         }
     }
-    if (nqns, any) != (&before.host_nqns, before.allow_any_host) {
+    if *nqns != before.host_nqns || any != before.allow_any_host {
         changes.hosts = Some(parse_hosts(nqns, any)?);
     }
     Ok(changes)
@@ -127,10 +127,14 @@ fn parse_io_limits(limits: Option<IoLimits>) -> Result<state::IoLimits, Status> 
 
 fn parse_security(required: RequiredSecurity) -> BTreeSet<Mechanism> {
     let RequiredSecurity { authentication, tls } = required;
-    [authentication.then_some(Mechanism::Authentication), tls.then_some(Mechanism::Tls)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let mut mechanisms = BTreeSet::new();
+    if authentication {
+        mechanisms.insert(Mechanism::Authentication);
+    }
+    if tls {
+        mechanisms.insert(Mechanism::Tls);
+    }
+    mechanisms
 }
 
 fn parse_block_size(bytes: u32) -> Result<BlockSize, Status> {
@@ -168,7 +172,11 @@ fn parse_hosts(nqns: &[String], any: bool) -> Result<BTreeSet<String>, Status> {
     for nqn in nqns {
         Nqn::parse(nqn).map_err(|error| invalid(format!("host_nqns: {nqn:?}: {error}")))?;
     }
-    Ok(nqns.iter().cloned().chain(any.then(|| ANY_HOST.to_owned())).collect())
+    let mut hosts = BTreeSet::from_iter(nqns.iter().cloned());
+    if any {
+        hosts.insert(ANY_HOST.to_owned());
+    }
+    Ok(hosts)
 }
 
 /// Parses a failure domain. An empty one selects the default.

@@ -75,11 +75,12 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     let name = |goal: &RestoreGoal| format!("{}@{}", restore.source, goal.name);
     let JobFailure { reason, message } =
         restore.failure.clone().unwrap_or(JobFailure { reason: String::new(), message: String::new() });
+    let kind = if restore.poll_s.is_some() { PopulationType::Standby } else { PopulationType::Restore };
     Some(v1::VolumePopulation {
-        r#type: restore.poll_s.map_or(PopulationType::Restore, |_| PopulationType::Standby).into(),
+        r#type: kind.into(),
         target: restore.target.clone(),
         backup: goal.map(name).unwrap_or_default(),
-        done_bytes: goal.map_or(0, |_| restore.applied_bytes),
+        done_bytes: if goal.is_some() { restore.applied_bytes } else { 0 },
         total_bytes: goal.map_or(0, |goal| goal.chain_bytes),
         applied_backup: reached.map(name).unwrap_or_default(),
         applied_time: reached.map(|reached| time(reached.created_ms).into()),
@@ -233,9 +234,8 @@ fn unique<T>(
 pub(super) fn find_own<'a>(state: &'a State, name: &str) -> Result<Option<OwnBackup<'a>>, Status> {
     let (target, selector) = parse_name("backups", name)?;
     // A backup can reuse the name of one that has failed.
-    unique(newest_own(state, target, selector, |it| it.name.matches(selector)), selector, |it| {
-        format!("{} (target {})", it.name.uid(), it.key.target)
-    })
+    let found = newest_own(state, target, selector, |backup| backup.name.matches(selector));
+    unique(found, selector, |backup| format!("{} (target {})", backup.name.uid(), backup.key.target))
 }
 
 /// A complete backup, as its target describes it.
@@ -302,9 +302,11 @@ impl<C: DataClient> Workflows<'_, C> {
             let repository = self.open_target(state, target).await?;
             let own_ids = own_series_ids(state, target);
             let foreign = repository.find(selector, |series| !own_ids.contains(&series.id)).await;
-            let own =
-                newest_own(state, target, selector, |it| it.is_stored() && it.name.is_candidate(selector));
-            let names = own.into_iter().map(|it| it.name).chain(foreign.map_err(target_status(target))?);
+            let foreign = foreign.map_err(target_status(target))?;
+            let candidates = newest_own(state, target, selector, |backup| {
+                backup.is_stored() && backup.name.is_candidate(selector)
+            });
+            let names = candidates.into_iter().map(|backup| backup.name).chain(foreign);
             found.extend(names.map(|name| (target.clone(), name)));
         }
         let describe =
@@ -361,9 +363,9 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             let is_wanted = |series: &SeriesName, number| {
                 let volume = series.display_name();
-                (request.volume.is_empty() || request.volume == volume)
-                    && after
-                        .is_none_or(|after| Position { target, volume, series: series.id, number } > after)
+                let position = Position { target, volume, series: series.id, number };
+                let is_selected = request.volume.is_empty() || request.volume == volume;
+                is_selected && after.is_none_or(|after| position > after)
             };
             self.list_target(&state, target, is_wanted, size, &mut response).await;
             if let Some(last) = response.backups.get(size - 1) {
@@ -386,7 +388,8 @@ impl<C: DataClient> Workflows<'_, C> {
     ) {
         let opened = async {
             let repository = self.open_target(state, target).await?;
-            Ok::<_, Status>((repository.series().await.map_err(target_status(target))?, repository))
+            let stored = repository.series().await.map_err(target_status(target))?;
+            Ok::<_, Status>((stored, repository))
         };
         let (stored, repository) = match opened.await {
             Ok((stored, repository)) => (stored, Some(repository)),

@@ -88,12 +88,12 @@ fn live_objects(state: &State, series: &Series) -> LiveObjects {
     let mut heads = Vec::from_iter(heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)));
     heads.sort_by_key(|head| (head.chain, Reverse(head.position)));
     heads.dedup_by_key(|head| head.chain);
+    let is_uploading = series.pending.first().is_some_and(|first| first.is_claimed);
     LiveObjects {
         backups: state.backups.all_of(series).map(|(number, _)| number).collect(),
         next_number: series.next_number,
         heads: heads.into_iter().map(stored_link).collect(),
-        open_attempt: series.next_attempt
-            - u64::from(series.pending.first().is_some_and(|first| first.is_claimed)),
+        open_attempt: if is_uploading { series.next_attempt - 1 } else { series.next_attempt },
         name_revision: series.garbage_revision,
     }
 }
@@ -127,27 +127,36 @@ impl<C: DataClient> Workflows<'_, C> {
                 let now = self.0.now();
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
-                    let slot = before.remove(&job).unwrap_or_else(|| {
-                        let is_late = matches!(job, Job::Collect { abandoned_attempt: Some(_), .. });
-                        let not_before = is_late.then(|| now + self.0.backup_limits().upload_timeout).into();
-                        Rc::new(Slot { not_before, ..Slot::default() })
-                    });
-                    match slot.not_before.get().filter(|at| *at > now) {
-                        Some(at) => delay = delay.min(at.since(now)),
-                        None if !slot.is_running.replace(true) => {
-                            _ = queue.send((job.clone(), Rc::clone(&slot)))
-                        }
-                        None => {}
+                    let slot = before.remove(&job).unwrap_or_else(|| self.new_slot(&job, now));
+                    if let Some(not_before) = slot.not_before.get()
+                        && not_before > now
+                    {
+                        delay = delay.min(not_before.since(now));
+                    } else if !slot.is_running.get() {
+                        slot.is_running.set(true);
+                        let _ = queue.send((job.clone(), Rc::clone(&slot)));
                     }
                     slots.insert(job, slot);
                 }
-                before.values().for_each(|slot| slot.obsolete.cancel());
+                // The remaining jobs are no longer due.
+                for slot in before.values() {
+                    slot.obsolete.cancel();
+                }
                 let change = until(finished.notified(), self.0.wait_for_change(state.revision));
                 until(self.0.sleep(delay), change).await;
                 self.0.sleep(PASS_INTERVAL.saturating_sub(self.0.now().since(now))).await;
             }
         };
         join(run, dispatch).await.0
+    }
+
+    /// Creates the slot of a job that has just become due.
+    fn new_slot(&self, job: &Job, now: Instant) -> Rc<Slot> {
+        let slot = Slot::default();
+        if matches!(job, Job::Collect { abandoned_attempt: Some(_), .. }) {
+            slot.not_before.set(Some(now + self.0.backup_limits().upload_timeout));
+        }
+        Rc::new(slot)
     }
 
     /// Returns the jobs that are due on `node`, and the time until the next one is.
@@ -159,7 +168,8 @@ impl<C: DataClient> Workflows<'_, C> {
         for (key, series) in &state.backups.series {
             let schedule_ms = series.schedules.values().map(|schedule| schedule.due_ms()).min();
             let is_dirty = series.garbage_revision != series.collected_revision;
-            if series.pending.is_empty() && !is_dirty && schedule_ms.or(series.abandoned_attempt).is_none() {
+            let has_garbage = is_dirty || series.abandoned_attempt.is_some();
+            if series.pending.is_empty() && !has_garbage && schedule_ms.is_none() {
                 continue;
             }
             // The volume may be hidden. Once it is gone, the first node that is up runs its jobs.
@@ -208,7 +218,7 @@ impl<C: DataClient> Workflows<'_, C> {
     async fn attempt(&self, job: &Job, slot: &Slot, permits: &Permits) -> Duration {
         let status = match self.run_job(job, permits).await {
             Ok(delay) => {
-                slot.backoff.take();
+                slot.backoff.set(Duration::ZERO);
                 return delay;
             }
             Err(status) => status,
@@ -241,7 +251,10 @@ impl<C: DataClient> Workflows<'_, C> {
         match job {
             Job::Upload { series, number } => {
                 // Only a target that responds gets a transfer.
-                let repository = Box::pin(self.open_target(&self.0.read_local().await?, &target)).await?;
+                let repository = {
+                    let state = self.0.read_local().await?;
+                    Box::pin(self.open_target(&state, &target)).await?
+                };
                 drop(permit);
                 let _permit = permits.transfers.acquire().await;
                 Box::pin(self.upload(series, *number, &repository)).await?;
@@ -288,10 +301,13 @@ impl<C: DataClient> Workflows<'_, C> {
         let now_ms = self.0.now_ms();
         let key = &series.key;
         let current = series.find(&state)?;
-        let due =
-            current.schedules.iter().filter(|(_, it)| it.due_ms() <= now_ms && current.pending.is_empty());
+        if !current.pending.is_empty() {
+            return Ok(());
+        }
+        let due = current.schedules.iter().filter(|(_, schedule)| schedule.due_ms() <= now_ms);
         let Some((name, schedule)) = due.min_by_key(|(_, schedule)| schedule.due_ms()) else { return Ok(()) };
-        let start_s = now_ms / 1000 - now_ms / 1000 % u64::from(schedule.policy.interval_s.max(1));
+        let now_s = now_ms / 1000;
+        let start_s = now_s - now_s % u64::from(schedule.policy.interval_s.max(1));
         let start = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(start_s)).to_string();
         let backup = format!("{name}-{}", start.replace(['-', ':'], ""));
         let snapshots = self.take_backup_snapshot(&key.target, &BTreeSet::from([key.volume])).await?;

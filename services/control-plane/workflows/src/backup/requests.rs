@@ -47,10 +47,8 @@ fn parse_token(token: &str) -> Option<Link> {
 /// Fails if a volume of this cluster is restoring a backup of a series for which `is_affected` returns true.
 fn check_unused(state: &State, series: Uuid, is_affected: impl Fn(&Restore) -> bool) -> Result<(), Status> {
     let needs = |restore: &Restore| restore.series.0 == series && is_affected(restore);
-    let Some((_, volume)) = state.known_volumes().find(|(_, it)| it.history.restore().is_some_and(needs))
-    else {
-        return Ok(());
-    };
+    let user = state.known_volumes().find(|(_, volume)| volume.history.restore().is_some_and(needs));
+    let Some((_, volume)) = user else { return Ok(()) };
     Err(Reason::TargetInUse
         .status(format!("volume {} is being restored from it; wait, or delete that", volume.name)))
 }
@@ -111,11 +109,9 @@ impl<C: DataClient> Workflows<'_, C> {
             let series = volumes.iter().flat_map(|volume| state.backups.series_of(*volume));
             let all = series
                 .filter(|(key, _)| key.target == target)
-                .flat_map(|(key, it)| own_backups(state, key, it));
-            Vec::from_iter(
-                all.filter(|it| it.name.name == *name && it.state != BackupState::Failed)
-                    .map(|it| it.to_proto()),
-            )
+                .flat_map(|(key, series)| own_backups(state, key, series));
+            let named = all.filter(|backup| backup.name.name == *name && backup.state != BackupState::Failed);
+            Vec::from_iter(named.map(|backup| backup.to_proto()))
         };
         let existing = find(&state);
         if existing.len() == volumes.len() {
@@ -159,8 +155,8 @@ impl<C: DataClient> Workflows<'_, C> {
             )));
         };
         let number = own.name.number;
-        check_unused(&state, own.name.series.id, |it| {
-            it.goal.as_ref().is_some_and(|goal| goal.number == number)
+        check_unused(&state, own.name.series.id, |restore| {
+            restore.goal.as_ref().is_some_and(|goal| goal.number == number)
         })?;
         self.change_series(&own.series(), SeriesChange::Delete { number }).await
     }
@@ -250,7 +246,10 @@ impl<C: DataClient> Workflows<'_, C> {
         let StoredBackup { target, name, manifest, .. } = self.find_stored(&state, &request.source).await?;
         let bytes = manifest.size_bytes;
         let block_size = manifest.block_size;
-        if (1..bytes).contains(&settings.size_bytes) || ![0, block_size].contains(&settings.block_size) {
+        // A setting of 0 selects the backup's value.
+        let is_too_small = settings.size_bytes != 0 && settings.size_bytes < bytes;
+        let has_other_block_size = settings.block_size != 0 && settings.block_size != block_size;
+        if is_too_small || has_other_block_size {
             return Err(Reason::InvalidField.status(format!(
                 "backup {name} needs a volume of at least {bytes} bytes, with a block size of {block_size}"
             )));
@@ -260,15 +259,19 @@ impl<C: DataClient> Workflows<'_, C> {
         if settings.replica_count == 0 {
             settings.replica_count = manifest.replica_count;
         }
-        settings.encrypted = settings.encrypted.or(manifest.encrypted.then_some(true));
+        if settings.encrypted.is_none() && manifest.encrypted {
+            settings.encrypted = Some(true);
+        }
         let mut labels = manifest.labels.clone();
-        labels.retain(|key, _| ![PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL].contains(&&**key));
+        for key in [PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL] {
+            labels.remove(key);
+        }
         settings.labels = labels.into_iter().chain(settings.labels).collect();
         let restore = Restore {
             target,
             source: name.series.volume.clone(),
             series: SeriesId(name.series.id),
-            poll_s: Some(request.poll_seconds).filter(|seconds| *seconds > 0),
+            poll_s: (request.poll_seconds > 0).then_some(request.poll_seconds),
             goal: Some(restore_goal(&name, manifest)),
             reached: None,
             applied: None,
@@ -281,7 +284,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let volume = VolumeId(self.0.new_id());
         let mut spec = NewVolume { population, ..validate_create(settings)? };
         spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
-        self.execute(Request::CreateVolume { volume, spec }).await.map(|()| volume)
+        self.execute(Request::CreateVolume { volume, spec }).await?;
+        Ok(volume)
     }
 
     /// Promotes the standby with a resource name.

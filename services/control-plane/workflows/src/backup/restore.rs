@@ -57,11 +57,13 @@ impl Attempt {
 impl<C: DataClient> Workflows<'_, C> {
     pub(super) async fn begin_restore(&self, id: VolumeId, epoch: PrimaryEpoch) -> Result<Attempt, Status> {
         let state = self.0.read().await?;
-        let volume =
-            state.volumes.get(&id).filter(|it| it.primary_epoch == epoch && it.history.is_populating());
-        let found = volume.and_then(|volume| Some((volume.bytes, volume.history.restore()?.clone())));
-        let (volume_bytes, restore) =
-            found.ok_or_else(|| Reason::Changed.status("the restore has ended or moved"))?;
+        let ended = || Reason::Changed.status("the restore has ended or moved");
+        let volume = state.volumes.get(&id).ok_or_else(ended)?;
+        if volume.primary_epoch != epoch || !volume.history.is_populating() {
+            return Err(ended());
+        }
+        let volume_bytes = volume.bytes;
+        let restore = volume.history.restore().ok_or_else(ended)?.clone();
         Ok(Attempt { id, epoch, state: RefCell::new(state), volume_bytes, restore })
     }
 
@@ -127,6 +129,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 };
                 self.update_restore(job, change).await?;
             }
+            // An update without a change clears the failure of an earlier attempt.
             None if job.restore.goal.is_none() => self.update_restore(job, |_| ()).await?,
             None => {}
         }
@@ -154,10 +157,10 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let taken = self.take_backup_snapshot(&target, &BTreeSet::from([volume])).await?;
         let snapshot = taken.first().ok_or_else(|| Reason::Changed.status("the snapshot is gone"))?.snapshot;
-        self.update_restore(job, |it| {
-            it.goal = None;
-            it.reached = Some((goal, snapshot));
-            it.is_blank = false;
+        self.update_restore(job, |restore| {
+            restore.goal = None;
+            restore.reached = Some((goal, snapshot));
+            restore.is_blank = false;
         })
         .await
     }
@@ -223,8 +226,10 @@ impl<C: DataClient> Workflows<'_, C> {
             self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
             let record = |restore: &mut Restore| {
                 restore.applied_bytes = done_bytes;
-                restore.partial = (offset < pass.end).then(|| (head.clone(), offset));
-                if restore.partial.is_none() {
+                if offset < pass.end {
+                    restore.partial = Some((head.clone(), offset));
+                } else {
+                    restore.partial = None;
                     restore.applied = Some(head.clone());
                 }
             };

@@ -26,13 +26,15 @@ pub(super) fn select<'a>(
     name: &str,
 ) -> Result<Vec<(&'a String, &'a BackupTarget)>, Status> {
     let found = Vec::from_iter(state.backups.targets.iter().filter(|(own, _)| name == "-" || *own == name));
-    match (found.is_empty(), name) {
-        (false, _) => Ok(found),
-        (true, "-") => {
-            Err(Reason::NoSuchResource.status("there is no backup target; run `ashlar backup target add`"))
-        }
-        (true, _) => Err(Reason::NoSuchResource.status(format!("backup target {name} not found"))),
+    if !found.is_empty() {
+        return Ok(found);
     }
+    if name == "-" {
+        return Err(
+            Reason::NoSuchResource.status("there is no backup target; run `ashlar backup target add`")
+        );
+    }
+    Err(Reason::NoSuchResource.status(format!("backup target {name} not found")))
 }
 
 /// Returns the name of the writable target that a resource name selects.
@@ -62,7 +64,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
             "specify both the access key ID and the secret access key, or neither".to_owned(),
         ));
     }
-    let optional = |text: String| Some(text).filter(|text| !text.is_empty());
+    let optional = |text: String| if text.is_empty() { None } else { Some(text) };
     let key = optional(encryption_key);
     let parsed = key.as_deref().map(Key::parse).transpose().map_err(|error| invalid(error.to_string()))?;
     let credentials = optional(id).map(|id| (Secret(id), Secret(secret)));
@@ -160,11 +162,12 @@ impl<C: DataClient> Workflows<'_, C> {
             );
         }
         // Each would take the series of the other for foreign.
-        let is_same = |other: &BackupTarget| (&other.url, &other.endpoint) == (&target.url, &target.endpoint);
-        if let Some((other, _)) =
-            state.backups.targets.iter().find(|(other, it)| **other != name && is_same(it))
-        {
-            return Err(Reason::NameTaken.status(format!("backup target {other} already has this location")));
+        for (other_name, other) in &state.backups.targets {
+            if *other_name != name && other.url == target.url && other.endpoint == target.endpoint {
+                return Err(
+                    Reason::NameTaken.status(format!("backup target {other_name} already has this location"))
+                );
+            }
         }
         let repository = self.connect(&name, &target).await?;
         let is_in_use = state.backups.series.keys().any(|key| key.target == name);
@@ -176,6 +179,7 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let response = target_to_proto(&name, &target);
         let target = self.wrap_secrets(&state, target)?;
-        self.change_backups(BackupChange::SetTarget { name, target }).await.map(|()| response)
+        self.change_backups(BackupChange::SetTarget { name, target }).await?;
+        Ok(response)
     }
 }

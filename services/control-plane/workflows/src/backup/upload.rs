@@ -42,7 +42,9 @@ struct Attempt<'a, B> {
 
 /// Returns the size of a snapshot, unless it has been deleted.
 fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
-    Some(state.known_volume(snapshot.volume)?.history.find(snapshot.snapshot)?.1.bytes)
+    let volume = state.known_volume(snapshot.volume)?;
+    let (_, found) = volume.history.find(snapshot.snapshot)?;
+    Some(found.bytes)
 }
 
 /// Groups batches into the contents of chunks, and adds the part of the volume that each covers.
@@ -53,6 +55,9 @@ fn group(
 ) -> impl Stream<Item = Result<(Vec<DataRange>, Range<u64>), Status>> {
     let size = remaining.end;
     stream::try_unfold((batches, None, remaining.start), move |(mut batches, mut next, start)| async move {
+        if start >= size {
+            return Ok(None);
+        }
         let mut ranges = Vec::new();
         let mut bytes = 0;
         let mut end = start;
@@ -62,13 +67,15 @@ fn group(
             bytes +=
                 batch.ranges.iter().map(|part| ZERO_RANGE_BYTES.max(part.data.len() as u64)).sum::<u64>();
             if bytes > chunk_bytes && end > start {
+                // It does not fit, and starts the next chunk.
                 next = Some(batch);
             } else {
                 ranges.extend(batch.ranges);
                 end = batch.end;
             }
         }
-        Ok((start < size).then_some(((ranges, start..end), (batches, next, end))))
+        let chunk = (ranges, start..end);
+        Ok(Some((chunk, (batches, next, end))))
     })
 }
 
@@ -194,10 +201,15 @@ impl<C: DataClient> Workflows<'_, C> {
         let limits = self.0.backup_limits();
         let failed = target_status(&job.series.key.target);
         let size = job.backup.bytes;
-        let (base, offset) = upload.as_ref().map_or((None, 0), |upload| (upload.base, upload.offset));
-        let (chain, position) =
-            upload.as_ref().map_or((job.number, 0), |it| (it.chain.head.chain, it.chain.head.position + 1));
-        let mut next = RunId { chain, position, attempt: job.number };
+        let base = upload.as_ref().and_then(|upload| upload.base);
+        let offset = upload.as_ref().map_or(0, |upload| upload.offset);
+        let mut next = match &upload {
+            Some(upload) => {
+                let head = &upload.chain.head;
+                RunId { chain: head.chain, position: head.position + 1, attempt: job.number }
+            }
+            None => RunId { chain: job.number, position: 0, attempt: job.number },
+        };
         let mut count = 0;
         let mut begun = self.0.now();
         let batches = pin!(self.read_ranges(state, job.backup.snapshot, base, offset));
