@@ -55,11 +55,9 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
         let has_moved = registered != plane.address();
         if has_moved {
             if has_duplicate(&plane, identity, &registered).await {
-                return plane
-                    .stop_duplicate(&format!(
-                        "the node at {registered} has a copy of the same control directory"
-                    ))
-                    .await;
+                let evidence = format!("the node at {registered} has a copy of the same control directory");
+                plane.stop_duplicate(&evidence).await;
+                return;
             }
             tracing::info!(previous = registered, current = plane.address(), "member address has changed");
         }
@@ -72,9 +70,8 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
             peers.extend(addresses.into_values());
             match register(&plane, &raft, identity, peers).await {
                 Some(Err(Rejection::StaleInstance)) => {
-                    return plane
-                        .stop_duplicate("the cluster has seen a newer copy of this control directory")
-                        .await;
+                    plane.stop_duplicate("the cluster has seen a newer copy of this control directory").await;
+                    return;
                 }
                 Some(_) => is_registered = true,
                 None => {}
@@ -164,7 +161,13 @@ async fn update_tokens(
         }
         record.save(&directory).map(|()| Some(record.start_tokens))
     });
-    updated.await.ok()?.inspect_err(|error| tracing::warn!(%error, "failed to save start token")).ok()?
+    match updated.await.ok()? {
+        Ok(tokens) => tokens,
+        Err(error) => {
+            tracing::warn!(%error, "failed to save start token");
+            None
+        }
+    }
 }
 
 /// Offers an entry to this member and then to each peer, until it reaches the leader.

@@ -51,57 +51,60 @@ pub async fn accept_tls(
     routes: TlsRoutes,
 ) {
     while let Some(connection) = connections.recv().await {
-        let plane = Arc::clone(&plane);
-        let routes = routes.clone();
-        tokio::spawn(async move {
-            // A node outside a cluster has no certificate.
-            let Some(config) = plane.pki.server() else { return };
-            let (acceptor, secrets) = SecretLog::acceptor(&config);
-            let handshake = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(connection)).await;
-            let mut stream = match handshake {
-                Ok(Ok(stream)) => stream,
-                Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
-                Err(_) => return,
-            };
-            let is_data_link = stream.get_ref().1.alpn_protocol() == Some(ALPN_LINK);
-            if is_data_link {
-                Arc::clone(&plane).probe_removals_if_due().await;
+        tokio::spawn(handshake_and_route(Arc::clone(&plane), connection, routes.clone()));
+    }
+}
+
+async fn handshake_and_route(plane: Arc<ControlPlane>, connection: Connection, routes: TlsRoutes) {
+    // A node outside a cluster has no certificate.
+    let Some(config) = plane.pki.server() else { return };
+    let (acceptor, secrets) = SecretLog::acceptor(&config);
+    let handshake = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(connection)).await;
+    let mut stream = match handshake {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+        Err(_) => return,
+    };
+    let (connection, session) = stream.get_ref();
+    let is_data_link = session.alpn_protocol() == Some(ALPN_LINK);
+    let is_member = session.alpn_protocol() == Some(ALPN_MEMBER);
+    let (class, guard) = if is_data_link {
+        Arc::clone(&plane).probe_removals_if_due().await;
+        match plane.pki.admit(session.peer_certificates(), connection, Closing::Immediate) {
+            Ok(guard) => (ConnectionClass::DataLink, Some(guard)),
+            Err(error) => return tracing::debug!(%error, "rejected data link"),
+        }
+    } else if is_member {
+        match plane.pki.admit(session.peer_certificates(), connection, Closing::AfterResponses) {
+            Ok(guard) => (ConnectionClass::Member, Some(guard)),
+            // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
+            Err(_) => (ConnectionClass::Anonymous, None),
+        }
+    } else {
+        match session.peer_certificates().and_then(<[_]>::first) {
+            Some(certificate) if matches!(plane.credential(certificate).await, Ok(Some(_))) => {
+                (ConnectionClass::Client, None)
             }
-            let (connection, session) = stream.get_ref();
-            let is_member = is_data_link || session.alpn_protocol() == Some(ALPN_MEMBER);
-            let closing = if is_data_link { Closing::Immediate } else { Closing::AfterResponses };
-            let admitted =
-                is_member.then(|| plane.pki.admit(session.peer_certificates(), connection, closing));
-            let (class, guard) = match admitted {
-                Some(Ok(guard)) if is_data_link => (ConnectionClass::DataLink, Some(guard)),
-                Some(Ok(guard)) => (ConnectionClass::Member, Some(guard)),
-                Some(Err(error)) if is_data_link => return tracing::debug!(%error, "rejected data link"),
-                // Each call is authorized by itself. That lets a node join, and tells a removed one why it is refused.
-                Some(Err(_)) => (ConnectionClass::Anonymous, None),
-                None => match session.peer_certificates().and_then(<[_]>::first) {
-                    Some(certificate) if matches!(plane.credential(certificate).await, Ok(Some(_))) => {
-                        (ConnectionClass::Client, None)
-                    }
-                    _ => (ConnectionClass::Anonymous, None),
-                },
-            };
-            if stream.get_mut().0.classify(class, guard).is_err() {
-                return;
-            }
-            // Drop connections that send nothing, so that they do not hold a slot.
-            if !matches!(tokio::time::timeout(HANDSHAKE_MAX, stream.fill_buf()).await, Ok(Ok([_, ..]))) {
-                return;
-            }
-            // Sending fails only if the handler has shut down.
-            if is_data_link {
-                if let Ok(Ok(link)) =
-                    tokio::time::timeout(HANDSHAKE_MAX, data_links::accept(stream, &secrets)).await
-                {
-                    drop(routes.links.send(link).await);
-                }
-            } else {
-                drop(if is_member { routes.members } else { routes.clients }.send(Ok(stream)).await);
-            }
-        });
+            _ => (ConnectionClass::Anonymous, None),
+        }
+    };
+    let (connection, _) = stream.get_mut();
+    if connection.classify(class, guard).is_err() {
+        return;
+    }
+    // Drop connections that send nothing, so that they do not hold a slot.
+    if !matches!(tokio::time::timeout(HANDSHAKE_MAX, stream.fill_buf()).await, Ok(Ok([_, ..]))) {
+        return;
+    }
+    // Sending fails only if the handler has shut down.
+    if is_data_link {
+        let accepted = tokio::time::timeout(HANDSHAKE_MAX, data_links::accept(stream, &secrets)).await;
+        if let Ok(Ok(link)) = accepted {
+            let _ = routes.links.send(link).await;
+        }
+    } else if is_member {
+        let _ = routes.members.send(Ok(stream)).await;
+    } else {
+        let _ = routes.clients.send(Ok(stream)).await;
     }
 }

@@ -132,7 +132,9 @@ impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         if let Some(open) = self.limits.open.lock().get_mut(&self.class) {
             open.total -= 1;
-            if let Some(count @ 2..) = open.by_address.remove(&self.from) {
+            if let Some(count) = open.by_address.remove(&self.from)
+                && count > 1
+            {
                 open.by_address.insert(self.from, count - 1);
             }
         }
@@ -176,8 +178,10 @@ mod tests {
     #[test]
     fn members_connect_while_data_links_and_clients_are_at_their_limits() {
         let limits = Arc::default();
-        let others = [DataLink, Client].map(|class| connect(&limits, class, 21, CONNECTIONS_PER_ADDRESS));
-        assert_eq!(others.each_ref().map(Vec::len), [DataLink.limit(), Client.limit()]);
+        let data_links = connect(&limits, DataLink, 21, CONNECTIONS_PER_ADDRESS);
+        let clients = connect(&limits, Client, 21, CONNECTIONS_PER_ADDRESS);
+        assert_eq!(data_links.len(), DataLink.limit());
+        assert_eq!(clients.len(), Client.limit());
         assert_eq!(connect(&limits, Member, NODES_MAX, 4).len(), usize::from(NODES_MAX) * 4);
     }
 

@@ -16,7 +16,10 @@ pub(crate) fn archive_path(directory: &Path) -> PathBuf {
 /// Renames a directory and syncs its parent.
 pub(crate) fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
-    to.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    if let Some(parent) = to.parent() {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// Returns the path at which a replacement directory is built.

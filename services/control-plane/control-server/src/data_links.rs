@@ -159,7 +159,9 @@ pub async fn connect(
         stream.flush().await?;
         stream.read_exact(&mut [0]).await?;
         let (stream, session) = stream.into_inner();
-        Ok((detach(stream)?, secrets.extract(session.into()).map_err(io::Error::other)?, guard))
+        let stream = detach(stream)?;
+        let session = secrets.extract(session.into()).map_err(io::Error::other)?;
+        Ok((stream, session, guard))
     };
     tokio::time::timeout(HANDSHAKE_MAX, connecting).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
 }
@@ -198,9 +200,9 @@ mod tests {
         for connection_key in [0, 7, u16::MAX] {
             assert_eq!(parse_preamble(&preamble(connection_key)), Some(connection_key));
         }
-        assert!(
-            is_preamble_prefix(b"") && is_preamble_prefix(b"ashlar") && !is_preamble_prefix(b"PRI * HTTP")
-        );
+        assert!(is_preamble_prefix(b""));
+        assert!(is_preamble_prefix(b"ashlar"));
+        assert!(!is_preamble_prefix(b"PRI * HTTP"));
         assert_eq!(parse_preamble(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), None);
     }
 }

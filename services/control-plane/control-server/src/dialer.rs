@@ -122,8 +122,11 @@ impl Dialer {
                     Some(pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?);
             }
             Self::Probe(pki, sender) => {
-                let peer = pki.identify(stream.get_ref().1.peer_certificates());
-                peer.and_then(|peer| sender.set(peer).ok()).ok_or(io::ErrorKind::PermissionDenied)?;
+                let (_, session) = stream.get_ref();
+                let peer =
+                    pki.identify(session.peer_certificates()).ok_or(io::ErrorKind::PermissionDenied)?;
+                // This fails on a second connection.
+                sender.set(peer).map_err(|_| io::ErrorKind::PermissionDenied)?;
             }
             Self::Anonymous(_) => {}
         }

@@ -77,8 +77,9 @@ pub fn raft_error_status(error: RaftError) -> Status {
 pub(crate) fn peer_request<T>(member: Option<Identity>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     ashlar_proto::trace::inject(request.metadata_mut());
-    let name = |Identity { cluster, id, disk, .. }: Identity| format!("{cluster}/{id}/{disk}").parse().ok();
-    if let Some(name) = member.and_then(name) {
+    if let Some(Identity { cluster, id, disk, .. }) = member
+        && let Ok(name) = format!("{cluster}/{id}/{disk}").parse()
+    {
         request.metadata_mut().insert(MEMBER_HEADER, name);
     }
     request
@@ -291,7 +292,9 @@ impl ControlPlane {
         loop {
             // Subscribe first, so that no change is missed. A member that stops or is replaced ends the wait too.
             let mut revisions = self.revisions().ok();
-            revisions.iter_mut().for_each(watch::Receiver::mark_unchanged);
+            if let Some(revisions) = &mut revisions {
+                revisions.mark_unchanged();
+            }
             if let Some(changed) = self.state_if_changed(seen).await {
                 return changed;
             }
@@ -333,10 +336,8 @@ mod tests {
     #[test]
     fn oversized_proposal_is_invalid_and_not_retried() {
         let status = raft_error_status(ProposeError::TooLarge { bytes: 1 << 30 }.into());
-        assert_eq!(
-            (Reason::from_status(&status), is_transient(&status)),
-            (Some(Reason::InvalidField), false)
-        );
+        assert_eq!(Reason::from_status(&status), Some(Reason::InvalidField));
+        assert!(!is_transient(&status));
         assert!(is_transient(&raft_error_status(ProposeError::Busy.into())));
     }
 }

@@ -76,11 +76,7 @@ impl ControlPlane {
         } else {
             None
         };
-        let parts = token.trim().split_once('/').filter(|(address, secret)| {
-            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-            port.is_some() && !secret.is_empty()
-        });
-        let (address, secret) = parts.ok_or(ControlPlaneError::InvalidToken)?;
+        let (address, secret) = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
         let mut record = match previous_disk {
             Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
             None => {
@@ -168,16 +164,26 @@ impl ControlPlane {
     }
 }
 
+/// Splits a join token of the form `HOST:PORT/SECRET` into its address and secret.
+fn parse_token(token: &str) -> Option<(&str, &str)> {
+    let (address, secret) = token.trim().split_once('/')?;
+    let (_, port) = address.rsplit_once(':')?;
+    if port.parse::<u16>().is_err() || secret.is_empty() {
+        return None;
+    }
+    Some((address, secret))
+}
+
 /// Parses the membership from a join response.
 fn parse_membership(disk: DiskId, response: &AddMemberResponse) -> Option<ClusterMembership> {
     let AddMemberResponse { cluster, incarnation, member_id, members, certificate_chain, .. } = response;
-    if certificate_chain.is_empty() {
+    if certificate_chain.is_empty() || *member_id == 0 {
         return None;
     }
     let identity = Identity {
         cluster: Uuid::parse_str(cluster).ok()?,
         incarnation: *incarnation,
-        id: Some(MemberId(*member_id)).filter(|id| id.0 > 0)?,
+        id: MemberId(*member_id),
         disk,
     };
     let others = members.iter().map(|member| (MemberId(member.id), member.address.clone()));

@@ -72,21 +72,27 @@ pub fn with_progress(operation: Operation, progress: CopyProgress) -> Operation 
 
 fn drain_operations(view: ClusterView<'_>, resyncs: &Resyncs) -> Vec<Operation> {
     let state = view.state;
-    let drained = state.nodes.keys().filter(|node| state.is_draining(**node)).filter_map(|node| {
+    let mut operations = Vec::new();
+    for node in state.nodes.keys().filter(|node| state.is_draining(**node)) {
         let Drain { blocked_reason, done, .. } = drain_progress(view, *node);
+        if done {
+            continue;
+        }
         let name = state.node_name(*node);
-        let operation = (!done).then(|| Operation {
+        let operation = Operation {
             name: format!("operations/drain-{node}"),
             r#type: OperationType::DrainNode.into(),
             message: format!("node {name} is being drained"),
             node: name,
             blocked_reason,
             ..Operation::default()
-        })?;
-        Some(with_progress(operation, copy_estimate::estimate(view, &DrainSet::node(*node), resyncs)))
-    });
-    let removed = state.devices.iter().filter_map(|(id, device)| removal(view, *id, device, resyncs));
-    drained.chain(removed).chain(shard_moves::rebalancing(view)).collect()
+        };
+        let progress = copy_estimate::estimate(view, &DrainSet::node(*node), resyncs);
+        operations.push(with_progress(operation, progress));
+    }
+    operations.extend(state.devices.iter().filter_map(|(id, device)| removal(view, *id, device, resyncs)));
+    operations.extend(shard_moves::rebalancing(view));
+    operations
 }
 
 fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyncs) -> Option<Operation> {
@@ -105,8 +111,9 @@ fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyn
             .unwrap_or_default(),
         ..Operation::default()
     };
-    Some(match draining.remaining(state) {
-        (0, _) => shard_moves::with_evacuation(view, id, operation),
-        _ => with_progress(operation, copy_estimate::estimate(view, &draining, resyncs)),
-    })
+    let (replicas, _) = draining.remaining(state);
+    if replicas == 0 {
+        return Some(shard_moves::with_evacuation(view, id, operation));
+    }
+    Some(with_progress(operation, copy_estimate::estimate(view, &draining, resyncs)))
 }

@@ -131,8 +131,9 @@ impl RaftHandle {
         self.driver.unpark();
         // The driver may drop the last handle itself and must not join its own thread.
         let thread = self.thread.lock().take();
-        let thread = thread.filter(|thread| thread.thread().id() != thread::current().id());
-        if let Some(thread) = thread {
+        if let Some(thread) = thread
+            && thread.thread().id() != thread::current().id()
+        {
             // A panic has already been reported.
             let _ = thread.join();
         }
@@ -190,7 +191,7 @@ impl RaftHandle {
         let sender = requests.clone();
         // Events wait for the next tick. Dropping one on a full queue is safe: the condition will be detected again.
         let peers = Peers::new(runtime.clone(), dialer, move |event| {
-            drop(sender.try_send(DriverRequest::Peer(event)))
+            let _ = sender.try_send(DriverRequest::Peer(event));
         });
         let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
@@ -340,7 +341,9 @@ impl RaftHandle {
         query: impl FnOnce(&LocalMember) -> T + Send + 'static,
     ) -> Result<T, RaftError> {
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::Read(Box::new(move |member| drop(reply.send(member.map(query))))))?;
+        self.submit(DriverRequest::Read(Box::new(move |member| {
+            let _ = reply.send(member.map(query));
+        })))?;
         let result = response.await.map_err(|_| RaftError::Stopped)?;
         result.ok_or_else(|| {
             RaftError::Busy(
@@ -356,7 +359,9 @@ impl RaftHandle {
         query: impl FnOnce(&LocalMember) -> T + Send + 'static,
     ) -> Result<T, RaftError> {
         let (reply, response) = oneshot::channel();
-        self.submit(DriverRequest::ReadLocal(Box::new(move |member| drop(reply.send(member.map(query))))))?;
+        self.submit(DriverRequest::ReadLocal(Box::new(move |member| {
+            let _ = reply.send(member.map(query));
+        })))?;
         response.await.ok().flatten().ok_or(RaftError::Stopped)
     }
 }
@@ -373,7 +378,9 @@ impl RaftDriver {
             thread::park_timeout(next_tick.saturating_duration_since(Instant::now()));
             // Batch queued requests so that they share one sync.
             let batch: Vec<DriverRequest> = self.requests.try_iter().take(QUEUE_MAX).collect();
-            batch.into_iter().try_for_each(|request| self.handle(request))?;
+            for request in batch {
+                self.handle(request)?;
+            }
             let now = Instant::now();
             if now >= next_tick {
                 // Skip missed ticks (CONTROL C1).
@@ -411,17 +418,25 @@ impl RaftDriver {
             DriverRequest::TransferLeadership(member) => self.member.transfer_leadership(member),
             DriverRequest::Propose(entry, reply) => match self.member.propose(&entry) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
-                Err(error) => drop(reply.send(Err(error.into()))),
+                Err(error) => {
+                    let _ = reply.send(Err(error.into()));
+                }
             },
             DriverRequest::ChangeMembers(change, reply) => match self.member.change_members(&change) {
                 Ok(ticket) => self.track_proposal(ticket, reply),
-                Err(error) => drop(reply.send(Err(match error {
-                    MemberChangeError::NotLeader { leader } => RaftError::NotLeader { leader },
-                    MemberChangeError::Busy => RaftError::Busy(error.to_string()),
-                    other => RaftError::MemberChange(other),
-                }))),
+                Err(error) => {
+                    let error = match error {
+                        MemberChangeError::NotLeader { leader } => RaftError::NotLeader { leader },
+                        MemberChangeError::Busy => RaftError::Busy(error.to_string()),
+                        other => RaftError::MemberChange(other),
+                    };
+                    let _ = reply.send(Err(error));
+                }
             },
-            DriverRequest::Read(query) => drop(self.reads.insert(self.member.read(), query)),
+            DriverRequest::Read(query) => {
+                let ticket = self.member.read();
+                self.reads.insert(ticket, query);
+            }
             DriverRequest::ReadLocal(query) => query(Some(&self.member)),
         }
         Ok(())

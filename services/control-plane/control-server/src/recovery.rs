@@ -121,17 +121,21 @@ pub async fn check_cluster_down(directory: &Path, salvage: &SalvagedState) -> Re
     let SalvagedState { identity, state, .. } = salvage;
     let Ok(Some(keyring)) = Keyring::load(directory) else { return check_no_leader(state).await };
     let dialer = Dialer::Member(Arc::new(Pki::from_keyring(keyring)?));
-    split_brain::find_active_member(&dialer, *identity, split_brain::peer_addresses(*identity, state))
-        .await
-        .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
+    let others = split_brain::peer_addresses(*identity, state);
+    match split_brain::find_active_member(&dialer, *identity, others).await {
+        Some(address) => Err(ControlPlaneError::StillRunning(address)),
+        None => Ok(()),
+    }
 }
 
 /// Checks that no member in `state` has a leader, without any key of their cluster.
 async fn check_no_leader(state: &State) -> Result<(), ControlPlaneError> {
     let dialer = Dialer::Anonymous(Arc::new(anonymous_config(state).map_err(PkiError::from)?));
     let all = state.members.values().map(|member| member.address.clone()).collect();
-    let led = split_brain::find_member_with_leader(&dialer, all).await;
-    led.map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
+    match split_brain::find_member_with_leader(&dialer, all).await {
+        Some(address) => Err(ControlPlaneError::StillRunning(address)),
+        None => Ok(()),
+    }
 }
 
 impl ControlPlane {
@@ -154,9 +158,10 @@ impl ControlPlane {
             Some((membership.identity, membership.seed_peers.into_values().collect()))
         };
         let Some((local, others)) = known.or_else(from_record) else { return Ok(()) };
-        split_brain::find_active_member(&self.dialer, local, others)
-            .await
-            .map_or(Ok(()), |address| Err(ControlPlaneError::StillRunning(address)))
+        match split_brain::find_active_member(&self.dialer, local, others).await {
+            Some(address) => Err(ControlPlaneError::StillRunning(address)),
+            None => Ok(()),
+        }
     }
 
     /// Checks that the backup's cluster is not still running.
@@ -189,7 +194,8 @@ impl ControlPlane {
             let state = member.state().clone();
             Backup { incarnation, state }
         });
-        backup.await.map_err(raft_error_status)?.encode().map_err(|error| Status::internal(error.to_string()))
+        let backup = backup.await.map_err(raft_error_status)?;
+        backup.encode().map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Restores a cluster from a backup, with this node as its only member.

@@ -80,11 +80,13 @@ mod tests {
     #[test]
     fn marker_applies_only_to_its_disk() {
         let temp = tempfile::tempdir().expect("create temp directory");
-        let [mut local, other] = [1, 2]
-            .map(|number| RollbackGuard::new(&temp.path().join("control"), DiskId(Uuid::from_u128(number))));
+        let directory = temp.path().join("control");
+        let mut local = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(1)));
+        let other = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(2)));
         assert_eq!(local.recorded_index(), 0);
         local.record(7);
-        assert_eq!((local.recorded_index(), other.recorded_index()), (7, 0));
+        assert_eq!(local.recorded_index(), 7);
+        assert_eq!(other.recorded_index(), 0);
         fs::write(&local.path, "x").expect("corrupt marker file");
         assert_eq!(local.recorded_index(), 0);
     }

@@ -11,7 +11,9 @@ use ashlar_proto::v1::{Operation, OperationType};
 use crate::operations::with_progress;
 
 fn report(view: ClusterView<'_>, device: DeviceId) -> Option<&DeviceReport> {
-    view.report(view.state.node_of(view.state.devices.get(&device)?.pool)?)?.summary.devices.get(&device)
+    let pool = view.state.devices.get(&device)?.pool;
+    let node = view.state.node_of(pool)?;
+    view.report(node)?.summary.devices.get(&device)
 }
 
 /// Adds the moves off one device to an operation.
@@ -70,10 +72,8 @@ mod tests {
         let moves = MoveReport { done_bytes: 10, remaining_bytes: 50, bytes_per_s: 5, blocked: None };
         add(&mut operation, &moves);
         add(&mut operation, &MoveReport { done_bytes: 0, bytes_per_s: 0, ..moves.clone() });
-        assert_eq!(
-            (operation.total_bytes, operation.remaining.map(|eta| eta.seconds)),
-            (Some(110), Some(20))
-        );
+        assert_eq!(operation.total_bytes, Some(110));
+        assert_eq!(operation.remaining.map(|eta| eta.seconds), Some(20));
         add(&mut operation, &MoveReport { blocked: Some("no room".to_owned()), ..moves });
         assert_eq!(operation.remaining, None);
     }

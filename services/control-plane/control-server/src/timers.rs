@@ -27,10 +27,11 @@ pub fn tick(interval: Duration) -> Sleep {
 /// Sleeps for at least `duration`, and a long sleep for up to two seconds more.
 pub fn sleep(duration: Duration) -> Sleep {
     let end = ORIGIN.elapsed().saturating_add(duration);
-    match ORIGIN.checked_add(end).and_then(|end| end.checked_add(SLACK)) {
-        Some(_) if duration >= LONG_SLEEP => sleep_until(*ORIGIN + next_multiple(end, SLACK)),
-        _ => tokio::time::sleep(duration),
+    let overflows = ORIGIN.checked_add(end).and_then(|end| end.checked_add(SLACK)).is_none();
+    if duration < LONG_SLEEP || overflows {
+        return tokio::time::sleep(duration);
     }
+    sleep_until(*ORIGIN + next_multiple(end, SLACK))
 }
 
 #[cfg(test)]

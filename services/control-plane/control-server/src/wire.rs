@@ -83,12 +83,13 @@ mod tests {
     fn envelopes_round_trip() {
         let position = Position { index: 7, term: 3 };
         let rows = vec![Row { key: vec![1], value: vec![2, 3] }];
-        let chunks = [Body::ChunkRequest { position, chunk: 2 }, Body::Chunk { position, chunk: 1, rows }];
-        for body in chunks.into_iter().chain([
+        for body in [
+            Body::ChunkRequest { position, chunk: 2 },
+            Body::Chunk { position, chunk: 1, rows },
             Body::Raft(vec![5; 9]),
             Body::Report(vec![6]),
             Body::Digest { position, checksum: u64::MAX },
-        ]) {
+        ] {
             let envelope = Envelope {
                 cluster: Uuid::from_u128(1),
                 incarnation: 2,

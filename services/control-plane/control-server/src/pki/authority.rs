@@ -39,8 +39,11 @@ pub(super) fn host_of(address: &str) -> String {
 pub(super) fn member_names(state: &State, member: MemberId) -> Vec<String> {
     let mut names = Vec::from_iter(state.members.get(&member).map(|member| host_of(&member.address)));
     if let Some((_, node)) = state.node_of_member(member) {
-        for name in [node.name.clone()].into_iter().chain(node.addresses.iter().map(|it| host_of(it))) {
-            names.extend((!names.contains(&name)).then_some(name));
+        let hosts = node.addresses.iter().map(|address| host_of(address));
+        for name in [node.name.clone()].into_iter().chain(hosts) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
         }
     }
     names

@@ -54,7 +54,9 @@ impl Connections {
     /// Closes the connections that `check` refuses. Must be called within a tokio runtime.
     pub(super) fn close_untrusted(&self, check: impl Fn(&Peer) -> Result<(), PeerError>) {
         // Shutting down fails only if the connection has already ended.
-        let close = |tracked: &Tracked| drop(tracked.socket.shutdown(Shutdown::Both));
+        let close = |tracked: &Tracked| {
+            let _ = tracked.socket.shutdown(Shutdown::Both);
+        };
         self.0.lock().retain(|weak| {
             let Some(tracked) = weak.upgrade() else { return false };
             let Err(reason) = check(&tracked.peer) else { return true };
@@ -62,10 +64,12 @@ impl Connections {
             tracing::info!(address, %reason, "closing connection with a node that is no longer trusted");
             match tracked.closing {
                 Closing::Immediate => close(&tracked),
-                Closing::AfterResponses => drop(tokio::spawn(async move {
-                    tokio::time::sleep(RESPONSE_GRACE).await;
-                    close(&tracked);
-                })),
+                Closing::AfterResponses => {
+                    tokio::spawn(async move {
+                        tokio::time::sleep(RESPONSE_GRACE).await;
+                        close(&tracked);
+                    });
+                }
             }
             false
         });

@@ -133,7 +133,8 @@ impl ControlPlane {
                 break;
             }
         }
-        outcome.map(|chain| response.certificate_chain = chain)
+        response.certificate_chain = outcome?;
+        Ok(())
     }
 
     /// Asks for the newest CA to be replaced, and returns its generation.
@@ -142,7 +143,8 @@ impl ControlPlane {
     /// Fails if there is no quorum.
     pub async fn request_ca_rotation(&self) -> Result<CaGeneration, Status> {
         let generation = self.read(|state| state.ca().map(|(newest, _)| newest)).await?.unwrap_or_default();
-        self.change_pki(PkiChange::RequestRotation { generation }).await.map(|()| generation)
+        self.change_pki(PkiChange::RequestRotation { generation }).await?;
+        Ok(generation)
     }
 
     /// Calls the members in order until one succeeds.
@@ -174,8 +176,8 @@ impl ControlPlane {
         names: &[String],
     ) -> Result<Option<String>, PkiError> {
         let keyring = &self.active_pki()?.keyring;
-        let ca = keyring.ca_key(ca_certificate);
-        ca.map(|ca| ca.sign(key, names, &keyring.ca_keys, SystemTime::now())).transpose()
+        let Some(ca) = keyring.ca_key(ca_certificate) else { return Ok(None) };
+        ca.sign(key, names, &keyring.ca_keys, SystemTime::now()).map(Some)
     }
 
     /// Returns a certificate chain for `key`, signed here or by another holder. This needs no quorum.

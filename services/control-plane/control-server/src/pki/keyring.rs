@@ -54,11 +54,10 @@ pub(crate) struct Keyring {
 /// Reads a JSON file, or returns `None` if it does not exist.
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PkiError> {
     let contents = match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         // The parser's message could quote a key.
-        result => {
-            result.and_then(|bytes| serde_json::from_slice(&bytes).map_err(|_| ErrorKind::InvalidData.into()))
-        }
+        Ok(bytes) => serde_json::from_slice(&bytes).map_err(|_| io::Error::from(ErrorKind::InvalidData)),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => Err(error),
     };
     contents.map_err(|source| PkiError::File { operation: "read", path: path.to_owned(), source })
 }
@@ -71,7 +70,10 @@ fn write(path: &Path, contents: &impl Serialize) -> Result<(), PkiError> {
         file.write_all(&serde_json::to_vec(contents)?)?;
         file.sync_all()?;
         fs::rename(&new, path)?;
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        if let Some(directory) = path.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        Ok(())
     };
     write().map_err(|source| PkiError::File { operation: "write", path: path.to_owned(), source })
 }
@@ -84,22 +86,21 @@ pub(crate) fn join_key(path: &Path, disk: DiskId) -> Result<Secret, PkiError> {
         return Ok(key);
     }
     let key = generate_key()?;
-    write(path, &(disk, &key)).map(|()| key)
+    write(path, &(disk, &key))?;
+    Ok(key)
 }
 
 impl Keyring {
     /// Creates a keyring that has only the node's key.
     pub(crate) fn new(cluster: Uuid, disk: DiskId, node_key: Secret) -> Self {
-        let trust = Trust::default();
-        let ca_keys = Vec::new();
         Self {
             cluster,
             disk,
             node_key,
             certificate: None,
-            trust,
+            trust: Trust::default(),
             trust_revision: 0,
-            ca_keys,
+            ca_keys: Vec::new(),
             candidate: None,
         }
     }
@@ -120,13 +121,15 @@ impl Keyring {
 
     /// Reads a member's keyring. Creates it for a cluster's first member.
     pub(super) fn open(directory: &Path, cluster: Uuid, disk: DiskId) -> Result<Self, PkiError> {
-        if let Some(keyring) =
-            Self::load(directory)?.filter(|keyring| (keyring.cluster, keyring.disk) == (cluster, disk))
+        if let Some(keyring) = Self::load(directory)?
+            && keyring.cluster == cluster
+            && keyring.disk == disk
         {
             return Ok(keyring);
         }
         let keyring = Self::generate(cluster, disk)?;
-        keyring.save(directory).map(|()| keyring)
+        keyring.save(directory)?;
+        Ok(keyring)
     }
 
     /// Copies the CA keys from the keyring in `directory` if that belongs to the same cluster.
@@ -163,7 +166,7 @@ impl Keyring {
         self.ca_keys.iter().find(|key| key.certificate == certificate)
     }
 
-    /// Takes over whom the state trusts, and the candidate if it has been committed.
+    /// Copies the trusted CAs and keys from the state, and adopts the candidate CA if it has been committed.
     pub(super) fn follow(&mut self, state: &State) {
         let trust = Trust::from_state(state);
         // After a crash, the member replays states that are older than the keyring.
@@ -192,8 +195,8 @@ impl Keyring {
 
     /// Returns whether the certificate is old or for other names, or the clock has since jumped backward.
     pub(super) fn is_renewal_due(&self, names: &[String], now: SystemTime) -> bool {
-        let certificate = self.certificate.as_ref().filter(|certificate| certificate.names == names);
-        let age = certificate.and_then(|certificate| now.duration_since(certificate.received).ok());
-        age.is_none_or(|age| age >= RENEW_AFTER)
+        let Some(certificate) = &self.certificate else { return true };
+        let Ok(age) = now.duration_since(certificate.received) else { return true };
+        certificate.names != names || age >= RENEW_AFTER
     }
 }

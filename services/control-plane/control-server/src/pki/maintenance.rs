@@ -80,11 +80,16 @@ async fn run(task: Task, plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, iden
         drop((plane, raft));
         match &outcome {
             Ok(_) => failing_since = None,
-            Err(status) if failing_since.get_or_insert_with(Instant::now).elapsed() >= WARN_INTERVAL => {
-                tracing::warn!(error = status.message(), "failed to update this node's keys or certificate");
-                failing_since = None;
+            Err(status) => {
+                let since = *failing_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= WARN_INTERVAL {
+                    tracing::warn!(
+                        error = status.message(),
+                        "failed to update this node's keys or certificate"
+                    );
+                    failing_since = None;
+                }
             }
-            Err(_) => {}
         }
         if !matches!(outcome, Ok(Pass::TookStep)) {
             tokio::select! {
@@ -120,6 +125,7 @@ impl ControlPlane {
             }
             match self.take_step(step, observed.view(), identity, local).await {
                 Ok(()) => return Ok(Pass::TookStep),
+                // Try the other steps, and report the first failure.
                 Err(status) => outcome = outcome.and(Err(status)),
             }
         }
@@ -159,7 +165,10 @@ impl ControlPlane {
             }
             Step::CreateCa(cause) => {
                 // The outcome of an earlier proposal may be unknown, so its key must be kept.
-                let candidate = keyring.candidate.clone().map_or_else(CaKey::generate, Ok)?;
+                let candidate = match &keyring.candidate {
+                    Some(candidate) => candidate.clone(),
+                    None => CaKey::generate()?,
+                };
                 let certificate = candidate.certificate.clone();
                 self.pki.update(disk, |keyring| keyring.candidate = Some(candidate)).await?;
                 // After a restore, this node may hold CAs that are newer than the state's.

@@ -101,10 +101,12 @@ impl Pki {
     }
 
     /// Starts using the member's keyring. Blocks on the disk.
-    pub(crate) fn open(&self, Identity { cluster, disk, .. }: Identity) -> Result<(), PkiError> {
+    pub(crate) fn open(&self, identity: Identity) -> Result<(), PkiError> {
+        let Identity { cluster, disk, .. } = identity;
         let _writing = self.writing.lock();
         if self.active().is_none_or(|active| active.keyring.disk != disk) {
-            *self.active.write() = Some(Active::new(Keyring::open(&self.directory, cluster, disk)?)?);
+            let keyring = Keyring::open(&self.directory, cluster, disk)?;
+            *self.active.write() = Some(Active::new(keyring)?);
         }
         Ok(())
     }
@@ -190,7 +192,8 @@ impl Pki {
         let peer = self.identify(chain).ok_or_else(|| refusal(PeerError::Untrusted))?;
         // Track before checking, so that a concurrent removal is seen either here or by `close_untrusted`.
         let guard = self.connections.track(peer.clone(), socket, closing)?;
-        self.check(&peer).map(|()| guard).map_err(refusal)
+        self.check(&peer).map_err(refusal)?;
+        Ok(guard)
     }
 
     /// Returns whom this node trusts, according to its own state.

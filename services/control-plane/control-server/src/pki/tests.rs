@@ -127,12 +127,12 @@ fn ca_key_does_not_allow_acting_as_a_registered_member() {
     let cas = generate_cas(1);
     let [first, second, forged] = [1, 2, 2].map(|number| node(number, &cas[0], &[]));
     let trust = Trust::from_state(&state(&cas[0], &[&first, &second]));
-    let claim =
-        |peer| trust.check_claim(&trust.authenticate(&chain(peer)).expect("authenticate peer"), disk(2));
-    assert_eq!(
-        [&first, &second, &forged].map(claim),
-        [Err(PeerError::WrongMember), Ok(()), Err(PeerError::WrongMember)]
-    );
+    let claim = |peer: &Keyring| {
+        trust.check_claim(&trust.authenticate(&chain(peer)).expect("authenticate peer"), disk(2))
+    };
+    assert_eq!(claim(&first), Err(PeerError::WrongMember));
+    assert_eq!(claim(&second), Ok(()));
+    assert_eq!(claim(&forged), Err(PeerError::WrongMember));
 }
 
 #[tokio::test]
@@ -148,15 +148,15 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
         let (socket, _) = listener.accept().await.expect("accept connection");
         local.admit(Some(&chain(peer)), &socket, Closing::Immediate).map(|guard| (remote, socket, guard))
     };
-    let kept = connect(&staying).await.expect("admit");
-    let mut closed = connect(&removed).await.expect("admit");
+    let (_kept_remote, kept_socket, _kept_guard) = connect(&staying).await.expect("admit");
+    let (mut closed_remote, _closed_socket, _closed_guard) = connect(&removed).await.expect("admit");
     let before = state.clone();
     state.members.remove(&MemberId(3));
     state.revision += 1;
     local.update(disk(1), move |keyring| keyring.follow(&state)).await.expect_err("the directory is missing");
-    assert_eq!(closed.0.read(&mut [0]).await.expect("read from closed connection"), 0);
-    kept.1.writable().await.expect("wait for the socket");
-    kept.1.try_write(b"x").expect("the other connection is open");
+    assert_eq!(closed_remote.read(&mut [0]).await.expect("read from closed connection"), 0);
+    kept_socket.writable().await.expect("wait for the socket");
+    kept_socket.try_write(b"x").expect("the other connection is open");
     local
         .update(disk(1), move |keyring| keyring.follow(&before))
         .await
@@ -240,9 +240,8 @@ fn certificate_is_renewed_after_a_day_a_clock_jump_or_a_change_of_names() {
     let keyring = node(1, &generate_cas(1)[0], &[]);
     let now = SystemTime::now();
     let day = Duration::from_hours(24);
-    assert_eq!(
-        [now - day, now, now + day].map(|time| keyring.is_renewal_due(&[], time)),
-        [true, false, true]
-    );
+    assert!(keyring.is_renewal_due(&[], now - day));
+    assert!(!keyring.is_renewal_due(&[], now));
+    assert!(keyring.is_renewal_due(&[], now + day));
     assert!(keyring.is_renewal_due(&["moved.example".to_owned()], now));
 }

@@ -55,7 +55,11 @@ impl ServerCertVerifier for Verifier {
                 .find(|ca| fingerprint(ca) == *expected)
                 .is_some_and(|ca| is_signed_by(&all, ca.clone())),
         };
-        is_member.then(ServerCertVerified::assertion).ok_or(CertificateError::UnknownIssuer.into())
+        if is_member {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
+        }
     }
 
     fn verify_tls12_signature(

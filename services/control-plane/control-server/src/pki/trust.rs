@@ -89,12 +89,11 @@ pub(super) fn is_signed_by(chain: &[CertificateDer<'_>], ca: CertificateDer<'_>)
     let mut roots = RootCertStore::empty();
     let now = UnixTime::since_unix_epoch(NOT_BEFORE);
     let algorithms = provider().signature_verification_algorithms.all;
-    roots.add(ca).is_ok()
-        && ParsedCertificate::try_from(leaf)
-            .and_then(|leaf| {
-                verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms)
-            })
-            .is_ok()
+    if roots.add(ca).is_err() {
+        return false;
+    }
+    let Ok(leaf) = ParsedCertificate::try_from(leaf) else { return false };
+    verify_server_cert_signed_by_trust_anchor(&leaf, &roots, others, now, algorithms).is_ok()
 }
 
 impl Trust {
@@ -149,10 +148,12 @@ impl Trust {
 
     /// Identifies and checks the owner of a chain, verifying signatures only if its key is not registered.
     pub(super) fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Peer, PeerError> {
-        let registered = key_fingerprint(chain).filter(|key| self.keys.contains_key(key));
-        let peer = registered.map(|key| Peer { key, issuer: None }).or_else(|| self.identify(chain));
-        let peer = peer.ok_or(PeerError::Untrusted)?;
-        self.check(&peer).map(|_| peer)
+        let peer = match key_fingerprint(chain) {
+            Some(key) if self.keys.contains_key(&key) => Peer { key, issuer: None },
+            _ => self.identify(chain).ok_or(PeerError::Untrusted)?,
+        };
+        self.check(&peer)?;
+        Ok(peer)
     }
 
     /// Checks that a peer is still trusted, and returns its disk ID if its key is registered.
@@ -178,5 +179,6 @@ impl Trust {
 }
 
 fn key_fingerprint(chain: &[CertificateDer<'_>]) -> Option<String> {
-    Some(fingerprint(&ParsedCertificate::try_from(chain.first()?).ok()?.subject_public_key_info()))
+    let leaf = ParsedCertificate::try_from(chain.first()?).ok()?;
+    Some(fingerprint(&leaf.subject_public_key_info()))
 }
