@@ -68,8 +68,10 @@ impl RocksKeyValue {
         let database = self.database.take();
         // If the directory was deleted, writes to its open files would succeed, and reopening would start empty.
         std::fs::metadata(self.path.join("CURRENT")).map_err(|error| failure(operation(), error))?;
-        let database = database.map_or_else(|| DB::open(&self.options, &self.path), Ok);
-        let database = database.map_err(|error| failure(operation(), error))?;
+        let database = match database {
+            Some(database) => database,
+            None => DB::open(&self.options, &self.path).map_err(|error| failure(operation(), error))?,
+        };
         let value = access(&database).map_err(|error| failure(operation(), error))?;
         self.database = Some(database);
         Ok(value)

@@ -22,7 +22,9 @@ fn entries(indexes: std::ops::Range<u64>, text: &str) -> Vec<LogEntry> {
 
 fn log_survives_reopen<S: Storage>(mut open: impl FnMut() -> S) {
     let stored = open().load().expect("load storage");
-    assert_eq!((stored.header, stored.entries, stored.rows), (None, vec![], vec![]), "new storage is empty");
+    assert_eq!(stored.header, None, "new storage has no header");
+    assert!(stored.entries.is_empty(), "new storage has no entries");
+    assert!(stored.rows.is_empty(), "new storage has no rows");
     let mut write = |write: LogWrite| {
         open().write_log(&write).expect("write to storage");
         let stored = open().load().expect("load storage");
