@@ -183,10 +183,10 @@ impl NodeProcess {
 
     /// Returns whether the process was terminated by SIGKILL or SIGTERM, as opposed to crashing.
     fn was_killed(&mut self) -> bool {
-        let exit_signal = self.process.try_wait().ok().flatten().and_then(|status| status.signal());
-        exit_signal.is_some_and(|signal| {
-            [Signal::KILL, Signal::TERM].iter().any(|expected| expected.as_raw() == signal)
-        })
+        let Ok(Some(status)) = self.process.try_wait() else { return false };
+        status
+            .signal()
+            .is_some_and(|signal| signal == Signal::KILL.as_raw() || signal == Signal::TERM.as_raw())
     }
 
     fn check_running(&mut self) -> Result<(), DevError> {
@@ -254,8 +254,12 @@ fn lock_owner(locks: &str, inode: u64) -> Option<i32> {
 /// Locks the data directory and verifies that no orphaned node from an earlier run is still using it.
 fn lock_directories(args: &DevArgs) -> Result<StateDirectory, DevError> {
     let lock = lock_directory(&args.directory)?;
-    let states = (1..=args.nodes).map(|number| args.directory.join(format!("node-{number}/state")));
-    states.filter(|state| state.exists()).try_for_each(|state| lock_directory(&state).map(drop))?;
+    for number in 1..=args.nodes {
+        let state = args.directory.join(format!("node-{number}/state"));
+        if state.exists() {
+            lock_directory(&state)?;
+        }
+    }
     Ok(lock)
 }
 
@@ -327,7 +331,8 @@ async fn format_device(path: &Path) -> io::Result<()> {
     let device = devices::lock(path)?;
     let cores = Cores::start(&CoresConfig::unpinned(1)).map_err(io::Error::other)?;
     let formatted = devices::format_unowned(&cores.handle(), device).await;
-    cores.stop(NODE_TIMEOUT).map_err(io::Error::other).and(formatted.map(drop))
+    cores.stop(NODE_TIMEOUT).map_err(io::Error::other)?;
+    formatted.map(drop)
 }
 
 /// Returns whether the response indicates that the node has not joined a cluster.
@@ -478,6 +483,7 @@ mod tests {
     fn finds_lock_owner() {
         let locks =
             "1: POSIX  ADVISORY  WRITE 7 fe:00:42 0 EOF\n2: FLOCK  ADVISORY  WRITE 4711 fe:00:42 0 EOF\n";
-        assert_eq!((lock_owner(locks, 42), lock_owner(locks, 2)), (Some(4711), None));
+        assert_eq!(lock_owner(locks, 42), Some(4711));
+        assert_eq!(lock_owner(locks, 2), None);
     }
 }

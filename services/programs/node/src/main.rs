@@ -96,7 +96,9 @@ fn main() -> ExitCode {
     };
     if arguments.check {
         // Only a warning: the node can run with a missing device, which may appear later.
-        check_devices(&config.pools).iter().for_each(|problem| eprintln!("warning: {problem}"));
+        for problem in check_devices(&config.pools) {
+            eprintln!("warning: {problem}");
+        }
         return print(&format!("{source} is valid\n"));
     }
     let missing_devices =
@@ -104,7 +106,8 @@ fn main() -> ExitCode {
     let restore = RestoreSettings { devices: arguments.restore_from.clone(), missing_devices };
     let name = cluster::node_name(&config.cluster);
     let exporter = config.traces.as_ref().map(|settings| traces::start_exporter(settings, name));
-    let level = log::start(config.log, arguments.output, exporter.iter().flatten().next());
+    let running_exporter = exporter.as_ref().and_then(|started| started.as_ref().ok());
+    let level = log::start(config.log, arguments.output, running_exporter);
     if let Some(Err(error)) = &exporter {
         tracing::error!(%error, "failed to start trace export; continuing without it");
     }

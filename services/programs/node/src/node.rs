@@ -193,7 +193,8 @@ impl Node {
         // The switchovers have their own timeouts, which all expire if the other nodes are stopping too.
         let start = Instant::now();
         let drained = tokio::time::timeout(DRAIN_TIMEOUT, self.target.stop()).await;
-        drop((self.target, self.observer));
+        drop(self.target);
+        drop(self.observer);
         let cores = self.cores;
         let remaining = DRAIN_TIMEOUT.saturating_sub(start.elapsed());
         let stopped = tokio::task::spawn_blocking(move || cores.stop(remaining)).await;
@@ -230,13 +231,14 @@ fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
 fn assign_port_ids(config: &Config) -> Vec<Portal> {
     let mut advertised = 1..;
     let mut others = (1..PORT_IDS).rev();
-    let number = |settings: &PortalSettings| {
+    let mut portals = Vec::new();
+    for settings in &config.portals {
         let PortalSettings { listen, advertise, discovery_only, require_tls } = *settings;
         let tls = if require_tls { Requirement::Required } else { Requirement::Optional };
         let is_advertised = advertised_ip(config, settings).is_some();
         let port_id = if is_advertised { advertised.next() } else { others.next() };
         // The range holds twice the maximum number of portals, so it is never exhausted.
-        Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only, tls }
-    };
-    config.portals.iter().map(number).collect()
+        portals.push(Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only, tls });
+    }
+    portals
 }

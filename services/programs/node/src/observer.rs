@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_agent::AgentHandle;
 use ashlar_api::RequestMetrics;
+use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_target::Target;
@@ -87,7 +88,9 @@ impl Observer {
         let agent = &self.agent;
         let both = async {
             // A node that has not joined a cluster has no volumes.
-            Some((agent.volume_statuses().await.unwrap_or_default(), agent.device_statuses().await.ok()?))
+            let volumes = agent.volume_statuses().await.unwrap_or_default();
+            let devices = agent.device_statuses().await.ok()?;
+            Some((volumes, devices))
         };
         tokio::time::timeout(STATUS_TIMEOUT, both).await.ok()?
     }
@@ -99,25 +102,25 @@ impl Observer {
         }
         let after = self.events.lock().last_event;
         let observed = self.plane.observe().await;
-        let status = observed.as_ref().ok().map(|observation| {
-            let hidden = observation.state.volumes.iter().filter(|(_, volume)| volume.is_hidden());
-            *self.hidden_names.lock() =
-                hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
-            let mut reported = self.events.lock();
-            let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
-            // A concurrent scrape may already have counted these events.
-            if reported.last_event == after {
-                reported.failovers += status.failovers;
-                reported.snapshot_aborts += status.snapshot_aborts;
-                reported.last_event = Some(last_event);
-            }
-            ClusterStatus {
-                failovers: reported.failovers,
-                snapshot_aborts: reported.snapshot_aborts,
-                ..status
-            }
-        });
+        let status = observed.as_ref().ok().map(|observation| self.record_observation(observation, after));
         (Some(HealthMetrics::new(&observed)), status)
+    }
+
+    /// Updates the names of hidden volumes and counts the events after number `after`. Returns the cluster status with
+    /// the total counts.
+    fn record_observation(&self, observation: &Observation, after: Option<u64>) -> ClusterStatus {
+        let hidden = observation.state.volumes.iter().filter(|(_, volume)| volume.is_hidden());
+        *self.hidden_names.lock() =
+            hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
+        let mut reported = self.events.lock();
+        let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
+        // A concurrent scrape may already have counted these events.
+        if reported.last_event == after {
+            reported.failovers += status.failovers;
+            reported.snapshot_aborts += status.snapshot_aborts;
+            reported.last_event = Some(last_event);
+        }
+        ClusterStatus { failovers: reported.failovers, snapshot_aborts: reported.snapshot_aborts, ..status }
     }
 }
 

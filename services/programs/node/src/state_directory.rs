@@ -205,11 +205,13 @@ mod tests {
     #[tokio::test]
     async fn writes_fail_while_the_database_is_missing_and_then_resume() {
         let temp = tempfile::tempdir().expect("create temp directory");
-        let [path, aside] = [METADATA_DIRECTORY, "aside"].map(|name| temp.path().join(name));
+        let path = temp.path().join(METADATA_DIRECTORY);
+        let aside = temp.path().join("aside");
         let database = open(temp.path()).expect("open database");
         database.write([put(0), put(1)].concat()).await.expect("write");
         fs::rename(&path, &aside).expect("move database aside");
-        assert!(database.write(put(2)).await.is_err() && database.write(put(2)).await.is_err());
+        assert!(database.write(put(2)).await.is_err());
+        assert!(database.write(put(2)).await.is_err());
         fs::rename(&aside, &path).expect("move database back");
         database.write([put(3), vec![(vec![0], None)]].concat()).await.expect("write");
         drop(database);

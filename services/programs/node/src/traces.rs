@@ -43,13 +43,13 @@ pub fn sample_writes(settings: &TraceSettings) {
             let now = SystemTime::now();
             let monotonic_now = ashlar_reactor::clock::read();
             let time = |at: Instant| now.checked_sub(monotonic_now.since(at)).unwrap_or(now);
-            trace::drain_steps().for_each(|record| {
+            for record in trace::drain_steps() {
                 let span = to_span(&record, time);
                 if record.stage == Stage::Host {
                     record_exemplar(&record.change, &span);
                 }
                 span.export();
-            });
+            }
         }
     });
 }
@@ -139,9 +139,11 @@ mod tests {
         let time = |at: Instant| SystemTime::UNIX_EPOCH + Duration::from_nanos(at.as_ns());
         let [host, shard, replica, store] = [Stage::Host, Stage::Shard, Stage::Replica(4), Stage::Store]
             .map(|stage| to_span(&record(stage), time));
-        assert_eq!((host.parent, shard.parent), (None, Some(host.span_id)));
+        assert_eq!(host.parent, None);
+        assert_eq!(shard.parent, Some(host.span_id));
         for child in [&replica, &store] {
-            assert_eq!((child.parent, child.trace_id), (Some(shard.span_id), host.trace_id));
+            assert_eq!(child.parent, Some(shard.span_id));
+            assert_eq!(child.trace_id, host.trace_id);
         }
         assert_eq!(host.end.duration_since(host.start).ok(), Some(Duration::from_nanos(4)));
         let next = ChangeId { sequence: 100, ..change };

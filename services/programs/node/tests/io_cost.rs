@@ -128,8 +128,10 @@ impl Server {
     }
 
     async fn device_operations(&self, operation: DiskOperation) -> u64 {
-        let snapshot =
-            async || Some(self.node.observer().snapshot().await.devices).filter(|all| !all.is_empty());
+        let snapshot = async || {
+            let devices = self.node.observer().snapshot().await.devices;
+            if devices.is_empty() { None } else { Some(devices) }
+        };
         let devices = eventually("the devices report their counters", snapshot).await;
         let counts = devices.iter().flat_map(|device| &device.operations);
         counts.filter(|counts| counts.operation == operation).flat_map(|counts| counts.latency.buckets).sum()
@@ -147,18 +149,24 @@ enum Command {
     Commit,
 }
 
-/// A command, the number of times to send it, and the queue depth.
-type Load = (Command, u64, usize);
+#[derive(Debug, Clone, Copy)]
+struct Load {
+    command: Command,
+    /// Number of times to send the command.
+    count: u64,
+    /// Queue depth.
+    depth: usize,
+}
 
 /// One round of an allocation test. Each write at depth 1 takes a journal block, and a lane of a memory device
 /// writes 128 blocks between two checkpoints, so every round includes checkpoints of all four lanes.
 const ALLOCATION_ROUND: [Load; 6] = [
-    (Command::Write, 512, 1),
-    (Command::Write, REQUESTS, DEPTH),
-    (Command::LargeWrite, 4, 1),
-    (Command::Flush, 1, 1),
-    (Command::Commit, 16, 4),
-    (Command::Read, 64, DEPTH),
+    Load { command: Command::Write, count: 512, depth: 1 },
+    Load { command: Command::Write, count: REQUESTS, depth: DEPTH },
+    Load { command: Command::LargeWrite, count: 4, depth: 1 },
+    Load { command: Command::Flush, count: 1, depth: 1 },
+    Load { command: Command::Commit, count: 16, depth: 4 },
+    Load { command: Command::Read, count: 64, depth: DEPTH },
 ];
 
 /// Runs loads on one I/O queue and reports whether each succeeded. Consecutive commands go to different shards.
@@ -172,7 +180,7 @@ async fn host(
 ) -> Option<()> {
     let config = HostConfig::new(Nqn::parse("nqn.2026-01.io.x:host").ok()?, HostId([7; 16]));
     let session = Session::open(&[portal], subsystem, NSID, config, TIMEOUT).await.ok()?;
-    while let Some(((command, count, depth), done)) = loads.recv().await {
+    while let Some((Load { command, count, depth }, done)) = loads.recv().await {
         let send = async |index: u64| {
             let lba = Lba(index % EXTENTS * u64::from(EXTENT_BLOCKS) + index / EXTENTS);
             let write = || session.write(lba, Payload::copy_of(&[1; BLOCK_BYTES]), Fua::No);
@@ -226,7 +234,8 @@ impl Testbed {
             let (loads, receiver) = mpsc::channel(1);
             let (done, result) = oneshot::channel();
             drop(host_core.handle().run_on(CoreId(0), move || host(portal, subsystem, receiver)));
-            loads.send(((Command::Write, REQUESTS, DEPTH), done)).await.ok()?;
+            let load = Load { command: Command::Write, count: REQUESTS, depth: DEPTH };
+            loads.send((load, done)).await.ok()?;
             result.await.ok()?.then_some(loads)
         };
         let loads = eventually("the volume is writable", connect).await;
@@ -286,9 +295,10 @@ impl Testbed {
             self.count_allocations(ROUNDS).await;
             let start = Instant::now();
             let Allocations { management, io } = self.count_allocations(ROUNDS).await;
-            let writes =
-                ALLOCATION_ROUND.iter().filter(|load| !matches!(load.0, Command::Read | Command::Flush));
-            let writes: u64 = writes.map(|(_, count, _)| ROUNDS * count).sum();
+            let writes = ALLOCATION_ROUND
+                .iter()
+                .filter(|load| !matches!(load.command, Command::Read | Command::Flush));
+            let writes: u64 = writes.map(|load| ROUNDS * load.count).sum();
             let mean = (1e3 * io as f64 / writes as f64).round() / 1e3;
             println!(
                 "| allocations per {case} write | {mean} | 0 | {} | {io} in {writes} writes with checkpoints; \
@@ -336,7 +346,8 @@ fn two_node_io_does_not_allocate_and_reads_locally() {
         testbed.assert_allocation_free("two-node").await;
         for (server, expected) in testbed.servers.iter().zip([EXTENTS, 0]) {
             let reads = async || server.device_operations(DiskOperation::Read).await;
-            let counts = testbed.count((Command::Read, EXTENTS, 1), reads).await;
+            let counts =
+                testbed.count(Load { command: Command::Read, count: EXTENTS, depth: 1 }, reads).await;
             assert_eq!(counts.iter().min(), Some(&expected), "{counts:?}");
         }
         testbed.stop().await;
@@ -358,13 +369,13 @@ fn commit_flushes_each_device_once_and_a_clean_flush_none() {
         let testbed = Testbed::start(4, &paths).await;
         let flushes = async || testbed.servers[0].device_operations(DiskOperation::Flush).await;
         for (command, expected) in [(Command::Commit, 2), (Command::Flush, 0)] {
-            let counts = testbed.count((command, 4, 1), flushes).await;
+            let counts = testbed.count(Load { command, count: 4, depth: 1 }, flushes).await;
             assert_eq!(counts.iter().min(), Some(&(4 * expected)), "{command:?}: {counts:?}");
         }
         let flush_all_shards = async || {
-            testbed.run((Command::Write, EXTENTS, DEPTH)).await;
+            testbed.run(Load { command: Command::Write, count: EXTENTS, depth: DEPTH }).await;
             let before = testbed.allocations().await.io;
-            testbed.run((Command::Flush, 1, 1)).await;
+            testbed.run(Load { command: Command::Flush, count: 1, depth: 1 }).await;
             testbed.allocations().await.io - before
         };
         let counts: Vec<_> = stream::iter(0..ROUNDS).then(|_| flush_all_shards()).collect().await;

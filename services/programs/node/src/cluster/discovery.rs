@@ -43,10 +43,11 @@ pub(super) async fn run(plane: Arc<ControlPlane>, target: Target<VolumeOpener>, 
         let Some(local) = plane.identity() else { continue };
         keys.update(revision, &state).await;
         let current = DiscoveryView::new(revision, state, local.id, published.as_ref());
-        if published
-            .as_ref()
-            .is_none_or(|published| (published.local, &published.remote) != (current.local, &current.remote))
-        {
+        let has_changed = match &published {
+            Some(published) => published.local != current.local || published.remote != current.remote,
+            None => true,
+        };
+        if has_changed {
             let remote = current.remote.iter().map(|(nqn, export)| (nqn.clone(), export.clone())).collect();
             if let Err(error) = target.set_remote_subsystems(remote, port_id_base(local.id)).await {
                 tracing::debug!(%error, "failed to update remote discovery entries");
@@ -80,8 +81,10 @@ impl DiscoveryView {
             Some(published) => (state.changed_volumes(&published.state), published.remote.clone()),
             None => (state.volumes.keys().chain(state.adoptions.keys()).copied().collect(), OrdMap::new()),
         };
-        for (nqn, _) in changed.iter().filter_map(|id| visible_volume(&before?.state, *id)) {
-            remote.remove(&nqn);
+        if let Some(before) = before {
+            for (nqn, _) in changed.iter().filter_map(|id| visible_volume(&before.state, *id)) {
+                remote.remove(&nqn);
+            }
         }
         for id in changed {
             let Some((nqn, volume)) = visible_volume(&state, id) else { continue };

@@ -121,10 +121,9 @@ impl Environment for NodeEnvironment {
         let mut client = client.max_decoding_message_size(LOCATIONS_BYTES_MAX);
         let response = client.open_replicas(self.plane.peer_request(request)).await.ok()?.into_inner();
         let decode = |ShardLocation { segment, replica, shard, core }| {
-            Some((
-                (segment, ReplicaId(replica.parse().ok()?), ShardIndex(shard)),
-                CoreId(core.try_into().ok()?),
-            ))
+            let replica = ReplicaId(replica.parse().ok()?);
+            let core = CoreId(core.try_into().ok()?);
+            Some(((segment, replica, ShardIndex(shard)), core))
         };
         let unwritten =
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();

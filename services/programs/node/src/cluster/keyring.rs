@@ -22,9 +22,9 @@ const READ_INTERVAL: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn read(path: &Path, state_directory: &Path) -> Result<Keyring, KeyringError> {
-    if state_directory
-        .canonicalize()
-        .is_ok_and(|state| path.canonicalize().is_ok_and(|path| path.starts_with(state)))
+    if let Ok(state_directory) = state_directory.canonicalize()
+        && let Ok(path) = path.canonicalize()
+        && path.starts_with(state_directory)
     {
         return Err(std::io::Error::other("it must not be in the state directory").into());
     }
@@ -39,7 +39,7 @@ fn read(path: &Path, state_directory: &Path) -> Result<Keyring, KeyringError> {
 }
 
 /// Reads the file once, so that the node's first volumes need not move elsewhere, and then periodically.
-pub(super) async fn follow(agent: &Rc<Agent<NodeEnvironment>>, config: &Config) {
+pub(super) async fn start_reloading(agent: &Rc<Agent<NodeEnvironment>>, config: &Config) {
     let reader = Rc::clone(agent);
     let path = config.keyring.clone();
     let state_directory = config.state_directory.clone();

@@ -227,7 +227,7 @@ impl Cluster {
             NodeEnvironment { plane: Arc::clone(&plane), exports, discovery_keys, state_directory },
         );
         reservation_server.start(&agent);
-        keyring::follow(&agent, config).await;
+        keyring::start_reloading(&agent, config).await;
         let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;

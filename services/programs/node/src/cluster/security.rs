@@ -23,7 +23,9 @@ fn parse_keys(host: &Host) -> Result<HostKeys, KeyError> {
     let mut keys = HostKeys::default();
     for set in host.keys.valid() {
         let controller = parse(set, KeyType::Controller)?;
-        keys.dhchap.extend(parse(set, KeyType::Host)?.map(|host| DhchapKeys { host, controller }));
+        if let Some(host) = parse(set, KeyType::Host)? {
+            keys.dhchap.push(DhchapKeys { host, controller });
+        }
         keys.tls.extend(parse(set, KeyType::Tls)?);
     }
     Ok(keys)
@@ -57,8 +59,12 @@ pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>
     let mut hosts = BTreeMap::new();
     for (nqn, host) in &admission.keys {
         match policy_entry(nqn, host) {
-            Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),
-            None => drop(allowed.remove(nqn)),
+            Some((nqn, keys)) => {
+                hosts.insert(nqn, keys);
+            }
+            None => {
+                allowed.remove(nqn);
+            }
         }
     }
     let authentication = requirement(admission, Mechanism::Authentication);
@@ -141,7 +147,9 @@ fn discovery_policy(
     let mut unusable = Vec::new();
     for (nqn, host) in state.hosts() {
         match policy_entry(nqn, host) {
-            Some((nqn, keys)) => drop(hosts.insert(nqn, keys)),
+            Some((nqn, keys)) => {
+                hosts.insert(nqn, keys);
+            }
             None => unusable.push((nqn, host.version)),
         }
     }
@@ -149,11 +157,13 @@ fn discovery_policy(
         let Ok(nqn) = Nqn::parse(nqn) else { continue };
         let uses_tls = version.uses_tls || hosts.get(&nqn).is_some_and(|keys| !keys.tls.is_empty());
         let dhchap = vec![DhchapKeys { host: DhchapKey::generate()?, controller: None }];
-        let tls = Vec::from_iter(uses_tls.then(TlsKey::generate).transpose()?);
+        let tls = if uses_tls { vec![TlsKey::generate()?] } else { Vec::new() };
         hosts.insert(nqn, Arc::new(HostKeys { dhchap, tls }));
     }
     if !authenticates {
-        hosts.values_mut().for_each(|keys| Arc::make_mut(keys).dhchap.clear());
+        for keys in hosts.values_mut() {
+            Arc::make_mut(keys).dhchap.clear();
+        }
     }
     Ok(SecurityPolicy { hosts, ..Default::default() })
 }

@@ -84,7 +84,9 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         healths.insert(id.to_string(), VolumeHealth::from_conditions(&conditions(*id)));
     }
     let claims = state.volumes.iter().filter_map(|(id, volume)| {
-        volume.primary.filter(|primary| primary.node == local && !volume.is_hidden())?;
+        if volume.is_hidden() || volume.primary?.node != local {
+            return None;
+        }
         let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
         Some((id.to_string(), claim))
     });
@@ -150,9 +152,13 @@ fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), u64> {
 
 fn standbys(state: &State, local: NodeId) -> BTreeMap<String, u64> {
     let all = state.volumes.iter().filter_map(|(id, volume)| {
-        let standby = volume.history.restore().filter(|restore| restore.poll_s.is_some())?;
-        volume.primary.filter(|primary| primary.node == local)?;
-        Some((id.to_string(), standby.reached.as_ref().map_or(0, |(backup, _)| backup.created_ms / 1000)))
+        let restore = volume.history.restore()?;
+        let is_standby = restore.poll_s.is_some();
+        if !is_standby || volume.primary?.node != local {
+            return None;
+        }
+        let applied_s = restore.reached.as_ref().map_or(0, |(backup, _)| backup.created_ms / 1000);
+        Some((id.to_string(), applied_s))
     });
     all.collect()
 }

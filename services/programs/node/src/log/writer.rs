@@ -33,7 +33,9 @@ pub fn finish() {
     // If the queue is full the guard prints to standard output, which may be the same stalled pipe.
     let _ = thread::Builder::new().spawn(move || {
         let worker = WORKER.lock().take();
-        drop((worker, done));
+        // Dropping the guard flushes the queue, and dropping the sender reports that.
+        drop(worker);
+        drop(done);
     });
     let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
 }
@@ -52,7 +54,8 @@ impl Write for Stderr {
     /// Called whenever the queue has drained, so the warning itself is not dropped.
     fn flush(&mut self) -> io::Result<()> {
         let dropped = self.dropped.get().map_or(0, ErrorCounter::dropped_lines);
-        let lines = dropped - std::mem::replace(&mut self.reported, dropped);
+        let lines = dropped - self.reported;
+        self.reported = dropped;
         if lines > 0 {
             tracing::warn!(lines, "dropped log lines because standard error is read too slowly");
         }

@@ -51,14 +51,9 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, health: &HealthMetrics
         .map(|(kind, count)| (Labels([("kind", kind.name()), ("severity", kind.severity().name())]), *count));
     gauges(encoder, &COUNTS, counts)?;
     let objects = health.objects.iter().map(|(kind, object)| {
-        (
-            Labels([
-                ("kind", kind.name()),
-                ("severity", kind.severity().name()),
-                ("object", object.as_str()),
-            ]),
-            1_u64,
-        )
+        let labels =
+            [("kind", kind.name()), ("severity", kind.severity().name()), ("object", object.as_str())];
+        (Labels(labels), 1_u64)
     });
     gauges(encoder, &OBJECTS, objects)
 }

@@ -117,6 +117,9 @@ impl Collector for Snapshot {
         if let Some(cluster) = &self.cluster {
             cluster::encode(&mut encoder, cluster)?;
         }
-        self.member.as_ref().map_or(Ok(()), |member| control::encode(&mut encoder, member))
+        if let Some(member) = &self.member {
+            control::encode(&mut encoder, member)?;
+        }
+        Ok(())
     }
 }

@@ -96,7 +96,10 @@ pub(super) fn encode_health(
     volumes: &[VolumeStatus],
     cluster: Option<&ClusterStatus>,
 ) -> Result<(), fmt::Error> {
-    let find = |id: &String| cluster?.volumes.get(id).or(cluster?.hidden_volumes.get(id));
+    let find = |id: &String| {
+        let cluster = cluster?;
+        cluster.volumes.get(id).or(cluster.hidden_volumes.get(id))
+    };
     let health = |id: &String| match find(id) {
         Some(VolumeHealth::Healthy) => "healthy",
         Some(VolumeHealth::Resyncing) => "resyncing",

@@ -38,9 +38,11 @@ fn is_on_volume(path: &Path) -> bool {
 
 fn has_volume_below(sysfs: &Path, depth: u32) -> bool {
     let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
-    let mut below = fs::read_dir(disk.join("slaves")).into_iter().flatten().flatten();
-    fs::read(disk.join("device/model")).is_ok_and(|model| model.starts_with(b"Ashlar"))
-        || (depth > 0 && below.any(|entry| has_volume_below(&entry.path(), depth - 1)))
+    if fs::read(disk.join("device/model")).is_ok_and(|model| model.starts_with(b"Ashlar")) {
+        return true;
+    }
+    let Ok(below) = fs::read_dir(disk.join("slaves")) else { return false };
+    depth > 0 && below.flatten().any(|entry| has_volume_below(&entry.path(), depth - 1))
 }
 
 pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
@@ -144,13 +146,13 @@ pub(super) fn front_superblock(path: &Path) -> Option<Superblock> {
 fn volumes_are_recognized_below_partitions_and_logical_volumes() {
     let root = tempfile::tempdir().expect("create directory");
     for (disk, model) in [("volume", "Ashlar volume   \n"), ("drive", "QEMU NVMe Ctrl\n")] {
-        let [disk, mapped] = [disk, &format!("dm-{disk}")].map(|name| root.path().join(name));
+        let mapped = root.path().join(format!("dm-{disk}"));
+        let disk = root.path().join(disk);
         for directory in [disk.join("device"), disk.join("p1"), mapped.join("slaves")] {
             fs::create_dir_all(directory).expect("create directory");
         }
-        fs::write(disk.join("device/model"), model)
-            .and(fs::write(disk.join("p1/partition"), "1"))
-            .expect("write");
+        fs::write(disk.join("device/model"), model).expect("write model");
+        fs::write(disk.join("p1/partition"), "1").expect("write partition number");
         std::os::unix::fs::symlink(disk.join("p1"), mapped.join("slaves/p1")).expect("create link");
         let found = [disk.join("p1"), disk, mapped].map(|path| has_volume_below(&path, STACK_DEPTH_MAX));
         assert_eq!(found, [model.starts_with("Ashlar"); 3]);

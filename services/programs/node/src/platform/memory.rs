@@ -15,10 +15,8 @@ const CACHE_BYTES_MIN: u64 = 16 << 20;
 pub(crate) fn limit_bytes() -> Option<u64> {
     let total = Meminfo::from_file("/proc/meminfo").ok().map(|memory| memory.mem_total);
     let groups = ProcessCGroups::from_file("/proc/self/cgroup").ok();
-    total
-        .into_iter()
-        .chain(groups.and_then(|groups| cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)))
-        .min()
+    let group_limit = groups.and_then(|groups| cgroup_limit(Path::new("/sys/fs/cgroup"), &groups));
+    [total, group_limit].into_iter().flatten().min()
 }
 
 /// Returns the lowest limit of a process's cgroup and its ancestors, for cgroup v1 and v2.
@@ -57,9 +55,8 @@ mod tests {
             ("memory", "memory.limit_in_bytes", "2147483648\n"),
         ] {
             let directory = mount.path().join(directory);
-            fs::create_dir_all(&directory)
-                .and_then(|()| fs::write(directory.join(file), limit))
-                .expect("write limit");
+            fs::create_dir_all(&directory).expect("create directory");
+            fs::write(directory.join(file), limit).expect("write limit");
         }
         let limit = |groups: &str| {
             cgroup_limit(mount.path(), &ProcessCGroups::from_read(groups.as_bytes()).expect("parse cgroups"))

@@ -133,8 +133,8 @@ impl Platform for NodePlatform {
     }
 
     fn block_devices(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir("/sys/class/block").into_iter().flatten().flatten();
-        entries.map(|entry| Path::new("/dev").join(entry.file_name())).collect()
+        let Ok(entries) = fs::read_dir("/sys/class/block") else { return Vec::new() };
+        entries.flatten().map(|entry| Path::new("/dev").join(entry.file_name())).collect()
     }
 
     async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {

@@ -36,7 +36,8 @@ impl DeviceProbes {
         let thread = Arc::downgrade(&running);
         thread::Builder::new().name("probe".to_owned()).spawn(move || {
             let result = work(&owned);
-            drop((running, reply.send(result)));
+            let _ = reply.send(result);
+            drop(running);
         })?;
         let Ok(result) = tokio::time::timeout(timeout, response).await else {
             tracing::warn!(path = %path.display(), ?timeout, "device does not respond; skipping it until it does");

@@ -163,12 +163,14 @@ fn three_voters(dir: &Path) -> [Member; 3] {
 pub(crate) fn three_voters_with(dir: &Path, extra: impl Fn(&str) -> String) -> [Member; 3] {
     let [one, two, three] = ["a", "b", "c"].map(|name| Member::start(dir, name, &extra(name)));
     let cluster = one.init_cluster().expect("create cluster");
-    assert_eq!((cluster.members.len(), cluster.tolerated_failures), (1, 0));
-    let tokens = [one.token(), one.token()].map(|token| token.expect("create join token"));
-    assert_eq!(two.join(&tokens[0]).expect("join cluster"), 2);
-    let rejection = three.join(&tokens[0]).expect_err("tokens are single-use");
+    assert_eq!(cluster.members.len(), 1);
+    assert_eq!(cluster.tolerated_failures, 0);
+    let first_token = one.token().expect("create join token");
+    let second_token = one.token().expect("create join token");
+    assert_eq!(two.join(&first_token).expect("join cluster"), 2);
+    let rejection = three.join(&first_token).expect_err("tokens are single-use");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::BadToken), "{rejection}");
-    assert_eq!(three.join(&tokens[1]).expect("join cluster"), 3);
+    assert_eq!(three.join(&second_token).expect("join cluster"), 3);
     for member in [&one, &two, &three] {
         member.wait("there are three voters", |cluster| {
             cluster.tolerated_failures == 1 && cluster.leader_id > 0
@@ -228,7 +230,8 @@ fn duplicate_node_name_is_rejected() {
     loop {
         let nodes = one.nodes().expect("call API");
         if nodes.iter().any(|node| node.display_name == "b" && node.topology.contains_key("zone")) {
-            assert_eq!((nodes.len(), before.is_some()), (2, true));
+            assert_eq!(nodes.len(), 2);
+            assert!(before.is_some());
             break;
         }
         assert!(start_time.elapsed() < TIMEOUT, "{nodes:#?}");

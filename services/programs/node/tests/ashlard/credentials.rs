@@ -233,8 +233,8 @@ fn credential_is_revoked_on_deletion_and_bound_to_its_cluster() {
     let dir = temp_dir();
     let mut member = Member::start(dir.path(), "a", "");
     member.init_cluster().expect("create cluster");
-    let [admin, viewer] = [("boss", CredentialRole::Admin), ("guest", CredentialRole::Viewer)]
-        .map(|(name, role)| create(&member, name, role));
+    let admin = create(&member, "boss", CredentialRole::Admin);
+    let viewer = create(&member, "guest", CredentialRole::Viewer);
     // Deletion also applies to connections that are already open.
     let gone = with_credential(&viewer, async |channel| {
         call(&channel, NODES, "").await.expect("list nodes as a viewer");

@@ -152,7 +152,8 @@ fn systemd_is_notified_of_ready_and_stopping() {
         let len = supervisor.recv(&mut message).expect("receive notification");
         String::from_utf8_lossy(&message[..len]).into_owned()
     };
-    assert_eq!([next(), next()], ["READY=1\n", "STOPPING=1\n"]);
+    assert_eq!(next(), "READY=1\n");
+    assert_eq!(next(), "STOPPING=1\n");
 }
 
 #[test]

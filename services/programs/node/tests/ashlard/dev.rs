@@ -71,7 +71,8 @@ fn dev_cluster_persists_between_runs() {
     let dir = temp_dir();
     for number in 1..=2 {
         // Existing configuration files are kept, which lets the test use free ports.
-        let [portal, cluster] = [0, 1].map(|_| free_port().expect("reserve port"));
+        let portal = free_port().expect("reserve port");
+        let cluster = free_port().expect("reserve port");
         let node = dir.path().join(format!("node-{number}"));
         fs::create_dir_all(&node).expect("create directory");
         let state = node.join("state");
@@ -100,7 +101,8 @@ fn dev_cluster_persists_between_runs() {
     }
     // The nodes must exit even if the parent is killed.
     let mut killed = start(dir.path());
-    killed.0.kill().and_then(|()| killed.0.wait()).expect("kill process");
+    killed.0.kill().expect("kill process");
+    killed.0.wait().expect("wait for process");
     for number in 1..=2 {
         let socket = dir.path().join(format!("node-{number}/state/api.sock"));
         eventually("the nodes exit", || UnixStream::connect(&socket), Result::is_err);

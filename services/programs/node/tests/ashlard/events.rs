@@ -51,11 +51,8 @@ fn losing_the_only_device_emits_one_unavailable_and_one_available_event() {
     let events = list(&members[0], 0, String::new()).events;
     let count_of =
         |kind| events.iter().filter(|event| event.revision > before && event.r#type() == kind).count();
-    assert_eq!(
-        [count_of(EventType::VolumeUnavailable), count_of(EventType::VolumeAvailable)],
-        [1, 1],
-        "{events:#?}"
-    );
+    assert_eq!(count_of(EventType::VolumeUnavailable), 1, "{events:#?}");
+    assert_eq!(count_of(EventType::VolumeAvailable), 1, "{events:#?}");
 }
 
 #[test]
@@ -71,7 +68,8 @@ fn failover_events_are_identical_on_all_nodes_and_replayable() {
     let types = [EventType::VolumeFailedOver, EventType::NodeDown];
     let seen = watch(one, before, &types).expect("watch events");
     let moved = seen.iter().find(|event| event.r#type() == types[0]).expect("find failover event");
-    assert_eq!((moved.volume.as_str(), moved.previous_node.as_str()), ("db", ["a", "b", "c"][primary]));
+    assert_eq!(moved.volume.as_str(), "db");
+    assert_eq!(moved.previous_node.as_str(), ["a", "b", "c"][primary]);
     let again = watch(other, before, &types).expect("watch events on another node");
     assert_eq!(seen[..seen.len().min(again.len())], again[..seen.len().min(again.len())]);
 

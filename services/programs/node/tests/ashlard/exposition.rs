@@ -147,17 +147,23 @@ fn validate(name: &str, family: &Family) -> Result<(), String> {
     if family.kind == "histogram" { histogram(name, family) } else { Ok(()) }
 }
 
+struct Bucket {
+    /// The inclusive upper bound.
+    le: f64,
+    count: f64,
+}
+
 /// Checks that buckets are cumulative and that the last is `+Inf` and equals the count.
 fn histogram(name: &str, family: &Family) -> Result<(), String> {
-    let mut series: BTreeMap<BTreeMap<String, String>, Vec<(f64, f64)>> = BTreeMap::new();
+    let mut series: BTreeMap<BTreeMap<String, String>, Vec<Bucket>> = BTreeMap::new();
     for sample in family.samples.iter().filter(|sample| sample.name.ends_with("_bucket")) {
         let mut labels = sample.labels.clone();
         let le = labels.remove("le").ok_or_else(|| format!("a bucket of {name} has no le"))?;
         let le = le.parse().map_err(|_| format!("le {le:?} of {name} is not a number"))?;
-        series.entry(labels).or_default().push((le, sample.value));
+        series.entry(labels).or_default().push(Bucket { le, count: sample.value });
     }
     for (labels, buckets) in series {
-        if buckets.windows(2).any(|pair| pair[0].0 >= pair[1].0 || pair[0].1 > pair[1].1) {
+        if buckets.windows(2).any(|pair| pair[0].le >= pair[1].le || pair[0].count > pair[1].count) {
             return Err(format!("buckets of {name} {labels:?} are not cumulative"));
         }
         let count = family
@@ -165,8 +171,7 @@ fn histogram(name: &str, family: &Family) -> Result<(), String> {
             .iter()
             .find(|sample| sample.name.ends_with("_count") && sample.labels == labels)
             .map(|sample| sample.value);
-        let last = buckets.last().copied();
-        if last.map(|(le, _)| le) != Some(f64::INFINITY) || last.map(|(_, value)| value) != count {
+        if buckets.last().is_none_or(|last| last.le != f64::INFINITY || Some(last.count) != count) {
             return Err(format!("{name} {labels:?} does not end at +Inf with its count"));
         }
     }

@@ -62,15 +62,18 @@ fn connected_host_sees_the_new_size_and_its_data() {
         let kept = queue.read(NSID, Lba(9), 1, IoBuf::heap(4096)).await.expect("read");
         let new =
             queue.read(NSID, Lba(after - 1), 1, IoBuf::heap(4096)).await.expect("read the new last block");
-        let read_right = kept[..] == block && new.iter().all(|byte| *byte == 0);
+        let is_data_intact = kept[..] == block && new.iter().all(|byte| *byte == 0);
         disconnect(controller, queue).await;
-        (before, event, after, read_right)
+        (before, event, after, is_data_intact)
     });
     is_connected.recv().expect("the host connects");
     node.resize(400 << 20).expect("resize volume");
     resized.set();
-    let seen = host.wait();
-    assert_eq!(seen, (51_200, Some(AsyncEvent::NamespaceAttributeChanged), 102_400, true));
+    let (blocks_before, event, blocks_after, is_data_intact) = host.wait();
+    assert_eq!(blocks_before, 51_200);
+    assert_eq!(event, Some(AsyncEvent::NamespaceAttributeChanged));
+    assert_eq!(blocks_after, 102_400);
+    assert!(is_data_intact);
     core.stop();
     node.stop();
 }
@@ -149,7 +152,7 @@ fn operations_bytes_and_errors_are_counted() {
         eventually(name, || daemon.metric(name, &[]), |gauge| *gauge == Some(expected));
     }
     let queues = |core| daemon.metric("ashlar_core_queues", &[("core", core), ("kind", "io")]);
-    assert_eq!(queues("0").zip(queues("1")).map(|(one, other)| one + other), Some(1.0));
+    assert_eq!(queues("0").expect("metric is exported") + queues("1").expect("metric is exported"), 1.0);
     checked.set();
     host.wait();
     core.stop();

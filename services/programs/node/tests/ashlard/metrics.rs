@@ -206,7 +206,10 @@ fn every_metric_is_documented_with_its_labels_and_every_documented_metric_exists
         let mut cells = line.split(" | ");
         let mut cell = || cells.next().expect("metric, type, labels, meaning");
         let name = cell().trim_matches(['|', ' ', '`']).to_owned();
-        (name, (cell().to_owned(), cell().split('`').skip(1).step_by(2).map(str::to_owned).collect()))
+        let kind = cell().to_owned();
+        // Each label is between backticks.
+        let labels: BTreeSet<String> = cell().split('`').skip(1).step_by(2).map(str::to_owned).collect();
+        (name, (kind, labels))
     });
     let served: BTreeMap<_, _> = served.collect();
     let documented: BTreeMap<_, _> = documented.collect();

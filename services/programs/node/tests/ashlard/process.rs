@@ -191,9 +191,15 @@ impl Daemon {
         let status = self.wait_for_exit();
         if !status.success() {
             self.seen.extend(self.lines.try_iter());
-            self.seen.iter().for_each(|line| eprintln!("{line}"));
+            self.print_log();
         }
         status
+    }
+
+    fn print_log(&self) {
+        for line in &self.seen {
+            eprintln!("{line}");
+        }
     }
 }
 
@@ -205,7 +211,7 @@ impl Drop for Daemon {
         if thread::panicking() {
             // This cannot block, because the pipe closed when the process exited.
             self.seen.extend(self.lines.iter());
-            self.seen.iter().for_each(|line| eprintln!("{line}"));
+            self.print_log();
         }
     }
 }

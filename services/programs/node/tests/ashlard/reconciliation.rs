@@ -11,12 +11,8 @@ use crate::volumes::temp_dir;
 
 fn reconcile_errors(nodes: &Result<Vec<Node>, Status>) -> Option<String> {
     let conditions = nodes.as_ref().ok()?.iter().flat_map(|node| &node.conditions);
-    Some(
-        conditions
-            .filter(|found| found.kind == "ReconcileFailing")
-            .map(|found| found.cause.as_str())
-            .collect(),
-    )
+    let failing = conditions.filter(|condition| condition.kind == "ReconcileFailing");
+    Some(failing.map(|condition| condition.cause.as_str()).collect())
 }
 
 fn has_event(member: &Member, kind: EventType) -> bool {
@@ -50,7 +46,8 @@ fn device_failures_are_detected_without_a_quorum() {
     let mut members = cluster_of(dir.path(), "", &["one", "two"]);
     let created = create(&members[0], 3).expect("create volume");
     let primary = use_volume(&members, &created.subsystem_nqn, Overwrite::any(1));
-    (1..3).for_each(|offset| members[(primary + offset) % 3].kill());
+    members[(primary + 1) % 3].kill();
+    members[(primary + 2) % 3].kill();
     for device in ["one", "two"] {
         let path = dir.path().join(format!("{}.{device}", ["a", "b", "c"][primary]));
         std::fs::remove_file(&path).expect("remove device file");

@@ -26,12 +26,8 @@ fn grant_exclusive(member: &Member, host: &str) -> Result<(), Status> {
 fn revoke(member: &Member) -> Result<Volume, Status> {
     let request = RevokeHostRequest { name: "volumes/db".to_owned(), host_nqn: HOST.to_owned() };
     api(&member.dir, async |channel| {
-        Ok(VolumeServiceClient::new(channel)
-            .revoke_host(request)
-            .await?
-            .into_inner()
-            .volume
-            .unwrap_or_default())
+        let response = VolumeServiceClient::new(channel).revoke_host(request).await?;
+        Ok(response.into_inner().volume.unwrap_or_default())
     })
 }
 
@@ -104,10 +100,8 @@ fn revocation_stays_pending_until_the_primary_confirms() {
     let other = &members[(primary + 1) % 3];
     stopped.signal(Signal::STOP);
     let rejection = revoke(other).expect_err("the primary cannot confirm the revocation");
-    assert_eq!(
-        (rejection.code(), Reason::from_status(&rejection)),
-        (Code::Unavailable, Some(Reason::HostRemains))
-    );
+    assert_eq!(rejection.code(), Code::Unavailable);
+    assert_eq!(Reason::from_status(&rejection), Some(Reason::HostRemains));
     let rejection = grant_exclusive(other, SECOND).expect_err("the first host may still write");
     assert_eq!(rejection.code(), Code::FailedPrecondition, "{rejection}");
     stopped.signal(Signal::CONT);

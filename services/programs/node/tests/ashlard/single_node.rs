@@ -91,7 +91,11 @@ impl SingleNode {
         let is_ready = |volume: &Volume| {
             volume.health() == health && (health == VolumeHealth::Unavailable || self.serves(volume))
         };
-        eventually(health.as_str_name(), || volume(&self.member), |volume| volume.iter().any(is_ready));
+        eventually(
+            health.as_str_name(),
+            || volume(&self.member),
+            |volume| volume.as_ref().is_ok_and(is_ready),
+        );
     }
 
     /// Returns whether a host can read the last block. The path becomes accessible shortly after the volume opens.

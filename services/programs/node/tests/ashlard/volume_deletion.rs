@@ -32,7 +32,9 @@ fn load_state(member: &Member) -> Option<State> {
     for file in std::fs::read_dir(state_dir.join("metadata")).ok()?.flatten() {
         std::fs::copy(file.path(), database.join(file.file_name())).ok()?;
     }
-    state::load(&StateDirectory::lock(copy.path()).ok()?.open_database().ok()?).ok()?
+    let directory = StateDirectory::lock(copy.path()).ok()?;
+    let database = directory.open_database().ok()?;
+    state::load(&database).ok()?
 }
 
 /// Returns the volumes referenced by each non-empty table of the node state.

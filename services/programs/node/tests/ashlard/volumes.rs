@@ -218,7 +218,8 @@ fn used_extents(node: &mut SingleNode) -> u64 {
         controller.shut_down().await.expect("shut down controller");
         namespace.identify
     });
-    assert_eq!((id.nsfeat & nsfeat::THIN, &id.vs[..3]), (nsfeat::THIN, &b"db\0"[..]));
+    assert_eq!(id.nsfeat & nsfeat::THIN, nsfeat::THIN);
+    assert_eq!(&id.vs[..3], &b"db\0"[..]);
     id.nuse.get() / 1024
 }
 
@@ -314,13 +315,15 @@ fn scrub_repairs_corruption_in_unread_blocks() {
     node.stop();
     let devices = &node.devices;
     let config = node.member.config.clone();
-    assert_eq!([corrupt(&devices[0], &content(5000, 7)), corrupt(&devices[1], &content(1023, 7))], [1, 1]);
+    assert_eq!(corrupt(&devices[0], &content(5000, 7)), 1);
+    assert_eq!(corrupt(&devices[1], &content(1023, 7)), 1);
     node.member.config += "[scrub]\nrate = \"1 GiB\"\ninterval_h = 0\n";
     node.restart(Healthy);
     let daemon = node.daemon();
     daemon.log_line_ever("scrub completed");
     let blocks = |event| daemon.metric("ashlar_volume_blocks_total", &[("event", event)]);
-    assert_eq!([blocks("repaired"), blocks("lost")], [Some(2.0), Some(0.0)]);
+    assert_eq!(blocks("repaired"), Some(2.0));
+    assert_eq!(blocks("lost"), Some(0.0));
     // Blocks were written in five extents.
     assert_eq!(daemon.metric("ashlar_volume_used_bytes", &[]), Some(f64::from(5 * (4 << 20))));
     assert!(
