@@ -83,8 +83,10 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
     let threshold_ms =
         validator.integer(table.slow_threshold_ms.as_ref(), 1..=SLOW_THRESHOLD_MS_MAX, SLOW_THRESHOLD_MS);
     let slow_threshold = Duration::from_millis(threshold_ms.into());
-    let replica_wait =
-        table.replica_wait_s.as_ref().map_or(Some(REPLICA_WAIT), |value| replica_wait(validator, value));
+    let replica_wait = match &table.replica_wait_s {
+        Some(value) => replica_wait(validator, value),
+        None => Some(REPLICA_WAIT),
+    };
     ClusterSettings {
         listen: listen.unwrap_or(default_listen),
         advertise,
@@ -144,8 +146,9 @@ fn peer_address(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option
     if !is_valid {
         let message = format!("{address:?} is invalid; expected HOST:PORT, such as \"node1.example:4421\"");
         validator.reject(text.span(), message);
+        return None;
     }
-    is_valid.then(|| address.clone())
+    Some(address.clone())
 }
 
 fn topology(

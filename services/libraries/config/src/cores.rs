@@ -1,6 +1,5 @@
 //! Validates the `[cores]` and `[buffers]` tables.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_reactor::BufferCounts;
@@ -52,7 +51,9 @@ pub(super) fn settings(
 }
 
 fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<Option<usize>> {
-    if let (Some(_), Some(count)) = (&cores.cpus, &cores.count) {
+    if cores.cpus.is_some()
+        && let Some(count) = &cores.count
+    {
         validator.reject(count.span(), "count and cpus are mutually exclusive");
     }
     let pin = cores.pin.as_ref().is_none_or(|pin| *pin.get_ref());
@@ -90,12 +91,11 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
 }
 
 fn listed_cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) -> Vec<usize> {
-    let mut cpus = BTreeSet::new();
     let Some(list) = &cores.cpus else { return Vec::new() };
     if list.get_ref().is_empty() {
         validator.reject(list.span(), "the list is empty; add at least one CPU, or omit cpus");
     }
-    let mut listed = Vec::new();
+    let mut listed: Vec<usize> = Vec::new();
     for cpu in list.get_ref() {
         let number = *cpu.get_ref();
         let known = usize::try_from(number).ok().filter(|number| machine.cpus.contains(number));
@@ -107,8 +107,10 @@ fn listed_cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Mach
                     format!("CPU {number} is not available; available CPUs are {allowed}"),
                 );
             }
-            Some(number) if cpus.insert(number) => listed.push(number),
-            Some(number) => validator.reject(cpu.span(), format!("CPU {number} is listed twice")),
+            Some(number) if listed.contains(&number) => {
+                validator.reject(cpu.span(), format!("CPU {number} is listed twice"));
+            }
+            Some(number) => listed.push(number),
         }
     }
     if listed.len() > CORES_MAX as usize {

@@ -156,7 +156,8 @@ mod tests {
         assert!(config.state_directory.is_absolute() && config.state_directory.ends_with("a\"b"));
         assert_eq!(config.portals[0].listen.to_string(), "192.0.2.1:4420");
         let cluster = config.cluster;
-        assert_eq!((cluster.listen.port(), cluster.name.expect("name is set").as_str()), (7, "n1"));
+        assert_eq!(cluster.listen.port(), 7);
+        assert_eq!(cluster.name.expect("name is set").as_str(), "n1");
     }
 
     #[test]

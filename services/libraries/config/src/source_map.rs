@@ -54,15 +54,16 @@ impl<'a> SourceMap<'a> {
 
     /// Converts a parser error to a problem, replacing Rust and serde type names with TOML terms.
     pub(super) fn parse_problem(self, error: &toml::de::Error) -> Problem {
-        let message = [
+        let mut message = error.message().to_owned();
+        for (from, to) in [
             ("expected i64", "expected an integer"),
             ("expected a map", "expected a table"),
             ("expected a sequence", "expected an array"),
             ("invalid type: map", "invalid type: table"),
             ("invalid type: sequence", "invalid type: array"),
-        ]
-        .iter()
-        .fold(error.message().to_owned(), |message, (from, to)| message.replace(from, to));
+        ] {
+            message = message.replace(from, to);
+        }
         let message = match message.strip_prefix("unknown field ").and_then(|rest| rest.split_once(", ")) {
             Some((_, expected)) => format!("unknown key; {expected}"),
             None => message.replace("missing field", "missing key"),

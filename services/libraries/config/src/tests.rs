@@ -37,7 +37,8 @@ fn example_is_valid() {
     let node: Vec<&str> = node.map(|line| line.trim_start_matches('#').trim_start()).collect();
     let node = self::config(&node.join("\n"));
     assert!(node.cluster.name.is_some() && !node.cluster.topology.is_empty());
-    assert_eq!((node.portals.len(), node.pools.len()), (1, 1));
+    assert_eq!(node.portals.len(), 1);
+    assert_eq!(node.pools.len(), 1);
 }
 
 #[test]
@@ -79,7 +80,9 @@ fn parses_cores_buffers_log_metrics_and_portals() {
     assert_eq!(config.cores.cpus, [Some(6), Some(1)]);
     assert_eq!(config.cores.spin, Duration::ZERO);
     let buffers = config.cores.buffers;
-    assert_eq!((buffers.blocks, buffers.capsules, buffers.slices), (100, 200, 300));
+    assert_eq!(buffers.blocks, 100);
+    assert_eq!(buffers.capsules, 200);
+    assert_eq!(buffers.slices, 300);
     assert_eq!(config.log, LogSettings { level: LogLevel::Debug, format: LogFormat::Json });
     assert_eq!(config.metrics, None);
     let address = |text: &str| text.parse::<SocketAddr>().expect("parse address");
@@ -170,7 +173,8 @@ fn validates_cluster_table() {
     assert_eq!(settings.data, LinkSecurity::Encrypted, "loopback is no exception");
     assert_eq!(settings.topology, [("zone".to_owned(), "z".to_owned())].into());
     let open = cluster("listen = \"0.0.0.0\"\nadvertise = \"n1.example:4421\"\n");
-    assert_eq!((open.advertise.as_deref(), open.data), (Some("n1.example:4421"), LinkSecurity::Encrypted));
+    assert_eq!(open.advertise.as_deref(), Some("n1.example:4421"));
+    assert_eq!(open.data, LinkSecurity::Encrypted);
     let closed = cluster("listen = \"192.0.2.1\"\ninsecure = \"data\"\n");
     assert_eq!(closed.data, LinkSecurity::Plaintext);
     for safe in ["", "insecure = false\n"] {

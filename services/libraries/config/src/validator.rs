@@ -59,6 +59,12 @@ impl<'a> Validator<'a> {
 
     /// Returns the value of `result`, or records its error at `span`.
     pub(super) fn accept<T, E: ToString>(&mut self, span: Range<usize>, result: Result<T, E>) -> Option<T> {
-        result.map_err(|error| self.reject(span, error.to_string())).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.reject(span, error.to_string());
+                None
+            }
+        }
     }
 }
