@@ -48,8 +48,10 @@ impl PeerConnector {
         let plane = self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?;
         let (sender, receiver) = oneshot::channel();
         // If the core has stopped, the connection is dropped.
-        self.runtime
-            .spawn(async move { drop(sender.send(data_links::connect(&plane, address, key.0).await)) });
+        self.runtime.spawn(async move {
+            let result = data_links::connect(&plane, address, key.0).await;
+            let _ = sender.send(result);
+        });
         let (stream, session, guard) = receiver.await.map_err(io::Error::other)??;
         Ok((accept_link(stream.into(), Some(session))?, guard))
     }
@@ -98,6 +100,12 @@ impl CoreDialer {
         }
     }
 
+    async fn dial_encrypted(&self) -> io::Result<TcpLink> {
+        let (link, guard) = self.connector.connect_encrypted(self.address, self.key).await?;
+        self.guard.replace(Some(guard));
+        Ok(link)
+    }
+
     /// Returns whether the next attempt should use encryption.
     fn should_encrypt(&self) -> bool {
         let plaintext_was_rejected = !self.was_encrypted.get() && !self.mode_accepted.borrow().get();
@@ -113,10 +121,7 @@ impl Dial for CoreDialer {
         let should_encrypt = self.should_encrypt();
         self.was_encrypted.set(should_encrypt);
         let result = if should_encrypt {
-            self.connector.connect_encrypted(self.address, self.key).await.map(|(link, guard)| {
-                self.guard.replace(Some(guard));
-                link
-            })
+            self.dial_encrypted().await
         } else {
             connect_plaintext(self.address, self.key).await
         };

@@ -80,7 +80,10 @@ async fn submit_all(
     };
     let next_piece = || if failure.get().is_some() { None } else { pieces.next() };
     stream::iter(std::iter::from_fn(next_piece)).for_each_concurrent(CONCURRENT_PIECES_MAX, submit).await;
-    failure.into_inner().map_or(Ok(()), Err)
+    match failure.into_inner() {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 /// Converts the result of a write or clear that started at `started`.
