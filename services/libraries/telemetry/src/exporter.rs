@@ -155,9 +155,10 @@ impl SpanExporter for Collector {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let result = self.runtime.block_on(self.client.export(batch));
         let endpoint = &self.endpoint;
-        match (&result, self.is_failing.swap(result.is_err(), Ordering::Relaxed)) {
-            (Err(error), false) => tracing::warn!(endpoint, %error, "failed to export traces"),
-            (Ok(()), true) => tracing::info!(endpoint, "trace export recovered"),
+        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
+        match &result {
+            Err(error) if !was_failing => tracing::warn!(endpoint, %error, "failed to export traces"),
+            Ok(()) if was_failing => tracing::info!(endpoint, "trace export recovered"),
             _ => {}
         }
         result
