@@ -98,7 +98,8 @@ impl MasterKey {
     /// Fails if `entropy` does.
     pub fn generate(entropy: &dyn Entropy) -> Result<Self, CipherError> {
         let mut bytes = Zeroizing::new(vec![0; KEY_BYTES]);
-        entropy.fill(&mut bytes).map(|()| Self::new(bytes))
+        entropy.fill(&mut bytes)?;
+        Ok(Self::new(bytes))
     }
 
     /// Returns the fingerprint.
@@ -116,9 +117,16 @@ impl MasterKey {
         let [PREFIX, id, secret] = Vec::from_iter(line.split(':'))[..] else {
             return Err("expected a key from `ashlar key generate`");
         };
-        let key = STANDARD.decode(secret).ok().map(Zeroizing::new).filter(|bytes| bytes.len() == KEY_BYTES);
-        let key = key.map(Self::new).filter(|key| id.parse() == Ok(key.id));
-        key.ok_or("the key does not match its ID; copy it again")
+        const MISMATCH: &str = "the key does not match its ID; copy it again";
+        let bytes = Zeroizing::new(STANDARD.decode(secret).map_err(|_| MISMATCH)?);
+        if bytes.len() != KEY_BYTES {
+            return Err(MISMATCH);
+        }
+        let key = Self::new(bytes);
+        if id.parse::<KeyId>() != Ok(key.id) {
+            return Err(MISMATCH);
+        }
+        Ok(key)
     }
 }
 
@@ -181,8 +189,10 @@ impl Keyring {
         // A buffer that grows would leave copies behind.
         let mut bytes = Zeroizing::new(Vec::with_capacity(FILE_BYTES_MAX + 1));
         File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        let text = str::from_utf8(&bytes).ok().filter(|text| text.len() <= FILE_BYTES_MAX);
-        text.ok_or(KeyringError::NotText)?.parse()
+        match str::from_utf8(&bytes) {
+            Ok(text) if text.len() <= FILE_BYTES_MAX => text.parse(),
+            _ => Err(KeyringError::NotText),
+        }
     }
 
     /// Returns a warning if all users may read a file.

@@ -91,12 +91,14 @@ mod tests {
 
     #[test]
     fn secret_unwraps_only_unaltered_with_its_key_and_purpose() {
-        let [key, other] = [(); 2].map(|()| MasterKey::generate(&SystemEntropy).expect("generate key"));
+        let key = MasterKey::generate(&SystemEntropy).expect("generate key");
+        let other = MasterKey::generate(&SystemEntropy).expect("generate key");
         let wrap = || key.wrap(b"secret", Purpose::DataKey(512), &SystemEntropy).expect("wrap secret");
         let wrapped = wrap();
         let keyring = Keyring::from_iter([key.clone(), other.clone()]);
-        let unwrap =
-            |wrapped: &Wrapped, size| keyring.unwrap(wrapped, Purpose::DataKey(size)).map(|it| it.to_vec());
+        let unwrap = |wrapped: &Wrapped, size| {
+            keyring.unwrap(wrapped, Purpose::DataKey(size)).map(|secret| secret.to_vec())
+        };
         assert_ne!(wrapped, wrap());
         assert_eq!(unwrap(&wrapped, 512), Ok(b"secret".to_vec()));
         assert_eq!(unwrap(&wrapped, 4096), Err(CipherError::Corrupt(key.id())));

@@ -44,8 +44,10 @@ impl DataKey {
     /// Fails like [`Keyring::unwrap`].
     pub fn unwrap(keyring: &Keyring, wrapped: &Wrapped, block_size: u32) -> Result<Self, CipherError> {
         let bytes = keyring.unwrap(wrapped, Purpose::DataKey(block_size))?;
-        let is_valid = bytes.len() == KEY_BYTES && block_size > 0;
-        is_valid.then_some(Self { bytes, block_size }).ok_or(CipherError::Corrupt(wrapped.master_key))
+        if bytes.len() != KEY_BYTES || block_size == 0 {
+            return Err(CipherError::Corrupt(wrapped.master_key));
+        }
+        Ok(Self { bytes, block_size })
     }
 
     /// Returns a cipher for one thread. This takes locks in OpenSSL, but using the cipher does not.
@@ -86,7 +88,9 @@ fn blocks(
     if !offset.is_multiple_of(size as u64) || !data.len().is_multiple_of(size) {
         return Err(CipherError::Unaligned);
     }
-    Ok((u128::from(offset / size as u64)..).map(u128::to_le_bytes).zip(data.chunks_exact_mut(size)))
+    let first_block = u128::from(offset / size as u64);
+    let tweaks = (first_block..).map(u128::to_le_bytes);
+    Ok(tweaks.zip(data.chunks_exact_mut(size)))
 }
 
 impl BlockCipher {
@@ -114,7 +118,8 @@ impl BlockCipher {
     /// Decrypts in place. A block of zeroes is a hole, and stays as it is.
     pub fn decrypt(&mut self, offset: u64, data: &mut [u8]) -> Result<(), CipherError> {
         for (tweak, block) in blocks(self.block_size, offset, data)? {
-            if block.as_chunks::<16>().0.iter().any(|piece| *piece != [0; 16]) {
+            let (pieces, _) = block.as_chunks::<16>();
+            if pieces.iter().any(|piece| *piece != [0; 16]) {
                 self.decryption.decrypt_init(None, None, Some(&tweak))?;
                 self.decryption.cipher_update_inplace(block, self.block_size)?;
             }
