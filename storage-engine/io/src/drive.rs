@@ -49,9 +49,15 @@ impl Smart {
 
     /// Describes each problem.
     pub fn warnings(&self) -> Vec<&'static str> {
-        let set = (0..).zip(WARNINGS).filter(|(bit, _)| self.critical_warning & (1 << bit) != 0);
-        set.map(|(_, text)| text)
-            .chain((self.wear_percent >= 100).then_some("rated endurance is used up"))
-            .collect()
+        let mut warnings = Vec::new();
+        for (bit, text) in WARNINGS.into_iter().enumerate() {
+            if self.critical_warning & (1 << bit) != 0 {
+                warnings.push(text);
+            }
+        }
+        if self.wear_percent >= 100 {
+            warnings.push("rated endurance is used up");
+        }
+        warnings
     }
 }

@@ -13,12 +13,18 @@ use std::task::{Context, Poll, Waker};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
+#[derive(Debug)]
+struct Waiter {
+    ticket: Ticket,
+    waker: Waker,
+}
+
 /// A FIFO queue of waiting tasks, from which the other primitives are built.
 #[derive(Debug, Default)]
 pub struct WaitQueue {
     /// The oldest waiter. `None` only if `rest` is empty.
-    first: Option<(Ticket, Waker)>,
-    rest: VecDeque<(Ticket, Waker)>,
+    first: Option<Waiter>,
+    rest: VecDeque<Waiter>,
     next_ticket: u64,
 }
 
@@ -40,9 +46,10 @@ impl WaitQueue {
     pub fn push(&mut self, waker: &Waker) -> Ticket {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
+        let waiter = Waiter { ticket, waker: waker.clone() };
         match self.first {
-            None => self.first = Some((ticket, waker.clone())),
-            Some(_) => self.rest.push_back((ticket, waker.clone())),
+            None => self.first = Some(waiter),
+            Some(_) => self.rest.push_back(waiter),
         }
         ticket
     }
@@ -50,7 +57,7 @@ impl WaitQueue {
     /// Removes the oldest waiter and returns its waker.
     #[inline]
     pub fn pop(&mut self) -> Option<Waker> {
-        let (_, waker) = self.first.take()?;
+        let Waiter { waker, .. } = self.first.take()?;
         self.first = self.rest.pop_front();
         Some(waker)
     }
@@ -59,25 +66,27 @@ impl WaitQueue {
     #[inline]
     pub fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Poll<()> {
         let waiter = match &mut self.first {
-            Some(first) if first.0 == ticket => Some(first),
-            Some(first) if first.0 < ticket => self.index_in_rest(ticket).map(|index| &mut self.rest[index]),
+            Some(first) if first.ticket == ticket => Some(first),
+            Some(first) if first.ticket < ticket => {
+                self.index_in_rest(ticket).map(|index| &mut self.rest[index])
+            }
             _ => None,
         };
-        let Some((_, stored)) = waiter else { return Poll::Ready(()) };
-        stored.clone_from(waker);
+        let Some(waiter) = waiter else { return Poll::Ready(()) };
+        waiter.waker.clone_from(waker);
         Poll::Pending
     }
 
     /// Removes a waiter. Returns false if it has already left the queue.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
-        if self.first.as_ref().is_some_and(|first| first.0 == ticket) {
+        if self.first.as_ref().is_some_and(|first| first.ticket == ticket) {
             return self.pop().is_some();
         }
         self.index_in_rest(ticket).and_then(|index| self.rest.remove(index)).is_some()
     }
 
     fn index_in_rest(&self, ticket: Ticket) -> Option<usize> {
-        self.rest.binary_search_by_key(&ticket, |waiter| waiter.0).ok()
+        self.rest.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok()
     }
 }
 
@@ -151,7 +160,11 @@ impl Future for Notified<'_> {
         let notify = self.notify;
         match self.waiter {
             Some(ticket) => {
-                notify.waiting.borrow_mut().poll(ticket, context.waker()).map(|()| self.waiter = None)
+                let poll = notify.waiting.borrow_mut().poll(ticket, context.waker());
+                if poll.is_ready() {
+                    self.waiter = None;
+                }
+                poll
             }
             None if notify.permit.replace(false) => Poll::Ready(()),
             None => {
@@ -165,8 +178,10 @@ impl Future for Notified<'_> {
 impl Drop for Notified<'_> {
     #[inline]
     fn drop(&mut self) {
+        let Some(ticket) = self.waiter.take() else { return };
+        let was_waiting = self.notify.waiting.borrow_mut().cancel(ticket);
         // Forward an unconsumed notification to the next waiter.
-        if self.waiter.take().is_some_and(|ticket| !self.notify.waiting.borrow_mut().cancel(ticket)) {
+        if !was_waiting {
             self.notify.notify_one();
         }
     }
@@ -299,11 +314,13 @@ mod tests {
         let mut waiters = [(); 5].map(|()| notify.notified());
         assert!(!waiters.iter_mut().any(is_ready));
         let [first, second, third, mut fourth, mut fifth] = waiters;
-        drop((third, first));
+        drop(third);
+        drop(first);
         notify.notify_one();
         assert!(!is_ready(&mut fourth));
         drop(second);
-        assert_eq!((is_ready(&mut fifth), is_ready(&mut fourth)), (false, true));
+        assert!(!is_ready(&mut fifth));
+        assert!(is_ready(&mut fourth));
     }
 
     #[test]
@@ -323,7 +340,8 @@ mod tests {
             first.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&new_waker)))).is_pending()
         );
         event.set();
-        assert_eq!((old_waker.0.load(Ordering::Relaxed), new_waker.0.load(Ordering::Relaxed)), (0, 2));
+        assert_eq!(old_waker.0.load(Ordering::Relaxed), 0);
+        assert_eq!(new_waker.0.load(Ordering::Relaxed), 2);
         assert!(first.poll(&mut Context::from_waker(Waker::noop())).is_ready());
         assert!(pin!(event.wait()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
     }

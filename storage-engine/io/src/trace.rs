@@ -37,13 +37,9 @@ pub enum Stage {
 /// One timed step of a traced change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// The traced change.
     pub change: ChangeId,
-    /// The stage measured.
     pub stage: Stage,
-    /// Start time.
     pub began: Instant,
-    /// End time.
     pub ended: Instant,
     /// Bytes that the change writes.
     pub bytes: u32,
@@ -64,7 +60,8 @@ mod tests {
     fn sampling_rate_matches_threshold() {
         let sampled =
             |threshold, step: u64| (0..10_000).filter(|index| is_sampled(index * step, threshold)).count();
-        assert_eq!((sampled(0, 1), sampled(u64::MAX, 1)), (0, 10_000));
+        assert_eq!(sampled(0, 1), 0);
+        assert_eq!(sampled(u64::MAX, 1), 10_000);
         for step in [1, 8, 4096] {
             let tenth = sampled(u64::MAX / 10, step);
             assert!((900..1100).contains(&tenth), "{tenth} with steps of {step}");
