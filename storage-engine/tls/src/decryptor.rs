@@ -27,10 +27,11 @@ const MESSAGE_HEADER_BYTES: usize = 4;
 #[inline]
 pub fn record_bytes(bytes: &[u8]) -> Result<Option<usize>, TlsError> {
     let Some(&[_, _, _, high, low]) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    match HEADER_BYTES + usize::from(u16::from_be_bytes([high, low])) {
-        len @ ..=RECORD_BYTES_MAX => Ok(Some(len)),
-        _ => Err(TlsError::RecordOverflow),
+    let len = HEADER_BYTES + usize::from(u16::from_be_bytes([high, low]));
+    if len > RECORD_BYTES_MAX {
+        return Err(TlsError::RecordOverflow);
     }
+    Ok(Some(len))
 }
 
 /// The result of decrypting records.
@@ -135,8 +136,14 @@ impl Decryptor {
         }
         let content_bytes = match content_type {
             APPLICATION_DATA => len,
-            HANDSHAKE if len > 0 => self.process_handshake(content).map(|()| 0)?,
-            ALERT => process_alert(content).map(|()| 0)?,
+            HANDSHAKE if len > 0 => {
+                self.process_handshake(content)?;
+                0
+            }
+            ALERT => {
+                process_alert(content)?;
+                0
+            }
             _ => return Err(TlsError::UnexpectedMessage("invalid content type")),
         };
         self.empty_records = if content_bytes == 0 { self.empty_records + 1 } else { 0 };
@@ -254,7 +261,8 @@ mod tests {
         for (number, (inners, alert)) in cases.into_iter().enumerate() {
             let (content, failure) =
                 decrypt(Role::Server, records(&mut key(), &[inners, &[b"late\x17"]].concat()));
-            assert_eq!((content, failure.and_then(TlsError::alert)), (vec![], Some(alert)), "case {number}");
+            assert!(content.is_empty(), "case {number}");
+            assert_eq!(failure.and_then(TlsError::alert), Some(alert), "case {number}");
         }
     }
 

@@ -71,7 +71,10 @@ impl Encryptor {
     pub fn close(&mut self) -> Option<[u8; ALERT_BYTES]> {
         const WARNING: u8 = 1;
         const FATAL: u8 = 2;
-        let description = self.feedback.failure.get().map_or(Some(CLOSE_NOTIFY), |failure| failure.alert());
+        let description = match self.feedback.failure.get() {
+            Some(failure) => failure.alert(),
+            None => Some(CLOSE_NOTIFY),
+        };
         let record = description.and_then(|description| {
             let level = if description == CLOSE_NOTIFY { WARNING } else { FATAL };
             self.message(ALERT, &[level, description]).ok()
@@ -97,8 +100,10 @@ impl Encryptor {
         if self.is_closed {
             return Err(TlsError::Internal("send on a closed TLS connection"));
         }
-        let content_bytes = record.len().checked_sub(HEADER_BYTES + TRAILER_BYTES);
-        let content_bytes = content_bytes.filter(|&bytes| bytes <= CONTENT_BYTES_MAX).ok_or(FAILED)?;
+        let content_bytes = record.len().checked_sub(HEADER_BYTES + TRAILER_BYTES).ok_or(FAILED)?;
+        if content_bytes > CONTENT_BYTES_MAX {
+            return Err(FAILED);
+        }
         let [high, low] = ((content_bytes + TRAILER_BYTES) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
         record[..HEADER_BYTES].copy_from_slice(&header);

@@ -59,7 +59,8 @@ impl TrafficKey {
 
     /// Replaces the key with the next generation.
     pub(crate) fn update(&mut self) -> Result<(), TlsError> {
-        let prk = Prk::new_less_safe(algorithms(self.suite).1, &self.secret.bytes);
+        let (_, hash) = algorithms(self.suite);
+        let prk = Prk::new_less_safe(hash, &self.secret.bytes);
         let mut next = TrafficSecret::new(&self.secret.bytes, 0);
         expand_label(&prk, b"traffic upd", &mut next.bytes)?;
         *self = Self::new(self.suite, next)?;

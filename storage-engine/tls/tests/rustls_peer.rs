@@ -150,7 +150,8 @@ fn key_update_of_the_peer_is_applied_and_answered_once() {
         pair.peer.refresh_traffic_keys().expect("send KeyUpdate");
         pair.peer.writer().write_all(b"new").expect("write data");
         assert_eq!(pair.receive(), b"old, new");
-        assert_eq!([pair.send(b"first"), pair.send(b"second")], [KEY_UPDATE_BYTES, 0]);
+        assert_eq!(pair.send(b"first"), KEY_UPDATE_BYTES);
+        assert_eq!(pair.send(b"second"), 0);
     }
 }
 
@@ -159,7 +160,8 @@ fn close_notify_ends_the_stream_after_its_data() {
     for mut pair in pairs(KeyLimit::STANDARD) {
         pair.peer.writer().write_all(b"last").expect("write data");
         pair.peer.send_close_notify();
-        assert_eq!((pair.receive(), pair.decryptor.failure()), (b"last".to_vec(), Some(TlsError::Closed)));
+        assert_eq!(pair.receive(), b"last".to_vec());
+        assert_eq!(pair.decryptor.failure(), Some(TlsError::Closed));
         input(&mut pair.peer, &pair.encryptor.close().expect("close_notify")).expect("process close_notify");
         assert!(pair.peer.process_new_packets().expect("query state").peer_has_closed());
         assert!(pair.encryptor.close().is_none() && pair.encryptor.encrypt(&mut [0; 64]).is_err());
@@ -176,7 +178,8 @@ fn modified_records_are_reported_with_alerts() {
     }
     for mut pair in pairs(KeyLimit::STANDARD) {
         input(&mut pair.peer, &forged()).expect_err("record is forged");
-        assert_eq!((pair.receive(), pair.decryptor.failure()), (vec![], Some(TlsError::Alert(20))));
+        assert!(pair.receive().is_empty());
+        assert_eq!(pair.decryptor.failure(), Some(TlsError::Alert(20)));
         assert_eq!(pair.encryptor.close(), None);
     }
 }
