@@ -482,7 +482,12 @@ impl Core {
     fn wake_to_front(&self, wakers: &RefCell<Vec<Waker>>) -> usize {
         let count = wakers.borrow().len();
         self.wake_to.set(QueueEnd::Front);
-        std::iter::from_fn(|| wakers.borrow_mut().pop()).for_each(Waker::wake);
+        loop {
+            // Release the borrow before waking.
+            let waker = wakers.borrow_mut().pop();
+            let Some(waker) = waker else { break };
+            waker.wake();
+        }
         self.wake_to.set(QueueEnd::Back);
         count
     }
@@ -613,6 +618,7 @@ mod tests {
             attempts += 1;
             Err::<(), _>(io::ErrorKind::PermissionDenied.into())
         });
-        assert!(other.is_err() && attempts == 1, "other errors must not be retried");
+        assert!(other.is_err());
+        assert_eq!(attempts, 1, "other errors must not be retried");
     }
 }

@@ -139,7 +139,9 @@ impl Cores {
         let (started, outcomes) = mpsc::channel();
         let stopped_cores = launchers.into_iter().filter_map(|launcher| launcher.run(&started)).collect();
         drop(started);
-        outcomes.iter().collect::<Result<(), Error>>()?;
+        for outcome in outcomes.iter() {
+            outcome?;
+        }
         Self::check_leaks(stopped_cores)?;
         reply.wait()
     }
@@ -206,8 +208,14 @@ impl Cores {
 
     fn stop_all(&mut self, drain: Duration) -> Result<(), Error> {
         self.handle.request_stop(&self.drain_until, drain);
-        // A panic aborts the process, and a thread that failed to start returns `None`.
-        Self::check_leaks(self.threads.drain(..).filter_map(|thread| thread.join().ok().flatten()).collect())
+        let mut stopped_cores = Vec::new();
+        for thread in self.threads.drain(..) {
+            // A panic aborts the process, and a thread that failed to start returns `None`.
+            if let Ok(Some(stopped)) = thread.join() {
+                stopped_cores.push(stopped);
+            }
+        }
+        Self::check_leaks(stopped_cores)
     }
 
     /// Returns an error if any core stopped with unfinished tasks, operations or buffers.

@@ -170,16 +170,16 @@ impl File {
     /// Returns the guard and the submission flags of a new transfer (see [`INLINE_FILE_TRANSFERS_MAX`]).
     #[inline]
     fn begin_transfer(&self) -> (TransferGuard, squeue::Flags) {
-        let mut flags = squeue::Flags::empty();
-        let count = |core: &core::Core| {
-            flags.set(
-                squeue::Flags::ASYNC,
-                Rc::strong_count(&core.file_transfers) > INLINE_FILE_TRANSFERS_MAX,
-            );
-            Rc::clone(&core.file_transfers)
-        };
-        let counted = (!self.shared.is_block_device).then(|| core::with(count));
-        ((Rc::clone(&self.shared), counted), flags)
+        let file = Rc::clone(&self.shared);
+        if self.shared.is_block_device {
+            return ((file, None), squeue::Flags::empty());
+        }
+        core::with(|core| {
+            let is_busy = Rc::strong_count(&core.file_transfers) > INLINE_FILE_TRANSFERS_MAX;
+            let flags = if is_busy { squeue::Flags::ASYNC } else { squeue::Flags::empty() };
+            let guard = (file, Some(Rc::clone(&core.file_transfers)));
+            (guard, flags)
+        })
     }
 
     /// Reads `buffer.len()` bytes at `offset`. A short read occurs only at the end of the file.
@@ -246,7 +246,8 @@ impl File {
                 self.entry(|fd| opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build())
             })
         };
-        op.await.0.value().map(drop)
+        let (completion, _) = op.await;
+        completion.value().map(drop)
     }
 
     /// Allocates file system space for a range without changing existing data.
@@ -271,7 +272,8 @@ impl File {
                 self.entry(|fd| opcode::Fallocate::new(fd, len).offset(offset).mode(mode).build())
             })
         };
-        op.await.0.value().map(drop)
+        let (completion, _) = op.await;
+        completion.value().map(drop)
     }
 }
 

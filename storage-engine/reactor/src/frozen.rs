@@ -170,7 +170,8 @@ mod tests {
         drop(whole);
         assert_eq!(tail.as_ptr(), address.wrapping_add(4096));
         drop(tail);
-        assert_eq!((last.len(), last[0]), (4096, 2));
+        assert_eq!(last.len(), 4096);
+        assert_eq!(last[0], 2);
         assert_eq!(last.count().load(Ordering::Relaxed), 1);
     }
 

@@ -55,7 +55,9 @@ impl Topology {
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    // An unreadable directory counts as empty, and unreadable entries are skipped.
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    entries.flatten().map(|entry| entry.path())
 }
 
 fn name_after<'a>(path: &'a Path, prefix: &str) -> Option<&'a str> {
@@ -121,7 +123,8 @@ pub(crate) mod tests {
     fn physical_devices_are_on_the_node_of_their_bus() {
         let root = four_sockets();
         let topology = Topology::at(root.path());
-        assert_eq!([topology.cpu_node(6), topology.cpu_node(8)], [Some(NumaNode(2)), None]);
+        assert_eq!(topology.cpu_node(6), Some(NumaNode(2)));
+        assert_eq!(topology.cpu_node(8), None);
         assert_eq!(topology.block_device_node(259, 3), Some(NumaNode(3)));
         assert_eq!(topology.interface_node("eth1"), Some(NumaNode(1)));
         fs::write(root.path().join("devices/pci1/numa_node"), "-1\n").expect("write");

@@ -119,7 +119,7 @@ impl OpTable {
             }
             Slot::Orphan { cleanup, .. } => {
                 let cleanup = *cleanup;
-                let resource = (!more).then(|| self.remove(key));
+                let resource = if more { None } else { Some(self.remove(key)) };
                 Outcome::CleanUp(cleanup, resource)
             }
             Slot::Done(_) | Slot::Vacant { .. } => Outcome::Nothing,

@@ -161,11 +161,14 @@ impl Tasks {
     /// Queues a task unless it is already queued or has finished.
     #[inline]
     pub(crate) fn wake(&mut self, id: TaskId, end: QueueEnd) {
-        if self.slot(id).is_some_and(|slot| !std::mem::replace(&mut slot.queued, true)) {
-            match end {
-                QueueEnd::Front => self.run_queue.push_front(id),
-                QueueEnd::Back => self.run_queue.push_back(id),
-            }
+        let Some(slot) = self.slot(id) else { return };
+        if slot.queued {
+            return;
+        }
+        slot.queued = true;
+        match end {
+            QueueEnd::Front => self.run_queue.push_front(id),
+            QueueEnd::Back => self.run_queue.push_back(id),
         }
     }
 
@@ -199,7 +202,8 @@ mod tests {
         let finished = tasks.insert();
         tasks.remove(finished);
         let next = tasks.insert();
-        assert_eq!((next.core(), next.slot()), (CoreKey(7), finished.slot()));
+        assert_eq!(next.core(), CoreKey(7));
+        assert_eq!(next.slot(), finished.slot());
         tasks.wake(finished, QueueEnd::Back);
         assert!(!tasks.has_ready());
         tasks.wake(next, QueueEnd::Back);

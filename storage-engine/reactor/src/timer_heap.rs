@@ -45,12 +45,15 @@ impl Timers {
     }
 
     pub(crate) fn waker(&mut self, id: TimerId) -> Option<&mut Waker> {
-        self.armed.get_mut(id.slot).and_then(|(armed, waker)| (*armed == id).then_some(waker))
+        let (armed, waker) = self.armed.get_mut(id.slot)?;
+        // The slot may have been reused by a later timer.
+        if *armed == id { Some(waker) } else { None }
     }
 
     pub(crate) fn disarm(&mut self, id: TimerId) -> Option<Waker> {
         self.waker(id)?;
-        Some(self.armed.remove(id.slot).1)
+        let (_, waker) = self.armed.remove(id.slot);
+        Some(waker)
     }
 
     pub(crate) fn next_deadline(&mut self) -> Option<Instant> {

@@ -61,7 +61,9 @@ fn run_here_uses_calling_thread() {
         spawn(next_iteration());
         (thread::current().id() == caller, ashlar_reactor::current_core())
     });
-    assert_eq!(result.expect("stop cores without leaks"), (true, Some(CoreId(0))));
+    let (is_same_thread, core) = result.expect("stop cores without leaks");
+    assert!(is_same_thread);
+    assert_eq!(core, Some(CoreId(0)));
     assert_eq!(ashlar_reactor::current_core(), None);
 }
 
@@ -159,7 +161,8 @@ fn drained_resumes_after_ready_tasks_in_the_same_iteration_even_on_a_saturated_c
                 flag.set(true);
             });
             ashlar_reactor::drained().await;
-            assert_eq!((handle.counters(CoreId(0)).iterations, finished.get()), (iteration, finishes));
+            assert_eq!(handle.counters(CoreId(0)).iterations, iteration);
+            assert_eq!(finished.get(), finishes);
             next_iteration().await;
         }
     });
@@ -277,7 +280,8 @@ fn canceled_receive_leaks_no_descriptor_or_buffer() {
             assert!(timeout(Duration::from_micros(100), server.receive()).await.is_err());
             let buffer = IoBuf::take(4096).expect("allocate buffer");
             assert!(timeout(Duration::from_micros(100), server.receive_into(buffer, 0)).await.is_err());
-            drop((server, client));
+            drop(server);
+            drop(client);
         }
     });
     cores.stop(DRAIN).expect("stop cores without leaks");
@@ -291,7 +295,8 @@ fn take_spare_leaves_half_of_pool_free() {
         assert_eq!(spare.len(), 4, "half of eight");
         let rest: Vec<IoBuf> = (0..4).filter_map(|_| IoBuf::take(4096)).collect();
         assert_eq!(rest.len(), 4, "take can use the remaining half");
-        drop((spare, rest));
+        drop(spare);
+        drop(rest);
         assert!(IoBuf::take_spare(4096).is_some());
     });
     cores.stop(DRAIN).expect("stop cores without leaks");

@@ -100,7 +100,8 @@ async fn exercise(disk: AnyDisk) {
     assert_eq!(read(&disk, last, 1).await[4095], 0xab);
     let error =
         disk.write(last, Buffer::freeze(filled(2, 1).await)).await.expect_err("I/O past the end must fail");
-    assert_eq!((error.operation, error.block), (DiskOperation::Write, last));
+    assert_eq!(error.operation, DiskOperation::Write);
+    assert_eq!(error.block, last);
     let (result, _) = disk.read(last + 1, filled(1, 0).await).await;
     assert_eq!(result.expect_err("I/O past the end must fail").operation, DiskOperation::Read);
     let (result, _) = disk.read(u64::MAX, filled(1, 0).await).await;
@@ -162,7 +163,9 @@ fn file_disk_round_trips_data() {
     let (_directory, path) = scratch(BLOCKS);
     let device = claim(&path);
     let geometry = device.geometry();
-    assert_eq!((geometry.blocks, geometry.volatile_cache, geometry.tearing), (BLOCKS, true, Tearing::Atomic));
+    assert_eq!(geometry.blocks, BLOCKS);
+    assert!(geometry.volatile_cache);
+    assert_eq!(geometry.tearing, Tearing::Atomic);
     on_core(move || async move { exercise(device.open().expect("open")).await });
     assert_eq!(fs::metadata(&path).expect("stat file").len(), BLOCKS * BLOCK_BYTES as u64);
 }
@@ -174,10 +177,9 @@ fn memory_disk_round_trips_data_and_frees_discarded_chunks() {
     on_core(move || async move { exercise(device.open().expect("open")).await });
     // Three 2 MiB chunks were written: the first two and the last.
     assert_eq!(memory.memory_bytes(), 6 << 20);
-    on_core(
-        || async move { memory.discard(0..2 * BLOCKS).await.map(|()| assert_eq!(memory.memory_bytes(), 0)) },
-    )
-    .expect("discard");
+    let disk = memory.clone();
+    on_core(|| async move { disk.discard(0..2 * BLOCKS).await }).expect("discard");
+    assert_eq!(memory.memory_bytes(), 0);
 }
 
 #[test]
@@ -222,7 +224,8 @@ fn block_device_round_trips_data() {
     let (_directory, path) = scratch(BLOCKS);
     let Some(device) = LoopDevice::attach(&path, 4096) else { return };
     let claimed = claim(Path::new(&device.0));
-    assert_eq!((claimed.geometry().blocks, claimed.geometry().tearing), (BLOCKS, Tearing::Atomic));
+    assert_eq!(claimed.geometry().blocks, BLOCKS);
+    assert_eq!(claimed.geometry().tearing, Tearing::Atomic);
     on_core(move || async move { exercise(claimed.open().expect("open")).await });
 }
 
@@ -231,7 +234,8 @@ fn small_sectors_without_guarantee_are_not_atomic() {
     let (_directory, path) = scratch(BLOCKS);
     let Some(device) = LoopDevice::attach(&path, 512) else { return };
     let claimed = FileDevice::claim(Path::new(&device.0)).expect("claim device");
-    assert_eq!((claimed.logical_block_bytes(), claimed.geometry().tearing), (512, Tearing::Torn));
+    assert_eq!(claimed.logical_block_bytes(), 512);
+    assert_eq!(claimed.geometry().tearing, Tearing::Torn);
 }
 
 #[test]

@@ -43,7 +43,8 @@ fn concurrent_writes_are_read_back() {
                     let mut buffer = IoBuf::allocate(4096);
                     buffer.fill(number);
                     let durability = if number % 2 == 0 { Durability::Cached } else { Durability::Through };
-                    file.write_at(buffer, u64::from(number) * 4096, durability).await.0.expect("write")
+                    let (result, _) = file.write_at(buffer, u64::from(number) * 4096, durability).await;
+                    result.expect("write")
                 })
             })
             .collect();
@@ -70,7 +71,8 @@ fn clear_zeroes_only_the_given_range() {
         let file = File::open(&path, NEW).await.expect("open");
         let mut buffer = IoBuf::heap(4 * 4096);
         buffer.fill(9);
-        file.write_at(buffer, 0, Durability::Cached).await.0.expect("write");
+        let (result, _) = file.write_at(buffer, 0, Durability::Cached).await;
+        result.expect("write");
         file.clear(4096, 4096, ClearMode::Deallocate).await.expect("deallocate");
         file.clear(2 * 4096, 4096, ClearMode::Zero).await.expect("zero");
         let (result, buffer) = file.read_at(IoBuf::heap(4 * 4096), 0).await;
@@ -100,7 +102,8 @@ fn geometry_reports_file_size() {
         let file = File::open(&path, NEW).await.expect("open");
         file.set_len(12_345).expect("set length");
         let geometry = file.geometry().expect("geometry");
-        assert_eq!((geometry.kind, geometry.bytes), (FileKind::Regular, 12_345));
+        assert_eq!(geometry.kind, FileKind::Regular);
+        assert_eq!(geometry.bytes, 12_345);
         assert!(geometry.volatile_cache);
     });
 }

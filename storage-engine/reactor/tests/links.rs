@@ -31,7 +31,8 @@ async fn pair(mut listener: Listener) -> (TcpLink, TcpLink) {
 
 /// Returns one side of a session whose keys are updated after every MiB.
 fn session(role: Role) -> Session {
-    let [client, server] = [1, 2].map(|byte| TrafficSecret::new(&[byte; 48], 0));
+    let client = TrafficSecret::new(&[1; 48], 0);
+    let server = TrafficSecret::new(&[2; 48], 0);
     Session { role, suite: CipherSuite::Aes256GcmSha384, client, server, key_limit: KeyLimit(1 << 16) }
 }
 

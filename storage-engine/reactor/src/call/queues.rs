@@ -18,10 +18,18 @@ pub(super) enum Wakeup {
     Required,
 }
 
+/// The unpublished messages for one receiver.
+#[derive(Default)]
+struct Pending {
+    batch: Batch,
+    /// The strongest need of any message in the batch.
+    wakeup: Wakeup,
+}
+
 /// A core's unpublished and undelivered messages.
 pub(crate) struct Calls {
     /// Indexed by receiver.
-    batches: Box<[RefCell<(Batch, Wakeup)>]>,
+    batches: Box<[RefCell<Pending>]>,
     /// Receivers whose batches may contain messages.
     unpublished: RefCell<Vec<CoreId>>,
     /// Messages whose receiver has stopped. They are rejected later, so that sending never runs a destructor.
@@ -46,10 +54,10 @@ impl Calls {
             return self.undeliverable.borrow_mut().push(message);
         };
         let len = {
-            let (batch, batch_wakeup) = &mut *pending.borrow_mut();
-            batch.push(message);
-            *batch_wakeup = wakeup.max(*batch_wakeup);
-            batch.len()
+            let mut pending = pending.borrow_mut();
+            pending.batch.push(message);
+            pending.wakeup = wakeup.max(pending.wakeup);
+            pending.batch.len()
         };
         match len {
             CALL_BATCH_MAX => self.publish_to(core, receiver),
@@ -59,7 +67,7 @@ impl Calls {
     }
 
     fn publish_to(&self, core: &Core, receiver: CoreId) {
-        let (batch, wakeup) = self.batches[receiver.index()].take();
+        let Pending { batch, wakeup } = self.batches[receiver.index()].take();
         let remote = &core.peers[receiver.index()];
         match remote.inbox.publish(core.id, batch) {
             Ok(()) if wakeup == Wakeup::Required => core.wake_peer(remote),
@@ -116,9 +124,8 @@ impl Calls {
 
     /// Fails all calls to this core that have not started, now and in the future.
     pub(crate) fn close(&self, core: &Core) {
-        self.undeliverable
-            .borrow_mut()
-            .extend(self.received.take().into_iter().chain(core.remote.inbox.close()));
+        self.undeliverable.borrow_mut().extend(self.received.take());
+        self.undeliverable.borrow_mut().extend(core.remote.inbox.close());
         self.publish(core);
     }
 }

@@ -63,7 +63,8 @@ impl Stream {
                 opcode::Connect::new(types::Fd(fd.as_raw_fd()), pointer, address.len()).build()
             })
         };
-        op.await.0.value()?;
+        let (completion, _) = op.await;
+        completion.value()?;
         Ok(stream)
     }
 
@@ -195,7 +196,8 @@ impl Stream {
     pub async fn send_bytes(&self, bytes: &[u8]) -> io::Result<()> {
         let mut buffer = IoBuf::heap(bytes.len());
         buffer.copy_from_slice(bytes);
-        self.send_all(buffer, bytes.len()).await.0
+        let (result, _) = self.send_all(buffer, bytes.len()).await;
+        result
     }
 
     /// Sends all of `buffer[..len]`.

@@ -96,7 +96,9 @@ mod tests {
         client.write_all(&[0; 100]).expect("send");
         assert_eq!(server.peek(&mut [0; 100]).expect("wait for the data"), 100);
         let status = TcpStatus::read(server.as_fd()).expect("read status");
-        assert_eq!((status.bytes_received, status.readable_bytes, status.bytes_acked), (100, 100, 0));
+        assert_eq!(status.bytes_received, 100);
+        assert_eq!(status.readable_bytes, 100);
+        assert_eq!(status.bytes_acked, 0);
         assert!(status.peer_window_bytes > 0 && status.retransmits == 0 && !status.is_sending, "{status:?}");
     }
 }

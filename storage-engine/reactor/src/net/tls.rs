@@ -142,7 +142,8 @@ impl MaybeTlsStream {
     }
 
     fn send_alert(&self) {
-        if let Some(tls) = self.tls.as_ref().filter(|tls| !tls.has_unsent.get())
+        if let Some(tls) = &self.tls
+            && !tls.has_unsent.get()
             && let Some(alert) = tls.encryptor.borrow_mut().close()
         {
             self.stream.try_send(&alert);
@@ -183,7 +184,8 @@ impl MaybeTlsStream {
         let result = match tls.encrypt(&mut gather) {
             Ok(records) => {
                 let len = records.len();
-                self.stream.send_all(records, len).await.0
+                let (result, _) = self.stream.send_all(records, len).await;
+                result
             }
             Err(error) => Err(invalid_data(error)),
         };

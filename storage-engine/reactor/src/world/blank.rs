@@ -28,7 +28,8 @@ pub fn is_blank(path: &Path) -> io::Result<bool> {
         let mut bytes = vec![0; len.min(size - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
         // Deallocated NVMe blocks read as all zeros or all ones.
-        if [0x00, 0xFF].iter().all(|erased| bytes != vec![*erased; bytes.len()]) {
+        let is_filled_with = |value: u8| bytes == vec![value; bytes.len()];
+        if !is_filled_with(0x00) && !is_filled_with(0xFF) {
             return Ok(false);
         }
     }

@@ -121,12 +121,16 @@ impl FileDevice {
             discard: file_geometry.discard && (sparse || kind.is_block_device()),
             sparse,
         };
-        let discarder = (geometry.discard && kind.is_block_device()).then(Discarder::start);
+        let discarder = if geometry.discard && kind.is_block_device() {
+            Some(Discarder::start().map_err(system_error("start the discard thread for"))?)
+        } else {
+            None
+        };
         Ok(Self {
             state: Arc::new(DeviceState {
                 path: path.to_owned(),
                 file: Arc::new(file),
-                discarder: discarder.transpose().map_err(system_error("start the discard thread for"))?,
+                discarder,
                 file_geometry,
                 geometry,
                 flush_failed: AtomicBool::new(false),
@@ -196,9 +200,9 @@ impl FileDevice {
         if self.kind() == FileKind::BlockDevice {
             return true;
         }
-        let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
-        let at_path = fs::metadata(&self.state.path).map(identity).ok();
-        at_path.is_some() && at_path == self.state.file.metadata().map(identity).ok()
+        let Ok(at_path) = fs::metadata(&self.state.path) else { return false };
+        let Ok(opened) = self.state.file.metadata() else { return false };
+        at_path.dev() == opened.dev() && at_path.ino() == opened.ino()
     }
 
     /// Opens the device on the current data core.

@@ -87,12 +87,9 @@ impl FileDisk {
             Err(error) => TransferState::Rejected(Some((error, data))),
         };
         poll_fn(move |context| {
-            writing
-                .poll(
-                    Request { operation: DiskOperation::Write, block, len, kind: self.inner.device.kind() },
-                    context,
-                )
-                .map(|(result, _)| result)
+            let request =
+                Request { operation: DiskOperation::Write, block, len, kind: self.inner.device.kind() };
+            writing.poll(request, context).map(|(result, _)| result)
         })
     }
 
@@ -193,10 +190,9 @@ impl Disk for FileDisk {
             Err(error) => TransferState::Rejected(Some((error, buffer))),
         };
         poll_fn(move |context| {
-            reading.poll(
-                Request { operation: DiskOperation::Read, block, len, kind: self.inner.device.kind() },
-                context,
-            )
+            let request =
+                Request { operation: DiskOperation::Read, block, len, kind: self.inner.device.kind() };
+            reading.poll(request, context)
         })
     }
 

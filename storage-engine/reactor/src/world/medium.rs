@@ -23,7 +23,7 @@ fn block_medium(link: &Path) -> &'static str {
     let directory = link.canonicalize().unwrap_or_else(|_| link.to_owned());
     // A partition has the queue of its parent.
     let mut rotational =
-        directory.ancestors().take(2).filter_map(|it| fs::read(it.join("queue/rotational")).ok());
+        directory.ancestors().take(2).filter_map(|disk| fs::read(disk.join("queue/rotational")).ok());
     if rotational.next().is_some_and(|value| value.starts_with(b"1")) {
         "hdd"
     } else if directory.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"nvme")) {
@@ -43,10 +43,10 @@ fn disks_and_their_partitions_have_the_same_medium() {
         ("sdb", "sdb1", "1\n", "hdd"),
     ] {
         let disk = root.path().join(disk);
-        fs::create_dir_all(disk.join("queue"))
-            .and(fs::create_dir(disk.join(partition)))
-            .expect("create directories");
+        fs::create_dir_all(disk.join("queue")).expect("create directory");
+        fs::create_dir(disk.join(partition)).expect("create directory");
         fs::write(disk.join("queue/rotational"), rotational).expect("write attribute");
-        assert_eq!([block_medium(&disk), block_medium(&disk.join(partition))], [expected; 2]);
+        assert_eq!(block_medium(&disk), expected);
+        assert_eq!(block_medium(&disk.join(partition)), expected);
     }
 }

@@ -144,7 +144,10 @@ fn last_error() -> Option<i32> {
 
 /// Queries the atomic write units of the device `fd`.
 pub(super) fn query_atomicity(fd: BorrowedFd<'_>) -> AtomicityReport {
-    atomic_units(fd).map_or_else(|report| report, AtomicityReport::Units)
+    match atomic_units(fd) {
+        Ok(units) => AtomicityReport::Units(units),
+        Err(report) => report,
+    }
 }
 
 fn namespace_id(fd: BorrowedFd<'_>) -> Option<u32> {
@@ -163,7 +166,8 @@ fn atomic_units(fd: BorrowedFd<'_>) -> Result<AtomicUnits, AtomicityReport> {
 /// Reads the SMART log of the controller.
 pub(super) fn query_smart(fd: BorrowedFd<'_>) -> Option<Smart> {
     namespace_id(fd)?;
-    Some(parse_smart(&*read(fd, OPCODE_GET_LOG_PAGE, SMART_LOG, u32::MAX).ok()?))
+    let log = read::<SMART_BYTES>(fd, OPCODE_GET_LOG_PAGE, SMART_LOG, u32::MAX).ok()?;
+    Some(parse_smart(&log))
 }
 
 fn parse_smart(log: &[u8; SMART_BYTES]) -> Smart {
@@ -178,7 +182,9 @@ fn parse_smart(log: &[u8; SMART_BYTES]) -> Smart {
 
 /// Returns the index of the namespace's first format with 4 KiB sectors and no metadata.
 pub(super) fn query_format_4k(fd: BorrowedFd<'_>) -> Option<u8> {
-    parse_format_4k(&*read(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, namespace_id(fd)?).ok()?)
+    let nsid = namespace_id(fd)?;
+    let namespace = read::<IDENTIFY_BYTES>(fd, OPCODE_IDENTIFY, CNS_NAMESPACE, nsid).ok()?;
+    parse_format_4k(&namespace)
 }
 
 fn parse_format_4k(namespace: &[u8; IDENTIFY_BYTES]) -> Option<u8> {
@@ -206,7 +212,9 @@ mod tests {
     fn smart_log_is_parsed() {
         let log = data(&[(0, 0x15), (1, 323), (3, 7), (5, 101), (160, 9)]);
         let smart = parse_smart(log.first_chunk().expect("the log fits"));
-        assert_eq!((smart.temperature_celsius, smart.spare_percent, smart.media_errors), (50, 7, 9));
+        assert_eq!(smart.temperature_celsius, 50);
+        assert_eq!(smart.spare_percent, 7);
+        assert_eq!(smart.media_errors, 9);
         assert!(smart.is_failing() && smart.has_failed_backup() && smart.warnings().len() == 4, "{smart:?}");
         assert!(!Smart { critical_warning: 0b10, ..smart }.is_failing(), "heat is no reason to evacuate");
     }

@@ -162,8 +162,13 @@ impl RecordWriter {
         if self.is_broken.get() {
             return Err(broken());
         }
-        let written = parts.iter().try_for_each(|part| self.batch.borrow_mut().write(part));
-        written.inspect_err(|_| self.shut_down())?;
+        for part in parts {
+            let written = self.batch.borrow_mut().write(part);
+            if let Err(error) = written {
+                self.shut_down();
+                return Err(error);
+            }
+        }
         if let Some(spare) = self.spare.take() {
             let writer = Rc::clone(self);
             crate::spawn(async move {
