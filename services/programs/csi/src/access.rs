@@ -75,14 +75,15 @@ pub(crate) fn check(capabilities: &[VolumeCapability]) -> Result<u64, Status> {
     if capabilities.is_empty() {
         return Err(Status::invalid_argument("volume_capabilities: at least one is required"));
     }
-    let bytes = |capability: &VolumeCapability| -> Result<u64, Status> {
+    let mut min_bytes = 0;
+    for capability in capabilities {
         sharing(capability)?;
-        match &capability.access_type {
-            Some(AccessType::Mount(mount)) => Ok(filesystem(mount)?.1),
-            _ => Ok(0),
+        if let Some(AccessType::Mount(mount)) = &capability.access_type {
+            let (_, filesystem_bytes) = filesystem(mount)?;
+            min_bytes = filesystem_bytes.max(min_bytes);
         }
-    };
-    capabilities.iter().try_fold(0, |max, capability| Ok(max.max(bytes(capability)?)))
+    }
+    Ok(min_bytes)
 }
 
 #[cfg(test)]

@@ -40,17 +40,23 @@ pub(crate) fn size(range: Option<CapacityRange>, min_bytes: u64) -> Result<u64, 
     let (min, max) = bounds(range)?;
     let requested = min.unwrap_or(DEFAULT_SIZE.min(max.unwrap_or(DEFAULT_SIZE))).max(min_bytes);
     let max = max.unwrap_or(SIZE_MAX).min(SIZE_MAX);
-    let sizes = [MIB, BLOCK].into_iter().filter_map(|unit| requested.checked_next_multiple_of(unit));
+    for unit in [MIB, BLOCK] {
+        if let Some(rounded_up) = requested.checked_next_multiple_of(unit)
+            && rounded_up <= max
+        {
+            return Ok(rounded_up);
+        }
+    }
     // With no lower bound, an unaligned limit can be rounded down.
-    let rounded_down = min.is_none().then_some(requested - requested % BLOCK).filter(|size| *size > 0);
-    let found = sizes.chain(rounded_down).find(|size| *size <= max);
-    found.ok_or_else(|| {
-        Status::out_of_range(format!(
-            "capacity_range: no valid size in range; the size must be a multiple of {BLOCK} bytes between \
-             {} and {SIZE_MAX}",
-            min_bytes.max(BLOCK)
-        ))
-    })
+    let rounded_down = requested - requested % BLOCK;
+    if min.is_none() && (1..=max).contains(&rounded_down) {
+        return Ok(rounded_down);
+    }
+    Err(Status::out_of_range(format!(
+        "capacity_range: no valid size in range; the size must be a multiple of {BLOCK} bytes between \
+         {} and {SIZE_MAX}",
+        min_bytes.max(BLOCK)
+    )))
 }
 
 /// Like [`size`], but defaults to `source_bytes`, which is also the minimum.

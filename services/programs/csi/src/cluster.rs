@@ -24,7 +24,7 @@ use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
-use crate::node;
+use crate::node::{self, FormatProgress};
 use crate::snapshot_id::SnapshotId;
 
 /// Timeout for connecting to the cluster.
@@ -60,7 +60,7 @@ impl Drop for ReconnectGuard<'_> {
         if !self.keep_channel
             && let Ok(mut cached) = self.cluster.channel.try_lock()
         {
-            cached.take();
+            *cached = None;
         }
     }
 }
@@ -85,7 +85,6 @@ fn to_csi_status(status: &Status) -> Status {
     Status::new(code, status.message())
 }
 
-/// Returns whether the error is `NOT_FOUND`.
 pub(crate) fn is_not_found(status: &Status) -> bool {
     status.code() == Code::NotFound
 }
@@ -126,11 +125,15 @@ impl Cluster {
             }
         };
         let mut guard = ReconnectGuard { cluster: self, keep_channel: false };
-        let timed_out = |_| {
-            Err(Status::deadline_exceeded(format!("the cluster did not respond within {REQUEST_TIMEOUT:?}")))
+        let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await else {
+            return Err(Status::deadline_exceeded(format!(
+                "the cluster did not respond within {REQUEST_TIMEOUT:?}"
+            )));
         };
-        let result = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await.unwrap_or_else(timed_out);
-        guard.keep_channel = result.as_ref().err().is_none_or(is_request_error);
+        guard.keep_channel = match &result {
+            Ok(_) => true,
+            Err(status) => is_request_error(status),
+        };
         result.map(Response::into_inner).map_err(|status| to_csi_status(&status))
     }
 
@@ -160,7 +163,6 @@ impl Cluster {
         optional(self.get(&Uuid::nil().to_string(), PROBE_HOST_NQN.to_owned()).await).map(drop)
     }
 
-    /// Looks up a volume by name.
     pub(crate) async fn volume_by_name(&self, name: &str) -> Result<Volume, Status> {
         self.get(name, String::new()).await
     }
@@ -295,11 +297,8 @@ impl Cluster {
 
     /// Starts a restore.
     pub(crate) async fn restore(&self, request: RestoreBackupRequest) -> Result<Volume, Status> {
-        Ok(self
-            .backups(async |mut client| client.restore_backup(request).await)
-            .await?
-            .volume
-            .unwrap_or_default())
+        let response = self.backups(async |mut client| client.restore_backup(request).await).await?;
+        Ok(response.volume.unwrap_or_default())
     }
 
     /// Lists one page of changed ranges.
@@ -328,10 +327,17 @@ impl node::Cluster for Arc<Cluster> {
         self.volumes(async |mut client| client.register_host(request).await).await.map(drop)
     }
 
-    async fn record_format(&self, id: Uuid, host: &str, filesystem: &str, done: bool) -> Result<(), Status> {
+    async fn record_format(
+        &self,
+        id: Uuid,
+        host: &str,
+        filesystem: &str,
+        progress: FormatProgress,
+    ) -> Result<(), Status> {
         let name = format!("volumes/{id}");
         let host_nqn = host.to_owned();
         let filesystem = filesystem.to_owned();
+        let done = progress == FormatProgress::Finished;
         let request = RecordFormatRequest { name, host_nqn, filesystem, done };
         self.volumes(async |mut client| client.record_format(request).await).await.map(drop)
     }

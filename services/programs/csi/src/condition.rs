@@ -8,10 +8,12 @@ pub(crate) fn condition(volume: &Volume) -> VolumeCondition {
     let abnormal = !matches!(volume.health(), VolumeHealth::Healthy | VolumeHealth::Resyncing);
     let causes: Vec<_> =
         volume.conditions.iter().map(|found| format!("{}: {}", found.kind, found.cause)).collect();
-    let message = match causes.is_empty() {
-        true if abnormal => "volume health is unknown".to_owned(),
-        true => "volume is healthy".to_owned(),
-        false => causes.join(". "),
+    let message = if !causes.is_empty() {
+        causes.join(". ")
+    } else if abnormal {
+        "volume health is unknown".to_owned()
+    } else {
+        "volume is healthy".to_owned()
     };
     VolumeCondition { abnormal, message }
 }

@@ -52,26 +52,28 @@ impl Identity for Plugin {
         let service = |service_type: service::Type| Type::Service(Service { r#type: service_type.into() });
         let expansion = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
         // All processes must report the same capabilities, whichever services they run (CSI, GetPluginCapabilities).
-        let controller = [
-            service::Type::ControllerService,
-            service::Type::GroupControllerService,
-            service::Type::SnapshotMetadataService,
-        ]
-        .map(service);
-        // Without this capability, CreateVolume receives no topology preference.
-        let topology = self.has_topology.then_some(service(service::Type::VolumeAccessibilityConstraints));
-        let all = controller.into_iter().chain(topology).chain([Type::VolumeExpansion(expansion)]);
-        let capabilities = all.map(|capability| PluginCapability { r#type: Some(capability) }).collect();
+        let mut types = vec![
+            service(service::Type::ControllerService),
+            service(service::Type::GroupControllerService),
+            service(service::Type::SnapshotMetadataService),
+        ];
+        if self.has_topology {
+            // Without this capability, CreateVolume receives no topology preference.
+            types.push(service(service::Type::VolumeAccessibilityConstraints));
+        }
+        types.push(Type::VolumeExpansion(expansion));
+        let capabilities =
+            types.into_iter().map(|capability| PluginCapability { r#type: Some(capability) }).collect();
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         // Report an unreachable cluster as not ready instead of as an error: restarting the plugin would not help.
         let result = tokio::time::timeout(PROBE_TIMEOUT, self.cluster.probe()).await;
-        let ready =
-            result.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))).inspect_err(|status| {
-                tracing::warn!(error = status.message(), "cluster probe failed");
-            });
-        Ok(Response::new(ProbeResponse { ready: Some(ready.is_ok()) }))
+        let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        if let Err(status) = &result {
+            tracing::warn!(error = status.message(), "cluster probe failed");
+        }
+        Ok(Response::new(ProbeResponse { ready: Some(result.is_ok()) }))
     }
 }

@@ -12,14 +12,17 @@ pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
 
 /// Releases the lock taken by [`OperationLocks::try_acquire`] when dropped.
 #[derive(Debug)]
-pub(crate) struct OperationGuard(OperationLocks, String);
+pub(crate) struct OperationGuard {
+    locks: OperationLocks,
+    key: String,
+}
 
 impl OperationLocks {
     /// Locks an object until the guard is dropped. Fails with `ABORTED` if it is already locked.
     pub(crate) fn try_acquire(&self, key: &str) -> Result<OperationGuard, Status> {
         let acquired = self.0.lock().insert(key.to_owned());
         if acquired {
-            return Ok(OperationGuard(self.clone(), key.to_owned()));
+            return Ok(OperationGuard { locks: self.clone(), key: key.to_owned() });
         }
         Err(Status::aborted(format!("an operation on {key} is already in progress; retry later")))
     }
@@ -27,8 +30,7 @@ impl OperationLocks {
 
 impl Drop for OperationGuard {
     fn drop(&mut self) {
-        let Self(locks, key) = self;
-        locks.0.lock().remove(key);
+        self.locks.0.lock().remove(&self.key);
     }
 }
 

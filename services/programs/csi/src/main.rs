@@ -144,9 +144,12 @@ async fn truncate_errors(request: axum::extract::Request, next: Next) -> axum::r
 /// Starts logging and, if a collector is configured, trace export.
 fn start_telemetry(arguments: &Arguments) -> Result<Option<Exporter>, StartError> {
     let instance = arguments.node.clone().unwrap_or_else(|| "controller".to_owned());
-    let start =
-        |endpoint| Exporter::start(Settings { endpoint, sample_ratio: 1.0, service: "ashlar-csi", instance });
-    let exporter = arguments.traces.clone().map(start).transpose()?;
+    let exporter = match arguments.traces.clone() {
+        Some(endpoint) => {
+            Some(Exporter::start(Settings { endpoint, sample_ratio: 1.0, service: "ashlar-csi", instance })?)
+        }
+        None => None,
+    };
     tracing_subscriber::registry()
         .with(LevelFilter::INFO)
         .with(tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(false))

@@ -17,13 +17,13 @@ const MUTABLE_PARAMETERS: [&str; 5] =
 
 /// Returns the volume labels for the claim that the provisioner names with `--extra-create-metadata`.
 pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, String> {
-    let label = |(key, label): (&str, &str)| {
-        Some((label.to_owned(), parameters.get(&format!("{RESERVED_PREFIX}{key}"))?.clone()))
-    };
-    [("pvc/name", PVC_NAME_LABEL), ("pvc/namespace", PVC_NAMESPACE_LABEL)]
-        .into_iter()
-        .filter_map(label)
-        .collect()
+    let mut labels = HashMap::new();
+    for (key, label) in [("pvc/name", PVC_NAME_LABEL), ("pvc/namespace", PVC_NAMESPACE_LABEL)] {
+        if let Some(value) = parameters.get(&format!("{RESERVED_PREFIX}{key}")) {
+            labels.insert(label.to_owned(), value.clone());
+        }
+    }
+    labels
 }
 
 /// Validates the parameters of a snapshot class, and returns the target if it makes backups.
@@ -77,16 +77,13 @@ impl Default for ConnectionParameters {
 impl ConnectionParameters {
     /// Applies a parameter. Returns false if `key` is not a connection parameter.
     fn apply(&mut self, key: &str, value: &str) -> Result<bool, Status> {
-        let number = |range: RangeInclusive<u32>| {
-            let number = value.parse().ok().filter(|number| range.contains(number));
-            let reason = || {
-                format!(
-                    "parameters: invalid {key} {value:?}; allowed values are {} to {}",
-                    range.start(),
-                    range.end()
-                )
-            };
-            number.ok_or_else(|| Status::invalid_argument(reason()))
+        let number = |range: RangeInclusive<u32>| match value.parse::<u32>() {
+            Ok(number) if range.contains(&number) => Ok(number),
+            _ => Err(Status::invalid_argument(format!(
+                "parameters: invalid {key} {value:?}; allowed values are {} to {}",
+                range.start(),
+                range.end()
+            ))),
         };
         match key {
             IO_QUEUES => self.io_queues = number(1..=64)?,
@@ -99,13 +96,18 @@ impl ConnectionParameters {
     /// Parses a volume context created by [`ConnectionParameters::context`], ignoring keys added by other components.
     pub(crate) fn from_context(context: &HashMap<String, String>) -> Result<Self, Status> {
         let mut connection = Self::default();
-        context.iter().try_for_each(|(key, value)| connection.apply(key, value).map(drop))?;
+        for (key, value) in context {
+            connection.apply(key, value)?;
+        }
         Ok(connection)
     }
 
     pub(crate) fn context(&self) -> HashMap<String, String> {
-        let read_ahead = self.read_ahead_kib.map(|kib| (READ_AHEAD.to_owned(), kib.to_string()));
-        [(IO_QUEUES.to_owned(), self.io_queues.to_string())].into_iter().chain(read_ahead).collect()
+        let mut context = HashMap::from([(IO_QUEUES.to_owned(), self.io_queues.to_string())]);
+        if let Some(kib) = self.read_ahead_kib {
+            context.insert(READ_AHEAD.to_owned(), kib.to_string());
+        }
+        context
     }
 }
 
@@ -201,23 +203,22 @@ impl VolumeParameters {
             };
             match key.as_str() {
                 "replicas" => {
-                    let replicas = value.parse().ok().filter(|replicas| (1..=3).contains(replicas));
-                    settings.replicas = replicas.ok_or_else(|| {
-                        Status::invalid_argument(format!(
+                    let Ok(replicas @ 1..=3) = value.parse::<u32>() else {
+                        return Err(Status::invalid_argument(format!(
                             "parameters: invalid replicas {value:?}; allowed values are 1, 2 and 3"
-                        ))
-                    })?;
+                        )));
+                    };
+                    settings.replicas = replicas;
                 }
                 "failureDomain" if !value.is_empty() => settings.failure_domain.clone_from(value),
                 "class" if !value.is_empty() => settings.class.clone_from(value),
                 "blockSize" => {
-                    let bytes = value.parse().ok().filter(|bytes| [4096, 512].contains(bytes));
-                    settings.block_size = bytes.ok_or_else(|| {
-                        let reason = format!(
+                    let Ok(bytes @ (4096 | 512)) = value.parse::<u32>() else {
+                        return Err(Status::invalid_argument(format!(
                             "parameters: invalid blockSize {value:?}; allowed values are 4096 and 512"
-                        );
-                        Status::invalid_argument(reason)
-                    })?;
+                        )));
+                    };
+                    settings.block_size = bytes;
                 }
                 "encrypted" => {
                     settings.encrypted = Some(value.parse().map_err(|_| invalid("true and false"))?)
@@ -235,12 +236,14 @@ impl VolumeParameters {
                 "iopsBurst" => settings.io_limits.burst_ios = count()?,
                 "bandwidthLimit" => settings.io_limits.bytes_per_second = size()?,
                 "bandwidthBurst" => settings.io_limits.burst_bytes = size()?,
-                key if settings.connection.apply(key, value)? => {}
                 _ => {
-                    return Err(Status::invalid_argument(format!(
-                        "parameters: {key} is unknown or empty; allowed parameters are {}",
-                        PARAMETERS.join(", ")
-                    )));
+                    let is_connection_parameter = settings.connection.apply(key, value)?;
+                    if !is_connection_parameter {
+                        return Err(Status::invalid_argument(format!(
+                            "parameters: {key} is unknown or empty; allowed parameters are {}",
+                            PARAMETERS.join(", ")
+                        )));
+                    }
                 }
             }
         }
@@ -268,15 +271,21 @@ impl VolumeParameters {
             // An operator may have made the snapshots thick since.
             && (volume.thick_snapshots || !thick_snapshots)
             && *io_limits == volume.io_limits.unwrap_or_default()
-            && (replicas, class, *block_size) == (&volume.replica_count, &volume.class, volume.block_size)
+            && *replicas == volume.replica_count
+            && *class == volume.class
+            && *block_size == volume.block_size
     }
 
     /// Like [`Self::matches`], but a clone inherits the placement parameters that are not set.
     pub(crate) fn matches_clone(&self, clone: &Volume) -> bool {
-        let or_inherited =
-            |own: &str, inherited: &str| if own.is_empty() { inherited } else { own }.to_owned();
-        let failure_domain = or_inherited(&self.failure_domain, &clone.failure_domain);
-        Self { failure_domain, class: or_inherited(&self.class, &clone.class), ..*self }.matches(clone)
+        let mut settings = self.clone();
+        if settings.failure_domain.is_empty() {
+            settings.failure_domain.clone_from(&clone.failure_domain);
+        }
+        if settings.class.is_empty() {
+            settings.class.clone_from(&clone.class);
+        }
+        settings.matches(clone)
     }
 }
 
@@ -323,7 +332,8 @@ mod tests {
         assert_eq!(modified("replicas", "1"), Some(VolumeParameters { replicas: 1, ..class.clone() }));
         assert_eq!(modified("iopsLimit", "0"), parse(&[("replicas", "3")]).ok());
         assert_eq!(modified("csi.storage.k8s.io/pv/name", "a"), Some(class.clone()));
-        assert_eq!([modified("blockSize", "512"), modified("replicas", "4")], [None, None]);
+        assert_eq!(modified("blockSize", "512"), None);
+        assert_eq!(modified("replicas", "4"), None);
     }
 
     #[test]

@@ -28,11 +28,14 @@ pub(crate) fn preferred(requirement: Option<TopologyRequirement>) -> HashMap<Str
     // The first preference is the topology of the node selected for the pod.
     let first = requirement.and_then(|requirement| requirement.preferred.into_iter().next());
     let Topology { segments } = first.unwrap_or_default();
-    let strip_prefix = |(key, value): (String, String)| {
-        let name = key.rsplit('/').next().unwrap_or_default().to_owned();
-        (!name.is_empty() && !value.is_empty()).then_some((name, value))
-    };
-    segments.into_iter().filter_map(strip_prefix).collect()
+    let mut labels = HashMap::new();
+    for (key, value) in segments {
+        let name = key.rsplit('/').next().unwrap_or_default();
+        if !name.is_empty() && !value.is_empty() {
+            labels.insert(name.to_owned(), value);
+        }
+    }
+    labels
 }
 
 #[cfg(test)]

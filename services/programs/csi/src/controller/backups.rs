@@ -23,9 +23,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns whether a snapshot ID names a backup. A name instead of the UID could later select another one.
 pub(super) fn is_backup(id: &str) -> bool {
-    let uid =
-        id.strip_prefix("backupTargets/").and_then(|rest| rest.split_once("/backups/")?.1.split_once('.'));
-    uid.is_some_and(|(series, number)| uuid::Uuid::parse_str(series).is_ok() && number.parse::<u64>().is_ok())
+    let Some(path) = id.strip_prefix("backupTargets/") else { return false };
+    let Some((_target, uid)) = path.split_once("/backups/") else { return false };
+    let Some((series, number)) = uid.split_once('.') else { return false };
+    uuid::Uuid::parse_str(series).is_ok() && number.parse::<u64>().is_ok()
 }
 
 /// Converts a backup. A pending one has been cut, and becomes ready to use with the end of its upload.
@@ -61,7 +62,9 @@ impl Controller {
         // The API would replace a failed backup, but the caller keeps the first ID that it has seen.
         let existing =
             self.cluster.backup(format!("{target}/backups/{}@{display_name}", volume.display_name)).await;
-        if let Some(existing) = optional(existing)?.filter(|backup| backup.volume_uid == volume.uid) {
+        if let Some(existing) = optional(existing)?
+            && existing.volume_uid == volume.uid
+        {
             return backup_to_csi(existing);
         }
         let volumes = vec![format!("volumes/{}", volume.uid)];
@@ -82,7 +85,9 @@ impl Controller {
             Some(existing) => existing,
             None => self.cluster.restore(request).await?,
         };
-        if volume.labels.get(RESTORED_FROM_LABEL).map(String::as_str) != id.rsplit('/').next() {
+        let backup_uid = id.rsplit('/').next();
+        let restored_from = volume.labels.get(RESTORED_FROM_LABEL).map(String::as_str);
+        if restored_from != backup_uid {
             return Err(Status::already_exists(format!(
                 "volume {name} already exists with a different source"
             )));

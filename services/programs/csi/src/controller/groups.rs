@@ -22,8 +22,9 @@ use ashlar_csi::v1::{
 
 /// Returns `None` if there are no members.
 fn to_csi_group(members: Vec<Snapshot>) -> Option<VolumeGroupSnapshot> {
-    let (group_snapshot_id, creation_time) =
-        members.first().map(|first| (first.uid.clone(), first.create_time))?;
+    let first = members.first()?;
+    let group_snapshot_id = first.uid.clone();
+    let creation_time = first.create_time;
     // Here, the member of a group of one also needs the group's ID.
     let to_member =
         |member| csi::Snapshot { group_snapshot_id: group_snapshot_id.clone(), ..to_csi_snapshot(member) };

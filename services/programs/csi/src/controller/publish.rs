@@ -37,7 +37,7 @@ impl Access {
     fn conflicts_with(self, other: Self) -> bool {
         let modes = [self.sharing, other.sharing];
         let both_write = !self.is_read_only && !other.is_read_only;
-        modes.contains(&Sharing::Exclusive) || both_write && modes.contains(&Sharing::SingleWriter)
+        modes.contains(&Sharing::Exclusive) || (both_write && modes.contains(&Sharing::SingleWriter))
     }
 
     /// Returns the attachment of `node`, if it has one. Fails if this access differs from it or conflicts with that of
@@ -45,29 +45,28 @@ impl Access {
     fn find_attachment(self, volume: &Volume, node: &str) -> Result<Option<Attachment>, Status> {
         let own = Vec::from_iter(active_attachments(volume).into_iter().filter(|found| found.node == node));
         for attachment in &own {
-            let difference = match volume.read_only_host_nqns.contains(&attachment.host_nqn()) {
-                true if !self.is_read_only => "read-only",
-                false if self.is_read_only => "read-write",
-                _ if attachment.sharing().is_some_and(|sharing| sharing != self.sharing) => {
-                    "with a different access mode"
-                }
-                _ => continue,
+            let is_read_only = volume.read_only_host_nqns.contains(&attachment.host_nqn());
+            let difference = if is_read_only != self.is_read_only {
+                if is_read_only { "read-only" } else { "read-write" }
+            } else if attachment.sharing().is_some_and(|sharing| sharing != self.sharing) {
+                "with a different access mode"
+            } else {
+                continue;
             };
             let id = &volume.uid;
             return Err(Status::already_exists(format!(
                 "volume {id} is already published to node {node} {difference}; unpublish it first"
             )));
         }
-        // A manual grant can prevent a new attachment, but does not invalidate an existing one.
-        let is_other =
-            |host: &&String| Attachment::parse(host).map_or(own.is_empty(), |found| found.node != node);
-        if volume
-            .host_nqns
-            .iter()
-            .filter(is_other)
-            .any(|host| self.conflicts_with(Self::granted(volume, host)))
-        {
-            return Err(published_elsewhere(volume));
+        for host in &volume.host_nqns {
+            let can_conflict = match Attachment::parse(host) {
+                Some(attachment) => attachment.node != node,
+                // A manual grant can prevent a new attachment, but does not invalidate an existing one.
+                None => own.is_empty(),
+            };
+            if can_conflict && self.conflicts_with(Self::granted(volume, host)) {
+                return Err(published_elsewhere(volume));
+            }
         }
         Ok(own.into_iter().next())
     }
@@ -75,9 +74,10 @@ impl Access {
 
 fn published_elsewhere(volume: &Volume) -> Status {
     let nodes = attached_nodes(volume);
-    let hosts = match nodes.is_empty() {
-        true => "a host that was granted access manually or concurrently".to_owned(),
-        false => nodes.join(", "),
+    let hosts = if nodes.is_empty() {
+        "a host that was granted access manually or concurrently".to_owned()
+    } else {
+        nodes.join(", ")
     };
     Status::failed_precondition(format!("volume {} is published elsewhere: {hosts}", volume.uid))
 }
@@ -204,12 +204,11 @@ mod tests {
             let read_only_host_nqns = Vec::from_iter(is_read_only.then(|| host.clone()));
             let volume = Volume { host_nqns: vec![host], read_only_host_nqns, ..Volume::default() };
             for (second, (sharing, is_read_only, _)) in modes.into_iter().enumerate() {
-                let expected = [
-                    if first == second { FOUND } else { DIFFERENT },
-                    if compatible.contains(&second) { NEW } else { CONFLICT },
-                ];
-                let found = ["one", "two"].map(|node| find(&volume, node, sharing, is_read_only));
-                assert_eq!(found, expected, "mode {first}, then mode {second}");
+                let case = format!("mode {first}, then mode {second}");
+                let on_same_node = if first == second { FOUND } else { DIFFERENT };
+                assert_eq!(find(&volume, "one", sharing, is_read_only), on_same_node, "{case}");
+                let on_other_node = if compatible.contains(&second) { NEW } else { CONFLICT };
+                assert_eq!(find(&volume, "two", sharing, is_read_only), on_other_node, "{case}");
             }
         }
     }

@@ -46,9 +46,12 @@ impl Controller {
         let _guard = self.snapshot_locks.try_acquire(name)?;
         // A repeated call must succeed even if a volume has since been deleted.
         let existing = self.cluster.group_members(&display_name).await?;
-        if volumes
-            == existing.iter().filter(|member| is_ready(member)).map(|member| &*member.volume_uid).collect()
-        {
+        let ready_volumes: BTreeSet<&str> = existing
+            .iter()
+            .filter(|member| is_ready(member))
+            .map(|member| member.volume_uid.as_str())
+            .collect();
+        if volumes == ready_volumes {
             return Ok(existing);
         }
         let sources = try_join_all(volumes.into_iter().map(|id| self.cluster.volume(id))).await?;
@@ -77,9 +80,10 @@ impl Controller {
     }
 
     pub(super) async fn snapshot_or_backup(&self, id: &str) -> Result<csi::Snapshot, Status> {
-        match is_backup(id) {
-            true => backup_to_csi(self.cluster.backup(id.to_owned()).await?),
-            false => self.snapshot(id).await.map(to_csi_snapshot),
+        if is_backup(id) {
+            backup_to_csi(self.cluster.backup(id.to_owned()).await?)
+        } else {
+            self.snapshot(id).await.map(to_csi_snapshot)
         }
     }
 
@@ -91,10 +95,12 @@ impl Controller {
         let ListSnapshotsRequest { max_entries, starting_token, source_volume_id, snapshot_id } = request;
         let page_size = non_negative("max_entries", max_entries)?;
         if is_backup(&snapshot_id) {
-            let found = optional(self.snapshot_or_backup(&snapshot_id).await)?;
-            let found =
-                found.filter(|it| source_volume_id.is_empty() || it.source_volume_id == source_volume_id);
-            let entries = Vec::from_iter(found.map(|backup| Entry { snapshot: Some(backup) }));
+            let mut entries = Vec::new();
+            if let Some(backup) = optional(self.snapshot_or_backup(&snapshot_id).await)?
+                && (source_volume_id.is_empty() || backup.source_volume_id == source_volume_id)
+            {
+                entries.push(Entry { snapshot: Some(backup) });
+            }
             return Ok(ListSnapshotsResponse { entries, next_token: String::new() });
         }
         let (snapshots, next_token) = if snapshot_id.is_empty() {

@@ -42,6 +42,28 @@ pub(super) fn to_csi_volume(volume: &Volume) -> csi::Volume {
     }
 }
 
+/// Checks that an existing volume supports the capabilities and has the parameters.
+fn check_compatibility(
+    volume: &Volume,
+    capabilities: &[csi::VolumeCapability],
+    parameters: &HashMap<String, String>,
+    mutable_parameters: &HashMap<String, String>,
+) -> Result<(), Status> {
+    let min_bytes = access::check(capabilities)?;
+    if volume.size_bytes < min_bytes {
+        return Err(Status::invalid_argument(format!("the file system requires {min_bytes} bytes")));
+    }
+    let settings = if parameters.is_empty() {
+        VolumeParameters::of(volume)
+    } else {
+        VolumeParameters::parse(parameters)?
+    };
+    if !settings.modified(mutable_parameters)?.matches(volume) {
+        return Err(Status::invalid_argument("parameters: do not match the volume"));
+    }
+    Ok(())
+}
+
 impl Controller {
     pub(super) async fn create(&self, request: CreateVolumeRequest) -> Result<CreateVolumeResponse, Status> {
         let name = required("name", &request.name)?;
@@ -115,8 +137,10 @@ impl Controller {
         }
         if let Some(host) = volume.host_nqns.first() {
             // Do not reveal the host NQN, which is enough to gain access.
-            let user = Attachment::parse(host)
-                .map_or_else(|| "a host".to_owned(), |attachment| format!("node {}", attachment.node));
+            let user = match Attachment::parse(host) {
+                Some(attachment) => format!("node {}", attachment.node),
+                None => "a host".to_owned(),
+            };
             return Err(Status::failed_precondition(format!("volume {id} is in use by {user}")));
         }
         optional(self.cluster.delete(id).await).map(drop)
@@ -129,7 +153,9 @@ impl Controller {
         let id = required("volume_id", &request.volume_id)?;
         let range = request.capacity_range.filter(|range| *range != csi::CapacityRange::default());
         let (min, max) = bounds(Some(required("capacity_range", range)?))?;
-        request.volume_capability.as_ref().map(access::sharing).transpose()?;
+        if let Some(capability) = &request.volume_capability {
+            access::sharing(capability)?;
+        }
         let _guard = self.locks.try_acquire(id)?;
         let mut volume = self.cluster.volume(id).await?;
         if max.is_some_and(|max| volume.size_bytes > max) {
@@ -157,12 +183,14 @@ impl Controller {
         let _guard = self.locks.try_acquire(id)?;
         let current = VolumeParameters::of(&self.cluster.volume(id).await?);
         let desired = current.clone().modified(&request.mutable_parameters)?;
+        let mut fields = Vec::new();
         // An unchanged replica count is omitted, because the cluster rejects it while a replica cannot be placed.
-        let fields = [
-            (desired.replicas != current.replicas).then_some("replica_count"),
-            (desired.io_limits != current.io_limits).then_some("io_limits"),
-        ];
-        let fields = Vec::from_iter(fields.into_iter().flatten());
+        if desired.replicas != current.replicas {
+            fields.push("replica_count");
+        }
+        if desired.io_limits != current.io_limits {
+            fields.push("io_limits");
+        }
         if !fields.is_empty() {
             let replica_count = desired.replicas;
             let io_limits = Some(desired.io_limits);
@@ -184,25 +212,12 @@ impl Controller {
             parameters,
             mutable_parameters,
         } = request;
+        // A missing field fails the call, whereas an unsupported capability is only left unconfirmed.
         if volume_capabilities.is_empty() {
             access::check(&volume_capabilities)?;
         }
         let volume = self.cluster.volume(required("volume_id", &volume_id)?).await?;
-        let validation = access::check(&volume_capabilities).and_then(|min_bytes| {
-            if volume.size_bytes < min_bytes {
-                return Err(Status::invalid_argument(format!("the file system requires {min_bytes} bytes")));
-            }
-            let settings = if parameters.is_empty() {
-                VolumeParameters::of(&volume)
-            } else {
-                VolumeParameters::parse(&parameters)?
-            };
-            if settings.modified(&mutable_parameters)?.matches(&volume) {
-                Ok(())
-            } else {
-                Err(Status::invalid_argument("parameters: do not match the volume"))
-            }
-        });
+        let validation = check_compatibility(&volume, &volume_capabilities, &parameters, &mutable_parameters);
         let confirmed = Confirmed { volume_context, volume_capabilities, parameters, mutable_parameters };
         Ok(match validation {
             Ok(()) => {

@@ -16,7 +16,7 @@ use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind, Usage,
 };
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
-use crate::node::Cluster;
+use crate::node::{Cluster, FormatProgress};
 
 /// The complete state of the fake host and cluster.
 #[derive(Debug, Clone, PartialEq)]
@@ -28,16 +28,15 @@ pub(crate) struct FakeState {
     pub(crate) controllers: Vec<Controller>,
     pub(crate) mounts: Vec<Mount>,
     pub(crate) mount_points: BTreeSet<PathBuf>,
-    /// The file system on the disk, and whether formatting completed.
-    pub(crate) content: Option<(String, bool)>,
+    /// The file system on the disk, and how far formatting got.
+    pub(crate) content: Option<(String, FormatProgress)>,
     /// The size of the file system.
     pub(crate) filesystem_bytes: u64,
     /// The file system has been mounted, so reformatting would lose data.
     pub(crate) has_files: bool,
     /// The file system's journal has to be replayed.
     pub(crate) needs_recovery: bool,
-    /// Whether the disk has an overlay, and then whether that is removed with its last mount.
-    pub(crate) overlay: Option<bool>,
+    pub(crate) overlay: Option<Overlay>,
     /// All of the volume's addresses are unreachable.
     pub(crate) is_unreachable: bool,
     /// Native NVMe multipath is disabled.
@@ -50,6 +49,15 @@ pub(crate) struct FakeState {
     pub(crate) waited: Duration,
     /// Number of side effects before the simulated crash.
     pub(crate) effects_left: usize,
+}
+
+/// The state of the overlay on the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Overlay {
+    /// Stays until `dmsetup` removes it.
+    Kept,
+    /// Is removed with its last mount.
+    Released,
 }
 
 /// Implements both [`Host`] and [`Cluster`] on shared state.
@@ -113,10 +121,11 @@ impl FakeHost {
 
     fn apply_effect<T>(&self, change: impl FnOnce(&mut FakeState) -> T) -> io::Result<T> {
         let mut state = self.state();
-        state.effects_left = state.effects_left.checked_sub(1).ok_or_else(|| {
+        if state.effects_left == 0 {
             // Every later side effect fails too.
-            io::Error::other("the plugin was killed")
-        })?;
+            return Err(io::Error::other("the plugin was killed"));
+        }
+        state.effects_left -= 1;
         Ok(change(&mut state))
     }
 
@@ -141,7 +150,7 @@ impl FakeHost {
             ["-t", filesystem, "-o", options, _, target] => self.apply_effect(|state| {
                 assert_eq!(
                     state.content,
-                    Some(((*filesystem).to_owned(), true)),
+                    Some(((*filesystem).to_owned(), FormatProgress::Finished)),
                     "mounted an incomplete file system"
                 );
                 state.has_files = true;
@@ -183,10 +192,10 @@ impl FakeHost {
     fn format(&self, name: &str) -> io::Result<()> {
         self.apply_effect(|state| {
             assert!(!state.has_files, "formatted a file system that contains data");
-            state.content = Some((name.to_owned(), false));
+            state.content = Some((name.to_owned(), FormatProgress::Started));
         })?;
         self.apply_effect(|state| {
-            state.content = Some((name.to_owned(), true));
+            state.content = Some((name.to_owned(), FormatProgress::Finished));
             state.filesystem_bytes = state.volume.size_bytes;
         })
     }
@@ -222,7 +231,7 @@ impl Host for FakeHost {
     }
 
     async fn add_overlay(&self, _: &Disk) -> io::Result<()> {
-        self.apply_effect(|state| assert_eq!(state.overlay.replace(false), None))
+        self.apply_effect(|state| assert_eq!(state.overlay.replace(Overlay::Kept), None))
     }
 
     fn has_disk(&self, number: &str) -> bool {
@@ -264,8 +273,11 @@ impl Host for FakeHost {
 
     fn disable_loss_timeout(&self, controller: &str) -> io::Result<()> {
         self.apply_effect(|state| {
-            let matching = state.controllers.iter_mut().filter(|path| path.name == controller);
-            matching.for_each(|path| path.reconnects_forever = true);
+            for path in &mut state.controllers {
+                if path.name == controller {
+                    path.reconnects_forever = true;
+                }
+            }
         })
     }
 
@@ -311,9 +323,9 @@ impl Host for FakeHost {
             "mkfs.ext4" => self.format("ext4")?,
             "mkfs.xfs" => self.format("xfs")?,
             "e2fsck" => self.apply_effect(|_| ())?,
-            "dmsetup" => {
-                self.apply_effect(|state| state.overlay = (!state.mounts.is_empty()).then_some(true))?
-            }
+            "dmsetup" => self.apply_effect(|state| {
+                state.overlay = if state.mounts.is_empty() { None } else { Some(Overlay::Released) };
+            })?,
             "mount" if self.state().cannot_recover() => output.code = 32,
             "mount" => self.mount(arguments)?,
             "umount" if self.state().is_unreachable && !self.state().controllers.is_empty() => {
@@ -322,8 +334,10 @@ impl Host for FakeHost {
             "umount" => self.apply_effect(|state| {
                 let last =
                     state.mounts.iter().rposition(|mount| arguments == [mount.mount_point.to_string_lossy()]);
-                last.map(|last| state.mounts.remove(last)).expect("find mount");
-                state.overlay.take_if(|is_released| *is_released && state.mounts.is_empty());
+                state.mounts.remove(last.expect("find mount"));
+                if state.overlay == Some(Overlay::Released) && state.mounts.is_empty() {
+                    state.overlay = None;
+                }
             })?,
             "resize2fs" | "xfs_growfs" => {
                 self.apply_effect(|state| state.filesystem_bytes = state.volume.size_bytes)?
@@ -372,14 +386,22 @@ impl Cluster for FakeHost {
     }
 
     async fn register(&self, node: &str) -> Result<(), Status> {
-        let registered = self.apply_effect(|state| _ = state.registered.insert(node.to_owned()));
+        let registered = self.apply_effect(|state| {
+            state.registered.insert(node.to_owned());
+        });
         registered.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    async fn record_format(&self, _: Uuid, _: &str, filesystem: &str, is_done: bool) -> Result<(), Status> {
+    async fn record_format(
+        &self,
+        _: Uuid,
+        _: &str,
+        filesystem: &str,
+        progress: FormatProgress,
+    ) -> Result<(), Status> {
         let recorded = self.apply_effect(|state| {
             state.volume.filesystem = filesystem.to_owned();
-            state.volume.formatting = !is_done;
+            state.volume.formatting = progress == FormatProgress::Started;
         });
         recorded.map_err(|error| Status::unavailable(error.to_string()))
     }

@@ -107,7 +107,9 @@ fn name_of(directory: &Path) -> String {
 /// Parses `traddr=10.0.0.1,trsvcid=4420`, ignoring other fields.
 fn parse_address(text: &str) -> Option<std::net::SocketAddr> {
     let field = |name: &str| text.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
-    Some(std::net::SocketAddr::new(field("traddr")?.parse().ok()?, field("trsvcid")?.parse().ok()?))
+    let ip = field("traddr")?.parse().ok()?;
+    let port = field("trsvcid")?.parse().ok()?;
+    Some(std::net::SocketAddr::new(ip, port))
 }
 
 fn read_disk(directory: &Path) -> Option<Disk> {
@@ -136,10 +138,15 @@ fn read_controller(directory: &Path) -> Option<Controller> {
 
 /// Returns a message listing all missing prerequisites, so that they can be fixed with one restart.
 fn missing_prerequisites(has_binary: impl Fn(&str) -> bool, has_fabrics: bool) -> Option<String> {
-    let binaries = REQUIRED_BINARIES.into_iter().filter(|name| !has_binary(name)).map(str::to_owned);
-    let fabrics = (!has_fabrics).then(|| format!("{FABRICS} (`modprobe nvme-tcp`)"));
-    let missing: Vec<String> = binaries.chain(fabrics).collect();
-    (!missing.is_empty()).then(|| format!("missing host prerequisites: {}", missing.join(", ")))
+    let mut missing: Vec<String> =
+        REQUIRED_BINARIES.into_iter().filter(|name| !has_binary(name)).map(str::to_owned).collect();
+    if !has_fabrics {
+        missing.push(format!("{FABRICS} (`modprobe nvme-tcp`)"));
+    }
+    if missing.is_empty() {
+        return None;
+    }
+    Some(format!("missing host prerequisites: {}", missing.join(", ")))
 }
 
 /// Returns whether both ends of a disk contain only zeroes.
@@ -157,8 +164,10 @@ fn is_blank(disk: &File, bytes: u64) -> io::Result<bool> {
 impl Linux {
     /// Checks the host's prerequisites. The error lists any that are missing.
     pub(crate) fn new() -> io::Result<Self> {
-        missing_prerequisites(has_binary, Path::new(FABRICS).exists())
-            .map_or_else(|| Ok(Self::default()), |missing| Err(io::Error::other(missing)))
+        match missing_prerequisites(has_binary, Path::new(FABRICS).exists()) {
+            Some(message) => Err(io::Error::other(message)),
+            None => Ok(Self::default()),
+        }
     }
 }
 
@@ -197,7 +206,7 @@ impl Host for Linux {
             let disk = read_disk(directory)?;
             let holders = directories(&directory.join("holders").to_string_lossy()).unwrap_or_default();
             let overlay =
-                holders.iter().filter_map(|holder| read_disk(holder)).find(|it| it.overlay.is_some());
+                holders.iter().filter_map(|holder| read_disk(holder)).find(|holder| holder.overlay.is_some());
             Some(overlay.unwrap_or(disk))
         };
         Ok(directories("/sys/block")?.iter().find_map(disk))
@@ -219,7 +228,9 @@ impl Host for Linux {
         let created = run("dmsetup", &["create", &name, "--noudevsync", "--table", &table]).await;
         // This takes effect when the overlay closes the loop device.
         let detached = run("losetup", &["--detach", &changes]).await;
-        created.and(detached).map(drop)
+        created?;
+        detached?;
+        Ok(())
     }
 
     fn has_disk(&self, number: &str) -> bool {
@@ -252,7 +263,9 @@ impl Host for Linux {
             options +=
                 &format!(",dhchap_secret={},dhchap_ctrl_secret={}", keys.host_key, keys.controller_key);
         }
-        options.extend(uses_tls.then_some(",concat"));
+        if *uses_tls {
+            options += ",concat";
+        }
         let guard = self.connecting.try_acquire(&format!("{subsystem} at {address}"));
         let guard = guard.map_err(|_| io::Error::from(io::ErrorKind::AlreadyExists))?;
         let has_keys = keys.is_some();

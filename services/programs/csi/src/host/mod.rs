@@ -92,7 +92,6 @@ pub(crate) struct Controller {
     pub(crate) host_nqn: String,
     /// The portal address, or `None` for other transports.
     pub(crate) address: Option<SocketAddr>,
-    /// Number of I/O queues.
     pub(crate) io_queues: u32,
     /// Whether the controller is in the `live` state.
     pub(crate) is_live: bool,
@@ -112,7 +111,6 @@ pub(crate) struct ConnectParams {
     pub(crate) host_nqn: String,
     /// The host identifier of the attachment, a UUID.
     pub(crate) host_id: String,
-    /// Number of I/O queues.
     pub(crate) io_queues: u32,
     /// The attachment's keys, if it must authenticate.
     pub(crate) keys: Option<HostKeys>,
@@ -127,7 +125,6 @@ pub(crate) struct Disk {
     pub(crate) name: String,
     /// The device number, as `MAJOR:MINOR`.
     pub(crate) number: String,
-    /// The size in bytes.
     pub(crate) bytes: u64,
     /// The device-mapper name, if this is an overlay.
     pub(crate) overlay: Option<String>,

@@ -39,7 +39,8 @@ mod tests {
                     nonsense\n";
         let [first, second] = &parse(text)[..] else { panic!("expected two mounts") };
         assert_eq!(first.mount_point, PathBuf::from("/mnt/with blank"));
-        assert_eq!((first.device.as_str(), first.filesystem.as_str()), ("259:3", "ext4"));
+        assert_eq!(first.device, "259:3");
+        assert_eq!(first.filesystem, "ext4");
         assert!(!first.is_read_only && !first.is_filesystem_read_only);
         assert_eq!(second.root, "/nvme1n1");
         assert!(second.is_read_only && !second.is_filesystem_read_only);

@@ -142,24 +142,27 @@ impl BootstrapArgs {
         // replaces.
         let mut config_map = kubernetes.get(Kind::ConfigMap, CONFIG_MAP)?.unwrap_or_default();
         let cluster = fetch_cluster(&self.api)?;
-        let progress =
-            match membership::plan(&self.observe(kubernetes, &config_map["data"], cluster.as_ref())?) {
-                Step::Done => return self.reconcile_member(kubernetes, &cluster.unwrap_or_default(), drains),
-                Step::Wait(reason) => reason,
-                Step::Save(record) => {
-                    config_map["data"] = record.to_data();
-                    kubernetes.save(Kind::ConfigMap, CONFIG_MAP, config_map)?;
-                    format!("updated ConfigMap {CONFIG_MAP}: {}", record.to_data())
-                }
-                Step::Create => {
-                    self.api.call("creating the cluster", async |channel| {
-                        let request = CreateClusterRequest { force: false };
-                        LocalClusterServiceClient::new(channel).create_cluster(request).await
-                    })?;
-                    "created the cluster".to_owned()
-                }
-                Step::Join(uid) => self.join(kubernetes, &uid).map(|()| format!("joined cluster {uid}"))?,
-            };
+        let observed = self.observe(kubernetes, &config_map["data"], cluster.as_ref())?;
+        let progress = match membership::plan(&observed) {
+            Step::Done => return self.reconcile_member(kubernetes, &cluster.unwrap_or_default(), drains),
+            Step::Wait(reason) => reason,
+            Step::Save(record) => {
+                config_map["data"] = record.to_data();
+                kubernetes.save(Kind::ConfigMap, CONFIG_MAP, config_map)?;
+                format!("updated ConfigMap {CONFIG_MAP}: {}", record.to_data())
+            }
+            Step::Create => {
+                self.api.call("creating the cluster", async |channel| {
+                    let request = CreateClusterRequest { force: false };
+                    LocalClusterServiceClient::new(channel).create_cluster(request).await
+                })?;
+                "created the cluster".to_owned()
+            }
+            Step::Join(uid) => {
+                self.join(kubernetes, &uid)?;
+                format!("joined cluster {uid}")
+            }
+        };
         Ok(Some(progress))
     }
 
@@ -183,7 +186,9 @@ impl BootstrapArgs {
         if record.cluster.is_none() {
             labeled_nodes = kubernetes.nodes(&self.labels)?.into_iter().map(|node| node.name).collect();
             for CredentialSecret { name, .. } in self.secrets() {
-                secrets.extend(kubernetes.get(Kind::Secret, name)?.map(|_| name.to_owned()));
+                if kubernetes.get(Kind::Secret, name)?.is_some() {
+                    secrets.push(name.to_owned());
+                }
             }
         }
         Ok(ObservedState { node: self.node.clone(), local, record, labeled_nodes, secrets })
@@ -237,26 +242,33 @@ impl BootstrapArgs {
                 outcomes.push(secret.reconcile(kubernetes, &self.api, cluster));
             }
             let mut guard = DrainGuard { kubernetes, api: &self.api, events: &mut drains.events };
-            outcomes.push(guard.reconcile(&self.labels).map(|is_active| drains.is_active = is_active));
+            match guard.reconcile(&self.labels) {
+                Ok(is_active) => drains.is_active = is_active,
+                Err(failure) => outcomes.push(Err(failure)),
+            }
         }
         for member_id in former_members(cluster) {
-            outcomes.push(self.api.call(&format!("removing former member {member_id}"), async |channel| {
-                ClusterServiceClient::new(channel)
-                    .remove_member(RemoveMemberRequest { member_id })
-                    .await
-                    .map(drop)
-            }));
+            outcomes.push(self.remove_former_member(member_id));
         }
         let known = Vec::from_iter(self.list_devices()?.devices.into_iter().map(|device| device.path));
-        outcomes.extend(
-            self.devices.iter().filter(|path| !known.contains(path)).map(|path| self.add_device(path)),
-        );
+        for path in &self.devices {
+            if !known.contains(path) {
+                outcomes.push(self.add_device(path));
+            }
+        }
         // One failure does not prevent the other changes.
         outcomes.into_iter().collect::<Outcome>()?;
         match self.api.call("checking the node", node_readiness)? {
             Readiness::Pending(reason) => Ok(Some(reason)),
             Readiness::Ready(_) => Ok(readiness::blocker(&fetch_health(&self.api)?)),
         }
+    }
+
+    fn remove_former_member(&self, member_id: u64) -> Outcome {
+        self.api.call(&format!("removing former member {member_id}"), async |channel| {
+            ClusterServiceClient::new(channel).remove_member(RemoveMemberRequest { member_id }).await
+        })?;
+        Ok(())
     }
 
     fn add_device(&self, path: &str) -> Outcome {

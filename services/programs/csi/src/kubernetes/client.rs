@@ -102,9 +102,11 @@ impl Client<'_> {
     pub(super) fn save(&self, kind: Kind, name: &str, mut object: Value) -> Outcome {
         object["metadata"]["name"] = name.into();
         object["metadata"]["labels"]["app.kubernetes.io/name"] = "ashlar".into();
-        let (method, path) = match object["metadata"]["resourceVersion"].is_string() {
-            true => (Method::PUT, format!("{}/{name}", self.collection(kind))),
-            false => (Method::POST, self.collection(kind)),
+        let exists = object["metadata"]["resourceVersion"].is_string();
+        let (method, path) = if exists {
+            (Method::PUT, format!("{}/{name}", self.collection(kind)))
+        } else {
+            (Method::POST, self.collection(kind))
         };
         self.call(&format!("writing {kind:?} {name}"), method, &path, object.to_string()).map(drop)
     }
@@ -192,11 +194,10 @@ impl Client<'_> {
             Failure::new(Exit::Unavailable, action, error)
                 .hint(format!("check that the Kubernetes API server is reachable at {}", self.args.host))
         })?;
-        let exit = match status {
-            _ if status.is_success() => return Ok(object),
-            StatusCode::NOT_FOUND => Exit::NotFound,
-            _ => Exit::Failed,
-        };
+        if status.is_success() {
+            return Ok(object);
+        }
+        let exit = if status == StatusCode::NOT_FOUND { Exit::NotFound } else { Exit::Failed };
         let message = object["message"].as_str().unwrap_or_default();
         Err(Failure::new(exit, action, format!("{status}: {message}")))
     }

@@ -21,7 +21,8 @@ use super::node::{Node, text};
 const TEMPLATE: &str = "ashlar-drain-guard";
 
 /// The label of all objects, which the template has too.
-const COMPONENT: (&str, &str) = ("app.kubernetes.io/component", "drain-guard");
+const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
+const COMPONENT: &str = "drain-guard";
 
 /// The label by which a budget selects its guard. Its value is the node's UID, because names can be too long.
 const GUARD_LABEL: &str = "ashlar.io/guarded-node";
@@ -40,7 +41,11 @@ fn storage_name(node: &str) -> String {
     }
     let prefix = &node[..node.floor_char_boundary(PREFIX_BYTES)];
     let digest = ring::digest::digest(&ring::digest::SHA256, format!("{node}\n").as_bytes());
-    digest.as_ref().iter().take(4).fold(format!("{prefix}-"), |name, byte| format!("{name}{byte:02x}"))
+    let mut name = format!("{prefix}-");
+    for byte in &digest.as_ref()[..4] {
+        name += &format!("{byte:02x}");
+    }
+    name
 }
 
 /// One of a node's objects.
@@ -66,7 +71,7 @@ impl Part {
     fn object(self, template: &Value, node: &Node) -> Value {
         let mut object = match self {
             Self::Budget => json!({
-                "metadata": { "labels": { COMPONENT.0: COMPONENT.1 } },
+                "metadata": { "labels": { COMPONENT_LABEL: COMPONENT } },
                 "spec": { "minAvailable": 1, "selector": { "matchLabels": { GUARD_LABEL: node.uid } } },
             }),
             Self::Canary | Self::Guard => template["template"].clone(),
@@ -101,16 +106,22 @@ enum Presence {
 
 impl Presence {
     fn of(object: Option<&Value>, template: &Value, node: &Node) -> Self {
-        let Some(object) = object.filter(|it| it["metadata"]["deletionTimestamp"].is_null()) else {
+        let Some(object) = object else { return Self::Absent };
+        if !object["metadata"]["deletionTimestamp"].is_null() {
             return Self::Absent;
-        };
-        let is_other = |uid: &Value| uid.as_str().is_some_and(|uid| uid != node.uid);
-        match text(&object["status"]["phase"]) {
-            _ if is_other(&object["metadata"]["labels"][GUARD_LABEL]) => Self::Useless,
-            "Succeeded" | "Failed" => Self::Useless,
-            _ if image(object).is_some_and(|own| Some(own) != image(&template["template"])) => Self::Outdated,
-            "Pending" => Self::Pending,
-            _ => Self::Active,
+        }
+        let guarded_node = object["metadata"]["labels"][GUARD_LABEL].as_str();
+        let is_for_earlier_node = guarded_node.is_some_and(|uid| uid != node.uid);
+        let has_other_image = image(object).is_some_and(|own| Some(own) != image(&template["template"]));
+        let phase = text(&object["status"]["phase"]);
+        if is_for_earlier_node || matches!(phase, "Succeeded" | "Failed") {
+            Self::Useless
+        } else if has_other_image {
+            Self::Outdated
+        } else if phase == "Pending" {
+            Self::Pending
+        } else {
+            Self::Active
         }
     }
 }
@@ -167,14 +178,14 @@ impl DrainGuard<'_> {
     /// Returns whether a drain is in progress or has just ended, so that the next pass should follow soon.
     pub(super) fn reconcile(&mut self, labels: &[String]) -> Outcome<bool> {
         let template = self.kubernetes.get(Kind::PodTemplate, TEMPLATE)?;
-        let label = format!("{}={}", COMPONENT.0, COMPONENT.1);
+        let label = format!("{COMPONENT_LABEL}={COMPONENT}");
         // A drain cordons before it evicts, so a node that is read after its pods is cordoned if its canary is gone.
         let pods = self.kubernetes.list(Kind::Pod, &label)?;
         let budgets = self.kubernetes.list(Kind::PodDisruptionBudget, &label)?;
         let storage = fetch_nodes(self.api, "listing nodes")?.nodes;
         let nodes = self.kubernetes.nodes(labels)?;
         let mut outcomes = Vec::new();
-        let mut wanted = BTreeSet::new();
+        let mut wanted = BTreeSet::<String>::new();
         // Waiting cannot help the only node.
         let template = if storage.len() > 1 { template } else { None };
         for node in &nodes {
@@ -186,25 +197,39 @@ impl DrainGuard<'_> {
                 }
                 continue;
             };
+            wanted.extend(Part::ALL.map(|part| part.name(node)));
             let parts = Part::ALL.map(|part| {
-                let mut objects = if part == Part::Budget { budgets.iter() } else { pods.iter() };
+                let objects = if part == Part::Budget { &budgets } else { &pods };
                 let name = part.name(node);
-                let presence =
-                    Presence::of(objects.find(|it| it["metadata"]["name"] == name), template, node);
-                wanted.insert(name);
-                presence
+                let object = objects.iter().find(|object| object["metadata"]["name"] == name);
+                Presence::of(object, template, node)
             });
             let observed =
                 Observed { is_cordoned: node.is_cordoned, maintenance: &own.maintenance_reason, parts };
             outcomes.push(self.reconcile_node(template, node, own, observed));
         }
         for (kind, objects) in [(Kind::PodDisruptionBudget, &budgets), (Kind::Pod, &pods)] {
-            let names = objects.iter().map(|object| text(&object["metadata"]["name"]));
-            let obsolete = names.filter(|name| !wanted.contains(*name));
-            outcomes.extend(obsolete.map(|name| self.kubernetes.delete(kind, name).map(|()| false)));
+            for object in objects {
+                let name = text(&object["metadata"]["name"]);
+                if !wanted.contains(name) {
+                    outcomes.push(self.kubernetes.delete(kind, name).map(|()| false));
+                }
+            }
         }
         // One failure does not prevent the other changes.
-        outcomes.into_iter().try_fold(false, |any, is_active| Ok(any | is_active?))
+        let mut is_active = false;
+        for outcome in outcomes {
+            is_active |= outcome?;
+        }
+        Ok(is_active)
+    }
+
+    /// Returns whether the node is in maintenance, or else what its drain has to wait for.
+    fn start_maintenance(&self, node: &v1::Node) -> Readiness<()> {
+        let action = format!("starting the maintenance of node {}", node.display_name);
+        let readiness =
+            self.api.call(&action, async |channel| request_maintenance(channel, &node.uid, REASON).await);
+        readiness.unwrap_or_else(|failure| Readiness::Pending(failure.to_string()))
     }
 
     fn reconcile_node(
@@ -214,15 +239,8 @@ impl DrainGuard<'_> {
         own: &v1::Node,
         observed: Observed<'_>,
     ) -> Outcome<bool> {
-        let blocker = observed.is_draining().then(|| {
-            let step = self
-                .api
-                .call(&format!("starting the maintenance of node {}", own.display_name), async |it| {
-                    request_maintenance(it, &own.uid, REASON).await
-                });
-            step.unwrap_or_else(|failure| Readiness::Pending(failure.to_string()))
-        });
-        if blocker == Some(Readiness::Ready(())) {
+        let drain = if observed.is_draining() { Some(self.start_maintenance(own)) } else { None };
+        if drain == Some(Readiness::Ready(())) {
             if let [.., Presence::Active | Presence::Useless] = observed.parts {
                 self.kubernetes.delete(Kind::PodDisruptionBudget, &Part::Budget.name(node))?;
                 let message = "the storage node is in maintenance and can be stopped".to_owned();
@@ -241,7 +259,7 @@ impl DrainGuard<'_> {
             }
             self.kubernetes.save(part.kind(), &part.name(node), part.object(template, node))?;
         }
-        if let Some(Readiness::Pending(reason)) = &blocker {
+        if let Some(Readiness::Pending(reason)) = &drain {
             let message = format!("the drain has to wait: {reason}");
             self.events.record(
                 self.kubernetes,
@@ -253,7 +271,7 @@ impl DrainGuard<'_> {
             end_maintenance(self.api, &own.uid)?;
             self.events.forget(&node.name);
         }
-        Ok(blocker.is_some() || observed.maintenance == REASON)
+        Ok(drain.is_some() || observed.maintenance == REASON)
     }
 }
 

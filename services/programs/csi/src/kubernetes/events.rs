@@ -12,7 +12,15 @@ const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
 
 /// The last event of each node.
 #[derive(Debug, Default)]
-pub(super) struct Events(BTreeMap<String, (String, Instant)>);
+pub(super) struct Events {
+    last_by_node: BTreeMap<String, Event>,
+}
+
+#[derive(Debug)]
+struct Event {
+    message: String,
+    recorded: Instant,
+}
 
 impl Events {
     /// Logs and records an event, unless it repeats a recent one.
@@ -23,17 +31,17 @@ impl Events {
         kind: EventKind,
         message: String,
     ) -> Outcome {
-        self.0.retain(|_, (_, recorded)| recorded.elapsed() < REPEAT_INTERVAL);
-        if self.0.get(node).is_none_or(|(last, _)| *last != message) {
+        self.last_by_node.retain(|_, event| event.recorded.elapsed() < REPEAT_INTERVAL);
+        if self.last_by_node.get(node).is_none_or(|last| last.message != message) {
             tracing::info!("node {node}: {message}");
             client.record_event(node, kind, &message)?;
-            self.0.insert(node.to_owned(), (message, Instant::now()));
+            self.last_by_node.insert(node.to_owned(), Event { message, recorded: Instant::now() });
         }
         Ok(())
     }
 
     /// Makes the node's next event count as new.
     pub(super) fn forget(&mut self, node: &str) {
-        self.0.remove(node);
+        self.last_by_node.remove(node);
     }
 }

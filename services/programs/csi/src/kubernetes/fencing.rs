@@ -62,12 +62,17 @@ enum Step {
 fn next_step(node: &Node, is_overdue: bool) -> Option<Step> {
     let is_tainted = node.taints.iter().any(|taint| taint["key"] == TAINT_KEY);
     let has_volumes = node.volumes.iter().any(|volume| volume.starts_with(VOLUME_PREFIX));
-    match (node.annotations[ANNOTATION].is_string(), is_tainted) {
-        (false, false) => (is_overdue && has_volumes).then_some(Step::Begin),
-        (false, true) => None,
-        (true, _) if node.ready == Ready::True && !has_volumes => Some(Step::Release),
-        (true, false) => Some(Step::Resume),
-        (true, true) => None,
+    let has_begun = node.annotations[ANNOTATION].is_string();
+    if has_begun && node.ready == Ready::True && !has_volumes {
+        Some(Step::Release)
+    } else if is_tainted {
+        None
+    } else if has_begun {
+        Some(Step::Resume)
+    } else if is_overdue && has_volumes {
+        Some(Step::Begin)
+    } else {
+        None
     }
 }
 
@@ -77,10 +82,15 @@ fn is_unavailable(volume: &Volume) -> bool {
 
 /// Returns the volumes to which a node has or may still have access, with its host NQNs.
 fn attachments<'a>(node: &Node, volumes: &'a [Volume]) -> Vec<(&'a Volume, &'a String)> {
-    let hosts =
-        |it: &'a Volume| it.host_nqns.iter().chain(&it.revoking_host_nqns).map(move |host| (it, host));
-    let is_own = |host: &str| parse_csi_host_nqn(host).is_some_and(|(name, _)| name == node.name);
-    volumes.iter().flat_map(hosts).filter(|(_, host)| is_own(host)).collect()
+    let mut attached = Vec::new();
+    for volume in volumes {
+        for host in volume.host_nqns.iter().chain(&volume.revoking_host_nqns) {
+            if parse_csi_host_nqn(host).is_some_and(|(name, _)| name == node.name) {
+                attached.push((volume, host));
+            }
+        }
+    }
+    attached
 }
 
 /// Returns why a node must not be fenced. Once that has begun, only the volumes of other drivers matter.
@@ -91,16 +101,28 @@ fn objection(node: &Node, all: &[Node], attached: &[(&Volume, &String)]) -> Opti
         Some(format!("the taint would also detach {other}, which Ashlar cannot fence"))
     } else if node.annotations[ANNOTATION].is_string() {
         None
-    } else if let Some((volume, _)) = attached.iter().find(|(it, _)| it.health() == VolumeHealth::Unknown) {
+    } else if let Some((volume, _)) =
+        attached.iter().find(|(volume, _)| volume.health() == VolumeHealth::Unknown)
+    {
         Some(format!("the connections of volume {} are unknown", volume.display_name))
     } else if let Some((volume, _)) = connected {
         Some(format!("it is still connected to volume {}, so its pods may be working", volume.display_name))
     } else if !attached.is_empty() && attached.iter().all(|(volume, _)| is_unavailable(volume)) {
         Some("none of its volumes is available".to_owned())
+    } else if unreachable * 2 > all.len() {
+        Some("most nodes are unreachable, so the fault is probably in the control plane".to_owned())
     } else {
-        (unreachable * 2 > all.len())
-            .then(|| "most nodes are unreachable, so the fault is probably in the control plane".to_owned())
+        None
     }
+}
+
+/// Removes the annotation and Ashlar's taint from a node that has returned.
+fn release(kubernetes: &Client, node: &Node) -> Outcome {
+    let is_ours = |taint: &Value| taint["key"] == TAINT_KEY && taint["value"] == TAINT_VALUE;
+    let taints = Vec::from_iter(node.taints.iter().filter(|taint| !is_ours(taint)));
+    let metadata = json!({ "annotations": { ANNOTATION: null } });
+    kubernetes.patch_node(node, json!({ "metadata": metadata, "spec": { "taints": taints } }))?;
+    Ok(())
 }
 
 /// Runs until SIGTERM.
@@ -133,25 +155,25 @@ impl FencingArgs {
         let nodes = kubernetes.nodes(&[])?;
         let mut steps = Vec::new();
         for node in &nodes {
-            let since =
-                (node.ready == Ready::Unknown).then(|| *before.get(&node.uid).unwrap_or(&Instant::now()));
-            unreachable_since.extend(since.map(|since| (node.uid.clone(), since)));
-            let is_overdue = since.is_some_and(|since| since.elapsed() >= self.after);
-            steps.extend(next_step(node, is_overdue).map(|step| (node, step)));
+            let mut is_overdue = false;
+            if node.ready == Ready::Unknown {
+                let since = before.get(&node.uid).copied().unwrap_or_else(Instant::now);
+                unreachable_since.insert(node.uid.clone(), since);
+                is_overdue = since.elapsed() >= self.after;
+            }
+            if let Some(step) = next_step(node, is_overdue) {
+                steps.push((node, step));
+            }
         }
         if steps.is_empty() {
             return Ok(());
         }
         let volumes = self.api.call("listing volumes", all_volumes)?;
-        let mut take = |node: &Node, step: Step| {
+        let mut take_step = |node: &Node, step: Step| {
             let attached = attachments(node, &volumes);
             let (kind, message) = match (step, objection(node, &nodes, &attached)) {
                 (Step::Release, _) => {
-                    let is_ours = |taint: &Value| taint["key"] == TAINT_KEY && taint["value"] == TAINT_VALUE;
-                    let taints = Vec::from_iter(node.taints.iter().filter(|taint| !is_ours(taint)));
-                    let metadata = json!({ "annotations": { ANNOTATION: null } });
-                    kubernetes
-                        .patch_node(node, json!({ "metadata": metadata, "spec": { "taints": taints } }))?;
+                    release(kubernetes, node)?;
                     (EventKind::Normal("AshlarNodeReturned"), "removed the out-of-service taint".to_owned())
                 }
                 (_, Some(reason)) => {
@@ -166,7 +188,10 @@ impl FencingArgs {
             events.record(kubernetes, &node.name, kind, message)
         };
         // One failure does not prevent the other steps.
-        let outcomes = Vec::from_iter(steps.into_iter().map(|(node, step)| take(node, step)));
+        let mut outcomes = Vec::new();
+        for (node, step) in steps {
+            outcomes.push(take_step(node, step));
+        }
         outcomes.into_iter().collect()
     }
 
@@ -213,7 +238,8 @@ mod tests {
     #[test]
     fn fencing_is_completed_even_if_the_node_returns_and_ends_once_its_volumes_are_detached() {
         let mut node = dead_node();
-        assert_eq!([false, true].map(|is_overdue| next_step(&node, is_overdue)), [None, Some(Step::Begin)]);
+        assert_eq!(next_step(&node, false), None);
+        assert_eq!(next_step(&node, true), Some(Step::Begin));
         node.annotations = json!({ ANNOTATION: "true" });
         node.ready = Ready::True;
         assert_eq!(next_step(&node, false), Some(Step::Resume));

@@ -138,7 +138,8 @@ pub(super) fn plan(observed: &ObservedState) -> Step {
     }
 }
 
-fn plan_creation(ObservedState { node, record, labeled_nodes, secrets, .. }: &ObservedState) -> Step {
+fn plan_creation(observed: &ObservedState) -> Step {
+    let ObservedState { node, record, labeled_nodes, secrets, .. } = observed;
     if !secrets.is_empty() {
         return Step::Wait(format!(
             "these Secrets belong to an existing cluster, so no new one is created: {}; start one of its nodes or, \
@@ -155,12 +156,14 @@ fn plan_creation(ObservedState { node, record, labeled_nodes, secrets, .. }: &Ob
     }
     let pending = labeled_nodes.iter().filter(|name| !record.blank_nodes.contains(*name));
     let pending = Vec::from_iter(pending.map(String::as_str));
-    match &record.creator {
-        _ if !pending.is_empty() => Step::Wait(format!(
+    if !pending.is_empty() {
+        return Step::Wait(format!(
             "these labeled nodes may hold an existing cluster, so no new one is created yet: {}; check their \
              storage pods",
             pending.join(", ")
-        )),
+        ));
+    }
+    match &record.creator {
         None => Step::Save(Record { creator: Some(node.clone()), ..next }),
         Some(creator) if creator == node => Step::Create,
         Some(creator) => Step::Wait(format!(
@@ -226,10 +229,15 @@ mod tests {
             for event in schedule {
                 match event {
                     Some(index) => self.advance(*index),
-                    None => (self.data, self.version) = (Value::Null, self.version + 1),
+                    None => {
+                        self.data = Value::Null;
+                        self.version += 1;
+                    }
                 }
             }
-            (0..100).for_each(|turn| self.advance(turn % NODES.len()));
+            for turn in 0..100 {
+                self.advance(turn % NODES.len());
+            }
         }
     }
 

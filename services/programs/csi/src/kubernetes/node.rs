@@ -38,7 +38,9 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn from_object(object: Value) -> Self {
-        let [metadata, spec, status] = ["metadata", "spec", "status"].map(|part| &object[part]);
+        let metadata = &object["metadata"];
+        let spec = &object["spec"];
+        let status = &object["status"];
         let ready = items(&status["conditions"]).find(|condition| condition["type"] == "Ready");
         Self {
             name: text(&metadata["name"]).to_owned(),

@@ -19,8 +19,10 @@ pub(super) fn blocker(health: &Health) -> Option<String> {
     // The list is truncated, but includes every kind that has a condition.
     let blocking = health.conditions.iter().filter(|condition| condition.blocks_rolling_update);
     let kinds = Vec::from_iter(BTreeSet::from_iter(blocking.map(|condition| condition.kind.as_str())));
-    (!kinds.is_empty())
-        .then(|| format!("the cluster reports {}; see `ashlar cluster check`", kinds.join(", ")))
+    if kinds.is_empty() {
+        return None;
+    }
+    Some(format!("the cluster reports {}; see `ashlar cluster check`", kinds.join(", ")))
 }
 
 /// Tracks for how long nothing has blocked.

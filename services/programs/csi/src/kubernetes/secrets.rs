@@ -62,7 +62,9 @@ impl CredentialSecret<'_> {
 
     /// Returns the credential file in a Secret object, if it has a valid one.
     pub(super) fn file(self, secret: &Value) -> Option<CredentialFile> {
-        serde_json::from_slice(&BASE64_STANDARD.decode(secret["data"][self.key()].as_str()?).ok()?).ok()
+        let encoded = secret["data"][self.key()].as_str()?;
+        let json = BASE64_STANDARD.decode(encoded).ok()?;
+        serde_json::from_slice(&json).ok()
     }
 
     fn plan(self, secret: Option<&Value>, cluster: &Cluster, credentials: &[Credential], now_s: u64) -> Step {
@@ -83,9 +85,12 @@ impl CredentialSecret<'_> {
         if file != credentials::refreshed(file.clone(), cluster) {
             return Step::Refresh;
         }
-        let obsolete = credentials.iter().filter(|item| {
-            age >= REVOCATION_DELAY && item.display_name.starts_with(self.prefix()) && !is_stored(item)
-        });
+        if age < REVOCATION_DELAY {
+            return Step::Revoke(Vec::new());
+        }
+        let obsolete = credentials
+            .iter()
+            .filter(|item| item.display_name.starts_with(self.prefix()) && !is_stored(item));
         Step::Revoke(obsolete.map(|item| item.display_name.clone()).collect())
     }
 
@@ -110,16 +115,23 @@ impl CredentialSecret<'_> {
                 Err(Failure::new(Exit::Conflict, &action, reason).hint("delete it if it is no longer needed"))
             }
             Step::Issue => {
-                let name = format!("{}{:08x}", self.prefix(), Uuid::new_v4().as_fields().0);
+                let (random, ..) = Uuid::new_v4().as_fields();
+                let name = format!("{}{random:08x}", self.prefix());
                 let (_, file) = credentials::register(api, &name, self.role, LIFETIME)?;
                 secret["metadata"]["annotations"][CLUSTER_ANNOTATION] = cluster.uid.as_str().into();
                 secret["metadata"]["annotations"][CREDENTIAL_ANNOTATION] = name.as_str().into();
-                // Repeated failures must not exhaust the cluster's limit on credentials.
-                save(secret, file).inspect_err(|_| drop(credentials::revoke(api, &name)))?;
+                if let Err(failure) = save(secret, file) {
+                    // Repeated failures must not exhaust the cluster's limit on credentials.
+                    let _ = credentials::revoke(api, &name);
+                    return Err(failure);
+                }
                 tracing::info!("stored credential {name} in Secret {}", self.name);
                 Ok(())
             }
-            Step::Refresh => self.file(&secret).map_or(Ok(()), |file| save(secret, file)),
+            Step::Refresh => match self.file(&secret) {
+                Some(file) => save(secret, file),
+                None => Ok(()),
+            },
             Step::Revoke(names) => names.iter().try_for_each(|name| credentials::revoke(api, name)),
         }
     }

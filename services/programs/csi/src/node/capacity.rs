@@ -41,10 +41,34 @@ impl<M: Host, C: Cluster> Node<M, C> {
     /// Returns the cluster's description of an attached volume, unless the cluster does not respond.
     async fn query_volume(&self, id: Uuid) -> Option<Volume> {
         let (_, attachment) = self.attachments().ok()?.into_keys().find(|(volume, _)| *volume == id)?;
-        tokio::time::timeout(HEALTH_TIMEOUT, self.cluster.attached_volume(id, &attachment.host_nqn()))
-            .await
-            .ok()?
-            .ok()
+        let host_nqn = attachment.host_nqn();
+        let response =
+            tokio::time::timeout(HEALTH_TIMEOUT, self.cluster.attached_volume(id, &host_nqn)).await.ok()?;
+        response.ok()
+    }
+
+    /// Returns the condition of a mounted volume, as seen from this host.
+    async fn mounted_condition(&self, id: Uuid, mount: &Mount) -> Result<VolumeCondition, Status> {
+        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
+        let mut paths = self.controllers()?;
+        paths.retain(|controller| controller.subsystem == subsystem);
+        let live = paths.iter().filter(|controller| controller.is_live).count();
+        if live == 0 {
+            let message = "no live path to the volume; I/O is blocked".to_owned();
+            return Ok(VolumeCondition { abnormal: true, message });
+        }
+
+        let volume = self.query_volume(id).await.unwrap_or_default();
+        // The cluster lists only this host.
+        let may_write = !volume.read_only && volume.read_only_host_nqns.is_empty();
+        if may_write && mount.is_filesystem_read_only {
+            let message = "the file system is read-only".to_owned();
+            return Ok(VolumeCondition { abnormal: true, message });
+        }
+
+        let VolumeCondition { abnormal, message } = condition(&volume);
+        let message = format!("{live} of {} paths are live; {message}", paths.len());
+        Ok(VolumeCondition { abnormal, message })
     }
 
     pub(super) async fn stats(
@@ -64,31 +88,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 .map_err(io_error(format!("get file system usage of {}", request.volume_path)))?;
             vec![usage(bytes, Unit::Bytes), usage(inodes, Unit::Inodes)]
         };
-        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
-        let mut paths = self.controllers()?;
-        paths.retain(|controller| controller.subsystem == subsystem);
-        let live = paths.iter().filter(|controller| controller.is_live).count();
-        let (abnormal, message) = match () {
-            () if live == 0 => (true, "no live path to the volume; I/O is blocked".to_owned()),
-            () => match self.query_volume(id).await.unwrap_or_default() {
-                // The cluster lists only this host.
-                volume
-                    if mount.is_filesystem_read_only
-                        && !volume.read_only
-                        && volume.read_only_host_nqns.is_empty() =>
-                {
-                    (true, "the file system is read-only".to_owned())
-                }
-                volume => {
-                    let VolumeCondition { abnormal, message } = condition(&volume);
-                    (abnormal, format!("{live} of {} paths are live; {message}", paths.len()))
-                }
-            },
-        };
-        Ok(NodeGetVolumeStatsResponse {
-            usage,
-            volume_condition: Some(VolumeCondition { abnormal, message }),
-        })
+        let volume_condition = Some(self.mounted_condition(id, &mount).await?);
+        Ok(NodeGetVolumeStatsResponse { usage, volume_condition })
     }
 
     pub(super) async fn expand(
@@ -121,7 +122,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 return Err(Status::unavailable(reason));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            disk = self.mounted_volume(id, &request.volume_path)?.0;
+            (disk, _) = self.mounted_volume(id, &request.volume_path)?;
         }
         if !mount.is_raw(&disk) {
             self.grow_filesystem(&disk, &mount.mount_point, &mount.filesystem).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, io_error};
+use super::{Cluster, FormatProgress, Node, io_error};
 use crate::host::{Disk, Host};
 use ashlar_proto::v1::Volume;
 
@@ -22,28 +22,44 @@ enum FormatAction {
     Format,
 }
 
-/// Decides whether to format a disk. `recorded` is the file system that the cluster has on record and whether
-/// formatting is incomplete. `found` is the content detected on the disk.
-fn decide(
-    requested: &str,
-    recorded: Option<(&str, bool)>,
-    found: Option<&str>,
-) -> Result<FormatAction, Status> {
+/// What the cluster has on record about a volume's file system.
+#[derive(Debug, Clone, Copy)]
+enum Recorded<'a> {
+    Unformatted,
+    /// Formatting with this file system has started, but not finished.
+    Partial(&'a str),
+    Formatted(&'a str),
+}
+
+impl<'a> Recorded<'a> {
+    fn of(volume: &'a Volume) -> Self {
+        if volume.filesystem.is_empty() {
+            Self::Unformatted
+        } else if volume.formatting {
+            Self::Partial(&volume.filesystem)
+        } else {
+            Self::Formatted(&volume.filesystem)
+        }
+    }
+}
+
+/// Decides whether to format a disk. `found` is the content detected on the disk, or `None` if it is blank.
+fn decide(requested: &str, recorded: Recorded<'_>, found: Option<&str>) -> Result<FormatAction, Status> {
     match (recorded, found) {
         // Formatting was interrupted and the volume was never mounted, so it holds no user data.
-        (Some((partial, true)), _) if partial == requested => Ok(FormatAction::Format),
-        (Some((partial, true)), _) => Err(Status::failed_precondition(format!(
+        (Recorded::Partial(partial), _) if partial == requested => Ok(FormatAction::Format),
+        (Recorded::Partial(partial), _) => Err(Status::failed_precondition(format!(
             "volume is partially formatted as {partial}, but {requested} was requested"
         ))),
         (_, Some(found)) if found == requested => Ok(FormatAction::UseExisting),
         (_, Some(found)) => Err(Status::failed_precondition(format!(
             "volume contains {found}, but {requested} was requested; refusing to format it"
         ))),
-        (Some((formatted, false)), None) => Err(Status::failed_precondition(format!(
+        (Recorded::Formatted(formatted), None) => Err(Status::failed_precondition(format!(
             "volume was formatted as {formatted}, but no file system was found; refusing to format a \
              possibly corrupt volume"
         ))),
-        (None, None) => Ok(FormatAction::Format),
+        (Recorded::Unformatted, None) => Ok(FormatAction::Format),
     }
 }
 
@@ -76,9 +92,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
         if signatures.code != 0 {
             return Err(probe_error("wipefs", &signatures.stderr));
         }
-        let known = signatures.stdout.lines().next().map(|first| first.trim().to_owned());
+        if let Some(signature) = signatures.stdout.lines().next() {
+            return Ok(Some(signature.trim().to_owned()));
+        }
         // Unrecognized content may still be user data.
-        Ok(known.or_else(|| (!is_blank).then(|| "data in an unknown format".to_owned())))
+        Ok(if is_blank { None } else { Some("data in an unknown format".to_owned()) })
     }
 
     async fn format_action(
@@ -87,9 +105,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
         disk: &Disk,
         requested: &str,
     ) -> Result<FormatAction, Status> {
-        let recorded =
-            Some((volume.filesystem.as_str(), volume.formatting)).filter(|(name, _)| !name.is_empty());
-        decide(requested, recorded, self.probe_content(disk).await?.as_deref())
+        let found = self.probe_content(disk).await?;
+        decide(requested, Recorded::of(volume), found.as_deref())
     }
 
     /// Checks that a write-protected disk, which can be neither formatted nor repaired, has the requested file system.
@@ -119,7 +136,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
     ) -> Result<(), Status> {
         let path = disk.path();
         if self.format_action(volume, disk, requested).await? == FormatAction::Format {
-            self.cluster.record_format(id, host_nqn, requested, false).await?;
+            self.cluster.record_format(id, host_nqn, requested, FormatProgress::Started).await?;
             // Debian 12's default features are supported by Linux 6.1. A new volume needs no discard and no blocks
             // reserved for root.
             match requested {
@@ -128,7 +145,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                     self.run("mkfs.ext4", &["-F", "-m", "0", "-E", "nodiscard", &path], LONG_TIMEOUT).await?
                 }
             }
-            return self.cluster.record_format(id, host_nqn, requested, true).await;
+            return self.cluster.record_format(id, host_nqn, requested, FormatProgress::Finished).await;
         }
         // XFS replays its log at mount time.
         if requested == "ext4" {
@@ -161,32 +178,31 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
 #[cfg(test)]
 mod tests {
+    use super::Recorded::{Formatted, Partial, Unformatted};
     use super::*;
 
     #[test]
     fn formats_only_blank_or_partially_formatted_volumes() {
-        let formats = |recorded, found| {
-            decide("ext4", recorded, found).map(|action| action == FormatAction::Format).ok()
-        };
-        assert_eq!(formats(None, None), Some(true));
+        let action = |recorded, found| decide("ext4", recorded, found).ok();
+        assert_eq!(action(Unformatted, None), Some(FormatAction::Format));
         assert_eq!(
-            formats(None, Some("ext4")),
-            Some(false),
+            action(Unformatted, Some("ext4")),
+            Some(FormatAction::UseExisting),
             "an externally created file system is used as is"
         );
-        assert_eq!(formats(Some(("ext4", false)), Some("ext4")), Some(false));
+        assert_eq!(action(Formatted("ext4"), Some("ext4")), Some(FormatAction::UseExisting));
         // An interrupted format is restarted regardless of what is detected.
-        assert_eq!(formats(Some(("ext4", true)), None), Some(true));
-        assert_eq!(formats(Some(("ext4", true)), Some("ext4")), Some(true));
+        assert_eq!(action(Partial("ext4"), None), Some(FormatAction::Format));
+        assert_eq!(action(Partial("ext4"), Some("ext4")), Some(FormatAction::Format));
         for (recorded, found) in [
-            (None, Some("xfs")),
-            (None, Some("gpt")),
-            (Some(("ext4", false)), None),
-            (Some(("ext4", false)), Some("crypto_LUKS")),
-            (Some(("xfs", true)), None),
-            (Some(("xfs", false)), Some("xfs")),
+            (Unformatted, Some("xfs")),
+            (Unformatted, Some("gpt")),
+            (Formatted("ext4"), None),
+            (Formatted("ext4"), Some("crypto_LUKS")),
+            (Partial("xfs"), None),
+            (Formatted("xfs"), Some("xfs")),
         ] {
-            assert_eq!(formats(recorded, found), None, "{recorded:?} {found:?}");
+            assert_eq!(action(recorded, found), None, "{recorded:?} {found:?}");
         }
     }
 }

@@ -75,8 +75,15 @@ pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
         id: Uuid,
         host_nqn: &str,
         filesystem: &str,
-        is_done: bool,
+        progress: FormatProgress,
     ) -> impl Future<Output = Result<(), Status>> + Send;
+}
+
+/// How far the creation of a file system has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FormatProgress {
+    Started,
+    Finished,
 }
 
 /// The node plugin, which runs on every host.
@@ -139,9 +146,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     fn resolve_path(&self, field: &str, path: &str) -> Result<PathBuf, Status> {
         let mount_point = Path::new(required(field, path)?);
-        let has_no_parent_dir =
-            mount_point.components().all(|component| component != std::path::Component::ParentDir);
-        if !mount_point.is_absolute() || !has_no_parent_dir {
+        let has_parent_dir =
+            mount_point.components().any(|component| component == std::path::Component::ParentDir);
+        if !mount_point.is_absolute() || has_parent_dir {
             return Err(invalid(field, "must be an absolute path without '..'"));
         }
         Ok(self.host.resolve(mount_point))
@@ -180,10 +187,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
 async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Response<T>, Status> {
-    ashlar_telemetry::grpc::run_to_completion(work)
-        .await?
-        .map(Response::new)
-        .inspect_err(|status| tracing::warn!(code = %status.code(), "{}", status.message()))
+    let result = ashlar_telemetry::grpc::run_to_completion(work).await?;
+    if let Err(status) = &result {
+        tracing::warn!(code = %status.code(), "{}", status.message());
+    }
+    result.map(Response::new)
 }
 
 #[tonic::async_trait]

@@ -42,8 +42,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) fn has_path(&self, id: Uuid, attachment: &Attachment) -> Result<bool, Status> {
         let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
         let host_nqn = attachment.host_nqn();
-        Ok(self
-            .controllers()?
+        let controllers = self.controllers()?;
+        Ok(controllers
             .iter()
             .any(|controller| controller.subsystem == subsystem && controller.host_nqn == host_nqn))
     }
@@ -154,15 +154,15 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let host_nqn = attachment.host_nqn();
         let is_for_volume = |controller: &Controller| controller.subsystem == volume.subsystem_nqn;
         // Remove controllers of earlier attachments: they are fenced, but would still be paths to the same disk.
-        let is_stale = |controller: &Controller| {
-            controller.host_nqn != host_nqn && Attachment::parse(&controller.host_nqn).is_some()
-        };
-        let (controllers, mut stale): (Vec<Controller>, Vec<Controller>) = self
-            .controllers()?
-            .into_iter()
-            .filter(is_for_volume)
-            .partition(|controller| controller.host_nqn == host_nqn);
-        stale.retain(is_stale);
+        let mut controllers = Vec::new();
+        let mut stale = Vec::new();
+        for controller in self.controllers()?.into_iter().filter(is_for_volume) {
+            if controller.host_nqn == host_nqn {
+                controllers.push(controller);
+            } else if Attachment::parse(&controller.host_nqn).is_some() {
+                stale.push(controller);
+            }
+        }
         self.disconnect(&stale).await?;
         let connected: BTreeSet<SocketAddr> =
             controllers.iter().filter_map(|controller| controller.address).collect();
@@ -186,7 +186,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
             let mut paths = self.controllers()?;
             paths.retain(|controller| controller.host_nqn == host_nqn && is_for_volume(controller));
             if paths.iter().any(|controller| controller.is_live)
-                && let Some(disk) = self.disk(id)?.filter(|disk| disk.bytes > 0)
+                && let Some(disk) = self.disk(id)?
+                && disk.bytes > 0
             {
                 return Ok(disk);
             }
@@ -247,14 +248,12 @@ impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) fn attachments(&self) -> Result<BTreeMap<(Uuid, Attachment), Vec<Controller>>, Status> {
         let mut all: BTreeMap<(Uuid, Attachment), Vec<Controller>> = BTreeMap::new();
         for controller in self.controllers()? {
-            let id = controller
-                .subsystem
-                .strip_prefix(SUBSYSTEM_NQN_PREFIX)
-                .and_then(|id| Uuid::parse_str(id).ok());
             // Ignore connections that this plugin does not manage.
-            let attachment =
-                Attachment::parse(&controller.host_nqn).filter(|attachment| attachment.node == self.name);
-            if let (Some(id), Some(attachment)) = (id, attachment) {
+            if let Some(id) = controller.subsystem.strip_prefix(SUBSYSTEM_NQN_PREFIX)
+                && let Ok(id) = Uuid::parse_str(id)
+                && let Some(attachment) = Attachment::parse(&controller.host_nqn)
+                && attachment.node == self.name
+            {
                 all.entry((id, attachment)).or_default().push(controller);
             }
         }
@@ -298,7 +297,10 @@ impl<M: Host, C: Cluster> Node<M, C> {
             tokio::spawn(async move {
                 let keys = match node.keys(&attachment, &volume).await {
                     Ok(keys) => keys,
-                    Err(status) => return tracing::warn!(%id, error = status.message(), "failed to get keys"),
+                    Err(status) => {
+                        tracing::warn!(%id, error = status.message(), "failed to get keys");
+                        return;
+                    }
                 };
                 let params = |address| attachment.connect_params(address, &volume, io_queues, keys.clone());
                 for error in node.connect(missing.into_iter().map(params).collect()).await {

@@ -70,10 +70,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
             |mount: &Mount| if is_raw { mount.is_raw(&disk) } else { mount.device == disk.number };
         let existing = find_mount(&mounts, &target);
         if mode == Some(Mode::SingleNodeSingleWriter) && existing.is_none() {
-            let mut users = mounts
-                .iter()
-                .filter(|mount| mount.mount_point != staged && !is_kubelet_mount(&mount.mount_point));
-            if let Some(other) = users.find(|mount| is_this_volume(mount)) {
+            let is_for_workload =
+                |mount: &Mount| mount.mount_point != staged && !is_kubelet_mount(&mount.mount_point);
+            if let Some(other) = mounts.iter().find(|mount| is_for_workload(mount) && is_this_volume(mount)) {
                 let other = other.mount_point.display();
                 let reason = format!("single-writer volume is already published at {other}");
                 return Err(Status::failed_precondition(reason));

@@ -27,6 +27,21 @@ fn already_staged(filesystem: &str) -> Status {
     Status::already_exists(format!("volume is already staged with file system {filesystem}"))
 }
 
+/// Returns the argument of `mount -o`.
+fn mount_options(flags: &[String], filesystem: &str, is_read_only: bool) -> String {
+    let mut options = vec!["defaults"];
+    options.extend(flags.iter().map(String::as_str));
+    // XFS refuses a UUID that is already mounted. A clone and its source have the same one, and either may be mounted
+    // second.
+    if filesystem == "xfs" {
+        options.push("nouuid");
+    }
+    if is_read_only {
+        options.push("ro");
+    }
+    options.join(",")
+}
+
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn stage(&self, request: NodeStageVolumeRequest) -> Result<(), Status> {
         required("staging_target_path", &request.staging_target_path)?;
@@ -66,10 +81,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
         }
         let Some(AccessType::Mount(mount)) = &capability.access_type else {
             // A raw block volume needs no staging mount.
-            return match find_mount(&self.mounts()?, &mount_point).filter(|mount| mount.device == disk.number)
-            {
-                Some(mount) => Err(already_staged(&mount.filesystem)),
-                None => Ok(()),
+            return match find_mount(&self.mounts()?, &mount_point) {
+                Some(mount) if mount.device == disk.number => Err(already_staged(&mount.filesystem)),
+                _ => Ok(()),
             };
         };
         let (filesystem, _) = access::filesystem(mount)?;
@@ -90,12 +104,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 }
                 let created = self.host.create_mount_point(&mount_point, MountPointKind::Directory);
                 created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
-                let flags = mount.mount_flags.iter().map(String::as_str);
-                // XFS refuses a UUID that is already mounted. A clone and its source have the same one, and either may
-                // be mounted second.
-                let flags = flags.chain((filesystem == "xfs").then_some("nouuid"));
-                let options = ["defaults"].into_iter().chain(flags).chain(is_read_only.then_some("ro"));
-                let options = Vec::from_iter(options).join(",");
+                let options = mount_options(&mount.mount_flags, filesystem, is_read_only);
                 match self.mount(&disk, filesystem, &options, &mount_point).await {
                     Err(status) if is_read_only && disk.overlay.is_none() => {
                         disk = self.add_overlay(id, &disk, &status).await?;
@@ -147,17 +156,17 @@ impl<M: Host, C: Cluster> Node<M, C> {
         };
         let _guard = self.locks.try_acquire(&id.to_string())?;
         let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
-        let paths = || {
-            let all = self.controllers()?.into_iter();
-            Ok::<Vec<Controller>, Status>(
-                all.filter(|controller| controller.subsystem == subsystem).collect(),
-            )
+        let paths = || -> Result<Vec<Controller>, Status> {
+            let mut controllers = self.controllers()?;
+            controllers.retain(|controller| controller.subsystem == subsystem);
+            Ok(controllers)
         };
         if let Some(disk) = self.disk(id)? {
             let mounts = self.mounts()?;
-            let others =
-                mounts.iter().filter(|mount| mount.mount_point != mount_point && mount.uses_disk(&disk));
-            if let Some(other) = others.map(|mount| mount.mount_point.display()).next() {
+            let published =
+                mounts.iter().find(|mount| mount.mount_point != mount_point && mount.uses_disk(&disk));
+            if let Some(mount) = published {
+                let other = mount.mount_point.display();
                 return Err(Status::failed_precondition(format!("volume is still published at {other}")));
             }
             // Staging may have failed after it added the overlay.

@@ -9,7 +9,7 @@ use ashlar_proto::v1::RequiredSecurity;
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
-use super::{MultipathPolicy, Node, Service};
+use super::{FormatProgress, MultipathPolicy, Node, Service};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::host::fake::{FakeHost, FakeState, HOST_NQN, STUCK, UNKNOWN, addresses};
 use crate::host::{Controller, Mount};
@@ -167,7 +167,8 @@ async fn retry_after_crash_at_any_point_reaches_same_state() {
             }
         }
         assert!(kills >= 7, "{kills}");
-        assert_eq!((&state.controllers, &state.mounts), (&initial.controllers, &initial.mounts));
+        assert_eq!(state.controllers, initial.controllers);
+        assert_eq!(state.mounts, initial.mounts);
     }
 }
 
@@ -177,11 +178,12 @@ async fn clone_is_not_formatted_and_is_grown_unless_read_only() {
         let mut state = FakeHost::new(ID).state().clone();
         state.volume.filesystem = "ext4".to_owned();
         state.volume.read_only = read_only;
-        let content = Some(("ext4".to_owned(), true));
+        let content = Some(("ext4".to_owned(), FormatProgress::Finished));
         let fake = FakeHost::from(FakeState { content, has_files: true, filesystem_bytes: 1 << 29, ..state });
         call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
         let state = fake.state();
-        assert_eq!((state.mounts[0].is_read_only, state.filesystem_bytes), (read_only, expected_bytes));
+        assert_eq!(state.mounts[0].is_read_only, read_only);
+        assert_eq!(state.filesystem_bytes, expected_bytes);
     }
 }
 
@@ -317,7 +319,8 @@ async fn unstage_waits_for_writeback_on_live_volume() {
         let error = call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect_err("flush should time out");
         assert_eq!(error.code(), Code::Unavailable);
         let state = fake.state();
-        assert_eq!((&state.controllers, &state.mounts), (&staged.controllers, &staged.mounts));
+        assert_eq!(state.controllers, staged.controllers);
+        assert_eq!(state.mounts, staged.mounts);
     }
     call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage after flush");
     assert!(fake.state().controllers.is_empty());
@@ -326,7 +329,7 @@ async fn unstage_waits_for_writeback_on_live_volume() {
 #[tokio::test]
 async fn data_of_an_unknown_kind_is_never_formatted() {
     let fake = FakeHost::new(ID);
-    let data = Some((UNKNOWN.to_owned(), true));
+    let data = Some((UNKNOWN.to_owned(), FormatProgress::Finished));
     fake.state().content.clone_from(&data);
     for filesystem in ["ext4", "xfs"] {
         let access = Access { filesystem: Some(filesystem), ..EXT4 };
@@ -528,7 +531,7 @@ async fn read_only_attachment_is_mounted_without_writing() {
     fake.state().volume.read_only_host_nqns = vec![HOST_NQN.to_owned()];
     fake.state().volume.set_health(ashlar_proto::v1::VolumeHealth::Healthy);
     assert_eq!(code("NodeStageVolume").await, Err(Code::FailedPrecondition), "the volume is blank");
-    fake.state().content = Some(("ext4".to_owned(), true));
+    fake.state().content = Some(("ext4".to_owned(), FormatProgress::Finished));
     for method in ["NodeStageVolume", "NodeStageVolume", "NodePublishVolume", "NodePublishVolume"] {
         assert_eq!(code(method).await, Ok(()), "{method}");
     }
@@ -558,7 +561,7 @@ async fn journal_of_a_read_only_attachment_is_replayed_in_an_overlay_that_no_cra
     for (effects, is_retried) in (0..8).flat_map(|effects| [(effects, false), (effects, true)]) {
         let fake = FakeHost::new(ID);
         fake.state().volume.read_only_host_nqns = vec![HOST_NQN.to_owned()];
-        fake.state().content = Some(("ext4".to_owned(), true));
+        fake.state().content = Some(("ext4".to_owned(), FormatProgress::Finished));
         fake.state().needs_recovery = true;
         fake.state().effects_left = effects;
         let staged = call(&fake, "NodeStageVolume", ID, EXT4).await;
@@ -572,7 +575,9 @@ async fn journal_of_a_read_only_attachment_is_replayed_in_an_overlay_that_no_cra
         }
         call(&fake, "NodeUnstageVolume", ID, EXT4).await.expect("unstage volume");
         let state = fake.state();
-        assert_eq!((state.overlay, state.mounts.len(), state.controllers.len()), (None, 0, 0));
+        assert_eq!(state.overlay, None);
+        assert!(state.mounts.is_empty());
+        assert!(state.controllers.is_empty());
     }
 }
 
