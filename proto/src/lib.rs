@@ -62,7 +62,9 @@ pub const RESTORED_FROM_LABEL: &str = "restored-from";
 
 /// Returns the namespace and name of a volume's Kubernetes claim. `label` looks up one of the volume's labels.
 pub fn volume_claim<T>(label: impl Fn(&str) -> Option<T>) -> Option<(T, T)> {
-    label(PVC_NAMESPACE_LABEL).zip(label(PVC_NAME_LABEL))
+    let namespace = label(PVC_NAMESPACE_LABEL)?;
+    let name = label(PVC_NAME_LABEL)?;
+    Some((namespace, name))
 }
 
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.

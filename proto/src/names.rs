@@ -20,7 +20,7 @@ const TOPOLOGY_MAX: usize = 64;
 pub fn check_topology(count: usize, pair: [&String; 2]) -> Result<(), LabelError> {
     let is_valid =
         |text: &String| (1..=TOPOLOGY_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-    (count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid)).then_some(()).ok_or(LabelError::Topology)
+    if count <= TOPOLOGY_MAX && pair.into_iter().all(is_valid) { Ok(()) } else { Err(LabelError::Topology) }
 }
 
 /// A name of 1 to 63 lowercase letters, digits, `-`, `_` and `.`, starting with a letter or digit. Safe to use
@@ -53,7 +53,6 @@ impl Name {
         Err(NameError(text.to_owned()))
     }
 
-    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -83,7 +82,7 @@ pub fn check_snapshot_name(text: &str) -> Result<(), SnapshotNameError> {
     let is_valid = text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         && uuid::Uuid::try_parse(text).is_err();
-    is_valid.then_some(()).ok_or_else(|| SnapshotNameError(text.to_owned()))
+    if is_valid { Ok(()) } else { Err(SnapshotNameError(text.to_owned())) }
 }
 
 /// A label, or a set of labels, exceeds its limits.

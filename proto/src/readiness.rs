@@ -40,7 +40,10 @@ pub async fn node_readiness(channel: Channel) -> Result<Readiness<Cluster>, Stat
     let node = nodes.get_ref().nodes.iter().find(|node| node.member_id == cluster.contacted_id);
     let request = ListDevicesRequest { local_only: true };
     let devices = DeviceServiceClient::new(channel).list_devices(request).await?.into_inner().devices;
-    Ok(registration_blocker(node, &devices).map_or(Readiness::Ready(cluster), Readiness::Pending))
+    Ok(match registration_blocker(node, &devices) {
+        Some(reason) => Readiness::Pending(reason),
+        None => Readiness::Ready(cluster),
+    })
 }
 
 /// Returns why the control plane membership has not settled, if it has not.

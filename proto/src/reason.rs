@@ -183,7 +183,8 @@ mod tests {
     fn reason_round_trips_through_status() {
         for &reason in Reason::ALL {
             let status = reason.status("because");
-            assert_eq!((status.code(), status.message()), (reason.code(), "because"));
+            assert_eq!(status.code(), reason.code());
+            assert_eq!(status.message(), "because");
             assert_eq!(Reason::from_status(&status), Some(reason));
         }
         assert_eq!(Reason::from_status(&Status::not_found("nothing")), None);
