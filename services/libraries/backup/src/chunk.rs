@@ -43,17 +43,26 @@ pub struct Chunk(pub(crate) Vec<(Range<u64>, Bytes)>);
 impl Chunk {
     /// Appends a range that starts at or after the end of the last. Without `data`, it has only zeroes.
     pub fn push(&mut self, range: Range<u64>, data: &Bytes) {
-        let zeroes = (data.is_empty() && !range.is_empty()).then(|| (range.clone(), &[][..]));
-        for (range, part) in split_zeroes(range.start, data).chain(zeroes) {
-            match self.0.last_mut() {
-                Some((last, previous))
-                    if last.end == range.start && previous.is_empty() && part.is_empty() =>
-                {
-                    last.end = range.end
-                }
-                _ => self.0.push((range, data.slice_ref(part))),
-            }
+        if data.is_empty() && !range.is_empty() {
+            self.push_run(range, Bytes::new());
+            return;
         }
+        for (range, part) in split_zeroes(range.start, data) {
+            self.push_run(range, data.slice_ref(part));
+        }
+    }
+
+    /// Appends either data or zeroes. Adjacent ranges of zeroes are joined.
+    fn push_run(&mut self, range: Range<u64>, data: Bytes) {
+        if let Some((last_range, last_data)) = self.0.last_mut()
+            && last_range.end == range.start
+            && last_data.is_empty()
+            && data.is_empty()
+        {
+            last_range.end = range.end;
+            return;
+        }
+        self.0.push((range, data));
     }
 
     /// Returns the size of the data in bytes.
@@ -74,9 +83,10 @@ impl Chunk {
     pub(crate) fn compress(&self) -> io::Result<Vec<u8>> {
         let mut table = Vec::from((self.0.len() as u64).to_le_bytes());
         for (range, data) in &self.0 {
+            let length = range.end - range.start;
+            let word = if data.is_empty() { length | ZEROES } else { length };
             table.extend(range.start.to_le_bytes());
-            table
-                .extend(((range.end - range.start) | if data.is_empty() { ZEROES } else { 0 }).to_le_bytes());
+            table.extend(word.to_le_bytes());
         }
         let size = self.encoded_bytes();
         let bound = zstd::zstd_safe::compress_bound(size);
@@ -86,7 +96,9 @@ impl Chunk {
         let mut encoder = zstd::Encoder::new(Vec::with_capacity(bound), COMPRESSION_LEVEL)?;
         encoder.set_pledged_src_size(Some(size as u64))?;
         encoder.write_all(&table)?;
-        self.0.iter().try_for_each(|(_, data)| encoder.write_all(data))?;
+        for (_, data) in &self.0 {
+            encoder.write_all(data)?;
+        }
         encoder.finish()
     }
 
@@ -98,14 +110,17 @@ impl Chunk {
         let table = take(count.checked_mul(16)?)?;
         let mut entries = Vec::new();
         let mut end = entry.start;
-        for row in table.as_chunks::<8>().0.as_chunks::<2>().0 {
+        let (words, _) = table.as_chunks::<8>();
+        let (rows, _) = words.as_chunks::<2>();
+        for row in rows {
             let [start, word] = row.map(u64::from_le_bytes);
             let length = word & !ZEROES;
             if start < end || length == 0 || !(start | length).is_multiple_of(BLOCK_BYTES as u64) {
                 return None;
             }
             end = start.checked_add(length)?;
-            entries.push((start..end, take(if word & ZEROES == 0 { length } else { 0 })?));
+            let data_bytes = if word & ZEROES == 0 { length } else { 0 };
+            entries.push((start..end, take(data_bytes)?));
         }
         (rest.is_empty() && end <= entry.end).then_some(Self(entries))
     }

@@ -85,6 +85,7 @@ impl<B: Bucket> Repository<B> {
         let mut link = head.clone();
         let mut uncommitted = Vec::new();
         for rivals in runs.chunk_by(|one, other| one.position == other.position).rev() {
+            // A position with only one run needs no index.
             let [RunId { position, .. }, _, ..] = rivals else { continue };
             while link.run.position > *position {
                 match self.index(series, &link).await {

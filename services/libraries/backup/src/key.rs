@@ -18,7 +18,8 @@ pub struct Digest(pub String);
 impl Digest {
     pub(crate) fn of(key: Option<&Key>, name: &str, contents: &[u8]) -> Self {
         let mut hasher = key.map_or_else(blake3::Hasher::new, |key| blake3::Hasher::new_keyed(&key.digests));
-        Self(hasher.update(name.as_bytes()).update(&[0]).update(contents).finalize().to_hex().to_string())
+        hasher.update(name.as_bytes()).update(&[0]).update(contents);
+        Self(hasher.finalize().to_hex().to_string())
     }
 }
 
@@ -82,8 +83,11 @@ impl Key {
 
 /// Compares the key that a target or backup needs with the one that was given.
 pub(crate) fn check_key(needed: Option<&str>, key: Option<&Key>) -> Result<(), BackupError> {
-    Err(BackupError::WrongKey(match (needed, key.map(Key::id)) {
-        (needed, given) if needed == given => return Ok(()),
+    let given = key.map(Key::id);
+    if needed == given {
+        return Ok(());
+    }
+    Err(BackupError::WrongKey(match (needed, given) {
         (None, _) => {
             "the backups are not encrypted; omit the key, or use an empty location for encrypted ones"
         }

@@ -64,7 +64,9 @@ pub struct Index {
 impl Index {
     /// Returns the part of the volume that the run covers.
     pub(crate) fn range(&self) -> Range<u64> {
-        self.chunks.first().map_or(0, |first| first.start)..self.chunks.last().map_or(0, |last| last.end)
+        let start = self.chunks.first().map_or(0, |first| first.start);
+        let end = self.chunks.last().map_or(0, |last| last.end);
+        start..end
     }
 
     /// Returns whether there are chunks, and they are within their limits. Without a key, an index can be forged.

@@ -41,7 +41,10 @@ pub struct SeriesName {
 
 impl SeriesName {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
-        let (volume, id) = entry.rsplit_once('.').filter(|(volume, _)| is_plain(volume))?;
+        let (volume, id) = entry.rsplit_once('.')?;
+        if !is_plain(volume) {
+            return None;
+        }
         Some(Self { volume: volume.to_owned(), id: id.parse().ok()?, renamed_to: None })
     }
 
@@ -67,7 +70,8 @@ impl SeriesName {
         format!("{}/runs", self.directory())
     }
 
-    pub(crate) fn run(&self, RunId { chain, position, attempt }: RunId) -> String {
+    pub(crate) fn run(&self, id: RunId) -> String {
+        let RunId { chain, position, attempt } = id;
         format!("{}/{chain}-{position}-{attempt}", self.runs())
     }
 }
@@ -83,7 +87,10 @@ pub(crate) struct NameRecord {
 impl NameRecord {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
         let (series, rest) = entry.split_once('.')?;
-        let (revision, volume) = rest.split_once('.').filter(|(_, volume)| is_plain(volume))?;
+        let (revision, volume) = rest.split_once('.')?;
+        if !is_plain(volume) {
+            return None;
+        }
         Some(Self {
             series: series.parse().ok()?,
             revision: revision.parse().ok()?,
@@ -108,8 +115,10 @@ pub struct BackupName {
 
 impl BackupName {
     pub(crate) fn parse(series: &SeriesName, entry: &str) -> Option<Self> {
-        let (number, name) =
-            entry.strip_suffix(".json")?.split_once('.').filter(|(_, name)| is_plain(name))?;
+        let (number, name) = entry.strip_suffix(".json")?.split_once('.')?;
+        if !is_plain(name) {
+            return None;
+        }
         Some(Self { series: series.clone(), number: number.parse().ok()?, name: name.to_owned() })
     }
 
@@ -160,7 +169,12 @@ pub struct ChunkId {
 
 impl RunId {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
-        let mut numbers = entry.splitn(3, '-').map(|number| number.parse().ok());
-        Some(Self { chain: numbers.next()??, position: numbers.next()??, attempt: numbers.next()?? })
+        let (chain, rest) = entry.split_once('-')?;
+        let (position, attempt) = rest.split_once('-')?;
+        Some(Self {
+            chain: chain.parse().ok()?,
+            position: position.parse().ok()?,
+            attempt: attempt.parse().ok()?,
+        })
     }
 }

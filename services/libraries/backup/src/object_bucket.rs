@@ -60,11 +60,20 @@ impl fmt::Debug for Location {
     }
 }
 
+/// Returns the text of the first element named `tag` in an S3 error response.
+fn xml_element<'a>(document: &'a str, tag: &str) -> Option<&'a str> {
+    let (_, rest) = document.split_once(&format!("<{tag}>"))?;
+    let (text, _) = rest.split_once('<')?;
+    Some(text)
+}
+
 fn classify(action: &str, error: &(dyn Error + 'static)) -> BackupError {
     let causes = || std::iter::successors(Some(error), |error| (*error).source());
     let kind = causes().find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind);
     let mut text = error.to_string();
-    if let Some(root) = causes().last().map(ToString::to_string).filter(|root| !text.contains(root)) {
+    if let Some(root) = causes().last().map(ToString::to_string)
+        && !text.contains(&root)
+    {
         text = format!("{text}: {root}");
     }
     // The status of a response is available only as text.
@@ -81,13 +90,14 @@ fn classify(action: &str, error: &(dyn Error + 'static)) -> BackupError {
         }
         _ => BackupError::Unreachable,
     };
-    let between = |tag: &str| Some(text.split_once(&format!("<{tag}>"))?.1.split_once('<')?.0);
-    let mut cause = match between("Code").zip(between("Message")) {
-        _ if mentions(&["169.254.169.254"]) => {
-            "AWS_ACCESS_KEY_ID was not set, and the cloud instance provides no credentials".to_owned()
-        }
-        Some((code, message)) => format!("{} ({code})", message.trim_end_matches('.')),
-        None => text.clone(),
+    let mut cause = if mentions(&["169.254.169.254"]) {
+        "AWS_ACCESS_KEY_ID was not set, and the cloud instance provides no credentials".to_owned()
+    } else if let Some(code) = xml_element(&text, "Code")
+        && let Some(message) = xml_element(&text, "Message")
+    {
+        format!("{} ({code})", message.trim_end_matches('.'))
+    } else {
+        text.clone()
     };
     cause.truncate(cause.floor_char_boundary(MESSAGE_BYTES_MAX));
     variant(format!("failed to {action}: {}", cause.replace(char::is_control, " ")))
@@ -99,26 +109,28 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| classify("run a task", &error))?
 }
 
+/// Accepts an HTTP or HTTPS URL without credentials.
+fn parse_endpoint(text: &str) -> Result<reqwest::Url, &'static str> {
+    match reqwest::Url::parse(text) {
+        Ok(url) if ["http", "https"].contains(&url.scheme()) && !url.authority().contains('@') => Ok(url),
+        _ => Err("expected an endpoint such as https://HOST:PORT"),
+    }
+}
+
 fn open_s3(location: &Location, path: &str) -> Result<Arc<dyn ObjectStore>, Box<dyn Error>> {
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     {
         return Err("expected s3://BUCKET or s3://BUCKET/PREFIX".into());
     }
-    let endpoint = location.endpoint.as_deref().map(reqwest::Url::parse).transpose().ok();
-    let endpoint = endpoint
-        .filter(|url| {
-            url.iter().all(|url| ["http", "https"].contains(&url.scheme()) && !url.authority().contains('@'))
-        })
-        .ok_or("expected an endpoint such as https://HOST:PORT")?;
+    let endpoint = location.endpoint.as_deref().map(parse_endpoint).transpose()?;
     let is_plain = endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
     let mut options = ClientOptions::new()
         .with_allow_http(is_plain)
         .with_timeout(REQUEST_TIMEOUT)
         .with_connect_timeout(CONNECT_TIMEOUT);
-    for certificate in
-        Certificate::from_pem_bundle(location.ca_certificates.as_deref().unwrap_or("").as_bytes())?
-    {
+    let ca_certificates = location.ca_certificates.as_deref().unwrap_or("");
+    for certificate in Certificate::from_pem_bundle(ca_certificates.as_bytes())? {
         options = options.with_root_certificate(certificate);
     }
     let region = location.region.as_deref().unwrap_or("us-east-1");
@@ -217,7 +229,8 @@ impl ObjectBucket {
         name: &str,
         check: fn(&std::path::Path, &str) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let (Some(root), name) = (self.root.clone(), name.to_owned()) else { return Ok(()) };
+        let Some(root) = self.root.clone() else { return Ok(()) };
+        let name = name.to_owned();
         blocking(move || check(&root, &name)).await
     }
 }
@@ -268,14 +281,15 @@ impl Bucket for ObjectBucket {
         let action = format!("delete {directory}");
         self.check_path(directory, check_writable).await?;
         // The store would leave the temporary files of interrupted writes behind.
-        if let Some((root, path)) = self.root.clone().map(|root| (root.clone(), root.join(directory))) {
+        if let Some(root) = self.root.clone() {
+            let path = root.join(directory);
             return blocking(move || match fs::remove_dir_all(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => Err(classify(&action, &error)),
                 _ => {
                     // Only empty directories can be removed.
-                    path.ancestors()
-                        .take_while(|path| *path != root)
-                        .for_each(|path| _ = fs::remove_dir(path));
+                    for ancestor in path.ancestors().take_while(|path| *path != root) {
+                        let _ = fs::remove_dir(ancestor);
+                    }
                     Ok(())
                 }
             })

@@ -3,6 +3,7 @@
 //! A merge holds one chunk of each backup in memory. A chain that needs more than is allowed takes several passes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt as _, stream};
@@ -28,8 +29,14 @@ const DOWNLOADS_MAX: usize = 16;
 /// Their total size. Each takes up to twice its size in memory.
 const DOWNLOAD_BYTES_MAX: u32 = 34 << 20;
 
-/// A run, and the offset at which it ends.
-type Run = (Link, u64);
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Run {
+    link: Link,
+    /// The part of the volume that the run covers.
+    range: Range<u64>,
+    /// The size of its largest chunk before compression.
+    chunk_bytes_max: u64,
+}
 
 /// Consecutive backups of a chain that are merged.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,32 +97,37 @@ impl<B: Bucket> Repository<B> {
     ) -> Result<Vec<Pass>, BackupError> {
         let mut runs = Vec::new();
         let mut next = Some(head.clone());
-        while let Some(link) = next.filter(|link| Some(link) != applied) {
+        while let Some(link) = next
+            && Some(&link) != applied
+        {
             let index = self.index(series, &link).await?;
-            let largest = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
-            runs.push((link, index.range(), largest));
+            let chunk_bytes_max = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
+            runs.push(Run { link, range: index.range(), chunk_bytes_max });
             next = index.previous;
         }
         runs.reverse();
         let mut passes = Vec::<Pass>::new();
         let mut held_bytes = 0;
-        for backup in runs.chunk_by(|(_, before, _), (_, after, _)| before.end == after.start) {
-            let [Some((first, ..)), Some((last, range, _))] = [backup.first(), backup.last()] else {
-                continue;
-            };
+        // A run that starts where the previous one ends belongs to the same backup.
+        for backup in runs.chunk_by(|before, after| before.range.end == after.range.start) {
+            let (Some(first), Some(last)) = (backup.first(), backup.last()) else { continue };
+            // The minimum limits the number of backups in a pass.
             let bytes =
-                backup.iter().map(|(_, _, largest)| *largest).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
-            let runs = Vec::from_iter(backup.iter().map(|(link, range, _)| (link.clone(), range.end)));
+                backup.iter().map(|run| run.chunk_bytes_max).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
             held_bytes += bytes;
             match passes.last_mut() {
                 Some(pass) if held_bytes <= merge_bytes => {
-                    pass.backups.push(runs);
-                    pass.head = last.clone();
-                    pass.end = pass.end.max(range.end);
+                    pass.backups.push(backup.to_vec());
+                    pass.head = last.link.clone();
+                    pass.end = pass.end.max(last.range.end);
                 }
                 _ => {
-                    let is_full = first.run.position == 0;
-                    passes.push(Pass { backups: vec![runs], head: last.clone(), is_full, end: range.end });
+                    passes.push(Pass {
+                        backups: vec![backup.to_vec()],
+                        head: last.link.clone(),
+                        is_full: first.link.run.position == 0,
+                        end: last.range.end,
+                    });
                     held_bytes = bytes;
                 }
             }
@@ -139,7 +151,9 @@ impl<B: Bucket> Repository<B> {
         stream::try_unfold(BTreeMap::from_iter(cursors), move |mut cursors| async move {
             while let Some(((offset, backup), mut cursor)) = cursors.pop_first() {
                 let Some((id, entry)) = cursor.chunks.pop_front() else {
-                    let Some((link, _)) = cursor.runs.find(|(_, end)| *end > start) else { continue };
+                    let Some(Run { link, .. }) = cursor.runs.find(|run| run.range.end > start) else {
+                        continue;
+                    };
                     let chunks = self.index(series, link).await?.chunks.into_iter().enumerate();
                     let chunks = chunks.filter(|(_, entry)| entry.end > start);
                     cursor
@@ -198,7 +212,9 @@ impl<B: Bucket> Repository<B> {
                     next = Some((source, chunk, bytes));
                     break start;
                 }
-                stored_bytes += if source.entry.start < start { 0 } else { bytes };
+                if source.entry.start >= start {
+                    stored_bytes += bytes;
+                }
                 let keeps_zeroes = !(destination == Destination::Blank && pass.is_full && source.backup == 0);
                 merge.load(
                     source.backup,

@@ -50,7 +50,10 @@ impl<B: Bucket> Repository<B> {
     /// Returns whether the target has a marker, and fails if that does not match the key or this version.
     async fn check_marker(&self) -> Result<bool, BackupError> {
         match self.bucket.get(MARKER).await {
-            Ok(bytes) => decode::<Header>(MARKER, &bytes)?.check(self.key.as_ref()).map(|()| true),
+            Ok(bytes) => {
+                decode::<Header>(MARKER, &bytes)?.check(self.key.as_ref())?;
+                Ok(true)
+            }
             Err(BackupError::Missing(_)) => Ok(false),
             Err(error) => Err(error),
         }
@@ -61,9 +64,10 @@ impl<B: Bucket> Repository<B> {
         if !self.check_marker().await? {
             for series in self.series().await? {
                 let Some(newest) = self.backups(&series).await?.pop() else { continue };
-                match self.manifest(&newest).await {
-                    Err(error) if !error.is_damage() => return Err(error),
-                    _ => {}
+                if let Err(error) = self.manifest(&newest).await
+                    && !error.is_damage()
+                {
+                    return Err(error);
                 }
             }
         }
@@ -91,11 +95,13 @@ impl<B: Bucket> Repository<B> {
         let mut newest = BTreeMap::new();
         newest.extend(self.name_records().await?.into_iter().map(|record| (record.series, record)));
         let all = BTreeSet::from_iter(entries.iter().filter_map(|entry| SeriesName::parse(entry)));
-        let named = all.into_iter().map(|series| {
+        let mut named = Vec::new();
+        for series in all {
             let record = newest.remove(&series.id);
-            (SeriesName { renamed_to: record.as_ref().map(|it| it.volume.clone()), ..series }, record)
-        });
-        Ok(named.collect())
+            let renamed_to = record.as_ref().map(|record| record.volume.clone());
+            named.push((SeriesName { renamed_to, ..series }, record));
+        }
+        Ok(named)
     }
 
     pub(crate) async fn name_records(&self) -> Result<BTreeSet<NameRecord>, BackupError> {
@@ -135,7 +141,9 @@ impl<B: Bucket> Repository<B> {
     ) -> Result<Vec<BackupName>, BackupError> {
         let all = self.named_series().await?;
         let mut found = Vec::new();
-        for (series, record) in all.iter().filter(|(it, _)| it.may_match(selector) && is_wanted(it)) {
+        for (series, record) in
+            all.iter().filter(|(series, _)| series.may_match(selector) && is_wanted(series))
+        {
             let mut backups = self.backups(series).await?.into_iter();
             let Some(backup) = backups.rfind(|backup| backup.is_candidate(selector)) else { continue };
             if selector != backup.uid()
@@ -162,8 +170,8 @@ impl<B: Bucket> Repository<B> {
         let name = backup.manifest();
         let key = self.key.as_ref();
         let bytes = self.bucket.get(&name).await?;
-        let (line, digest) =
-            bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1));
+        let line_bytes = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let (line, digest) = bytes.split_at(line_bytes);
         decode::<Header>(&name, line)?.check(key)?;
         if decode::<Digest>(&name, digest)? != Digest::of(key, &name, line) {
             return Err(BackupError::Altered(name));
@@ -182,7 +190,8 @@ impl<B: Bucket> Repository<B> {
         let name = format!("{}/index", series.run(run));
         let bytes = encode(index)?;
         let digest = Digest::of(self.key.as_ref(), &name, &bytes);
-        self.bucket.put(&name, bytes).await.map(|()| Link { run, digest })
+        self.bucket.put(&name, bytes).await?;
+        Ok(Link { run, digest })
     }
 
     /// Returns the index of a run. Following the previous runs always ends at position 0.
@@ -190,9 +199,9 @@ impl<B: Bucket> Repository<B> {
         let name = format!("{}/index", series.run(link.run));
         let bytes = self.bucket.get(&name).await?;
         let index: Index = decode(&name, &bytes)?;
+        let previous_position = index.previous.as_ref().map(|previous| previous.run.position);
         let is_valid = Digest::of(self.key.as_ref(), &name, &bytes) == link.digest
-            && index.previous.as_ref().map(|previous| previous.run.position)
-                == link.run.position.checked_sub(1)
+            && previous_position == link.run.position.checked_sub(1)
             && index.is_valid();
         if is_valid { Ok(index) } else { Err(BackupError::Altered(name)) }
     }
@@ -208,7 +217,7 @@ impl<B: Bucket> Repository<B> {
         let name = format!("{}/{}", series.run(id.run), id.number);
         let key = self.key.clone();
         let path = name.clone();
-        let seal = move || {
+        let encode_chunk = move || {
             let failed =
                 |cause: String| BackupError::Invalid(format!("failed to encode chunk {path}: {cause}"));
             let chunk = build();
@@ -220,7 +229,7 @@ impl<B: Bucket> Repository<B> {
             let entry = ChunkEntry { start, end, bytes: chunk.encoded_bytes() as u32, digest };
             Ok((entry, chunk.data_bytes(), bytes))
         };
-        let (entry, data_bytes, bytes) = self.bucket.compute(seal).await?;
+        let (entry, data_bytes, bytes) = self.bucket.compute(encode_chunk).await?;
         let stored_bytes = bytes.len() as u64;
         self.bucket.put(&name, bytes).await?;
         Ok(StoredChunk { entry, data_bytes, stored_bytes })
@@ -237,11 +246,17 @@ impl<B: Bucket> Repository<B> {
         let key = self.key.clone();
         let mut bytes = self.bucket.get(&name).await?;
         let stored_bytes = bytes.len() as u64;
-        let open = move || {
-            let is_valid = key.as_ref().is_none_or(|key| key.decrypt(&entry.digest, &mut bytes).is_some())
-                && Digest::of(key.as_ref(), &name, &bytes) == entry.digest;
-            is_valid.then(|| Chunk::decompress(&bytes, &entry)).flatten().ok_or(BackupError::Altered(name))
+        let decode_chunk = move || {
+            if let Some(key) = &key
+                && key.decrypt(&entry.digest, &mut bytes).is_none()
+            {
+                return Err(BackupError::Altered(name));
+            }
+            if Digest::of(key.as_ref(), &name, &bytes) != entry.digest {
+                return Err(BackupError::Altered(name));
+            }
+            Chunk::decompress(&bytes, &entry).ok_or(BackupError::Altered(name))
         };
-        Ok((self.bucket.compute(open).await?, stored_bytes))
+        Ok((self.bucket.compute(decode_chunk).await?, stored_bytes))
     }
 }

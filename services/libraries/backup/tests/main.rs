@@ -137,7 +137,8 @@ async fn golden_targets_restore() {
             put_sample(&open(&directory, key).await).await;
         }
         let target = open(&directory, key).await;
-        assert_eq!([restore(&target, 1).await, restore(&target, 2).await], SAMPLE.map(Ok));
+        assert_eq!(restore(&target, 1).await, Ok(SAMPLE[0]));
+        assert_eq!(restore(&target, 2).await, Ok(SAMPLE[1]));
         let found = target.manifest(&backup(2)).await.expect("read manifest");
         assert_eq!(found, manifest(&found.head));
         for selector in ["db.1@day-2".to_owned(), "db.1".to_owned(), backup(2).uid()] {
@@ -292,7 +293,8 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
 
 #[tokio::test]
 async fn directory_is_changed_only_while_it_is_mounted_and_never_through_a_link() {
-    let [directory, outside] = [(); 2].map(|()| tempfile::tempdir().expect("create directory"));
+    let directory = tempfile::tempdir().expect("create directory");
+    let outside = tempfile::tempdir().expect("create directory");
     let target = open(directory.path(), None).await;
     let [full, _] = put_sample(&target).await;
     let own = directory.path().join(format!("volumes/db.1.{}", series().id));
@@ -301,14 +303,12 @@ async fn directory_is_changed_only_while_it_is_mounted_and_never_through_a_link(
     std::os::unix::fs::symlink(&moved, &own).expect("create link");
     let before = files(&moved);
     let unused = LiveObjects { next_number: 9, open_attempt: 9, ..LiveObjects::default() };
-    assert!(
-        target.collect(&series(), &unused).await.is_err() && target.delete_series(&series()).await.is_err()
-    );
+    assert!(target.collect(&series(), &unused).await.is_err());
+    assert!(target.delete_series(&series()).await.is_err());
     assert_eq!(files(&moved), before);
 
-    fs::remove_file(own)
-        .and_then(|()| fs::remove_file(directory.path().join("ashlar.json")))
-        .expect("empty target");
+    fs::remove_file(own).expect("remove link");
+    fs::remove_file(directory.path().join("ashlar.json")).expect("remove marker");
     assert!(matches!(target.put_manifest(&backup(3), manifest(&full)).await, Err(BackupError::Invalid(_))));
     assert!(files(directory.path()).is_empty());
 }
@@ -389,7 +389,7 @@ async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
             let replay = async |start| {
                 let steps = target.replay(&series, pass, start, destination).try_collect::<Vec<_>>().await;
                 Vec::from_iter(
-                    steps.expect("replay").into_iter().map(|it| (it.end, it.stored_bytes, it.chunk)),
+                    steps.expect("replay").into_iter().map(|step| (step.end, step.stored_bytes, step.chunk)),
                 )
             };
             let steps = replay(0).await;
@@ -399,7 +399,7 @@ async fn merge_writes_each_block_once_per_pass_and_continues_after_any_step() {
                 assert!(replay(*end).await == steps[index + 1..], "after offset {end}");
             }
             assert!(written.is_sorted_by(|before, after| before < after));
-            assert_eq!(steps.last().map(|step| step.0), Some(pass.end));
+            assert_eq!(steps.last().map(|(end, ..)| *end), Some(pass.end));
         }
         assert_eq!(image, expected);
         counts.push(passes.len());
