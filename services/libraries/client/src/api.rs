@@ -47,7 +47,6 @@ const DEFAULT_SOCKET: &str = "/var/lib/ashlar/api.sock";
 pub const NO_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
 impl ApiArgs {
-    /// Returns the request timeout.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -96,9 +95,12 @@ impl EndpointArgs {
         if let Some(name) = env_var("ASHLAR_CONTEXT") {
             return context_path(&name.to_string_lossy());
         }
-        let current =
-            Contexts::for_current_user().map(|contexts| contexts.current_endpoint()).transpose()?.flatten();
-        Ok(current.unwrap_or_else(|| PathBuf::from(DEFAULT_SOCKET)))
+        if let Some(contexts) = Contexts::for_current_user()
+            && let Some(path) = contexts.current_endpoint()?
+        {
+            return Ok(path);
+        }
+        Ok(PathBuf::from(DEFAULT_SOCKET))
     }
 
     /// Like [`ApiArgs::call`], with an explicit timeout.

@@ -42,7 +42,8 @@ impl Contexts {
     /// Returns the name of the current context.
     pub fn current(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(self.current_file()) {
-            Ok(name) => Ok(Some(name.trim().to_owned()).filter(|name| is_valid_name(name))),
+            Ok(name) if is_valid_name(name.trim()) => Ok(Some(name.trim().to_owned())),
+            Ok(_) => Ok(None),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }

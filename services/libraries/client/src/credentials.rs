@@ -77,11 +77,8 @@ pub fn register(
             )),
             _ => status,
         };
-        Ok(CredentialServiceClient::new(channel)
-            .create_credential(request)
-            .await
-            .map_err(explain)?
-            .into_inner())
+        let response = CredentialServiceClient::new(channel).create_credential(request).await;
+        Ok(response.map_err(explain)?.into_inner())
     })?;
     let contents = CredentialFile {
         addresses: response.addresses,

@@ -61,7 +61,6 @@ impl Failure {
         Self::new(exit, action, error)
     }
 
-    /// Returns the exit code.
     pub fn exit(&self) -> Exit {
         self.exit
     }

@@ -116,14 +116,28 @@ fn file_system(name: &'static str, bytes_min: u64, io_bytes: u64) -> Layout {
 
 fn ext(head: &[u8]) -> Option<Layout> {
     let field = |offset: usize, bytes| little_endian(head, 1024 + offset, bytes);
-    let block = 1024 << field(0x18, 4).filter(|shift| *shift <= 6 && field(0x38, 2) == Some(0xef53))?;
-    let high = if field(0x60, 4)? & 0x80 == 0 { 0 } else { field(0x150, 4)? };
-    Some(file_system("ext4", (high << 32 | field(4, 4)?).saturating_mul(block), block))
+    if field(0x38, 2)? != 0xef53 {
+        return None;
+    }
+    let log_block_size = field(0x18, 4)?;
+    if log_block_size > 6 {
+        return None;
+    }
+    let block_bytes = 1024 << log_block_size;
+    let is_64_bit = field(0x60, 4)? & 0x80 != 0;
+    let blocks_high = if is_64_bit { field(0x150, 4)? } else { 0 };
+    let blocks = blocks_high << 32 | field(4, 4)?;
+    Some(file_system("ext4", blocks.saturating_mul(block_bytes), block_bytes))
 }
 
 fn xfs(head: &[u8]) -> Option<Layout> {
-    let bytes = big_endian(head, 4, 4)?.saturating_mul(big_endian(head, 8, 8)?);
-    has(head, 0, b"XFSB").then_some(file_system("XFS", bytes, big_endian(head, 102, 2)?))
+    if !has(head, 0, b"XFSB") {
+        return None;
+    }
+    let block_bytes = big_endian(head, 4, 4)?;
+    let blocks = big_endian(head, 8, 8)?;
+    let sector_bytes = big_endian(head, 102, 2)?;
+    Some(file_system("XFS", blocks.saturating_mul(block_bytes), sector_bytes))
 }
 
 /// Returns the layout of a disk, if it is a known one.

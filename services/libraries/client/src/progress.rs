@@ -20,10 +20,9 @@ impl Progress {
     /// Creates a bar for a total of `bytes`, or a spinner if the total is unknown.
     pub fn new(label: &'static str, bytes: Option<u64>) -> Self {
         let bar = bytes.map_or_else(ProgressBar::new_spinner, ProgressBar::new);
+        let template = if bytes.is_some() { BAR_TEMPLATE } else { SPINNER_TEMPLATE };
         // Fall back to indicatif's default style if a template does not parse.
-        if let Ok(style) =
-            ProgressStyle::with_template(if bytes.is_some() { BAR_TEMPLATE } else { SPINNER_TEMPLATE })
-        {
+        if let Ok(style) = ProgressStyle::with_template(template) {
             bar.set_style(style);
         }
         bar.set_message(label);

@@ -82,16 +82,22 @@ pub fn format_bytes(bytes: u64) -> String {
 
 /// Formats nanoseconds with three significant digits: `8.31 µs`, `146 µs`, `1.21 ms`.
 pub fn format_ns(ns: f64) -> String {
-    let (value, unit) = match ns {
-        _ if ns < 1e3 => return format!("{ns:.0} ns"),
-        _ if ns < 999.5e3 => (ns / 1e3, "µs"),
-        _ if ns < 999.5e6 => (ns / 1e6, "ms"),
-        _ => (ns / 1e9, "s"),
+    if ns < 1e3 {
+        return format!("{ns:.0} ns");
+    }
+    let (value, unit) = if ns < 999.5e3 {
+        (ns / 1e3, "µs")
+    } else if ns < 999.5e6 {
+        (ns / 1e6, "ms")
+    } else {
+        (ns / 1e9, "s")
     };
-    match value {
-        _ if value < 9.995 => format!("{value:.2} {unit}"),
-        _ if value < 99.95 => format!("{value:.1} {unit}"),
-        _ => format!("{value:.0} {unit}"),
+    if value < 9.995 {
+        format!("{value:.2} {unit}")
+    } else if value < 99.95 {
+        format!("{value:.1} {unit}")
+    } else {
+        format!("{value:.0} {unit}")
     }
 }
 
@@ -110,10 +116,12 @@ pub fn format_count(count: u64) -> String {
 
 /// Formats a rate compactly: `985`, `812k`, `1.10M`.
 pub fn format_rate(rate: f64) -> String {
-    match rate {
-        _ if rate < 9_999.5 => format!("{rate:.0}"),
-        _ if rate < 999_500.0 => format!("{:.0}k", rate / 1e3),
-        _ => format!("{:.2}M", rate / 1e6),
+    if rate < 9_999.5 {
+        format!("{rate:.0}")
+    } else if rate < 999_500.0 {
+        format!("{:.0}k", rate / 1e3)
+    } else {
+        format!("{:.2}M", rate / 1e6)
     }
 }
 
@@ -168,7 +176,9 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn parsers_never_panic(text in ".*") {
-            let _ = (parse_size(&text), parse_count(&text), parse_duration(&text));
+            let _ = parse_size(&text);
+            let _ = parse_count(&text);
+            let _ = parse_duration(&text);
         }
     }
 }

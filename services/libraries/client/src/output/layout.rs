@@ -54,25 +54,37 @@ pub(super) fn fit_table(table: &Table, width: usize) -> String {
         }
     }
     below.sort_unstable();
-    let first_only = table_width > width;
+    render_with_columns_below(&table, &below, table_width > width, width)
+}
+
+/// Renders each row, followed by its cells in the hidden columns `below`. With `first_only`, the first column is the
+/// only visible one, and is still too wide.
+fn render_with_columns_below(table: &Table, below: &[usize], first_only: bool, width: usize) -> String {
     let rendered = table.to_string();
     let mut rendered = rendered.lines();
     let mut text = String::new();
     // Wrap an overlong first column here, because this loop expects one rendered table line per row.
-    let mut render_row = |row: &Row| match first_only {
-        true => wrap(&format!(" {}", cell(row, 0)), width),
-        false => trimmed(rendered.next().unwrap_or_default()),
+    let mut render_row = |row: &Row| {
+        if first_only {
+            wrap(&format!(" {}", cell(row, 0)), width)
+        } else {
+            trimmed(rendered.next().unwrap_or_default())
+        }
     };
-    text.push_str(&table.header().map(&mut render_row).unwrap_or_default());
-    let names: Vec<String> =
-        table.header().map(|row| row.cell_iter().map(|cell| cell.content()).collect()).unwrap_or_default();
+    let mut names: Vec<String> = Vec::new();
+    if let Some(header) = table.header() {
+        text.push_str(&render_row(header));
+        names.extend(header.cell_iter().map(|cell| cell.content()));
+    }
     for row in table.row_iter() {
         text.push_str(&render_row(row));
-        let labeled_cell = |index: &usize| {
-            let value = cell(row, *index);
-            (!value.is_empty()).then(|| format!("{}: {value}", names.get(*index).map_or("", String::as_str)))
-        };
-        let rest: Vec<String> = below.iter().filter_map(labeled_cell).collect();
+        let mut rest = Vec::new();
+        for &index in below {
+            let value = cell(row, index);
+            if !value.is_empty() {
+                rest.push(format!("{}: {value}", names.get(index).map_or("", String::as_str)));
+            }
+        }
         if !rest.is_empty() {
             text.push_str(&wrap(&format!("{INDENT} {}", rest.join(", ")), width));
         }
