@@ -88,17 +88,17 @@ pub(crate) struct NamespaceArgs {
 /// Resolves `HOST` or `HOST:PORT` and returns the first address.
 pub(crate) fn resolve(text: &str) -> Outcome<SocketAddr> {
     let action = || format!("resolving address {text:?}");
-    let bare_v6 = text.parse::<std::net::Ipv6Addr>().ok();
-    let resolved = match bare_v6 {
-        Some(address) => return Ok(SocketAddr::from((address, PORT_DEFAULT))),
-        None if has_port(text) => text.to_socket_addrs(),
-        None => (text, PORT_DEFAULT).to_socket_addrs(),
-    };
+    if let Ok(address) = text.parse::<std::net::Ipv6Addr>() {
+        return Ok(SocketAddr::from((address, PORT_DEFAULT)));
+    }
+    let resolved =
+        if has_port(text) { text.to_socket_addrs() } else { (text, PORT_DEFAULT).to_socket_addrs() };
     let not_found = |reason: &dyn fmt::Display| {
         Failure::new(Exit::NotFound, action(), reason)
             .hint("specify a resolvable name or an IP address, as HOST or HOST:PORT")
     };
-    resolved.map_err(|error| not_found(&error))?.next().ok_or_else(|| not_found(&"no addresses found"))
+    let mut addresses = resolved.map_err(|error| not_found(&error))?;
+    addresses.next().ok_or_else(|| not_found(&"no addresses found"))
 }
 
 fn has_port(text: &str) -> bool {

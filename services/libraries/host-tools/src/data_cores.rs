@@ -32,9 +32,9 @@ impl DataCores {
 
     fn with_buffers(cpus: Vec<Option<usize>>, buffers: BufferCounts) -> Outcome<Self> {
         // If the affinity mask is unavailable, an invalid CPU is reported when its core starts.
-        let usable = rustix::thread::sched_getaffinity(None).ok();
-        let is_missing = |cpu: &&usize| usable.as_ref().is_some_and(|usable| !usable.is_set(**cpu));
-        if let Some(cpu) = cpus.iter().flatten().find(is_missing) {
+        if let Ok(usable) = rustix::thread::sched_getaffinity(None)
+            && let Some(cpu) = cpus.iter().flatten().find(|cpu| !usable.is_set(**cpu))
+        {
             let reason = format!("CPU {cpu} is not available to this process");
             return Err(Failure::usage("starting the data cores", reason)
                 .hint("select other CPUs with --cpus, or use --cores"));
@@ -48,7 +48,6 @@ impl DataCores {
         Ok(Self { cores })
     }
 
-    /// Returns the underlying cores.
     pub(crate) fn cores(&self) -> &Cores {
         &self.cores
     }

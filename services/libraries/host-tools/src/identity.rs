@@ -16,9 +16,7 @@ const NQN_UUID_PREFIX: &str = "nqn.2014-08.org.nvmexpress:uuid:";
 /// Host NQN and host identifier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// Host NQN.
     pub(crate) nqn: Nqn,
-    /// Host identifier.
     pub(crate) id: HostId,
 }
 

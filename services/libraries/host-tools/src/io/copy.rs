@@ -101,12 +101,12 @@ pub(crate) fn read(args: &ReadArgs, format: Format) -> Outcome {
     attached.close();
     let stats = stats?;
     let text = stats.summary("read", "");
+    // Stdout carries the data, so the summary goes to stderr.
+    if is_stdio(&args.to) {
+        eprint!("{text}");
+        return Ok(());
+    }
     match format {
-        // Stdout carries the data, so the summary goes to stderr.
-        _ if is_stdio(&args.to) => {
-            eprint!("{text}");
-            Ok(())
-        }
         Format::Table => output::print(&text),
         Format::Structured => output::print_document(&stats),
     }
@@ -116,16 +116,17 @@ fn read_all(args: &ReadArgs, attached: &SessionHandle) -> Outcome<TransferStats>
     let (offset, length) = attached.range(&args.session, args.session.length)?;
     let name = if is_stdio(&args.to) { "standard output".to_owned() } else { args.to.display().to_string() };
     let failed = |error: io::Error| Failure::file(format!("writing to {name}"), &error);
-    let mut out: Box<dyn Write> = match is_stdio(&args.to) {
-        true => Box::new(io::stdout().lock()),
-        false
-            if !args.force
-                && args.to.metadata().is_ok_and(|it| it.len() > 0 || it.file_type().is_block_device()) =>
+    let mut out: Box<dyn Write> = if is_stdio(&args.to) {
+        Box::new(io::stdout().lock())
+    } else {
+        if !args.force
+            && let Ok(existing) = args.to.metadata()
+            && (existing.len() > 0 || existing.file_type().is_block_device())
         {
             return Err(Failure::new(Exit::Conflict, format!("writing to {name}"), "it already exists")
                 .hint("use --force to overwrite it"));
         }
-        false => Box::new(File::create(&args.to).map_err(failed)?),
+        Box::new(File::create(&args.to).map_err(failed)?)
     };
     let start = Instant::now();
     let progress = Progress::new("reading", Some(length));

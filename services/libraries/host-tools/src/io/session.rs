@@ -93,7 +93,6 @@ pub(crate) fn current() -> Outcome<Rc<Session>> {
 /// A connected namespace and the data core that owns its session.
 pub(crate) struct SessionHandle {
     data_cores: DataCores,
-    /// Namespace properties.
     pub(crate) info: NamespaceInfo,
     /// Subsystem, namespace ID and paths.
     pub(crate) target: Target,

@@ -48,7 +48,6 @@ pub(crate) struct Target {
     /// One address per path.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) subsystem: Nqn,
-    /// Namespace ID.
     pub(crate) nsid: Nsid,
     /// The initiator's identity, keys and connection options.
     pub(crate) config: HostConfig,
@@ -99,7 +98,7 @@ impl TargetArgs {
 
 fn use_keys(config: &mut HostConfig, keys: &HostKeys, required: RequiredSecurity) -> Result<(), KeyError> {
     fn parse<K: FromStr>(text: &str) -> Result<Option<K>, K::Err> {
-        (!text.is_empty()).then(|| text.parse()).transpose()
+        if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
     }
     let controller = parse(&keys.controller_key)?;
     config.dhchap = parse(&keys.host_key)?.map(|host| DhchapKeys { host, controller });

@@ -8,6 +8,7 @@ use ashlar_nvme::log::DiscoveryEntry;
 use ashlar_nvme::log::discovery::{
     AddressFamily, SecureChannel, SubsystemType, TREQ_DISABLE_SQ_FLOW, TransportType, eflags,
 };
+use ashlar_nvme::pdu::DigestUse;
 use clap::Args;
 use serde::Serialize;
 use uuid::Uuid;
@@ -113,9 +114,10 @@ impl Entry {
 
     /// Returns `ADDRESS:PORT`, followed by the transport if it is not TCP.
     pub(crate) fn endpoint(&self) -> String {
-        let address = match self.address.contains(':') {
-            true => format!("[{}]:{}", self.address, self.service),
-            false => format!("{}:{}", self.address, self.service),
+        let address = if self.address.contains(':') {
+            format!("[{}]:{}", self.address, self.service)
+        } else {
+            format!("{}:{}", self.address, self.service)
         };
         if self.transport == "Tcp" { address } else { format!("{address} {}", self.transport) }
     }
@@ -129,25 +131,22 @@ impl Entry {
 /// Builds an nvme-cli command line. It includes the host NQN and ID, because targets authorize hosts by NQN.
 fn command(verb: &str, subsystem: &str, address: &str, service: &str, config: &HostConfig) -> String {
     let HostId(id) = config.host_id;
-    let (nqn, options) = match verb {
-        "connect" => {
-            (format!(" -n {}", shell_quote(subsystem)), format!(" {}", ashlar_nvme::NVME_CONNECT_OPTIONS))
-        }
-        _ => Default::default(),
-    };
-    let digests = match (config.header_digest, config.data_digest) {
-        (ashlar_nvme::pdu::DigestUse::Off, ashlar_nvme::pdu::DigestUse::Off) => "",
-        (ashlar_nvme::pdu::DigestUse::On, ashlar_nvme::pdu::DigestUse::Off) => " --hdr-digest",
-        (ashlar_nvme::pdu::DigestUse::Off, ashlar_nvme::pdu::DigestUse::On) => " --data-digest",
-        (ashlar_nvme::pdu::DigestUse::On, ashlar_nvme::pdu::DigestUse::On) => " --hdr-digest --data-digest",
-    };
-    format!(
-        "nvme {verb} -t tcp -a {} -s {}{nqn} --hostnqn={} --hostid={}{digests}{options}",
-        shell_quote(address),
-        shell_quote(service),
-        shell_quote(config.host_nqn.as_str()),
-        Uuid::from_bytes(id)
-    )
+    let mut line = format!("nvme {verb} -t tcp -a {} -s {}", shell_quote(address), shell_quote(service));
+    if verb == "connect" {
+        line += &format!(" -n {}", shell_quote(subsystem));
+    }
+    line +=
+        &format!(" --hostnqn={} --hostid={}", shell_quote(config.host_nqn.as_str()), Uuid::from_bytes(id));
+    if config.header_digest == DigestUse::On {
+        line += " --hdr-digest";
+    }
+    if config.data_digest == DigestUse::On {
+        line += " --data-digest";
+    }
+    if verb == "connect" {
+        line += &format!(" {}", ashlar_nvme::NVME_CONNECT_OPTIONS);
+    }
+    line
 }
 
 /// Quotes `text` as one shell word. Strings from a target are untrusted.
@@ -159,7 +158,6 @@ fn shell_quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Decodes a log.
 fn decode(log: &DiscoveryLog, config: &HostConfig) -> DiscoveryReport {
     DiscoveryReport {
         host: config.host_nqn.to_string(),
@@ -265,7 +263,7 @@ mod tests {
     #[test]
     fn connect_command_includes_requested_digests() {
         let mut config = config();
-        config.data_digest = ashlar_nvme::pdu::DigestUse::On;
+        config.data_digest = DigestUse::On;
         let entry = Entry::decode(&entry(SubsystemType::Nvm, "nqn.2024-01.io.ashlar:demo"), &config);
         assert!(entry.command.contains(" --data-digest "), "{}", entry.command);
     }

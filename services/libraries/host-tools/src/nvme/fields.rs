@@ -12,7 +12,6 @@ pub(crate) enum Value {
     Text(String),
 }
 
-/// One field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Field {
     name: String,
@@ -125,11 +124,12 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     if bytes.iter().all(|&byte| byte == 0) {
         return String::new();
     }
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         // Writing into a String never fails.
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }
 
 #[cfg(test)]

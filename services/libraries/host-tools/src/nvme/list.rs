@@ -133,19 +133,25 @@ pub(crate) fn run(args: &ListArgs, format: Format) -> Outcome {
         Some(text) => BTreeMap::from([(parse_subsystem(text)?, vec![args.host.address.clone()])]),
         None => discover_subsystems(&args.host)?,
     };
-    let results = addresses
-        .into_iter()
-        .map(|(subsystem, addresses)| list_namespaces(&args.host, &subsystem, addresses));
-    let (succeeded, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
-    let rows: Vec<Row> = succeeded.into_iter().flatten().flatten().collect();
+    let mut rows: Vec<Row> = Vec::new();
+    let mut failures = Vec::new();
+    for (subsystem, addresses) in addresses {
+        match list_namespaces(&args.host, &subsystem, addresses) {
+            Ok(found) => rows.extend(found),
+            Err(failure) => failures.push(failure),
+        }
+    }
     // Print partial results even if some subsystems failed.
-    if !rows.is_empty() || failed.is_empty() {
+    if !rows.is_empty() || failures.is_empty() {
         match format {
             Format::Table => output::print(&table(&rows))?,
             Format::Structured => output::print_document(&rows)?,
         }
     }
-    failed.into_iter().next().map_or(Ok(()), |failed| failed.map(drop))
+    match failures.into_iter().next() {
+        Some(failure) => Err(failure),
+        None => Ok(()),
+    }
 }
 
 /// Renders one table per subsystem, because an NQN and a UUID do not fit together in 80 columns.

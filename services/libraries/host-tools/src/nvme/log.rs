@@ -148,7 +148,9 @@ async fn read_ana(controller: &Controller, nsid: Nsid) -> Result<Vec<u8>, HostEr
         while !ana_is_complete(&log) && log.len() < ANA_BYTES_MAX {
             log.extend(read_chunk(log.len() as u64).await?);
         }
-        if log.len() as u64 == ANA_CHUNK_BYTES || change_count(&read_chunk(0).await?) == change_count(&log) {
+        // A log of several chunks is consistent only if it has not changed since the first was read.
+        let is_single_chunk = log.len() as u64 == ANA_CHUNK_BYTES;
+        if is_single_chunk || change_count(&read_chunk(0).await?) == change_count(&log) {
             break;
         }
     }

@@ -195,9 +195,8 @@ pub fn run(args: &PerfArgs, format: Format) -> Outcome {
     for core in 0..cpus.len() as u16 {
         // Drop the queues before their controller, and both before the core stops.
         let _ = data_cores.run_on(core, || async {
-            let (controller, queues) = CONNECTIONS.with_borrow_mut(|connections| {
-                (connections.controller.take(), std::mem::take(&mut connections.queues))
-            });
+            let CoreConnections { controller, queues } =
+                CONNECTIONS.replace(CoreConnections { controller: None, queues: Vec::new() });
             drop(queues);
             if let Some(controller) = controller {
                 // The measurement is complete, so errors during shutdown are ignored.
@@ -216,7 +215,7 @@ pub fn run(args: &PerfArgs, format: Format) -> Outcome {
 
 struct ControllerSetup {
     address: SocketAddr,
-    ticket: QueueConnector,
+    connector: QueueConnector,
     namespace: Namespace,
     transfer_max: u32,
     io_queues: u16,
@@ -239,7 +238,7 @@ fn measure(args: &PerfArgs, data_cores: &DataCores, plan: &Plan, cpus: &[Option<
         return Err(Failure::new(Exit::Precondition, "connecting the I/O queues", reason)
             .hint("lower --queues or --depth, or raise the target's limits"));
     }
-    let flow_control = connect_queues(data_cores, plan, &setup.ticket, cpus.len())?;
+    let flow_control = connect_queues(data_cores, plan, &setup.connector, cpus.len())?;
 
     let start = ashlar_reactor::clock::read() + START_DELAY;
     let window = Window { start, measure: start + args.warmup, end: start + args.warmup + args.time };
@@ -340,7 +339,7 @@ fn attach(args: &PerfArgs, target: Target, data_cores: &DataCores, plan: &Plan) 
         let info = controller.info();
         let setup = ControllerSetup {
             address,
-            ticket: controller.connector(),
+            connector: controller.connector(),
             namespace,
             transfer_max: info.transfer_max,
             io_queues: info.io_queues,
@@ -355,20 +354,21 @@ fn attach(args: &PerfArgs, target: Target, data_cores: &DataCores, plan: &Plan) 
 fn connect_queues(
     data_cores: &DataCores,
     plan: &Plan,
-    ticket: &QueueConnector,
+    connector: &QueueConnector,
     cores: usize,
 ) -> Outcome<Switch> {
     let mut flow_control = Switch::Off;
     for core in 0..cores {
         let plans: Vec<_> =
             plan.queues.iter().cloned().enumerate().filter(|(_, queue)| queue.core == core).collect();
-        let ticket = ticket.clone();
+        let connector = connector.clone();
         let disabled = data_cores.run_on(core as u16, move || async move {
             let mut disabled = true;
             for (index, plan) in plans {
                 let action = ErrorContext::new(format!("connecting I/O queue {}", plan.qid));
-                let queue =
-                    IoQueue::connect(&ticket, Qid(plan.qid)).await.map_err(|error| action.failed(&error))?;
+                let queue = IoQueue::connect(&connector, Qid(plan.qid))
+                    .await
+                    .map_err(|error| action.failed(&error))?;
                 disabled &= queue.flow_control_is_disabled();
                 CONNECTIONS.with_borrow_mut(|connections| {
                     connections.queues.push(ConnectedQueue { queue, index, plan })
@@ -452,6 +452,11 @@ fn drive(
     if let Some(failure) = core_error {
         return Err(failure);
     }
+    Ok((stats_by_queue(plan, results)?, samples))
+}
+
+/// Returns the statistics in the order of `plan.queues`, or the first failure of a queue.
+fn stats_by_queue(plan: &Plan, results: Vec<QueueResult>) -> Outcome<Vec<QueueStats>> {
     let mut stats = vec![QueueStats::default(); plan.queues.len()];
     for QueueResult { index, stats: queue_stats, failure } in results {
         let action = || {
@@ -467,7 +472,7 @@ fn drive(
             *slot = queue_stats;
         }
     }
-    Ok((stats, samples))
+    Ok(stats)
 }
 
 fn core_reports(cpus: &[Option<usize>], samples: &CounterSamples) -> Vec<CoreReport> {

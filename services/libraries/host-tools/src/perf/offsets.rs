@@ -9,12 +9,7 @@ use super::plan::{Partition, Pattern};
 #[derive(Debug, Clone)]
 pub(crate) enum Offsets {
     /// Uniformly random offsets.
-    Random {
-        /// Random number generator.
-        random: SplitMix64,
-        /// Number of units.
-        units: u64,
-    },
+    Random { random: SplitMix64, units: u64 },
     /// Ascending offsets in `first..end`, wrapping around.
     Sequential {
         /// First unit of the queue's partition.

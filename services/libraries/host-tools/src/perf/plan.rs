@@ -47,13 +47,11 @@ pub(crate) struct Workload {
     pub(crate) rw: Rw,
     /// Percentage of reads for [`Rw::Mixed`].
     pub(crate) read_percent: u8,
-    /// Access pattern.
     pub(crate) pattern: Pattern,
     /// Bytes per command.
     pub(crate) size: u32,
     /// Commands in flight per queue.
     pub(crate) depth: u16,
-    /// Number of queues.
     pub(crate) queues: u16,
     /// Commands per second of the whole group, if limited.
     pub(crate) rate: Option<u64>,
@@ -70,9 +68,11 @@ impl Workload {
     }
 
     fn validate(&self) -> Result<(), InvalidValue> {
-        let check = |name, value: u64, range: RangeInclusive<u64>| match range.contains(&value) {
-            true => Ok(()),
-            false => Err(InvalidValue::new(name, value, &format!("{} to {}", range.start(), range.end()))),
+        let check = |name, value: u64, range: RangeInclusive<u64>| {
+            if range.contains(&value) {
+                return Ok(());
+            }
+            Err(InvalidValue::new(name, value, &format!("{} to {}", range.start(), range.end())))
         };
         if !self.size.is_multiple_of(512) {
             return Err(InvalidValue::new("size", self.size, "a multiple of 512"));
@@ -102,16 +102,13 @@ impl FromStr for GroupSpec {
         if name.is_empty() {
             return Err(InvalidValue::new("group", text, "a name first, as in NAME:queues=6,depth=4"));
         }
-        let settings = rest
-            .split(',')
-            .filter(|part| !part.is_empty())
-            .map(|part| {
-                let (key, value) = part
-                    .split_once('=')
-                    .ok_or_else(|| InvalidValue::new("group setting", part, "key=value"))?;
-                Ok((key.trim().to_owned(), value.trim().to_owned()))
-            })
-            .collect::<Result<_, InvalidValue>>()?;
+        let mut settings = Vec::new();
+        for part in rest.split(',').filter(|part| !part.is_empty()) {
+            let Some((key, value)) = part.split_once('=') else {
+                return Err(InvalidValue::new("group setting", part, "key=value"));
+            };
+            settings.push((key.trim().to_owned(), value.trim().to_owned()));
+        }
         let spec = Self { name: name.to_owned(), settings };
         // Validate against placeholder defaults, so that clap reports unknown keys and invalid values.
         let defaults = Workload {
@@ -139,10 +136,9 @@ impl GroupSpec {
                 "read-percent" => load.read_percent = value.parse().map_err(|_| invalid())?,
                 "pattern" => load.pattern = Pattern::from_str(value, true).map_err(|_| invalid())?,
                 "size" => {
-                    load.size = parse_size(value)
-                        .ok()
-                        .and_then(|size| size.try_into().ok())
-                        .ok_or_else(|| InvalidValue::new(key, value, "a size such as 4k or 1MiB"))?
+                    let invalid_size = || InvalidValue::new(key, value, "a size such as 4k or 1MiB");
+                    let bytes = parse_size(value).map_err(|_| invalid_size())?;
+                    load.size = u32::try_from(bytes).map_err(|_| invalid_size())?;
                 }
                 "depth" => load.depth = value.parse().map_err(|_| invalid())?,
                 "queues" => load.queues = value.parse().map_err(|_| invalid())?,
@@ -177,7 +173,6 @@ pub(crate) struct QueuePlan {
     pub(crate) qid: u16,
     /// Index of the core that drives the queue.
     pub(crate) core: usize,
-    /// Workload settings.
     pub(crate) load: Workload,
     /// Commands per second of this queue, if limited.
     pub(crate) rate: Option<f64>,
@@ -249,9 +244,9 @@ impl Plan {
 pub(crate) fn parse_cpus(text: &str) -> Result<Vec<usize>, InvalidValue> {
     /// Highest accepted CPU number. Prevents a huge allocation for `0-99999999`.
     const CPU_MAX: usize = 8191;
-    let number = |part: &str| {
-        let cpu = part.trim().parse::<usize>().ok().filter(|cpu| *cpu <= CPU_MAX);
-        cpu.ok_or_else(|| InvalidValue::new("CPU number", part, "a list such as 0,2-3"))
+    let number = |part: &str| match part.trim().parse::<usize>() {
+        Ok(cpu) if cpu <= CPU_MAX => Ok(cpu),
+        _ => Err(InvalidValue::new("CPU number", part, "a list such as 0,2-3")),
     };
     let mut cpus = Vec::new();
     for part in text.split(',') {
@@ -307,9 +302,13 @@ mod tests {
         let plan = Plan::new(&Workload { size: 8192, ..base() }, &specs, 1).expect("build plan");
         assert_eq!(plan.queues.len(), 7);
         let readers = &plan.groups[0].load;
-        assert_eq!((readers.size, readers.depth, readers.rw), (8192, 4, Rw::Read));
+        assert_eq!(readers.size, 8192);
+        assert_eq!(readers.depth, 4);
+        assert_eq!(readers.rw, Rw::Read);
         let hog = &plan.groups[1].load;
-        assert_eq!((hog.size, hog.depth, hog.reads()), (128 << 10, 1024, 0));
+        assert_eq!(hog.size, 128 << 10);
+        assert_eq!(hog.depth, 1024);
+        assert_eq!(hog.reads(), 0);
         assert_eq!(plan.queues[6].group, 1);
     }
 

@@ -24,7 +24,6 @@ pub(crate) struct TargetInfo {
     pub(crate) address: String,
     /// Subsystem NQN.
     pub(crate) subsystem: String,
-    /// Namespace ID.
     pub(crate) nsid: u32,
     /// Logical block size in bytes.
     pub(crate) block_bytes: u64,
@@ -89,7 +88,6 @@ pub(crate) struct GroupReport {
     pub(crate) total: Breakdown,
     /// Ratio of the slowest queue's IOPS to the fastest queue's. 1 is perfectly fair.
     pub(crate) fairness: f64,
-    /// Per-queue results.
     pub(crate) per_queue: Vec<QueueReport>,
 }
 
@@ -106,7 +104,6 @@ pub(crate) struct Report {
     pub(crate) warmup_seconds: f64,
     /// Totals over all groups.
     pub(crate) total: Breakdown,
-    /// Per-group results.
     pub(crate) groups: Vec<GroupReport>,
     /// Utilization of the load generator's cores.
     pub(crate) cores: Vec<CoreReport>,
@@ -311,9 +308,11 @@ impl Report {
 impl Breakdown {
     fn rows(&self) -> Vec<(&'static str, &OpSummary)> {
         let mut rows = Vec::new();
-        rows.extend(self.read.as_ref().map(|summary| ("read", summary)));
-        rows.extend(self.write.as_ref().map(|summary| ("write", summary)));
-        rows.extend(self.commit.as_ref().map(|summary| ("commit", summary)));
+        for (op, summary) in [("read", &self.read), ("write", &self.write), ("commit", &self.commit)] {
+            if let Some(summary) = summary {
+                rows.push((op, summary));
+            }
+        }
         if rows.len() != 1 {
             rows.push(("all", &self.all));
         }

@@ -94,19 +94,12 @@ pub(crate) struct OpSummary {
 /// Latency in nanoseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Latency {
-    /// Arithmetic mean.
     pub(crate) mean: f64,
-    /// Median.
     pub(crate) p50: u64,
-    /// 90th percentile.
     pub(crate) p90: u64,
-    /// 99th percentile.
     pub(crate) p99: u64,
-    /// 99.9th percentile.
     pub(crate) p99_9: u64,
-    /// 99.99th percentile.
     pub(crate) p99_99: u64,
-    /// Maximum.
     pub(crate) max: u64,
 }
 
@@ -121,7 +114,8 @@ mod tests {
             stats.record(ns * 1_000);
         }
         let summary = stats.summary(2.0, 10_000 * 4096);
-        assert_eq!((summary.ops, summary.iops), (10_000, 5_000.0));
+        assert_eq!(summary.ops, 10_000);
+        assert_eq!(summary.iops, 5_000.0);
         let near = |value: u64, expected: u64| value.abs_diff(expected) <= expected / 500;
         let latency = &summary.latency_ns;
         assert!(near(latency.p50, 5_000_000), "{latency:?}");
@@ -140,14 +134,17 @@ mod tests {
         a.merge(&b);
         a.merge(&OpStats::default());
         let summary = a.summary(1.0, 8192);
-        assert_eq!((summary.ops, summary.latency_ns.max), (2, 30));
+        assert_eq!(summary.ops, 2);
+        assert_eq!(summary.latency_ns.max, 30);
         assert_eq!(summary.latency_ns.mean, 20.0);
     }
 
     #[test]
     fn empty_stats_are_zero() {
         let summary = OpStats::default().summary(1.0, 0);
-        assert_eq!((summary.ops, summary.latency_ns.max, summary.latency_ns.mean), (0, 0, 0.0));
+        assert_eq!(summary.ops, 0);
+        assert_eq!(summary.latency_ns.max, 0);
+        assert_eq!(summary.latency_ns.mean, 0.0);
     }
 
     #[test]

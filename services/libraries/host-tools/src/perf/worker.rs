@@ -30,7 +30,6 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The LBA range that a run accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LbaRange {
-    /// Namespace ID.
     pub(crate) nsid: Nsid,
     /// Logical block size in bytes.
     pub(crate) block_bytes: u32,
@@ -90,7 +89,6 @@ pub(crate) struct ConnectedQueue {
 pub(crate) struct QueueResult {
     /// Index into the plan's queues.
     pub(crate) index: usize,
-    /// Recorded statistics.
     pub(crate) stats: QueueStats,
     /// Reason that the queue stopped early, if any.
     pub(crate) failure: Option<QueueFailure>,
@@ -160,11 +158,11 @@ impl Generator {
         if load.reads() < 100 {
             stats.write.preallocate();
             let buffer_count = (PAYLOAD_BYTES_MAX / load.size.max(1) as usize).clamp(1, depth);
-            payloads.extend((0..buffer_count).map(|_| {
+            for _ in 0..buffer_count {
                 let mut buffer = IoBuf::heap(load.size as usize);
                 random.fill_bytes(&mut buffer);
-                Payload::from(buffer)
-            }));
+                payloads.push(Payload::from(buffer));
+            }
         }
         Self {
             range,

@@ -17,11 +17,8 @@ const RANGES_SHOWN: usize = 20;
 struct Range {
     /// Byte offset in the namespace.
     offset: u64,
-    /// Number of blocks.
     blocks: u64,
-    /// Kind of mismatch.
     kind: &'static str,
-    /// Description of the mismatch.
     detail: String,
 }
 
@@ -38,6 +35,23 @@ struct Counts {
     corrupt: u64,
     foreign: u64,
     unreadable: u64,
+}
+
+impl Counts {
+    fn of(&mut self, verdict: Verdict) -> &mut u64 {
+        match verdict {
+            Verdict::Good(_) => &mut self.good,
+            Verdict::Unacknowledged(_) => &mut self.unacknowledged,
+            Verdict::Untouched => &mut self.untouched,
+            Verdict::Mismatch(Mismatch::Stale { .. }) => &mut self.stale,
+            Verdict::Mismatch(Mismatch::Lost) => &mut self.lost,
+            Verdict::Mismatch(Mismatch::Misplaced { .. }) => &mut self.misplaced,
+            Verdict::Mismatch(Mismatch::Torn) => &mut self.torn,
+            Verdict::Mismatch(Mismatch::Corrupt) => &mut self.corrupt,
+            Verdict::Mismatch(Mismatch::Foreign) => &mut self.foreign,
+            Verdict::Mismatch(Mismatch::Unreadable) => &mut self.unreadable,
+        }
+    }
 }
 
 /// Results of a check. Serialized as `check` in the output of `ashlar io verify`.
@@ -78,22 +92,8 @@ fn detail(mismatch: Mismatch) -> String {
 impl Findings {
     /// Records the verdict for the block at `offset`.
     pub(crate) fn add(&mut self, offset: u64, verdict: Verdict) {
-        let counts = &mut self.counts;
-        let mismatch = match verdict {
-            Verdict::Good(_) => return counts.good += 1,
-            Verdict::Unacknowledged(_) => return counts.unacknowledged += 1,
-            Verdict::Untouched => return counts.untouched += 1,
-            Verdict::Mismatch(mismatch) => mismatch,
-        };
-        *match mismatch {
-            Mismatch::Stale { .. } => &mut counts.stale,
-            Mismatch::Lost => &mut counts.lost,
-            Mismatch::Misplaced { .. } => &mut counts.misplaced,
-            Mismatch::Torn => &mut counts.torn,
-            Mismatch::Corrupt => &mut counts.corrupt,
-            Mismatch::Foreign => &mut counts.foreign,
-            Mismatch::Unreadable => &mut counts.unreadable,
-        } += 1;
+        *self.counts.of(verdict) += 1;
+        let Verdict::Mismatch(mismatch) = verdict else { return };
         if self.mismatches.len() < RANGES_MAX {
             self.mismatches.push((offset, mismatch));
         } else {
@@ -256,7 +256,8 @@ mod tests {
         for block in 0..RANGES_MAX as u64 + 5 {
             findings.add(block * 8192, Verdict::Mismatch(Mismatch::Foreign));
         }
-        assert_eq!((findings.mismatches.len(), findings.omitted), (RANGES_MAX, 5));
+        assert_eq!(findings.mismatches.len(), RANGES_MAX);
+        assert_eq!(findings.omitted, 5);
         assert_eq!(findings.failed_blocks(), RANGES_MAX as u64 + 5);
     }
 }

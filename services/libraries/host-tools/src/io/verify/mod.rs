@@ -150,7 +150,10 @@ pub(crate) fn run(args: &VerifyArgs, format: Format) -> Outcome {
 impl VerifyArgs {
     /// Returns the identity recorded in the state file, if the file exists.
     fn saved_identity(&self) -> Outcome<Option<Identity>> {
-        Ok(self.state.as_deref().map(State::read_identity).transpose()?.flatten())
+        match &self.state {
+            Some(path) => State::read_identity(path),
+            None => Ok(None),
+        }
     }
 
     fn seed(&self) -> Outcome<u64> {
@@ -308,15 +311,12 @@ impl Run<'_> {
             return Ok(());
         }
         let name = &self.config.name;
-        match is_unused(self.attached, self.config.offset, self.config.length)? {
-            true => Ok(()),
-            false => Err(Failure::new(
-                Exit::Precondition,
-                format!("writing a pattern to {name}"),
-                "the range contains other data, which would be destroyed",
-            )
-            .hint("use --yes to overwrite it, or `--phase check` to verify an earlier run")),
+        if is_unused(self.attached, self.config.offset, self.config.length)? {
+            return Ok(());
         }
+        let reason = "the range contains other data, which would be destroyed";
+        Err(Failure::new(Exit::Precondition, format!("writing a pattern to {name}"), reason)
+            .hint("use --yes to overwrite it, or `--phase check` to verify an earlier run"))
     }
 
     fn write(&mut self) -> Outcome<WriteStats> {

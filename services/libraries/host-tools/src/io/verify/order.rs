@@ -20,6 +20,7 @@ const ROUNDS: usize = 4;
 #[derive(Debug, Clone)]
 pub(crate) struct PassOrder {
     units: u64,
+    /// The round keys of the permutation, or `None` for sequential order.
     keys: Option<[u64; ROUNDS]>,
     half_bits: u32,
 }

@@ -30,7 +30,6 @@ pub(crate) const CHUNK: usize = 1024;
 pub(crate) struct Identity {
     /// Subsystem NQN.
     pub(crate) subsystem: String,
-    /// Namespace ID.
     pub(crate) nsid: u32,
     /// NGUID in hexadecimal, to detect a reused namespace ID.
     pub(crate) nguid: String,
@@ -195,11 +194,10 @@ fn describe_mismatch(file: &Identity, requested: &Identity) -> String {
         ("offset", file.offset.to_string(), requested.offset.to_string()),
         ("length", file.length.to_string(), requested.length.to_string()),
     ];
-    let different = pairs.into_iter().find(|(_, file, requested)| file != requested);
-    different.map_or_else(
-        || "file was created for a different run".to_owned(),
-        |(field, file, requested)| format!("file was created for {field} {file}, not {requested}"),
-    )
+    match pairs.into_iter().find(|(_, file, requested)| file != requested) {
+        Some((field, file, requested)) => format!("file was created for {field} {file}, not {requested}"),
+        None => "file was created for a different run".to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -226,7 +224,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("create temp directory");
         let path = directory.path().join("state");
         let mut state = State::open_or_create(&path, &identity()).expect("create state file");
-        assert_eq!((state.newest_sent, state.floors.len()), (Generation(0), 3000));
+        assert_eq!(state.newest_sent, Generation(0));
+        assert_eq!(state.floors.len(), 3000);
         let file = state.file.as_mut().expect("state has a backing file");
         file.write_header(Generation(2)).expect("write state file");
         file.write_chunk(1, &[2; CHUNK]).expect("write state file");

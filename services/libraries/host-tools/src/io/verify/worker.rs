@@ -133,9 +133,10 @@ struct PauseTracker {
 impl PauseTracker {
     /// Records a submission.
     fn begin(&self) {
-        if self.in_flight.replace(self.in_flight.get() + 1) == 0 {
+        if self.in_flight.get() == 0 {
             self.last.set(now());
         }
+        self.in_flight.set(self.in_flight.get() + 1);
     }
 
     /// Records a completion.
@@ -209,14 +210,15 @@ pub(crate) async fn take_dirty_floors() -> Outcome<Vec<(usize, Vec<u32>)>> {
     }
     let dirty = worker.dirty.take();
     let floors = worker.floors.borrow();
-    Ok(dirty
-        .into_iter()
-        .filter_map(|chunk| {
-            let start = chunk * CHUNK;
-            let end = (start + CHUNK).min(floors.len());
-            Some((chunk, floors.get(start..end)?.to_vec()))
-        })
-        .collect())
+    let mut chunks = Vec::new();
+    for chunk in dirty {
+        let start = chunk * CHUNK;
+        let end = (start + CHUNK).min(floors.len());
+        if let Some(part) = floors.get(start..end) {
+            chunks.push((chunk, part.to_vec()));
+        }
+    }
+    Ok(chunks)
 }
 
 impl Worker {
@@ -234,35 +236,32 @@ impl Worker {
         self.step.set(0);
         let start = now();
         let pass = Rc::new(Cell::new(PassResult::Complete));
-        let tasks: Vec<_> = (0..self.config.depth)
-            .map(|_| {
-                let worker = Rc::clone(&self);
-                let order = order.clone();
-                let work = work.clone();
-                let pass = Rc::clone(&pass);
-                spawn_join(async move {
-                    while worker.failed.borrow().is_none() {
-                        if deadline.is_some_and(|deadline| now() >= deadline) {
-                            pass.set(PassResult::OutOfTime);
-                            break;
-                        }
-                        let step = worker.step.replace(worker.step.get() + 1);
-                        let Some(unit) = order.unit(step) else { break };
-                        let steps = u32::try_from(step).unwrap_or(u32::MAX);
-                        ashlar_reactor::sleep_until(
-                            start + worker.config.submit_interval.saturating_mul(steps),
-                        )
-                        .await;
-                        worker.pauses.begin();
-                        let result = work(Rc::clone(&worker), unit).await;
-                        worker.pauses.end();
-                        if let Err(failure) = result {
-                            worker.failed.borrow_mut().get_or_insert(failure);
-                        }
+        let mut tasks = Vec::new();
+        for _ in 0..self.config.depth {
+            let worker = Rc::clone(&self);
+            let order = order.clone();
+            let work = work.clone();
+            let pass = Rc::clone(&pass);
+            tasks.push(spawn_join(async move {
+                while worker.failed.borrow().is_none() {
+                    if deadline.is_some_and(|deadline| now() >= deadline) {
+                        pass.set(PassResult::OutOfTime);
+                        break;
                     }
-                })
-            })
-            .collect();
+                    let step = worker.step.replace(worker.step.get() + 1);
+                    let Some(unit) = order.unit(step) else { break };
+                    let steps = u32::try_from(step).unwrap_or(u32::MAX);
+                    let due = start + worker.config.submit_interval.saturating_mul(steps);
+                    ashlar_reactor::sleep_until(due).await;
+                    worker.pauses.begin();
+                    let result = work(Rc::clone(&worker), unit).await;
+                    worker.pauses.end();
+                    if let Err(failure) = result {
+                        worker.failed.borrow_mut().get_or_insert(failure);
+                    }
+                }
+            }));
+        }
         for task in tasks {
             // A task is canceled only when the core stops, and the result is then unused.
             let _ = task.await;
@@ -341,7 +340,9 @@ impl Worker {
             }
         };
         let verdict = pattern::classify(block, self.config.seed, offset, expect);
-        if let (Verdict::Unacknowledged(generation), CheckMode::Floors) = (verdict, self.config.check_mode) {
+        if let Verdict::Unacknowledged(generation) = verdict
+            && self.config.check_mode == CheckMode::Floors
+        {
             // Later reads must not return older data than this one did (design §1, D2).
             self.acknowledge(index, 1, generation)?;
         }
