@@ -68,8 +68,12 @@ fn endpoints(path: &Path) -> String {
     if let Ok(socket) = fs::read_link(path) {
         return socket.display().to_string();
     }
-    let credential = fs::read(path).ok().and_then(|text| serde_json::from_slice::<Credential>(&text).ok());
-    credential.map_or_else(|| "(unreadable)".to_owned(), |credential| credential.addresses.join(" "))
+    if let Ok(text) = fs::read(path)
+        && let Ok(credential) = serde_json::from_slice::<Credential>(&text)
+    {
+        return credential.addresses.join(" ");
+    }
+    "(unreadable)".to_owned()
 }
 
 fn list(contexts: &Contexts, format: Format) -> Outcome<String> {

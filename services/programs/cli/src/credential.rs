@@ -130,16 +130,20 @@ fn create(args: &CreateArgs) -> Outcome {
 }
 
 fn refresh(args: &RefreshArgs) -> Outcome {
-    let path = args.file.clone().map_or_else(|| args.node.endpoint.resolve(), Ok)?;
+    let path = match &args.file {
+        Some(file) => file.clone(),
+        None => args.node.endpoint.resolve()?,
+    };
     let action = format!("refreshing {}", path.display());
     let file_error = |error: std::io::Error| Failure::file(&action, &error);
     // Follow a symbolic link instead of replacing it.
     let path = fs::canonicalize(&path).map_err(file_error)?;
-    let file =
-        fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| {
-            Failure::new(Exit::Precondition, &action, "it is not a readable credential file")
-                .hint("name the file that `ashlar credential create` wrote")
-        })?;
+    let unreadable = || {
+        Failure::new(Exit::Precondition, &action, "it is not a readable credential file")
+            .hint("name the file that `ashlar credential create` wrote")
+    };
+    let bytes = fs::read(&path).map_err(|_| unreadable())?;
+    let file = serde_json::from_slice(&bytes).map_err(|_| unreadable())?;
     let get_cluster =
         async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
     let response = args.node.call(&action, get_cluster).map_err(|failure| match failure.exit() {
@@ -152,7 +156,8 @@ fn refresh(args: &RefreshArgs) -> Outcome {
     let cluster = response.into_inner().cluster.unwrap_or_default();
     let mut new = NamedTempFile::new_in(path.parent().unwrap_or(Path::new("."))).map_err(file_error)?;
     let written = serde_json::to_writer_pretty(&mut new, &refreshed(file, &cluster));
-    written.map_err(Into::into).and_then(|()| new.as_file().sync_all()).map_err(file_error)?;
+    written.map_err(|error| file_error(error.into()))?;
+    new.as_file().sync_all().map_err(file_error)?;
     // Keep the file if the cluster does not know the credential, which may belong to another one.
     let verified =
         args.node.with_path(new.path().to_owned()).call(&action, async |channel| {

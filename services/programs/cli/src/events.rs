@@ -61,7 +61,9 @@ pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListE
         let page_size = u32::try_from(count - all.events.len()).unwrap_or(u32::MAX).max(1);
         let page = client.list_events(ListEventsRequest { page_size, page_token }).await?.into_inner();
         // Keep the first page's revision, so that a watch includes events that occur while paging.
-        all.revision = if all.revision == 0 { page.revision } else { all.revision };
+        if all.revision == 0 {
+            all.revision = page.revision;
+        }
         all.events.extend(page.events);
         page_token = page.next_page_token;
         if page_token.is_empty() || all.events.len() >= count {
@@ -74,7 +76,7 @@ pub(crate) async fn fetch_recent(channel: Channel, count: usize) -> Result<ListE
 }
 
 /// Streams events after `revision` until stdout is closed. Reconnects for up to `reconnect_timeout` after the last
-/// response.
+/// response. The outer error is from the API, and the inner one from `show`.
 async fn follow(
     channel: Channel,
     mut revision: u64,

@@ -21,8 +21,10 @@ pub(crate) fn check(node: &ApiArgs, format: Format) -> Outcome {
         health = fetch_health(node)?;
     }
     output::print(&format.render(&health, render_details)?)?;
+    if health.status() == Severity::Ok {
+        return Ok(());
+    }
     match health.counts.values().sum::<u32>() {
-        _ if health.status() == Severity::Ok => Ok(()),
         1 => Err(Failure::new(Exit::Failed, ACTION, "1 problem found")),
         count => Err(Failure::new(Exit::Failed, ACTION, format!("{count} problems found"))),
     }

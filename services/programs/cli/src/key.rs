@@ -89,17 +89,21 @@ pub(crate) fn run(command: &KeyCommand, format: Format) -> Outcome {
 }
 
 fn describe_default(encrypt_by_default: bool) -> &'static str {
-    match encrypt_by_default {
-        true => "new volumes are encrypted by default",
-        false => "new volumes are encrypted only with --encrypted",
+    if encrypt_by_default {
+        "new volumes are encrypted by default"
+    } else {
+        "new volumes are encrypted only with --encrypted"
     }
 }
 
 /// Returns a warning if a restored control plane has keys, but does not use them by default.
 pub(crate) fn restored_default_warning(node: &ApiArgs) -> Option<&'static str> {
-    let response = node.call("listing master keys", list).ok();
-    let is_settled = response.is_some_and(|response| response.encrypt_by_default || response.keys.is_empty());
-    (!is_settled).then_some(
+    if let Ok(response) = node.call("listing master keys", list)
+        && (response.encrypt_by_default || response.keys.is_empty())
+    {
+        return None;
+    }
+    Some(
         "warning: all settings are as in the backup, so new volumes may not be encrypted by default; see `ashlar key \
          list`\n",
     )
@@ -142,10 +146,13 @@ fn check(path: &Path, format: Format) -> Outcome {
     let action = format!("checking keyring {}", path.display());
     let keyring = Keyring::read(path).map_err(|error| keyring_failure(action.clone(), &error))?;
     warn_if_public(path);
-    match (Vec::from_iter(keyring.ids()), format) {
-        (ids, _) if ids.is_empty() => Err(Failure::usage(action, "it has no keys")),
-        (ids, Format::Structured) => output::print_document(&json!({ "ids": ids })),
-        (ids, Format::Table) => output::print(&String::from_iter(ids.iter().map(|id| format!("{id}\n")))),
+    let ids = Vec::from_iter(keyring.ids());
+    if ids.is_empty() {
+        return Err(Failure::usage(action, "it has no keys"));
+    }
+    match format {
+        Format::Structured => output::print_document(&json!({ "ids": ids })),
+        Format::Table => output::print(&String::from_iter(ids.iter().map(|id| format!("{id}\n")))),
     }
 }
 
@@ -173,13 +180,14 @@ async fn list(channel: Channel) -> Result<ListMasterKeysResponse, Status> {
 }
 
 fn render(response: &ListMasterKeysResponse) -> String {
-    let columns = [
+    let mut rows = table(&[
         Column::Id("id"),
         Column::Text("state"),
         Column::Number("volumes"),
         Column::Number("backup targets"),
-    ];
-    let mut rows = table(&[&columns[..], &["missing on", "waiting for"].map(Column::Text)].concat());
+        Column::Text("missing on"),
+        Column::Text("waiting for"),
+    ]);
     for key in &response.keys {
         let state = match key.state() {
             MasterKeyState::Current => "current",
@@ -188,13 +196,16 @@ fn render(response: &ListMasterKeysResponse) -> String {
             MasterKeyState::Unused => "unused",
             MasterKeyState::Unspecified => "unknown",
         };
-        let [volumes, targets] = [key.volume_count, key.target_count].map(|count| count.to_string());
-        let [missing, pending] = [&key.missing_nodes, &key.pending_nodes].map(|nodes| nodes.join(", "));
+        let volumes = key.volume_count.to_string();
+        let targets = key.target_count.to_string();
+        let missing = key.missing_nodes.join(", ");
+        let pending = key.pending_nodes.join(", ");
         rows.add_row([&key.id, state, &volumes, &targets, &missing, &pending]);
     }
-    let keys = match response.keys.is_empty() {
-        true => "no node has a master key; see `ashlar key generate --help`\n".to_owned(),
-        false => render_table(&rows),
+    let keys = if response.keys.is_empty() {
+        "no node has a master key; see `ashlar key generate --help`\n".to_owned()
+    } else {
+        render_table(&rows)
     };
     let errors = BTreeMap::from_iter(&response.keyring_errors);
     let errors = String::from_iter(errors.into_iter().map(|(node, error)| format!("node {node}: {error}\n")));
@@ -240,11 +251,10 @@ fn activate(ActivateArgs { id, no_wait, wait }: &ActivateArgs) -> Outcome {
         &format!("waiting for master key {id}, which is current, to replace the others"),
         async |channel| {
             let response = list(channel).await?;
-            Ok(response
-                .keys
-                .iter()
-                .find_map(describe_need)
-                .map_or(Readiness::Ready(response), Readiness::Pending))
+            Ok(match response.keys.iter().find_map(describe_need) {
+                Some(need) => Readiness::Pending(need),
+                None => Readiness::Ready(response),
+            })
         },
     )?;
     output::print_updated(&response, render(&response).trim_end())

@@ -88,7 +88,10 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
             }
             format.render(&all, |all| all.operations.iter().map(render).collect())
         }),
-        OperationCommand::Show(args) => args.watch.show(|| format.render(&get(&args.named)?.1, render)),
+        OperationCommand::Show(args) => args.watch.show(|| {
+            let (_, operation) = get(&args.named)?;
+            format.render(&operation, render)
+        }),
         OperationCommand::Watch(args) => {
             let (action, Operation { name, message, .. }) = get(args)?;
             wait(&args.node, &action, "moving", |operation| operation.name == name)?;
@@ -100,9 +103,9 @@ pub(crate) fn run(command: &OperationCommand, format: Format) -> Outcome {
                     .get_background_priority(GetBackgroundPriorityRequest {})
                     .await
             })?;
-            output::print(
-                &format.render(response.get_ref(), |it| format!("{}\n", priority_name(it.priority())))?,
-            )
+            let text = format
+                .render(response.get_ref(), |response| format!("{}\n", priority_name(response.priority())))?;
+            output::print(&text)
         }
         OperationCommand::Priority(PriorityArgs { priority: Some(priority), node }) => {
             set_priority(*priority, node)
@@ -132,6 +135,7 @@ fn priority_name(priority: BackgroundPriority) -> &'static str {
     }
 }
 
+/// Returns the action for error messages, and the operation.
 fn get(args: &NamedArgs) -> Outcome<(String, Operation)> {
     let action = format!("getting operation {}", args.id);
     let name = format!("{COLLECTION}{}", args.id.trim_start_matches(COLLECTION));

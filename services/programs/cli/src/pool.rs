@@ -77,10 +77,10 @@ pub(crate) struct ShowArgs {
 }
 
 fn parse_overcommit(text: &str) -> Result<u32, &'static str> {
-    let percent = text.strip_suffix('%').unwrap_or(text).parse::<u32>().ok();
-    percent
-        .filter(|percent| (100..=10_000).contains(percent))
-        .ok_or("expected a percentage from 100 (no overcommit) to 10000")
+    match text.strip_suffix('%').unwrap_or(text).parse::<u32>() {
+        Ok(percent @ 100..=10_000) => Ok(percent),
+        _ => Err("expected a percentage from 100 (no overcommit) to 10000"),
+    }
 }
 
 /// Runs `ashlar pool`.

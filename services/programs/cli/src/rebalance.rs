@@ -66,12 +66,18 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
             node
         }
         RebalanceCommand::Set(SetArgs { settings: Settings { threshold, concurrency, delay }, node }) => {
-            let mut field =
-                |path: &str, value: Option<u32>| value.inspect(|_| paths.push(path.to_owned())).unwrap_or(0);
-            settings.threshold_percent = field("threshold_percent", *threshold);
-            settings.concurrency = field("concurrency", *concurrency);
-            let seconds = delay.map(|delay| u32::try_from(delay.as_secs()).unwrap_or(u32::MAX));
-            settings.delay_seconds = field("delay_seconds", seconds);
+            if let Some(threshold) = *threshold {
+                settings.threshold_percent = threshold;
+                paths.push("threshold_percent".to_owned());
+            }
+            if let Some(concurrency) = *concurrency {
+                settings.concurrency = concurrency;
+                paths.push("concurrency".to_owned());
+            }
+            if let Some(delay) = *delay {
+                settings.delay_seconds = u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
+                paths.push("delay_seconds".to_owned());
+            }
             node
         }
     };

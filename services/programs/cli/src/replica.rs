@@ -51,14 +51,14 @@ fn list(args: &ListArgs, format: Format) -> Outcome<String> {
             return Err(failure.hint("run `ashlar volume list` to see all volumes"));
         }
     }
-    let matching = volumes.iter().flat_map(|volume| {
-        volume
-            .replicas
-            .iter()
-            .filter(|replica| matches_filters(args, replica))
-            .map(move |replica| (volume, replica))
-    });
-    let matching: Vec<(&Volume, &Replica)> = matching.collect();
+    let mut matching: Vec<(&Volume, &Replica)> = Vec::new();
+    for volume in &volumes {
+        for replica in &volume.replicas {
+            if matches_filters(args, replica) {
+                matching.push((volume, replica));
+            }
+        }
+    }
     if format == Format::Table {
         return Ok(replica_table(matching));
     }

@@ -11,11 +11,11 @@ const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 pub(crate) fn start() -> Option<Exporter> {
     let endpoint = std::env::var(ENDPOINT_VARIABLE).ok().filter(|endpoint| !endpoint.is_empty())?;
     let instance = std::process::id().to_string();
-    let exporter = Exporter::start(Settings { endpoint, sample_ratio: 1.0, service: "ashlar", instance })
-        .inspect_err(|_| {
-            eprintln!("ashlar: tracing is disabled: {ENDPOINT_VARIABLE} must be http://HOST:PORT")
-        })
-        .ok()?;
+    let settings = Settings { endpoint, sample_ratio: 1.0, service: "ashlar", instance };
+    let Ok(exporter) = Exporter::start(settings) else {
+        eprintln!("ashlar: tracing is disabled: {ENDPOINT_VARIABLE} must be http://HOST:PORT");
+        return None;
+    };
     tracing_subscriber::registry().with(exporter.layer()).init();
     Some(exporter)
 }

@@ -118,17 +118,20 @@ fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
             GroupBy::Volumes => (volume.display_name.as_str(), Some(volume.primary_node.as_str())),
             GroupBy::Nodes => (volume.primary_node.as_str(), None),
         };
+        let sum = loads.entry(key).or_default();
         // A volume that is new or has changed primary has no baseline yet.
-        let previous =
-            baseline.get(&volume.uid).filter(|previous| previous.primary_epoch == volume.primary_epoch);
-        let load =
-            previous.and_then(|previous| Some(load_delta(previous.load.as_ref()?, volume.load.as_ref()?)));
-        add(loads.entry(key).or_default(), &load.unwrap_or_default());
+        if let Some(previous) = baseline.get(&volume.uid)
+            && previous.primary_epoch == volume.primary_epoch
+            && let Some(previous_load) = &previous.load
+            && let Some(load) = &volume.load
+        {
+            add(sum, &load_delta(previous_load, load));
+        }
     }
     let seconds = now.at.duration_since(before.at).as_secs_f64();
     let rate = |count: u64| count as f64 / seconds;
     let mean = |sum_ns: u64, count: u64| sum_ns as f64 / count.max(1) as f64;
-    let row = |((name, node), load): ((&str, Option<&str>), VolumeLoad)| Row {
+    let row = |name: &str, node: Option<&str>, load: VolumeLoad| Row {
         name: name.to_owned(),
         node: node.map(str::to_owned),
         reads_per_second: rate(load.reads),
@@ -138,7 +141,7 @@ fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
         mean_read_ns: mean(load.reads_ns, load.reads),
         mean_write_ns: mean(load.writes_ns, load.writes),
     };
-    let mut rows: Vec<Row> = loads.into_iter().map(row).collect();
+    let mut rows: Vec<Row> = loads.into_iter().map(|((name, node), load)| row(name, node, load)).collect();
     let iops = |row: &Row| row.reads_per_second + row.writes_per_second;
     rows.sort_by(|a, b| iops(b).total_cmp(&iops(a)));
     rows

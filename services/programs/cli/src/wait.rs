@@ -85,10 +85,12 @@ impl WaitArgs {
         let is_late = Cell::new(false);
         let node = ApiArgs { timeout: self.timeout().max(CALL_TIMEOUT_MIN), ..self.per_request() };
         operation::wait(&node, action, label, |operation| {
-            operation.name == name && {
-                is_late.set(self.timeout.is_some_and(|limit| start.elapsed() >= limit));
-                !is_late.get()
+            if operation.name != name {
+                return false;
             }
+            // Reporting no match ends the wait.
+            is_late.set(self.timeout.is_some_and(|limit| start.elapsed() >= limit));
+            !is_late.get()
         })?;
         if !is_late.get() {
             return Ok(());
@@ -173,9 +175,10 @@ mod tests {
             let args = WaitArgs { endpoint: EndpointArgs::with_path(path.clone()), timeout };
             let attempts = Cell::new(0);
             let outcome: Outcome = args.call_after_flatten("cloning", async |_| {
-                let is_flattening = attempts.replace(attempts.get() + 1) < 2;
-                Err(if is_flattening { Reason::VolumeFlattening } else { Reason::SnapshotBusy }
-                    .status("busy"))
+                attempts.set(attempts.get() + 1);
+                let reason =
+                    if attempts.get() <= 2 { Reason::VolumeFlattening } else { Reason::SnapshotBusy };
+                Err(reason.status("busy"))
             });
             (attempts.get(), outcome.map_err(|failure| failure.exit()))
         };

@@ -49,10 +49,12 @@ impl WatchArgs {
     pub(crate) fn show(&self, render: impl Fn() -> Outcome<String>) -> Outcome {
         let Some(interval) = self.watch else { return output::print(&wrap_to_terminal(render()?)) };
         let prefix = if std::io::stdout().is_terminal() { CLEAR } else { "" };
-        while output::print_streaming(&format!("{prefix}{}", wrap_to_terminal(render()?)))? == PipeState::Open
-        {
+        loop {
+            let text = wrap_to_terminal(render()?);
+            if output::print_streaming(&format!("{prefix}{text}"))? == PipeState::Closed {
+                return Ok(());
+            }
             std::thread::sleep(interval.max(INTERVAL_MIN));
         }
-        Ok(())
     }
 }

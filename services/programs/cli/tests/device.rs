@@ -34,7 +34,8 @@ fn new_device_is_consistent_and_empty() {
     assert_eq!(report["lane_list"].as_array().map(Vec::len), Some(4));
     assert_eq!(report["extent_list"], Value::Array(Vec::new()));
     let checked = json(&["check", "--data"], &path);
-    assert_eq!((&checked["errors"], &checked["warnings"]), (&Value::from(0), &Value::from(0)), "{checked}");
+    assert_eq!(checked["errors"], 0, "{checked}");
+    assert_eq!(checked["warnings"], 0, "{checked}");
     let table = succeed(ashlar().args(["device", "inspect"]).arg(&path));
     assert!(table.contains("left") && table.contains("suspect"), "{table}");
 }

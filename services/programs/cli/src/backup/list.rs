@@ -66,10 +66,11 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
         None => args.wait.per_request().call(action, async |channel| all_backups(channel, request).await)?,
     };
     output::print(&format.render(&all, |all| render(&all.backups))?)?;
-    match all.target_errors.join("; ") {
-        errors if errors.is_empty() => Ok(()),
-        errors => Err(Failure::new(Exit::Unavailable, action, format!("the list is incomplete: {errors}"))),
+    let errors = all.target_errors.join("; ");
+    if !errors.is_empty() {
+        return Err(Failure::new(Exit::Unavailable, action, format!("the list is incomplete: {errors}")));
     }
+    Ok(())
 }
 
 pub(super) fn kind(backup: &Backup) -> &'static str {
@@ -103,9 +104,11 @@ fn render(backups: &[Backup]) -> String {
         let created = format_time(backup.create_time);
         rows.add_row([full_name(backup), backup.target.clone(), state(backup), created, size, stored]);
     }
-    let errors = backups.iter().filter(|backup| !backup.error.is_empty());
-    errors
-        .fold(render_table(&rows), |text, backup| format!("{text}{}: {}\n", full_name(backup), backup.error))
+    let mut text = render_table(&rows);
+    for backup in backups.iter().filter(|backup| !backup.error.is_empty()) {
+        text += &format!("{}: {}\n", full_name(backup), backup.error);
+    }
+    text
 }
 
 /// Renders the details of a backup.
@@ -120,6 +123,11 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("group", if backup.group_size > 1 { group } else { String::new() }),
         ("schedule", backup.schedule.clone()),
     ];
-    let lines = fields.into_iter().filter(|(_, value)| !value.is_empty());
-    lines.fold(render(std::slice::from_ref(backup)), |text, (name, value)| format!("{text}{name}: {value}\n"))
+    let mut text = render(std::slice::from_ref(backup));
+    for (name, value) in fields {
+        if !value.is_empty() {
+            text += &format!("{name}: {value}\n");
+        }
+    }
+    text
 }

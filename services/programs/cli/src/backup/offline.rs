@@ -48,7 +48,7 @@ fn with_target<T>(
     work: impl AsyncFnOnce(&Repository<ObjectBucket>) -> Result<T, Error>,
 ) -> Outcome<T> {
     let (target, secrets) = access.load(url)?;
-    let optional = |text: String| Some(text).filter(|text| !text.is_empty());
+    let optional = |text: String| if text.is_empty() { None } else { Some(text) };
     let url = match std::path::absolute(url) {
         Ok(directory) if !url.contains("://") => directory.display().to_string(),
         _ => target.url,
@@ -68,7 +68,8 @@ fn with_target<T>(
     };
     // Its workers keep downloading while this thread writes.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.map_err(Error::File).and_then(|runtime| runtime.block_on(work)).map_err(|error| match &error {
+    let result = runtime.map_err(Error::File).and_then(|runtime| runtime.block_on(work));
+    result.map_err(|error| match &error {
         Error::File(error) => Failure::file(action, error),
         Error::Target(BackupError::Unreachable(_)) => Failure::new(Exit::Unavailable, action, error),
         Error::Target(cause) if cause.is_damage() => Failure::new(Exit::Failed, action, error),
@@ -110,10 +111,11 @@ pub(super) fn list(
 ) -> Outcome<Vec<Backup>> {
     with_target(action, url, access, async |repository| {
         let mut all = Vec::new();
-        for series in
-            repository.series().await?.iter().filter(|it| volume.is_none_or(|name| it.display_name() == name))
-        {
-            for name in repository.backups(series).await? {
+        for series in repository.series().await? {
+            if volume.is_some_and(|name| series.display_name() != name) {
+                continue;
+            }
+            for name in repository.backups(&series).await? {
                 all.push(describe(repository, name).await?);
             }
         }
@@ -141,12 +143,22 @@ async fn write_image(
         sink.verify()?;
         let mut steps = pin!(repository.replay(&name.series, pass, 0, Destination::Blank));
         while let Some(step) = steps.try_next().await? {
-            step.chunk.into_ranges().try_for_each(|(range, data)| sink.write(range, &data))?;
+            for (range, data) in step.chunk.into_ranges() {
+                sink.write(range, &data)?;
+            }
             done += step.stored_bytes;
             progress.set(done);
         }
     }
-    Ok(sink.finish().map(|()| manifest.size_bytes)?)
+    sink.finish()?;
+    Ok(manifest.size_bytes)
+}
+
+/// The result of an export that did not fail on the target or the file.
+enum Export {
+    Written { name: BackupName, bytes: u64 },
+    NotFound,
+    Ambiguous(Vec<BackupName>),
 }
 
 /// Runs `ashlar backup export`.
@@ -158,16 +170,27 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         return Err(Failure::usage(action, "a backup cannot be written to a pipe").hint("write a file"));
     }
     let exported = with_target(&action, &args.from, &args.access, async |repository| {
-        Ok(match <[_; 1]>::try_from(repository.find(&args.backup, |_| true).await?) {
-            Ok([name]) => Ok((write_image(repository, &name, sink).await?, name)),
-            Err(names) => Err(Vec::from_iter(names.iter().map(|name| format!("{} ({name})", name.uid())))),
-        })
+        let found = repository.find(&args.backup, |_| true).await?;
+        match found.as_slice() {
+            [] => Ok(Export::NotFound),
+            [name] => {
+                let bytes = write_image(repository, name, sink).await?;
+                Ok(Export::Written { name: name.clone(), bytes })
+            }
+            names => Ok(Export::Ambiguous(names.to_vec())),
+        }
     })?;
-    let (bytes, name) = exported.map_err(|names| match names.is_empty() {
-        true => Failure::new(Exit::NotFound, &action, "backup not found")
-            .hint("run `ashlar backup list --from URL`"),
-        false => Failure::usage(&action, "it matches several series")
-            .hint(format!("specify one of {}", names.join(", "))),
-    })?;
-    output::print_success(&format!("backup {name} exported to {path}: {}, verified", format_bytes(bytes)))
+    match exported {
+        Export::Written { name, bytes } => output::print_success(&format!(
+            "backup {name} exported to {path}: {}, verified",
+            format_bytes(bytes)
+        )),
+        Export::NotFound => Err(Failure::new(Exit::NotFound, &action, "backup not found")
+            .hint("run `ashlar backup list --from URL`")),
+        Export::Ambiguous(names) => {
+            let names = Vec::from_iter(names.iter().map(|name| format!("{} ({name})", name.uid())));
+            Err(Failure::usage(&action, "it matches several series")
+                .hint(format!("specify one of {}", names.join(", "))))
+        }
+    }
 }

@@ -99,7 +99,10 @@ pub(crate) fn promote(PromoteArgs { name, wait }: &PromoteArgs) -> Outcome {
     wait.for_operation(&action, "reverting", &format!("operations/revert-{uid}"))?;
     let volume = wait.start().poll(&action, async |channel| {
         let volume = fetch_volume(channel, &uid).await?;
-        Ok(describe_population(&volume).map_or(Readiness::Ready(volume), Readiness::Pending))
+        Ok(match describe_population(&volume) {
+            Some(state) => Readiness::Pending(state),
+            None => Readiness::Ready(volume),
+        })
     })?;
     print_created(&volume, "promoted")
 }

@@ -140,9 +140,10 @@ fn add(AddArgs { name, url, access, read_only, replace, wait }: &AddArgs) -> Out
         BackupServiceClient::new(channel).set_backup_target(request).await
     })?;
     let target = response.into_inner().target.unwrap_or_default();
-    let note = match target.key_id.is_empty() {
-        true => "its backups are not encrypted",
-        false => "keep the key outside the cluster, because no backup can be restored without it",
+    let note = if target.key_id.is_empty() {
+        "its backups are not encrypted"
+    } else {
+        "keep the key outside the cluster, because no backup can be restored without it"
     };
     output::print_updated(&target, &format!("backup target {name} added; {note}"))
 }
@@ -151,10 +152,12 @@ fn render(all: &ListBackupTargetsResponse) -> String {
     let mut rows =
         table(&[Column::Id("target"), Column::Text("location"), Column::Text("access"), Column::Text("key")]);
     for target in &all.targets {
-        let access = match (target.secrets_lost, target.read_only) {
-            (true, _) => "secrets lost; add it again with --replace",
-            (false, true) => "read-only",
-            (false, false) => "read-write",
+        let access = if target.secrets_lost {
+            "secrets lost; add it again with --replace"
+        } else if target.read_only {
+            "read-only"
+        } else {
+            "read-write"
         };
         let location = format!("{} {}", target.url, target.endpoint);
         let key = if target.key_id.is_empty() { "none" } else { &target.key_id };

@@ -209,26 +209,35 @@ fn join(args: &JoinArgs) -> Outcome {
     output::print_success(&format!("joined the cluster as member {id}"))
 }
 
+/// The result of an attempt to remove a member.
+enum Removal {
+    Done,
+    /// No member has the ID. The user may have meant one of the nodes that are no longer members.
+    NotFound {
+        former_members: Vec<String>,
+    },
+}
+
 /// Removes a member. If the ID is unknown, the error lists the nodes that are no longer members.
 fn remove(args: &RemoveArgs) -> Outcome {
     let action = format!("removing member {}", args.member);
     let id = args.member;
-    let former_members = args.node.call(&action, async |channel| {
+    let removal = args.node.call(&action, async |channel| {
         let mut client = ClusterServiceClient::new(channel.clone());
         let cluster = client.get_cluster(GetClusterRequest {}).await?.into_inner().cluster;
         let members: Vec<u64> =
             cluster.unwrap_or_default().members.into_iter().map(|member| member.id).collect();
         if members.contains(&id) {
             client.remove_member(RemoveMemberRequest { member_id: id }).await?;
-            return Ok(None);
+            return Ok(Removal::Done);
         }
         let nodes = NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
         // Skip reachable nodes: they are about to register their new member ID.
         let former_members =
             nodes.into_iter().filter(|node| node.unreachable && !members.contains(&node.member_id));
-        Ok(Some(former_members.map(|node| node.display_name).collect::<Vec<_>>()))
+        Ok(Removal::NotFound { former_members: former_members.map(|node| node.display_name).collect() })
     })?;
-    let Some(former_members) = former_members else {
+    let Removal::NotFound { former_members } = removal else {
         return output::print_success(&format!("member {id} removed"));
     };
     let not_found = Failure::new(Exit::NotFound, action, "member not found");
@@ -283,9 +292,10 @@ fn render(cluster: &Cluster) -> String {
             nodes.join(", ")
         ),
     };
-    let upgrade = match is_upgraded(cluster) {
-        true => "",
-        false => "upgrade in progress: run `ashlar cluster finalize-upgrade` once all nodes are upgraded\n",
+    let upgrade = if is_upgraded(cluster) {
+        ""
+    } else {
+        "upgrade in progress: run `ashlar cluster finalize-upgrade` once all nodes are upgraded\n"
     };
     format!("cluster {}\n{leadership}\n{recovery}{upgrade}\n{}", cluster.uid, render_table(&members))
 }
@@ -314,10 +324,12 @@ fn member_state(cluster: &Cluster, member: &Member) -> String {
         Some(lag) => format!("{lag} entries behind"),
     };
     let is_healthy = !member.unreachable && !member.diverged && member.lag_entries.unwrap_or(0) == 0;
-    match is_contacted(cluster, member) {
-        true if is_healthy => "this node".to_owned(),
-        true => format!("this node, {state}"),
-        false => state,
+    if !is_contacted(cluster, member) {
+        state
+    } else if is_healthy {
+        "this node".to_owned()
+    } else {
+        format!("this node, {state}")
     }
 }
 
@@ -380,10 +392,8 @@ mod tests {
         };
         // Member 3 was contacted and forwarded the request to the leader.
         let forwarded = Cluster { contacted_id: 3, ..cluster.clone() };
-        assert!(
-            row("n2", &forwarded).ends_with("up to date")
-                && row("n3", &forwarded).contains("this node, 7 entries")
-        );
+        assert!(row("n2", &forwarded).ends_with("up to date"));
+        assert!(row("n3", &forwarded).contains("this node, 7 entries"));
         assert!(render(&Cluster::default()).contains("no leader"));
         assert!(!rendered.contains("finalize-upgrade"), "{rendered}");
         let upgrading = render(&Cluster { feature_level: 1, max_feature_level: 2, ..cluster });

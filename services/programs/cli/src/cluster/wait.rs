@@ -31,8 +31,11 @@ fn recovery_readiness(cluster: Cluster) -> Readiness<Cluster> {
     if !cluster.pending_nodes.is_empty() {
         Readiness::Pending(format!("these nodes have not reported: {}", cluster.pending_nodes.join(", ")))
     } else if cluster.pending_volumes > 0 {
-        let summary = format!("{} volumes are pending; see `ashlar cluster check`", cluster.pending_volumes);
-        Readiness::Pending([vec![summary], cluster.pending_volume_problems].concat().join("\n  "))
+        let mut text = format!("{} volumes are pending; see `ashlar cluster check`", cluster.pending_volumes);
+        for problem in &cluster.pending_volume_problems {
+            text += &format!("\n  {problem}");
+        }
+        Readiness::Pending(text)
     } else {
         Readiness::Ready(cluster)
     }

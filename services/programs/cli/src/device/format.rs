@@ -127,10 +127,8 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         Format::Table if superblock.non_atomic_writes && !args.non_atomic_writes => {
             let format_4k =
                 FileDevice::claim(&args.path).ok().and_then(|device| device.drive_info()?.format_4k);
-            output::print(
-                &(summary.render()
-                    + &staging_note(&args.path.display().to_string(), format_4k.map(u32::from))),
-            )
+            let note = staging_note(&args.path.display().to_string(), format_4k.map(u32::from));
+            output::print(&(summary.render() + &note))
         }
         Format::Table => output::print(&summary.render()),
         Format::Structured => output::print_document(&summary),

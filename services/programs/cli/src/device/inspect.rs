@@ -239,10 +239,12 @@ fn extent_table(extents: &[ExtentSummary]) -> String {
         Column::Text("state"),
     ]);
     for extent in extents {
-        let state = match (extent.open, extent.suspect) {
-            (_, true) => "suspect",
-            (true, false) => "open",
-            (false, false) => "",
+        let state = if extent.suspect {
+            "suspect"
+        } else if extent.open {
+            "open"
+        } else {
+            ""
         };
         let number = extent.extent.to_string();
         let lane = extent.lane.to_string();

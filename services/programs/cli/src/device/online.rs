@@ -136,10 +136,10 @@ fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
     let local = fetch_all(node, action, true)?.devices;
     // Another path to a device is recognized by the superblock. A stored link may have a different target by now.
     let is_local = node.endpoint.resolve()?.metadata().is_ok_and(|api| api.file_type().is_socket());
-    let uid = is_local.then(|| read_uid(device)).flatten();
+    let uid = if is_local { read_uid(device) } else { None };
     let path = std::path::absolute(device).ok();
     let is_match =
-        |it: &Device| uid.as_ref() == Some(&it.uid) || path.as_deref() == Some(Path::new(&it.path));
+        |known: &Device| uid.as_ref() == Some(&known.uid) || path.as_deref() == Some(Path::new(&known.path));
     match Vec::from_iter(local.into_iter().filter(is_match)).as_slice() {
         [found] => Ok(found.uid.clone()),
         [] => Err(Failure::new(Exit::NotFound, action, "no device of the contacted node has this path")
@@ -196,8 +196,11 @@ pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
 /// Returns the size of a file or block device. The node reports what is wrong with any other path.
 fn device_bytes(path: &Path) -> Option<u64> {
     let kind = path.metadata().ok()?.file_type();
-    let file = (kind.is_file() || kind.is_block_device()).then(|| File::open(path))?;
-    file.ok()?.seek(SeekFrom::End(0)).ok()
+    if !kind.is_file() && !kind.is_block_device() {
+        return None;
+    }
+    let mut file = File::open(path).ok()?;
+    file.seek(SeekFrom::End(0)).ok()
 }
 
 fn added_message(device: &Device) -> String {
@@ -257,10 +260,10 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
         let was_in_pool = local.iter().any(|device| device.uid == new.uid);
         // Do not roll back if the response was lost: the removal may have started.
         let keep_new = was_in_pool || failure.exit() == Exit::Unavailable;
-        return Err(match keep_new || begin_removal(&new.uid, &args.node).is_err() {
-            true => failure.hint(format!("device {} remains in pool {}", new.uid, new.pool)),
-            false => failure.hint("the replacement was rolled back"),
-        });
+        if !keep_new && begin_removal(&new.uid, &args.node).is_ok() {
+            return Err(failure.hint("the replacement was rolled back"));
+        }
+        return Err(failure.hint(format!("device {} remains in pool {}", new.uid, new.pool)));
     }
     let removed = wait_for_removal(&uid, Some(old), args.no_wait, &args.node)?;
     output::print_success(&format!("{}\n{removed}", added_message(&new)))
@@ -284,9 +287,9 @@ fn wait_for_removal(device: &str, before: Option<&Device>, no_wait: bool, node: 
     if fetch_all(node, &action, false)?.devices.iter().any(|other| other.uid == device) {
         return Err(Failure::new(Exit::Conflict, &action, "the removal was canceled"));
     }
-    let data = match before
-        .filter(|before| matches!(before.health(), DeviceHealth::Healthy | DeviceHealth::AtRisk))
-    {
+    let readable =
+        before.filter(|before| matches!(before.health(), DeviceHealth::Healthy | DeviceHealth::AtRisk));
+    let data = match readable {
         Some(Device { used_bytes: 0, .. }) => "it held no data".to_owned(),
         Some(before) => format!("{} moved", format_bytes(before.used_bytes)),
         None => "its data is rebuilt from other replicas; see `ashlar operation list`".to_owned(),

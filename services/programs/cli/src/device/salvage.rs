@@ -84,8 +84,10 @@ impl SalvageSummary {
             }
             text += &render_table(&rows);
         }
-        let [bytes, written, missing, uncertain] =
-            [self.bytes, self.written_bytes, self.missing_bytes, self.uncertain_bytes].map(format_bytes);
+        let bytes = format_bytes(self.bytes);
+        let written = format_bytes(self.written_bytes);
+        let missing = format_bytes(self.missing_bytes);
+        let uncertain = format_bytes(self.uncertain_bytes);
         let volume = &self.volume;
         let image = self.image.display();
         text + &format!(
@@ -158,9 +160,8 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
             .map_err(|error| describe_open_error(&action, &error))?
             .superblock;
         let catalog = read_catalog(&ReactorWorld, &disk, &superblock).await;
-        if let Err(cause) =
-            backups.add(&superblock, &catalog.map(|catalog| catalog.bytes).unwrap_or_default())
-        {
+        let catalog_bytes = catalog.map(|catalog| catalog.bytes).unwrap_or_default();
+        if let Err(cause) = backups.add(&superblock, &catalog_bytes) {
             warnings.push(format!("{path}: {cause}"));
         }
         for (lane, error) in salvage.add_device(disk, &superblock).await {
@@ -176,8 +177,10 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
                 .to_owned(),
         );
     }
-    let mut cipher =
-        backups.data_key(plan.volume).map(|(key, block_size)| unlock(&args, &key, block_size)).transpose()?;
+    let mut cipher = match backups.data_key(plan.volume) {
+        Some((key, block_size)) => Some(unlock(&args, &key, block_size)?),
+        None => None,
+    };
     let failure = |error| Failure::file(format!("writing {}", args.image.display()), &error);
     let bytes = plan.blocks * BLOCK_BYTES;
     let mut written_bytes = 0;
@@ -192,10 +195,15 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
     };
     let defects = salvage.read(&plan, write).await.map_err(failure)?;
     image.sync_all().map_err(failure)?;
-    let (missing, uncertain): (Vec<&DefectRange>, _) =
-        defects.iter().partition(|range| range.defect == Defect::Missing);
-    let [missing_bytes, uncertain_bytes] =
-        [missing, uncertain].map(|ranges| ranges.iter().map(|range| range.blocks * BLOCK_BYTES).sum());
+    let mut missing_bytes = 0;
+    let mut uncertain_bytes = 0;
+    for range in &defects {
+        if range.defect == Defect::Missing {
+            missing_bytes += range.blocks * BLOCK_BYTES;
+        } else {
+            uncertain_bytes += range.blocks * BLOCK_BYTES;
+        }
+    }
     Ok(SalvageSummary {
         volume: plan.volume.to_string(),
         image: args.image.clone(),
@@ -211,5 +219,6 @@ async fn salvage(args: SalvageArgs, devices: Vec<FileDevice>) -> Outcome<Salvage
 /// Creates a sparse file that only its owner can read. Never overwrites anything, least of all a device.
 fn create_image(path: &Path, bytes: u64) -> std::io::Result<File> {
     let image = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    image.set_len(bytes).map(|()| image)
+    image.set_len(bytes)?;
+    Ok(image)
 }

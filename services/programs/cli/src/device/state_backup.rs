@@ -139,10 +139,9 @@ impl Backups {
     /// Returns the key and the logical block size of a volume, if it is encrypted.
     pub(super) fn data_key(&self, id: Uuid) -> Option<(Wrapped, u32)> {
         let Volume { encryption, block_size, .. } = self.volumes().remove(&id)?;
-        Some((
-            encryption?.data_key,
-            block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32),
-        ))
+        let data_key = encryption?.data_key;
+        let block_size = block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32);
+        Some((data_key, block_size))
     }
 
     /// Describes the selected volume. `stored` are the volumes that have shards on the devices.
@@ -158,27 +157,30 @@ impl Backups {
         // A deleted volume stays hidden while it has snapshots (CONTROL C35).
         let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
             let has_name = volume.name == selection.volume;
-            match selection.snapshot {
-                Some(_) => (has_name || wanted == Some(**id)) && snapshot_of(volume).is_some(),
-                None => wanted == Some(**id) || has_name && volume.history.access != "hidden",
+            let has_id = wanted == Some(**id);
+            if selection.snapshot.is_some() {
+                (has_id || has_name) && snapshot_of(volume).is_some()
+            } else {
+                has_id || (has_name && volume.history.access != "hidden")
             }
         }));
         let unrecorded = Volume { segment_bytes: SEGMENT_BYTES, shards: SHARDS, ..Volume::default() };
-        let (id, volume) =
-            match (&found[..], wanted.filter(|id| stored.contains(id) && selection.snapshot.is_none())) {
-                ([(id, volume)], _) => (**id, *volume),
-                ([], Some(id)) if selection.bytes.is_some() => (id, &unrecorded),
-                ([], Some(_)) => {
-                    return Err(
-                        Failure::usage(action, "the devices have no record of its size").hint("add --size")
-                    );
-                }
-                (found, _) => {
-                    let reason =
-                        if found.is_empty() { "no such volume or snapshot" } else { "the name is ambiguous" };
-                    return Err(Failure::new(Exit::NotFound, action, reason).hint(describe(&volumes, stored)));
-                }
-            };
+        // Without a record, a volume can be selected only by its ID, and has no known snapshots.
+        let stored_id = wanted.filter(|id| stored.contains(id) && selection.snapshot.is_none());
+        let (id, volume) = match (&found[..], stored_id) {
+            ([(id, volume)], _) => (**id, *volume),
+            ([], Some(id)) if selection.bytes.is_some() => (id, &unrecorded),
+            ([], Some(_)) => {
+                return Err(
+                    Failure::usage(action, "the devices have no record of its size").hint("add --size")
+                );
+            }
+            (found, _) => {
+                let reason =
+                    if found.is_empty() { "no such volume or snapshot" } else { "the name is ambiguous" };
+                return Err(Failure::new(Exit::NotFound, action, reason).hint(describe(&volumes, stored)));
+            }
+        };
         let snapshot = snapshot_of(volume);
         let recorded = snapshot.map_or(volume.bytes, |(_, bytes)| bytes);
         let bytes = selection.bytes.unwrap_or(recorded);
@@ -222,12 +224,10 @@ fn describe(volumes: &BTreeMap<Uuid, Volume>, stored: &BTreeSet<Uuid>) -> String
         let snapshots = history.snapshots.values().map(|snapshot| format!(", snapshot {}", snapshot.name));
         format!("\n  {id} ({name}{})", String::from_iter(snapshots))
     };
-    match stored.is_empty() {
-        true => "the devices store no volumes".to_owned(),
-        false => format!(
-            "select one of these volumes by its ID:{}",
-            String::from_iter(stored.iter().map(describe))
-        ),
+    if stored.is_empty() {
+        "the devices store no volumes".to_owned()
+    } else {
+        format!("select one of these volumes by its ID:{}", String::from_iter(stored.iter().map(describe)))
     }
 }
 
@@ -259,14 +259,18 @@ mod tests {
         let plan =
             |volume, snapshot| backups.plan(&Selection { volume, snapshot, bytes: None }, &[old, new].into());
         let head = plan("db", None).expect("find volume");
-        assert_eq!((head.volume, head.snapshot, head.blocks), (new, None, 2));
+        assert_eq!(head.volume, new);
+        assert_eq!(head.snapshot, None);
+        assert_eq!(head.blocks, 2);
         let in_sync_pools = Some([pool].into());
         assert_eq!(
             head.segments,
             [SegmentPlan { ancestors: vec![(old, Layer(7))], in_sync_pools, has_all_devices: true }]
         );
         let snapshot = plan("db", Some("s")).expect("find snapshot");
-        assert_eq!((snapshot.volume, snapshot.snapshot, snapshot.blocks), (old, Some(Layer(7)), 1));
+        assert_eq!(snapshot.volume, old);
+        assert_eq!(snapshot.snapshot, Some(Layer(7)));
+        assert_eq!(snapshot.blocks, 1);
         assert!(plan("other", None).is_err() && plan("db", Some("other")).is_err());
     }
 }

@@ -45,21 +45,30 @@ struct Attachment {
     keys: &'static str,
 }
 
+/// Returns the access of a host that the volume lists or that is connected to it.
+fn access(volume: &Volume, host: &String) -> Access {
+    if volume.read_only_host_nqns.contains(host) {
+        Access::ReadOnly
+    } else if volume.host_nqns.contains(host) {
+        Access::Granted
+    } else if volume.allow_any_host {
+        Access::AnyHost
+    } else {
+        Access::Revoking
+    }
+}
+
 fn attachments(volume: &Volume, states: &KeyStates) -> BTreeSet<Attachment> {
     let all = volume.host_nqns.iter().chain(&volume.revoking_host_nqns).chain(&volume.connected_host_nqns);
     let attachment = |host: &String| Attachment {
         host_nqn: host.clone(),
         volume: volume.display_name.clone(),
-        access: match () {
-            () if volume.read_only_host_nqns.contains(host) => Access::ReadOnly,
-            () if volume.host_nqns.contains(host) => Access::Granted,
-            () if volume.allow_any_host => Access::AnyHost,
-            () => Access::Revoking,
-        },
+        access: access(volume, host),
         connected: volume.connected_host_nqns.contains(host),
-        keys: match volume.keyed_host_nqns.contains(host) {
-            true => state_name(states.get(host).copied().unwrap_or_default()),
-            false => "none",
+        keys: if volume.keyed_host_nqns.contains(host) {
+            state_name(states.get(host).copied().unwrap_or_default())
+        } else {
+            "none"
         },
     };
     all.map(attachment).collect()

@@ -31,7 +31,8 @@ fn run(arguments: &[&str], paths: &[&Path]) -> Result<Vec<u8>> {
         ))
     })?;
     let command = arguments.first().copied().unwrap_or_default();
-    if output.status.success() || command == "check" && output.status.code() == Some(LEAKS_ONLY) {
+    let has_only_leaks = command == "check" && output.status.code() == Some(LEAKS_ONLY);
+    if output.status.success() || has_only_leaks {
         return Ok(output.stdout);
     }
     let text =
@@ -45,17 +46,48 @@ pub(super) fn check_installed() -> Result<()> {
     run(&["--version"], &[]).map(drop)
 }
 
+/// The fields of the header that are needed here (QEMU's `docs/interop/qcow2`, "Header").
+struct Header {
+    backing_file_offset: u64,
+    cluster_bits: u64,
+    disk_bytes: u64,
+    crypt_method: u64,
+    l1_entries: u64,
+    l1_table_offset: u64,
+    has_data_file: bool,
+    has_subclusters: bool,
+}
+
+impl Header {
+    /// Fields beyond the end of `head` are zero.
+    fn parse(head: &[u8]) -> Self {
+        let field = |offset, bytes| big_endian(head, offset, bytes).unwrap_or(0);
+        let version = field(4, 4);
+        let incompatible_features = if version >= 3 { field(72, 8) } else { 0 };
+        Self {
+            backing_file_offset: field(8, 8),
+            cluster_bits: field(20, 4),
+            disk_bytes: field(24, 8),
+            crypt_method: field(32, 4),
+            l1_entries: field(36, 4),
+            l1_table_offset: field(40, 8),
+            has_data_file: incompatible_features & 4 != 0,
+            has_subclusters: incompatible_features & 16 != 0,
+        }
+    }
+}
+
 /// Refuses an image that is not self-contained, before `qemu-img` opens the files that it names.
 pub(super) fn check_header(head: &[u8]) -> Result<()> {
-    let field = |offset, bytes| big_endian(head, offset, bytes).unwrap_or(0);
-    if field(24, 8) > VOLUME_BYTES_MAX {
+    let header = Header::parse(head);
+    if header.disk_bytes > VOLUME_BYTES_MAX {
         return Err(invalid(format!("the image is larger than a volume's {VOLUME_BYTES_MAX} bytes")));
     }
-    let cause = if field(8, 8) != 0 {
+    let cause = if header.backing_file_offset != 0 {
         "has a backing file"
-    } else if field(32, 4) != 0 {
+    } else if header.crypt_method != 0 {
         "is encrypted"
-    } else if field(4, 4) >= 3 && field(72, 8) & 4 != 0 {
+    } else if header.has_data_file {
         "has an external data file"
     } else {
         return Ok(());
@@ -81,19 +113,22 @@ pub(super) struct Map {
 
 /// Returns the offset at which the last compressed cluster ends (QEMU's `docs/interop/qcow2`, "Cluster mapping").
 fn compressed_end(file: &File, head: &[u8]) -> Result<u64> {
-    let field = |offset, bytes| big_endian(head, offset, bytes).unwrap_or(0);
+    let header = Header::parse(head);
     let read_table = |offset, bytes: u64| {
         let mut table = vec![0; bytes as usize];
         file.read_exact_at(&mut table, offset)?;
         Ok::<_, Error>(Vec::from_iter(table.as_chunks().0.iter().copied().map(u64::from_be_bytes)))
     };
-    let cluster_bits = field(20, 4).clamp(9, 21);
-    let has_subclusters = field(4, 4) >= 3 && field(72, 8) & 16 != 0;
+    let cluster_bits = header.cluster_bits.clamp(9, 21);
+    // With subclusters, each L2 entry is followed by a bitmap.
+    let words_per_entry = if header.has_subclusters { 2 } else { 1 };
     let offset_bits = 70 - cluster_bits;
     let mut end = 0;
-    for table in read_table(field(40, 8), field(36, 4) * 8)?.into_iter().filter(|it| it & L1_OFFSET != 0) {
-        let entries = read_table(table & L1_OFFSET, 1 << cluster_bits)?.into_iter();
-        for entry in entries.step_by(1 + usize::from(has_subclusters)).filter(|it| it & L2_COMPRESSED != 0) {
+    let l1_table = read_table(header.l1_table_offset, header.l1_entries * 8)?;
+    for l2_offset in l1_table.into_iter().map(|entry| entry & L1_OFFSET).filter(|offset| *offset != 0) {
+        let l2_table = read_table(l2_offset, 1 << cluster_bits)?;
+        for entry in l2_table.into_iter().step_by(words_per_entry).filter(|entry| entry & L2_COMPRESSED != 0)
+        {
             let offset = entry % (1 << offset_bits);
             let more_sectors = (entry % L2_COMPRESSED) >> offset_bits;
             end = end.max((offset / 512 + 1 + more_sectors) * 512);

@@ -52,8 +52,9 @@ pub(crate) struct Sink {
 }
 
 fn temporary_beside(path: &Path) -> Result<(File, TempPath)> {
-    let (directory, name) =
-        path.parent().zip(path.file_name()).ok_or_else(|| invalid("expected a file name"))?;
+    let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(invalid("expected a file name"));
+    };
     Ok(tempfile::Builder::new().prefix(name).suffix(".partial").tempfile_in(directory)?.into_parts())
 }
 
@@ -91,8 +92,10 @@ impl Sink {
                 (file, Destination::File { raw, path, format, force: *force })
             }
         };
+        if file.is_terminal() {
+            return Err(invalid("this is a terminal; redirect the output"));
+        }
         match (format, &destination) {
-            _ if file.is_terminal() => return Err(invalid("this is a terminal; redirect the output")),
             (ImageFormat::Qcow2, Destination::File { .. }) => qcow2::check_installed()?,
             (ImageFormat::Qcow2, _) => return Err(invalid("a qcow2 image can be written only to a file")),
             (ImageFormat::Raw, _) => {}
@@ -121,9 +124,11 @@ impl Sink {
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let length = range.end - range.start;
         if !self.is_stream() {
-            if length == 0
-                || data.is_empty() && rustix::fs::fallocate(&self.file, hole, range.start, length).is_ok()
-            {
+            if length == 0 {
+                return Ok(());
+            }
+            // If no hole can be punched, the zeroes are written below.
+            if data.is_empty() && rustix::fs::fallocate(&self.file, hole, range.start, length).is_ok() {
                 return Ok(());
             }
             self.file.seek(SeekFrom::Start(range.start))?;
@@ -172,7 +177,14 @@ impl Sink {
             file.sync_all()?;
             image = converted;
         }
-        if force { image.persist(&path) } else { image.persist_noclobber(&path) }?;
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        if force {
+            image.persist(&path)?;
+        } else {
+            image.persist_noclobber(&path)?;
+        }
+        if let Some(directory) = path.parent() {
+            File::open(directory)?.sync_all()?;
+        }
+        Ok(())
     }
 }

@@ -65,14 +65,12 @@ fn detect(head: &[u8], declared: Option<ImageFormat>) -> Result<ImageFormat> {
 impl Source {
     /// Opens an image. A pipe must have exactly `size` bytes.
     pub(crate) fn open(path: &Path, declared: Option<ImageFormat>, size: Option<u64>) -> Result<Self> {
-        let mut file = match is_stdio(path) {
-            true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
+        let mut file = if is_stdio(path) {
+            File::from(io::stdin().as_fd().try_clone_to_owned()?)
+        } else {
             // Refuses a block device that is mounted, and has no effect on other files.
-            false => File::options()
-                .read(true)
-                .custom_flags(OFlags::EXCL.bits().cast_signed())
-                .open(path)
-                .map_err(explain_busy)?,
+            let flags = OFlags::EXCL.bits().cast_signed();
+            File::options().read(true).custom_flags(flags).open(path).map_err(explain_busy)?
         };
         let kind = file.metadata()?.file_type();
         let mut head = Vec::new();
@@ -92,8 +90,9 @@ impl Source {
                 }
             }
             ImageFormat::Raw if kind.is_file() || kind.is_block_device() => {
-                device_block_size =
-                    kind.is_block_device().then(|| rustix::fs::ioctl_blksszget(&file)).transpose()?;
+                if kind.is_block_device() {
+                    device_block_size = Some(rustix::fs::ioctl_blksszget(&file)?);
+                }
                 let bytes = file.seek(SeekFrom::End(0))?;
                 let mut tail = vec![0; bytes.min(512) as usize];
                 file.read_exact_at(&mut tail, bytes.saturating_sub(512))?;
@@ -115,25 +114,30 @@ impl Source {
             head = source.read(0..bytes.min(HEAD_BYTES as u64))?;
         }
         source.layout = image_probe::layout(&head);
-        match source.find_truncation() {
-            Some(cause) if declared != Some(ImageFormat::Raw) => {
-                Err(invalid(format!("the image is truncated: {cause}; use --format raw to import it anyway")))
-            }
-            _ if bytes == 0 => Err(invalid("the image is empty")),
-            _ => Ok(source),
+        if let Some(cause) = source.find_truncation()
+            && declared != Some(ImageFormat::Raw)
+        {
+            return Err(invalid(format!(
+                "the image is truncated: {cause}; use --format raw to import it anyway"
+            )));
         }
+        if bytes == 0 {
+            return Err(invalid("the image is empty"));
+        }
+        Ok(source)
     }
 
     fn find_truncation(&self) -> Option<String> {
         let bytes = self.bytes;
-        match self.layout.filter(|layout| layout.bytes_min > bytes) {
-            Some(Layout { name, bytes_min, .. }) => {
-                Some(format!("it has {bytes} bytes, but its {name} needs {bytes_min}"))
-            }
-            None => {
-                (!bytes.is_multiple_of(512)).then(|| format!("its {bytes} bytes are not a multiple of 512"))
-            }
+        if let Some(Layout { name, bytes_min, .. }) = self.layout
+            && bytes_min > bytes
+        {
+            return Some(format!("it has {bytes} bytes, but its {name} needs {bytes_min}"));
         }
+        if !bytes.is_multiple_of(512) {
+            return Some(format!("its {bytes} bytes are not a multiple of 512"));
+        }
+        None
     }
 
     /// Returns the block size for the volume: 4096 only if the image is known to work with that.
@@ -169,7 +173,7 @@ impl Source {
 
     fn read(&mut self, range: Range<u64>) -> Result<Vec<u8>> {
         let mut data = vec![0; (range.end - range.start) as usize];
-        match &mut self.contents {
+        let result = match &mut self.contents {
             Contents::Raw(file) => file.read_exact_at(&mut data, range.start),
             Contents::Stream(stream) => stream.read_exact(&mut data),
             Contents::Mapped(file, extents) => {
@@ -182,15 +186,16 @@ impl Source {
                     file.read_exact_at(part, offset + (start - extent.start))
                 })
             }
-        }
-        .map_err(truncated)?;
+        };
+        result.map_err(truncated)?;
         Ok(data)
     }
 
     /// Returns the offset and the contents of the next whole blocks that may have data, or `None` at the end.
     pub(crate) fn next_data(&mut self) -> Result<Option<(u64, Vec<u8>)>> {
         let Some(offset) = self.next_offset().filter(|offset| *offset < self.bytes) else {
-            return self.check_end().map(|()| None);
+            self.check_end()?;
+            return Ok(None);
         };
         let start = offset - offset % BLOCK_BYTES as u64;
         self.position = self.bytes.min(start + READ_BYTES_MAX);

@@ -33,9 +33,12 @@ fn copy(from: &Path, to: &Path) -> std::io::Result<usize> {
     sink.set_size(source.bytes)?;
     while let Some((offset, data)) = source.next_data()? {
         read += data.len();
-        ashlar_backup::split_zeroes(offset, &data).try_for_each(|(range, data)| sink.write(range, data))?;
+        for (range, part) in ashlar_backup::split_zeroes(offset, &data) {
+            sink.write(range, part)?;
+        }
     }
-    sink.finish().map(|()| read)
+    sink.finish()?;
+    Ok(read)
 }
 
 #[test]
@@ -104,6 +107,7 @@ fn block_size_is_4096_only_if_the_image_is_known_to_work_with_it() {
         shell(directory.path(), &script);
         let source = Source::open(&directory.path().join("in"), None, None).expect("open image");
         let other = source.block_size(Some(512 + 4096 - expected));
-        assert_eq!((source.block_size(None).ok(), other.is_ok()), (Some(expected), allows_other), "{script}");
+        assert_eq!(source.block_size(None).ok(), Some(expected), "{script}");
+        assert_eq!(other.is_ok(), allows_other, "{script}");
     }
 }

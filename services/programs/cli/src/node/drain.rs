@@ -40,10 +40,11 @@ pub(super) fn run(args: &DrainArgs) -> Outcome {
             && (operation.node == *name || operation.name == format!("operations/drain-{name}"))
     };
     let moved = operation::wait(node, &action, "draining", is_this_drain)?;
-    let nodes = fetch_nodes(node, &action)?.nodes.into_iter();
-    let drain =
-        nodes.filter(|node| node.display_name == *name || node.uid == *name).find_map(|node| node.drain);
-    drain.ok_or_else(|| Failure::new(Exit::Conflict, &action, "the drain was canceled"))?;
+    let nodes = fetch_nodes(node, &action)?.nodes;
+    let mut named = nodes.iter().filter(|node| node.display_name == *name || node.uid == *name);
+    if !named.any(|node| node.drain.is_some()) {
+        return Err(Failure::new(Exit::Conflict, &action, "the drain was canceled"));
+    }
     let data = if moved == 0 { "no data".to_owned() } else { format!("about {}", format_bytes(moved)) };
     output::print_success(&format!("node {name} drained ({data} moved)"))
 }

@@ -39,9 +39,13 @@ pub(super) fn render(nodes: &[Node]) -> String {
 }
 
 pub(super) fn state(node: &Node) -> &'static str {
+    if node.unreachable {
+        return "unreachable";
+    }
+    if !node.maintenance_reason.is_empty() {
+        return "maintenance";
+    }
     match &node.drain {
-        _ if node.unreachable => "unreachable",
-        _ if !node.maintenance_reason.is_empty() => "maintenance",
         Some(drain) if drain.done => "drained",
         Some(_) => "draining",
         None if node.cordoned => "cordoned",

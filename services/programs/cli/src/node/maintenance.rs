@@ -46,14 +46,10 @@ pub(super) fn check(args: &CheckArgs, format: Format) -> Outcome {
     } else if blockers.is_empty() {
         output::print_success(&format!("{nodes} can be stopped"))?;
     }
-    match blockers.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::new(
-            Exit::Precondition,
-            action,
-            format!("not safe to stop: {}", blockers.join("; ")),
-        )),
+    if blockers.is_empty() {
+        return Ok(());
     }
+    Err(Failure::new(Exit::Precondition, action, format!("not safe to stop: {}", blockers.join("; "))))
 }
 
 /// Runs `ashlar node start-maintenance`.

@@ -60,8 +60,12 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
     let mut summary =
         format!("node {}, {}\n{}, member {}", node.display_name, node.uid, state(node), node.member_id);
     let topology: std::collections::BTreeMap<_, _> = node.topology.iter().collect();
-    topology.iter().for_each(|(key, value)| summary.push_str(&format!(", {key} {value}")));
-    if let Some(drain) = node.drain.as_ref().filter(|drain| !drain.done) {
+    for (key, value) in topology {
+        summary.push_str(&format!(", {key} {value}"));
+    }
+    if let Some(drain) = &node.drain
+        && !drain.done
+    {
         let primaries = drain.primary_volumes;
         let replica_size = format_bytes(drain.replica_bytes);
         summary.push_str(&format!("\nremaining: {primaries} primary volumes, {replica_size} of replicas"));

@@ -32,7 +32,9 @@ pub(crate) struct DiffArgs {
 pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
     let action = format!("listing the ranges of snapshot {}", args.name);
     let (snapshot, base) = args.node.call(&action, async |channel| resolve(channel, args).await)?;
-    if let Some(base) = base.as_ref().filter(|base| base.volume_uid != snapshot.volume_uid) {
+    if let Some(base) = &base
+        && base.volume_uid != snapshot.volume_uid
+    {
         let note = format!(
             "note: the snapshots belong to different volumes ({} and {}); all data that they do not share is listed",
             snapshot.volume, base.volume
@@ -52,7 +54,9 @@ pub(super) fn run(args: &DiffArgs, format: Format) -> Outcome {
         })?;
         all.next_offset = page.next_offset;
         all.size_bytes = page.size_bytes;
-        page.ranges.into_iter().for_each(|range| append(&mut all.ranges, range));
+        for range in page.ranges {
+            append(&mut all.ranges, range);
+        }
     }
     output::print(&format.render(&all, render)?)
 }

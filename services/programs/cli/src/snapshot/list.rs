@@ -82,10 +82,9 @@ fn cells(snapshot: &Snapshot) -> [String; 6] {
         SnapshotState::Pending => "pending",
         SnapshotState::Ready => "ready",
     };
-    let [exclusive, shared] = match snapshot.space {
-        Some(space) => [space.exclusive_bytes, space.shared_bytes].map(format_bytes),
-        None => ["unknown"; 2].map(str::to_owned),
-    };
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_bytes);
+    let exclusive = size(snapshot.space.map(|space| space.exclusive_bytes));
+    let shared = size(snapshot.space.map(|space| space.shared_bytes));
     let volume = format!("{}{}", snapshot.volume, if snapshot.volume_deleted { " (deleted)" } else { "" });
     [snapshot.display_name.clone(), volume, state.to_owned(), created(snapshot), exclusive, shared]
 }

@@ -103,32 +103,37 @@ fn collect_all(
             .unwrap_or_else(timed_out);
         let text = text.map(|text| redactor.redact(&text));
         let text = text.map_err(|error| io::Error::other(redactor.redact(&error.to_string())));
-        // Keep the end of logs and the start of everything else.
-        let is_log = file.starts_with("log");
+        let keep = if file.starts_with("log") { Keep::End } else { Keep::Start };
         let truncated_bytes = text.as_ref().map_or(0, |text| text.len().saturating_sub(FILE_BYTES_MAX));
-        BundleFile { file, text: text.map(|text| truncate(text, is_log)), truncated_bytes }
+        BundleFile { file, text: text.map(|text| truncate(text, keep)), truncated_bytes }
     };
     pending.into_iter().map(finish).collect()
 }
 
+/// The part of an oversized file that goes into the bundle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Keep {
+    Start,
+    End,
+}
+
 /// Truncates `text` to the size limit at a line boundary.
-fn truncate(text: String, is_log: bool) -> String {
+fn truncate(text: String, keep: Keep) -> String {
     if text.len() <= FILE_BYTES_MAX {
         return text;
     }
     let mut kept = Vec::new();
     let mut budget = FILE_BYTES_MAX;
-    let lines: Box<dyn Iterator<Item = &str>> = if is_log {
-        Box::new(text.split_inclusive('\n').rev())
-    } else {
-        Box::new(text.split_inclusive('\n'))
+    let lines: Box<dyn Iterator<Item = &str>> = match keep {
+        Keep::Start => Box::new(text.split_inclusive('\n')),
+        Keep::End => Box::new(text.split_inclusive('\n').rev()),
     };
     for line in lines {
         let Some(left) = budget.checked_sub(line.len()) else { break };
         budget = left;
         kept.push(line);
     }
-    if is_log {
+    if keep == Keep::End {
         kept.reverse();
     }
     kept.concat()
@@ -188,10 +193,11 @@ mod tests {
     fn truncation_keeps_log_tail_and_document_head() {
         let line = format!("{}\n", "x".repeat(999));
         let text = format!("first\n{}last\n", line.repeat(FILE_BYTES_MAX / 1000 + 1));
-        let [log, document] = [true, false].map(|is_log| truncate(text.clone(), is_log));
+        let log = truncate(text.clone(), Keep::End);
+        let document = truncate(text, Keep::Start);
         assert!(log.len() <= FILE_BYTES_MAX && log.ends_with("last\n") && !log.contains("first"));
         assert!(document.len() <= FILE_BYTES_MAX && document.starts_with("first\n"));
         assert!(!document.contains("last"));
-        assert_eq!(truncate("a".to_owned(), true), "a");
+        assert_eq!(truncate("a".to_owned(), Keep::End), "a");
     }
 }

@@ -46,22 +46,23 @@ impl Redactor {
 
     /// Returns `text` with secrets replaced.
     pub(super) fn redact(&self, text: &str) -> String {
-        let apply = |text: String, pattern: &Regex| {
-            let replacement = |captures: &Captures<'_>| {
-                let before = captures.name("before").map_or("", |before| before.as_str());
-                let secret = captures[0].strip_prefix(before).unwrap_or_default();
-                // Preserve quotes so that JSON and TOML stay parseable.
-                let encloses = |quote: &&str| secret.starts_with(quote) && secret.ends_with(quote);
-                let quote = ["\\\"", "\"", "'"].into_iter().find(encloses);
-                match quote.unwrap_or_default() {
-                    quote if !quote.is_empty() && secret.len() <= 2 * quote.len() => captures[0].to_owned(),
-                    quote => format!("{before}{quote}{REDACTED}{quote}"),
-                }
-            };
-            pattern.replace_all(&text, replacement).into_owned()
-        };
-        self.0.iter().fold(text.to_owned(), apply)
+        let mut text = text.to_owned();
+        for pattern in &self.0 {
+            text = pattern.replace_all(&text, replacement).into_owned();
+        }
+        text
     }
+}
+
+/// Returns the text that replaces one match of a pattern.
+fn replacement(captures: &Captures<'_>) -> String {
+    let before = captures.name("before").map_or("", |before| before.as_str());
+    let secret = captures[0].strip_prefix(before).unwrap_or_default();
+    // Preserve quotes so that JSON and TOML stay parseable.
+    let encloses = |quote: &&str| secret.starts_with(quote) && secret.ends_with(quote);
+    let quote = ["\\\"", "\"", "'"].into_iter().find(encloses).unwrap_or_default();
+    let is_empty_string = !quote.is_empty() && secret.len() <= 2 * quote.len();
+    if is_empty_string { captures[0].to_owned() } else { format!("{before}{quote}{REDACTED}{quote}") }
 }
 
 #[cfg(test)]

@@ -119,10 +119,13 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
         let request = FlattenVolumeRequest { name: format!("volumes/{name}") };
         Ok((before, VolumeServiceClient::new(channel).flatten_volume(request).await?.into_inner()))
     })?;
-    let summary = match before.origin.is_some_and(|origin| origin.dependent) {
-        true if *no_wait => format!("flatten of volume {name} started"),
-        true => format!("volume {name} flattened"),
-        false => format!("volume {name} is already independent; nothing to flatten"),
+    let was_dependent = before.origin.is_some_and(|origin| origin.dependent);
+    let summary = if !was_dependent {
+        format!("volume {name} is already independent; nothing to flatten")
+    } else if *no_wait {
+        format!("flatten of volume {name} started")
+    } else {
+        format!("volume {name} flattened")
     };
     if *no_wait {
         return output::print_updated(&started, &summary);
@@ -173,10 +176,12 @@ pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
         (volume, snapshot) => format!("{volume}@{snapshot}"),
     };
     let relation = if volume.read_only { "read-only clone of" } else { "clone of" };
-    let dependency = match origin.dependent {
-        true if origin.flattening => "being flattened",
-        true => "shares its data",
-        false => "independent",
+    let dependency = if !origin.dependent {
+        "independent"
+    } else if origin.flattening {
+        "being flattened"
+    } else {
+        "shares its data"
     };
     Some(format!("{}: {relation} {source} ({dependency})\n", volume.display_name))
 }

@@ -260,7 +260,9 @@ fn host_commands(volume: &Volume, host: &str, keys: &HostKeys) -> String {
     let mut preparation = String::new();
     let mut options = host.clone();
     for (option, key) in [("dhchap-secret", &keys.host_key), ("dhchap-ctrl-secret", &keys.controller_key)] {
-        options.extend((!key.is_empty()).then(|| format!(" --{option}={key}")));
+        if !key.is_empty() {
+            options += &format!(" --{option}={key}");
+        }
     }
     if !keys.tls_key.is_empty() {
         // All paths share one key in the kernel's keyring. A version 0 identity is the same for every key, so a new key

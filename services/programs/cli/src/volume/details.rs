@@ -46,23 +46,32 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>) -> String 
         ("snapshots", snapshots.unwrap_or_else(unknown)),
         ("hosts", hosts(volume).join(&format!("\n{:13}", ""))),
     ];
-    lines.iter().fold("\n".to_owned(), |text, (name, value)| format!("{text} {name:11} {value}\n"))
+    let mut text = "\n".to_owned();
+    for (name, value) in lines {
+        text += &format!(" {name:11} {value}\n");
+    }
+    text
 }
 
 fn hosts(volume: &Volume) -> Vec<String> {
     let is_known = !matches!(volume.health(), VolumeHealth::Unknown | VolumeHealth::Unavailable);
     let unlisted = volume.connected_host_nqns.iter().filter(|host| !volume.host_nqns.contains(host));
     let describe = |host: &String| {
-        let connection = match volume.connected_host_nqns.contains(host) {
-            true => "connected",
-            false if is_known => "not connected",
-            false => "connection unknown",
+        let connection = if volume.connected_host_nqns.contains(host) {
+            "connected"
+        } else if is_known {
+            "not connected"
+        } else {
+            "connection unknown"
         };
         let access = if volume.read_only_host_nqns.contains(host) { ", read-only" } else { "" };
         format!("{host} ({connection}{access})")
     };
-    let any = volume.allow_any_host.then(|| "any host may connect".to_owned());
-    let hosts = Vec::from_iter(any.into_iter().chain(volume.host_nqns.iter().chain(unlisted).map(describe)));
+    let mut hosts = Vec::new();
+    if volume.allow_any_host {
+        hosts.push("any host may connect".to_owned());
+    }
+    hosts.extend(volume.host_nqns.iter().chain(unlisted).map(describe));
     if hosts.is_empty() { vec!["none has access".to_owned()] } else { hosts }
 }
 

@@ -83,7 +83,10 @@ pub(super) fn scrub(ScrubArgs { name, no_wait, cancel, node }: &ScrubArgs) -> Ou
     let summary: String = volumes.iter().filter_map(describe_scrub).collect();
     let failure = scrub_failure(&action, name, &volumes);
     output::print_updated(&ListVolumesResponse { volumes, ..Default::default() }, summary.trim_end())?;
-    failure.map_or(Ok(()), Err)
+    match failure {
+        Some(failure) => Err(failure),
+        None => Ok(()),
+    }
 }
 
 /// Returns the reason that the scrubs of a volume and of its sources do not show its data to be intact.
@@ -132,9 +135,11 @@ pub(super) fn accept(args: &AcceptArgs) -> Outcome {
     // A merged range may have its lost blocks only outside the requested part.
     let is_left = |range: &LostRange| {
         let range_end = range.offset_bytes.saturating_add(range.length_bytes);
-        match range.lost_blocks.saturating_mul(BLOCK_BYTES) == range.length_bytes {
-            true => range.offset_bytes < end && *offset < range_end,
-            false => *offset <= range.offset_bytes && range_end <= end,
+        let is_wholly_lost = range.lost_blocks.saturating_mul(BLOCK_BYTES) == range.length_bytes;
+        if is_wholly_lost {
+            range.offset_bytes < end && *offset < range_end
+        } else {
+            *offset <= range.offset_bytes && range_end <= end
         }
     };
     if volume.lost_ranges.iter().any(is_left) {
@@ -183,9 +188,13 @@ pub(super) fn render_lost_ranges(volumes: &[Volume]) -> String {
                 "" => range.snapshot.clone(),
                 source => format!("{source}@{}", range.snapshot),
             };
-            let [offset, length, blocks] =
-                [range.offset_bytes, range.length_bytes, range.lost_blocks].map(|number| number.to_string());
-            ranges.add_row([volume.display_name.clone(), offset, length, blocks, snapshot]);
+            ranges.add_row([
+                volume.display_name.clone(),
+                range.offset_bytes.to_string(),
+                range.length_bytes.to_string(),
+                range.lost_blocks.to_string(),
+                snapshot,
+            ]);
         }
     }
     if ranges.is_empty() { String::new() } else { format!("\n{}", render_table(&ranges)) }

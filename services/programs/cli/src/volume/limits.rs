@@ -52,7 +52,10 @@ pub(super) fn describe(limits: Option<IoLimits>) -> Option<String> {
     };
     let iops = describe(iops, burst_ios, "IOPS", " IOPS", |count| count.to_string());
     let bandwidth = describe(bytes_per_second, burst_bytes, "bandwidth", "/s", format_bytes);
-    iops.into_iter().chain(bandwidth).reduce(|iops, bandwidth| format!("{iops} and {bandwidth}"))
+    match (iops, bandwidth) {
+        (Some(iops), Some(bandwidth)) => Some(format!("{iops} and {bandwidth}")),
+        (iops, bandwidth) => iops.or(bandwidth),
+    }
 }
 
 #[cfg(test)]

@@ -26,12 +26,15 @@ fn claim(volume: &Volume) -> Option<String> {
 
 /// Returns what keeps hosts from a volume, if anything does.
 fn activity(volume: &Volume) -> Option<&'static str> {
-    let population = volume.population.as_ref().map(|population| match population.r#type() {
+    if !volume.reverting_to.is_empty() {
+        return Some("reverting");
+    }
+    let population = volume.population.as_ref()?;
+    Some(match population.r#type() {
         PopulationType::Import => "importing",
         PopulationType::Restore | PopulationType::Unspecified => "restoring",
         PopulationType::Standby => "standby",
-    });
-    (!volume.reverting_to.is_empty()).then_some("reverting").or(population)
+    })
 }
 
 fn render(volumes: &[Volume]) -> String {
@@ -44,11 +47,15 @@ fn render(volumes: &[Volume]) -> String {
         Column::Number("replicas"),
         Column::Text("primary"),
     ];
-    columns.extend(has_encryption.then_some(Column::Text("encrypted")));
-    columns.extend(has_claims.then_some(Column::Text("claim")));
+    if has_encryption {
+        columns.push(Column::Text("encrypted"));
+    }
+    if has_claims {
+        columns.push(Column::Text("claim"));
+    }
     let mut rows = table(&columns);
     for volume in volumes {
-        let cells = [
+        let mut cells = vec![
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
             match activity(volume) {
@@ -58,10 +65,13 @@ fn render(volumes: &[Volume]) -> String {
             volume.replica_count.to_string(),
             volume.primary_node.clone(),
         ];
-        let encrypted = has_encryption.then(|| yes_or_no(volume.encrypted).to_owned());
-        rows.add_row(
-            cells.into_iter().chain(encrypted).chain(has_claims.then(|| claim(volume).unwrap_or_default())),
-        );
+        if has_encryption {
+            cells.push(yes_or_no(volume.encrypted).to_owned());
+        }
+        if has_claims {
+            cells.push(claim(volume).unwrap_or_default());
+        }
+        rows.add_row(cells);
     }
     render_table(&rows)
 }

@@ -129,9 +129,10 @@ fn delete(args: &DeleteArgs) -> Outcome {
     let request = ListSnapshotsRequest { volume: format!("volumes/{name}"), ..Default::default() };
     // The volume is already deleted, so a failed listing must not fail the command.
     let listing = args.node.call("listing snapshots", async |channel| all_snapshots(channel, request).await);
-    let note = match listing.is_ok_and(|listing| !listing.snapshots.is_empty()) {
-        true => format!("; snapshots remain, see `ashlar snapshot list {name}`"),
-        false => String::new(),
+    let note = if listing.is_ok_and(|listing| !listing.snapshots.is_empty()) {
+        format!("; snapshots remain, see `ashlar snapshot list {name}`")
+    } else {
+        String::new()
     };
     output::print_success(&format!("volume {name} deleted{note}"))
 }

@@ -24,12 +24,14 @@ pub(super) fn required(mechanisms: &[Mechanism]) -> Outcome<Option<RequiredSecur
         authentication: mechanisms.contains(&Mechanism::Authentication),
         tls: mechanisms.contains(&Mechanism::Tls),
     };
-    let required = (required != RequiredSecurity::default()).then_some(required);
-    if required.is_some() && mechanisms.contains(&Mechanism::None) {
+    if required == RequiredSecurity::default() {
+        return Ok(None);
+    }
+    if mechanisms.contains(&Mechanism::None) {
         return Err(Failure::usage("parsing --require", "`none` cannot be combined with a mechanism")
             .hint("specify either `none`, or one or both of `authentication` and `tls`"));
     }
-    Ok(required)
+    Ok(Some(required))
 }
 
 /// Names the required mechanisms, if there are any.
@@ -37,7 +39,8 @@ pub(super) fn describe(required: Option<RequiredSecurity>) -> Option<&'static st
     match required? {
         RequiredSecurity { authentication: true, tls: true } => Some("authentication and TLS"),
         RequiredSecurity { authentication: true, tls: false } => Some("authentication"),
-        RequiredSecurity { authentication: false, tls } => tls.then_some("TLS"),
+        RequiredSecurity { authentication: false, tls: true } => Some("TLS"),
+        RequiredSecurity { authentication: false, tls: false } => None,
     }
 }
 

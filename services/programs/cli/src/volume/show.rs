@@ -32,7 +32,8 @@ pub(super) fn run(args: &ShowArgs, format: Format) -> Outcome {
 fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     let (volumes, snapshots) = match &args.name {
         Some(name) => {
-            details::fetch(&args.node, name).map(|(volume, snapshots)| (vec![volume], snapshots))?
+            let (volume, snapshots) = details::fetch(&args.node, name)?;
+            (vec![volume], snapshots)
         }
         None => (args.node.call("listing volumes", all_volumes)?, None),
     };
@@ -86,41 +87,7 @@ fn tables(all: &[Volume], details: &str) -> String {
             scrubs.add_row(scrub_row(volume));
         }
     }
-    let status = |volume: &Volume| match (volume.primary_node.as_str(), render_conditions(&volume.conditions))
-    {
-        ("", conditions) => conditions,
-        (node, conditions) => format!("{}: primary is {node}\n{conditions}", volume.display_name),
-    };
-    let limits = all.iter().filter_map(|volume| {
-        Some(format!("{}: I/O limit is {}\n", volume.display_name, limits::describe(volume.io_limits)?))
-    });
-    let labels = all.iter().filter(|volume| !volume.labels.is_empty()).map(|volume| {
-        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
-        labels.sort();
-        format!("{}: labels are {}\n", volume.display_name, labels.join(", "))
-    });
-    let security = all.iter().filter_map(|volume| {
-        Some(format!("{}: requires {}\n", volume.display_name, security::describe(volume.required_security)?))
-    });
-    let encrypted = all.iter().filter(|volume| volume.encrypted).map(|volume| {
-        format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id)
-    });
-    let thick = all.iter().filter(|volume| volume.thick_snapshots);
-    let thick = thick.map(|volume| format!("{}: snapshots are thick\n", volume.display_name));
-    let origins = all.iter().filter_map(clone::describe_origin);
-    let requested = all.iter().filter_map(integrity::describe_scrub);
-    let primary_status: String = all
-        .iter()
-        .map(status)
-        .chain(all.iter().filter_map(describe_population))
-        .chain(origins)
-        .chain(encrypted)
-        .chain(thick)
-        .chain(requested)
-        .chain(security)
-        .chain(limits)
-        .chain(labels)
-        .collect();
+    let notes = notes(all);
     let all_replicas =
         all.iter().flat_map(|volume| volume.replicas.iter().map(move |replica| (volume, replica)));
     let volumes = render_table(&volumes);
@@ -128,7 +95,43 @@ fn tables(all: &[Volume], details: &str) -> String {
     let scrubs = render_table(&scrubs);
     let registrants = reservation::render(all);
     let lost = integrity::render_lost_ranges(all);
-    format!("{volumes}{primary_status}{details}{lost}{registrants}\n{replicas}\n{scrubs}")
+    format!("{volumes}{notes}{details}{lost}{registrants}\n{replicas}\n{scrubs}")
+}
+
+/// Renders the lines below the volume table, grouped by topic.
+fn notes(all: &[Volume]) -> String {
+    let mut text = String::new();
+    for volume in all {
+        if !volume.primary_node.is_empty() {
+            text += &format!("{}: primary is {}\n", volume.display_name, volume.primary_node);
+        }
+        text += &render_conditions(&volume.conditions);
+    }
+    text.extend(all.iter().filter_map(describe_population));
+    text.extend(all.iter().filter_map(clone::describe_origin));
+    for volume in all.iter().filter(|volume| volume.encrypted) {
+        text += &format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id);
+    }
+    for volume in all.iter().filter(|volume| volume.thick_snapshots) {
+        text += &format!("{}: snapshots are thick\n", volume.display_name);
+    }
+    text.extend(all.iter().filter_map(integrity::describe_scrub));
+    for volume in all {
+        if let Some(mechanisms) = security::describe(volume.required_security) {
+            text += &format!("{}: requires {mechanisms}\n", volume.display_name);
+        }
+    }
+    for volume in all {
+        if let Some(limit) = limits::describe(volume.io_limits) {
+            text += &format!("{}: I/O limit is {limit}\n", volume.display_name);
+        }
+    }
+    for volume in all.iter().filter(|volume| !volume.labels.is_empty()) {
+        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
+        labels.sort();
+        text += &format!("{}: labels are {}\n", volume.display_name, labels.join(", "));
+    }
+    text
 }
 
 /// Renders a table with one row per replica.
@@ -245,10 +248,9 @@ mod tests {
             ..Volume::default()
         };
         let text = tables(&[volume], "");
-        for expected in ["resyncing", "1 GiB", "in sync", "25.0 %", "2 KiB/s", "7 s", "offline: timeout"]
-            .into_iter()
-            .chain(["running", "5 MiB", "17", " d ago"])
-        {
+        let of_replicas = ["resyncing", "1 GiB", "in sync", "25.0 %", "2 KiB/s", "7 s", "offline: timeout"];
+        let of_scrub = ["running", "5 MiB", "17", " d ago"];
+        for expected in of_replicas.into_iter().chain(of_scrub) {
             assert!(text.contains(expected), "{expected} in {text}");
         }
     }

@@ -114,7 +114,7 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
     // Not joined, because it may wait for a pipe after the call has failed.
     thread::spawn(move || {
         let result = send_image(source, CreateVolumeRequest { size_bytes, block_size, ..request }, &messages);
-        drop(report.send(result));
+        let _ = report.send(result);
     });
     let imported = args.endpoint.call(NO_TIMEOUT, &action, async |channel| {
         let mut responses =
@@ -122,7 +122,10 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
         let volume = responses.get_mut().message().await?.and_then(|response| response.volume);
         volume.ok_or_else(|| Status::unavailable("the node ended the import early"))
     });
-    reported.try_recv().unwrap_or(Ok(())).map_err(failed)?;
+    // An error of the image comes first, because it also makes the call fail.
+    if let Ok(Err(error)) = reported.try_recv() {
+        return Err(failed(error));
+    }
     let volume = imported?;
     let padding = match volume.size_bytes.saturating_sub(image_bytes) {
         0 => String::new(),
@@ -135,7 +138,7 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
 fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>) -> io::Result<Option<u64>> {
     let mut progress = None;
     let mut end = 0;
-    let mut data_bytes = 0;
+    let mut data_bytes: u64 = 0;
     while let Some(ExportImageResponse { size_bytes, ranges, end_offset }) = messages.blocking_recv() {
         if progress.is_none() {
             sink.set_size(size_bytes)?;
@@ -144,12 +147,13 @@ fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>
         for DataRange { offset, data, .. } in ranges {
             sink.write(end..offset, &[])?;
             end = offset + data.len() as u64;
-            data_bytes = data_bytes + data.len() as u64;
+            data_bytes += data.len() as u64;
             sink.write(offset..end, &data)?;
         }
         if end_offset == size_bytes {
             sink.write(end..size_bytes, &[])?;
-            return sink.finish().map(|()| Some(data_bytes));
+            sink.finish()?;
+            return Ok(Some(data_bytes));
         }
     }
     Ok(None)
@@ -170,13 +174,16 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     let writer = thread::spawn(move || write_image(sink, queued));
     let received = args.endpoint.call(NO_TIMEOUT, &action, async move |channel| {
         let mut stream = ImageServiceClient::new(channel).export_image(ExportImageRequest { source }).await?;
-        while let Some(message) = stream.get_mut().message().await?
-            && messages.send(message).await.is_ok()
-        {}
+        while let Some(message) = stream.get_mut().message().await? {
+            if messages.send(message).await.is_err() {
+                break;
+            }
+        }
         Ok(())
     });
     let Some(data_bytes) = writer.join().unwrap_or(Ok(None)).map_err(failed)? else {
-        return received.and(Err(Failure::new(Exit::Unavailable, action, "the node ended the export early")));
+        received?;
+        return Err(Failure::new(Exit::Unavailable, action, "the node ended the export early"));
     };
     let summary = format!("{name} exported to {path}: {} of data{verified}", format_bytes(data_bytes));
     // Standard output has other names too, such as /dev/stdout.

@@ -216,10 +216,15 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         0 => "no resync limit".to_owned(),
         limit => format!("resync limit {}/s", format_bytes(limit)),
     };
-    limit.extend(limits::describe(volume.io_limits).map(|limits| format!(", I/O limit {limits}")));
-    limit.extend(security::describe(volume.required_security).map(|names| format!(", requires {names}")));
-    let mode = if volume.thick_snapshots { "thick" } else { "thin" };
-    limit.extend(snapshot_provisioning.map(|_| format!(", {mode} snapshots")));
+    if let Some(io_limit) = limits::describe(volume.io_limits) {
+        limit += &format!(", I/O limit {io_limit}");
+    }
+    if let Some(mechanisms) = security::describe(volume.required_security) {
+        limit += &format!(", requires {mechanisms}");
+    }
+    if snapshot_provisioning.is_some() {
+        limit += if volume.thick_snapshots { ", thick snapshots" } else { ", thin snapshots" };
+    }
     let summary = format!(
         "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",
         volume.failure_domain
@@ -229,10 +234,12 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
 
 /// Prints a volume's allowed hosts after an access change.
 fn print_allowed_hosts(name: &str, volume: &Volume) -> Outcome {
-    let hosts = match &volume.host_nqns[..] {
-        _ if volume.allow_any_host => "any".to_owned(),
-        [] => "none".to_owned(),
-        hosts => hosts.join(", "),
+    let hosts = if volume.allow_any_host {
+        "any".to_owned()
+    } else if volume.host_nqns.is_empty() {
+        "none".to_owned()
+    } else {
+        volume.host_nqns.join(", ")
     };
     output::print_updated(volume, &format!("volume {name} updated; allowed hosts: {hosts}"))
 }
@@ -257,12 +264,8 @@ pub(super) fn grant(args: &GrantArgs) -> Outcome {
     let volume = node.call(&action, async |channel| {
         let request =
             GrantHostRequest { name: resource, host_nqn, read_only: *read_only, ..Default::default() };
-        Ok(VolumeServiceClient::new(channel)
-            .grant_host(request)
-            .await?
-            .into_inner()
-            .volume
-            .unwrap_or_default())
+        let response = VolumeServiceClient::new(channel).grant_host(request).await?;
+        Ok(response.into_inner().volume.unwrap_or_default())
     })?;
     print_allowed_hosts(name, &volume)
 }

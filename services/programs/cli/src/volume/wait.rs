@@ -68,9 +68,10 @@ fn describe(volume: &Volume) -> String {
 pub(super) fn wait_for(waiter: &Waiter<'_>, name: &str, condition: Condition) -> Outcome<Volume> {
     waiter.poll(&format!("waiting for volume {name}"), async |channel| {
         let volume = fetch_volume(channel, name).await?;
-        Ok(match condition.holds(&volume) {
-            true => Readiness::Ready(volume),
-            false => Readiness::Pending(describe(&volume)),
+        Ok(if condition.holds(&volume) {
+            Readiness::Ready(volume)
+        } else {
+            Readiness::Pending(describe(&volume))
         })
     })
 }
