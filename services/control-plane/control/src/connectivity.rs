@@ -224,12 +224,8 @@ impl<'a> Connectivity<'a> {
 
 impl ClusterView<'_> {
     fn has_usable_paths(&self, id: NodeId) -> bool {
-        self.is_live(id)
-            && self
-                .state
-                .nodes
-                .get(&id)
-                .is_some_and(|node| !node.is_stopping && node.scheduling != SchedulingState::ForceDraining)
+        let Some(node) = self.state.nodes.get(&id) else { return false };
+        self.is_live(id) && !node.is_stopping && node.scheduling != SchedulingState::ForceDraining
     }
 
     /// Returns the direction in which `node` reports that a host's path to a volume drops data.
@@ -244,9 +240,8 @@ impl ClusterView<'_> {
 
     /// Like [`Self::stranded_hosts`], but passes each host's unredacted NQN and missing path to `map`.
     pub(crate) fn map_stranded_hosts<T>(&self, id: VolumeId, map: impl Fn(&str, MissingPath) -> T) -> Vec<T> {
-        let Some(volume @ Volume { primary: Some(primary), .. }) = self.state.volumes.get(&id) else {
-            return Vec::new();
-        };
+        let Some(volume) = self.state.volumes.get(&id) else { return Vec::new() };
+        let Some(primary) = volume.primary else { return Vec::new() };
         // Include the hosts that a forced drain has cut off.
         let hosts = Connectivity::through(*self, id, volume, |node| self.is_live(node));
         hosts.stranded(primary.node).map(|host| map(host.nqn, hosts.describe(host, primary.node))).collect()

@@ -91,14 +91,17 @@ pub enum MembershipError {
 /// fill the log.
 pub fn plan_join(state: &State, request: JoinRequest, now_ms: u64) -> Result<Command, MembershipError> {
     let JoinRequest { token_hash: hash, disk, node, name, address } = request;
-    let token = state.tokens.get(&hash).filter(|token| token.expires_at_ms > now_ms.max(state.now_ms));
-    token
-        .filter(|token| token.disk.is_none_or(|used_by| used_by == disk))
-        .ok_or(MembershipError::InvalidToken)?;
-    if let Some(node) = node.filter(|node| !state.is_down(*node))
-        && let Some(address) = state.address(node).filter(|registered| *registered != address)
+    let token = state.tokens.get(&hash).ok_or(MembershipError::InvalidToken)?;
+    let is_expired = token.expires_at_ms <= now_ms.max(state.now_ms);
+    if is_expired || token.disk.is_some_and(|used_by| used_by != disk) {
+        return Err(MembershipError::InvalidToken);
+    }
+    if let Some(node) = node
+        && !state.is_down(node)
+        && let Some(registered) = state.address(node)
+        && registered != address
     {
-        return Err(MembershipError::Duplicate { name: state.node_name(node), address });
+        return Err(MembershipError::Duplicate { name: state.node_name(node), address: registered });
     }
     if let Some((_, other)) = state.nodes.iter().find(|(id, other)| other.name == name && Some(**id) != node)
     {
@@ -133,27 +136,23 @@ pub fn check_removal(view: ClusterView<'_>, node: NodeId) -> Result<(), Membersh
         let mut replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
         replicas.any(|replica| replica.in_sync.is_some() && state.node_of(replica.pool) == Some(node))
     };
-    let mut volumes = state.volumes.iter().filter(|(_, volume)| is_on_node(volume));
     if !view.is_live(node) {
         return Ok(());
     }
-    let Some((first, _)) = volumes.next() else {
-        let served = state
-            .volumes
-            .iter()
-            .find(|(_, volume)| volume.primary.is_some_and(|primary| primary.node == node));
-        let served = served
-            .map(|(id, volume)| volume.display_name(*id))
-            .or_else(|| Some(view.replacement_paths(node).pop()?.volume));
-        return served.map_or(Ok(()), |volume| {
-            Err(MembershipError::ServesVolume { name: state.node_name(node), volume })
-        });
-    };
-    Err(MembershipError::HoldsReplicas {
-        name: state.node_name(node),
-        volume: state.volume_name(*first),
-        others: volumes.count(),
-    })
+    let name = state.node_name(node);
+    let mut volumes = state.volumes.iter().filter(|(_, volume)| is_on_node(volume));
+    if let Some((first, _)) = volumes.next() {
+        let volume = state.volume_name(*first);
+        return Err(MembershipError::HoldsReplicas { name, volume, others: volumes.count() });
+    }
+    let is_served = |volume: &Volume| volume.primary.is_some_and(|primary| primary.node == node);
+    if let Some((id, volume)) = state.volumes.iter().find(|(_, volume)| is_served(volume)) {
+        return Err(MembershipError::ServesVolume { name, volume: volume.display_name(*id) });
+    }
+    if let Some(path) = view.replacement_paths(node).pop() {
+        return Err(MembershipError::ServesVolume { name, volume: path.volume });
+    }
+    Ok(())
 }
 
 /// A step in removing a member.
@@ -177,9 +176,8 @@ pub fn next_removal_step<S: Storage>(
 ) -> Result<Option<RemovalStep>, MembershipError> {
     let state = leader.state();
     if id == leader.identity().id && leader.status().role == Role::Leader {
-        Ok(Some(RemovalStep::TransferLeadership(
-            leader.transfer_candidate().ok_or(MembershipError::LastVoter)?,
-        )))
+        let successor = leader.transfer_candidate().ok_or(MembershipError::LastVoter)?;
+        Ok(Some(RemovalStep::TransferLeadership(successor)))
     } else if state.members.contains_key(&id) {
         Ok(Some(RemovalStep::RemoveMember))
     } else if (MemberId(1)..=state.last_member).contains(&id) {
@@ -226,11 +224,13 @@ mod tests {
             let name = "n2".to_owned();
             let instance = crate::ids::Instance(id(9));
             let member = MemberId(member);
-            let (addresses, topology) = Default::default();
+            let addresses = Vec::new();
+            let topology = Default::default();
             let command = Command::RegisterNode { node, name, instance, member, addresses, topology };
             crate::apply::execute(&mut state, &command).is_ok()
         };
-        assert_eq!([register(4), register(2)], [true, false], "the original must not take the node back");
+        assert!(register(4));
+        assert!(!register(2), "the original must not take the node back");
     }
 
     #[test]

@@ -84,8 +84,10 @@ impl KeyringReport {
 
     /// Explains why the file does not provide a key, unless it does.
     pub fn problem(&self, key: KeyId) -> Option<String> {
-        let cause = self.error.clone().unwrap_or_else(|| "it is not in the keyring file".to_owned());
-        (!self.in_file.contains(&key)).then_some(cause)
+        if self.in_file.contains(&key) {
+            return None;
+        }
+        Some(self.error.clone().unwrap_or_else(|| "it is not in the keyring file".to_owned()))
     }
 }
 
@@ -233,7 +235,7 @@ impl NodeReport {
     pub fn update_volume(&mut self, id: VolumeId, update: impl FnOnce(&mut VolumeReport)) {
         let mut volume = self.volumes.get(&id).cloned().unwrap_or_default();
         update(&mut volume);
-        let volume = Some(volume).filter(|volume| *volume != VolumeReport::default());
+        let volume = if volume == VolumeReport::default() { None } else { Some(volume) };
         if self.volumes.get(&id) != volume.as_ref() {
             self.set_volume(id, volume);
         }
@@ -316,10 +318,10 @@ impl Reports {
     /// Ages a report whose successor has arrived but cannot be applied. Ticks alone would keep it fresh for too long on
     /// a member that is short of CPU time and skips them.
     pub(crate) fn record_missed_update(&mut self, node: NodeId) {
-        if let Some((_, age)) = self.nodes.get_mut(&node) {
-            if add_age(age, REPORT_INTERVAL) {
-                self.revision += 1;
-            }
+        if let Some((_, age)) = self.nodes.get_mut(&node)
+            && add_age(age, REPORT_INTERVAL)
+        {
+            self.revision += 1;
         }
     }
 }

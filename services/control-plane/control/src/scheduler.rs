@@ -4,6 +4,7 @@
 //! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, SegmentId};
@@ -34,9 +35,9 @@ impl ClusterView<'_> {
 
     /// Returns how many bytes can be written to a pool before overcommit is suspended, or 0 if its usage is unknown.
     pub(crate) fn usage_headroom(&self, id: PoolId) -> u64 {
-        self.state.pools.get(&id).zip(self.pool_usage(id)).map_or(0, |(pool, usage)| {
-            (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
-        })
+        let Some(pool) = self.state.pools.get(&id) else { return 0 };
+        let Some(usage) = self.pool_usage(id) else { return 0 };
+        (pool.capacity_bytes / 100 * OVERCOMMIT_USAGE_PERCENT_MAX).saturating_sub(usage.used_bytes)
     }
 }
 
@@ -58,25 +59,7 @@ pub struct PlacementRequest {
 }
 
 /// Too few failure domains have enough free capacity.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "need {needed} {}{}, but {} {} a pool{} with {} of unprovisioned capacity for a segment{}: {}{}; \
-     add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit",
-    if *domain == FailureDomain::Device { "separate pool".to_owned() } else { domain.to_string() },
-    if *needed == 1 { "" } else { "s" },
-    eligible.len(),
-    match (*domain == FailureDomain::Device, eligible.len() == 1) {
-        (true, true) => "is",
-        (true, false) => "are",
-        (false, true) => "has",
-        (false, false) => "have",
-    },
-    class.as_ref().map_or_else(String::new, |class| format!(" of class {class}")),
-    Size(*bytes),
-    if *placed == 0 { String::new() } else { format!(" after placing the first {}", Size(*placed)) },
-    if eligible.is_empty() { "none".to_owned() } else { eligible.join(", ") },
-    obstacles.iter().flat_map(|obstacle| ["; ", obstacle.as_str()]).collect::<String>()
-)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InsufficientCapacity {
     /// Number of failure domains required.
     pub needed: u32,
@@ -92,6 +75,42 @@ pub struct InsufficientCapacity {
     pub eligible: Vec<String>,
     /// Why pools that have enough unprovisioned capacity cannot be used.
     pub obstacles: Vec<String>,
+}
+
+impl std::error::Error for InsufficientCapacity {}
+
+impl fmt::Display for InsufficientCapacity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts_pools = self.domain == FailureDomain::Device;
+        let noun = if counts_pools { "separate pool".to_owned() } else { self.domain.to_string() };
+        let plural = if self.needed == 1 { "" } else { "s" };
+        let found = self.eligible.len();
+        let verb = match found {
+            1 if counts_pools => "is",
+            1 => "has",
+            _ if counts_pools => "are",
+            _ => "have",
+        };
+        write!(f, "need {} {noun}{plural}, but {found} {verb} a pool", self.needed)?;
+        if let Some(class) = &self.class {
+            write!(f, " of class {class}")?;
+        }
+        write!(f, " with {} of unprovisioned capacity for a segment", Size(self.bytes))?;
+        if self.placed > 0 {
+            write!(f, " after placing the first {}", Size(self.placed))?;
+        }
+        if self.eligible.is_empty() {
+            f.write_str(": none")?;
+        } else {
+            write!(f, ": {}", self.eligible.join(", "))?;
+        }
+        for obstacle in &self.obstacles {
+            write!(f, "; {obstacle}")?;
+        }
+        f.write_str(
+            "; add nodes or devices, use fewer replicas, or see `ashlar pool set --help` for overcommit",
+        )
+    }
 }
 
 /// Maximum number of obstacles that an error lists.
@@ -314,17 +333,17 @@ pub fn place(
 ) -> Result<Vec<Vec<PoolId>>, InsufficientCapacity> {
     let mut candidates = candidates_for(view, request);
     let mut placed = 0;
-    let place = |bytes: &u64| {
-        let chosen = place_segment(&mut candidates, request, *bytes);
-        let chosen = chosen.map_err(|shortage| {
+    let mut segments = Vec::new();
+    for &bytes in &request.segments {
+        let chosen = place_segment(&mut candidates, request, bytes).map_err(|shortage| {
             // A new volume can have replicas on nodes that are down.
-            let obstacles = obstacles(view, request.class.as_deref(), *bytes, |_| false);
+            let obstacles = obstacles(view, request.class.as_deref(), bytes, |_| false);
             InsufficientCapacity { placed, obstacles, ..shortage }
-        });
+        })?;
+        segments.push(chosen);
         placed += bytes;
-        chosen
-    };
-    request.segments.iter().map(place).collect()
+    }
+    Ok(segments)
 }
 
 /// The space for new volumes with given placement requirements, in bytes of volume size.
@@ -630,7 +649,8 @@ mod tests {
         );
         let zone = FailureDomain::Topology("zone".to_owned());
         let rejected = reserve(zone, &[pool(1), pool(2)], 0).expect_err("zone c has too little capacity");
-        assert_eq!((rejected.needed, rejected.eligible), (3, vec!["a".to_owned(), "b".to_owned()]));
+        assert_eq!(rejected.needed, 3);
+        assert_eq!(rejected.eligible, ["a", "b"]);
     }
 
     #[test]
@@ -660,7 +680,8 @@ mod tests {
                 place(&state, &request(replica_count, 1, FailureDomain::Node)).expect("place replicas");
             numbers(&placed).concat().into_iter().collect::<BTreeSet<_>>()
         };
-        assert_eq!((placed(2), placed(3)), ([2, 3].into(), [1, 2, 3].into()));
+        assert_eq!(placed(2), BTreeSet::from([2, 3]));
+        assert_eq!(placed(3), BTreeSet::from([1, 2, 3]));
     }
 
     #[test]
@@ -677,7 +698,9 @@ mod tests {
                 .map(|all| numbers(&all).concat())
         };
         assert_eq!(placed(15, 6), Some(vec![1, 2, 1, 2, 1, 1]));
-        assert_eq!((placed(15, 7), placed(16, 5), placed(16, 4)), (None, None, Some(vec![1, 2, 1, 2])));
+        assert_eq!(placed(15, 7), None);
+        assert_eq!(placed(16, 5), None);
+        assert_eq!(placed(16, 4), Some(vec![1, 2, 1, 2]));
     }
 
     #[test]

@@ -22,11 +22,10 @@ impl ClusterView<'_> {
     /// # Errors
     /// Fails if one of the volume's pools has too little room.
     pub fn check_headroom(&self, id: VolumeId) -> Result<(), SnapshotError> {
-        let Some(volume) = self.state.volumes.get(&id).filter(|volume| {
-            volume.history.snapshots.is_empty() && volume.history.next_provisioning() == Provisioning::Thin
-        }) else {
+        let Some(volume) = self.state.volumes.get(&id) else { return Ok(()) };
+        if !volume.history.snapshots.is_empty() || volume.history.next_provisioning() != Provisioning::Thin {
             return Ok(());
-        };
+        }
         for (pool, bytes) in volume.space_by_pool() {
             let capacity_bytes = self.state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes);
             // A pool without a report has its own condition, and is about to leave the in-sync set.

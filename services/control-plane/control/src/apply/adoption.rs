@@ -147,7 +147,8 @@ fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
 pub(super) fn adopt_ready(state: &mut State) {
     // A clone becomes ready with the adoption of its ancestors.
     let mut has_adopted = true;
-    while std::mem::take(&mut has_adopted) {
+    while has_adopted {
+        has_adopted = false;
         for id in Vec::from_iter(state.adoptions.keys().copied()) {
             if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, id, adoption))
             {
@@ -165,6 +166,7 @@ pub(super) fn adopt_ready(state: &mut State) {
 /// A volume that is ready for adoption, and the replicas to discard.
 struct ResolvedVolume {
     volume: Volume,
+    /// The pool, the ID and the provisioned bytes of each.
     discarded: Vec<(PoolId, ReplicaId, u64)>,
 }
 

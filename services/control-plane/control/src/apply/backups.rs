@@ -24,7 +24,9 @@ pub(super) fn find_target<'a>(state: &'a State, name: &str) -> Result<&'a Backup
 
 fn restoring_volume<'a>(state: &'a State, target: &str) -> Option<&'a String> {
     let mut volumes = state.known_volumes().map(|(_, volume)| volume);
-    Some(&volumes.find(|volume| volume.history.restore().is_some_and(|it| it.target == target))?.name)
+    let volume =
+        volumes.find(|volume| volume.history.restore().is_some_and(|restore| restore.target == target))?;
+    Some(&volume.name)
 }
 
 pub(super) fn set_target(state: &mut State, name: &str, target: &BackupTarget) -> Result<(), Rejection> {
@@ -36,7 +38,7 @@ pub(super) fn set_target(state: &mut State, name: &str, target: &BackupTarget) -
         }
         Some(old)
             if has_series
-                && ((&old.url, &old.key_id) != (&target.url, &target.key_id) || target.is_read_only) =>
+                && (old.url != target.url || old.key_id != target.key_id || target.is_read_only) =>
         {
             return Err(Rejection::InUse(format!(
                 "backup target {name} has backups, so it must keep its location and key and stay writable; add \
@@ -98,9 +100,11 @@ fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<S
     if let Some(volume) = volume {
         state.check_backup_encryption(volume, &key.target)?;
     }
-    let new = || Some(Series::new(new_id, volume?.name.clone(), state.now_ms));
-    let series = state.backups.series.get(key).cloned().or_else(new);
-    series.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))
+    if let Some(series) = state.backups.series.get(key) {
+        return Ok(series.clone());
+    }
+    let volume = volume.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))?;
+    Ok(Series::new(new_id, volume.name.clone(), state.now_ms))
 }
 
 /// What the backups of all members of a group have in common.
@@ -163,7 +167,11 @@ pub(super) fn start(
         is_encrypted: volume.encryption.is_some(),
         replica_count: volume.requested_placement().replica_count,
         labels: volume.labels.clone(),
-        filesystem: source.format.as_ref().filter(|format| format.is_done).map(|it| it.filesystem.clone()),
+        filesystem: source
+            .format
+            .as_ref()
+            .filter(|format| format.is_done)
+            .map(|format| format.filesystem.clone()),
         interval_s: series.interval_s(),
     });
     series.next_number += 1;
@@ -304,11 +312,11 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             series.failed = Some((*number, backup, failure.clone()));
         }
         SeriesChange::Delete { number } => {
-            let failed = series.failed.take_if(|(failed, ..)| failed == number).map(|(_, backup, _)| backup);
-            let pending = failed.or_else(|| remove_pending(series, *number));
-            pending
-                .or_else(|| state.backups.complete.remove(&(series.id, *number)))
-                .ok_or_else(|| not_found(number))?;
+            let is_deleted = series.failed.take_if(|(failed, ..)| failed == number).is_some()
+                || remove_pending(series, *number).is_some();
+            if !is_deleted {
+                state.backups.complete.remove(&(series.id, *number)).ok_or_else(|| not_found(number))?;
+            }
             series.garbage_revision += 1;
         }
         SeriesChange::MarkDamaged { number, position } => {
@@ -320,7 +328,9 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             series.damaged.extend(others.map(|(other, _)| other).chain([*number]));
             abandon_chain(series, chain);
         }
-        SeriesChange::MarkIntact { number } => _ = series.damaged.remove(number),
+        SeriesChange::MarkIntact { number } => {
+            series.damaged.remove(number);
+        }
         SeriesChange::Collected { revision, abandoned_attempt } => {
             series.collected_revision = series.collected_revision.max(*revision).min(series.garbage_revision);
             series.abandoned_attempt.take_if(|attempt| Some(*attempt) == *abandoned_attempt);
@@ -343,10 +353,11 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
     }
     series.damaged.retain(|number| state.backups.complete.contains_key(&(series.id, *number)));
     // A chain is not worth extending once all its backups are deleted.
-    let chain = series.parent.as_ref().map(|parent| parent.chain.head.chain);
-    if !state.backups.all_of(series).any(|(_, backup)| backup.head().map(|head| head.chain) == chain)
-        && series.parent.take().is_some()
-    {
+    let has_backup_in = |chain: u64| {
+        state.backups.all_of(series).any(|(_, backup)| backup.head().is_some_and(|head| head.chain == chain))
+    };
+    if series.parent.as_ref().is_some_and(|parent| !has_backup_in(parent.chain.head.chain)) {
+        series.parent = None;
         series.garbage_revision += 1;
     }
     Ok(())
@@ -389,10 +400,10 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
     state.backups.complete.insert((series.id, number), backup);
     // Retention acts only now that a newer backup is complete.
     let keep =
-        schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|it| it.policy.keep as usize);
+        schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|found| found.policy.keep as usize);
     let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
     let expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
-    if !expired.is_empty() || is_new_chain && replaced.is_some() {
+    if !expired.is_empty() || (is_new_chain && replaced.is_some()) {
         series.garbage_revision += 1;
     }
     for number in expired {

@@ -44,7 +44,10 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
     let (original, layer, snapshot) = snapshots::find_ready(state, source)?;
     let bytes = bytes.unwrap_or(snapshot.bytes);
     let replica_count = replica_count.unwrap_or(original.replica_count);
-    let (parent, layer) = copy.map_or(Ok((original, layer)), |copy| find_copy(state, source, copy))?;
+    let (parent, layer) = match copy {
+        Some(copy) => find_copy(state, source, copy)?,
+        None => (original, layer),
+    };
     if parent.history.flatten.is_some() {
         return Err(SnapshotError::Flattening(parent.name.clone()).into());
     }
@@ -295,10 +298,14 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
             // The copies belong to every snapshot, even to those that had no shards.
             segment.history.written_since = Some(Layer::default());
             // The other replicas would read zeroes in place of the inherited blocks.
-            let stale =
-                segment.replicas.values_mut().filter(|replica| replica.in_sync.is_none() && !keeps_stale);
-            let invalidated = stale.map(|replica| replica.is_blank = true).count();
-            if invalidated > 0 {
+            let mut has_invalidated = false;
+            for replica in segment.replicas.values_mut() {
+                if replica.in_sync.is_none() && !keeps_stale {
+                    replica.is_blank = true;
+                    has_invalidated = true;
+                }
+            }
+            if has_invalidated {
                 segment.membership_epoch.advance();
             }
         });
@@ -308,8 +315,9 @@ pub(super) fn report_copied(state: &mut State, proposer: Proposer) -> Result<(),
 
 fn for_each_inheriting(volume: &mut Volume, change: impl Fn(&mut Segment)) {
     for index in 0..volume.segments.len() {
-        if volume.segments.get(index).and_then(Segment::parent).is_some() {
-            volume.segments.get_mut(index).into_iter().for_each(&change);
+        let inherits = volume.segments.get(index).and_then(Segment::parent).is_some();
+        if inherits && let Some(segment) = volume.segments.get_mut(index) {
+            change(segment);
         }
     }
 }

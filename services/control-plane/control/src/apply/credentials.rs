@@ -26,8 +26,11 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
 }
 
 pub(super) fn remove(state: &mut State, name: &str) -> Result<(), Rejection> {
-    let removed = state.credentials.remove(&name.to_owned());
-    removed.map(drop).ok_or_else(|| Rejection::NotFound(format!("credential {name}")))
+    state
+        .credentials
+        .remove(&name.to_owned())
+        .ok_or_else(|| Rejection::NotFound(format!("credential {name}")))?;
+    Ok(())
 }
 
 #[cfg(test)]
@@ -50,13 +53,15 @@ mod tests {
             },
         };
         let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();
-        assert_eq!([submit(5, add("a", 10)), submit(5, add("b", 20))], [None, None]);
+        assert_eq!(submit(5, add("a", 10)), None);
+        assert_eq!(submit(5, add("b", 20)), None);
         assert_eq!(submit(9, add("a", 30)), Some(Rejection::AlreadyExists("credential a".to_owned())));
         let remove = Command::RemoveCredential { name: "b".to_owned() };
         assert_eq!(submit(9, remove.clone()), None);
         assert_eq!(submit(9, remove), Some(Rejection::NotFound("credential b".to_owned())));
         let role = |state: &State, now_ms| state.credential("hash of a", now_ms).map(|(_, role)| role);
-        assert_eq!([role(&state, 9), role(&state, 10)], [Some(CredentialRole::Viewer), None]);
+        assert_eq!(role(&state, 9), Some(CredentialRole::Viewer));
+        assert_eq!(role(&state, 10), None);
         assert_eq!(state.credential("hash of b", 9), None);
         let renewed = Entry { now_ms: 10, request: None, command: add("a", 30) };
         assert!(apply(&mut state, &renewed).is_ok(), "the name of an expired credential can be reused");

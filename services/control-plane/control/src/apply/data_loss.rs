@@ -40,7 +40,7 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
     segment.replicas.values().any(|replica| {
         // A blank replica cannot be chosen, but can be discarded.
         let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
-        integrity.is_newer(replica) || is_rejected && integrity.newer_pools.contains(&replica.pool)
+        integrity.is_newer(replica) || (is_rejected && integrity.newer_pools.contains(&replica.pool))
     })
 }
 
@@ -120,7 +120,9 @@ pub(super) fn accept(
     let is_incomplete = |replica: &Replica| {
         newer_pools.contains(&replica.pool) && state.node_of(replica.pool) == Some(from) && replica.is_blank
     };
-    if discarded.is_empty() && volume.segments.iter().flat_map(|it| it.replicas.values()).any(is_incomplete) {
+    if discarded.is_empty()
+        && volume.segments.iter().flat_map(|segment| segment.replicas.values()).any(is_incomplete)
+    {
         return Err(Rejection::Invalid(format!(
             "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"
         )));

@@ -46,17 +46,18 @@ pub(super) fn drain(
 ) -> Result<(), Rejection> {
     let device = state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?;
     let is_draining = replicas.is_some();
-    if std::mem::replace(&mut device.draining, replicas).is_some() != is_draining {
-        state.record_device_event(
-            id,
-            if is_draining { DeviceChange::Draining } else { DeviceChange::RemovalCanceled },
-        );
+    let was_draining = device.draining.is_some();
+    device.draining = replicas;
+    if is_draining != was_draining {
+        let change = if is_draining { DeviceChange::Draining } else { DeviceChange::RemovalCanceled };
+        state.record_device_event(id, change);
     }
     Ok(())
 }
 
 pub(super) fn set_slow(state: &mut State, id: DeviceId, is_slow: bool) -> Result<(), Rejection> {
-    state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?.is_slow = is_slow;
+    let device = state.devices.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("device {id}")))?;
+    device.is_slow = is_slow;
     Ok(())
 }
 
@@ -87,7 +88,9 @@ pub(super) fn invalidate_replicas(
     }
     let pools = replicas.iter().filter_map(|(id, replica)| Some((*id, state.replica(*id, *replica)?.pool)));
     let pools = Vec::from_iter(pools);
-    pools.iter().try_for_each(|(id, pool)| family::check_unused(state, *id, *pool))?;
+    for &(id, pool) in &pools {
+        family::check_unused(state, id, pool)?;
+    }
     for (id, pool) in pools {
         family::invalidate_dependents(state, id, pool);
     }

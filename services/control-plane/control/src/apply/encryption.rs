@@ -39,8 +39,9 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
         }
         EncryptionChange::MarkStored { volume } => {
             let encryption = state.volumes.get_mut(volume).and_then(|volume| volume.encryption.as_mut());
-            encryption.ok_or_else(|| Rejection::NotFound(format!("encrypted volume {volume}")))?.is_stored =
-                true;
+            let encryption =
+                encryption.ok_or_else(|| Rejection::NotFound(format!("encrypted volume {volume}")))?;
+            encryption.is_stored = true;
         }
         EncryptionChange::Rewrap { secrets } => rewrap(state, secrets)?,
         EncryptionChange::WrapTarget { name, secrets } => {
@@ -76,7 +77,10 @@ pub(super) fn check_target(state: &State, target: &BackupTarget) -> Result<(), R
     if is_plain && let Some(settings) = state.encryption {
         return Err(Rejection::StaleEpoch { epoch: settings.generation });
     }
-    target.wrapped_secrets.iter().try_for_each(|secrets| check_current(state, secrets).map(drop))
+    if let Some(secrets) = &target.wrapped_secrets {
+        check_current(state, secrets)?;
+    }
+    Ok(())
 }
 
 fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejection> {
@@ -86,8 +90,8 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
         replacements.insert(old, (new, check_current(state, new)?));
     }
     let volumes = state.volumes.iter();
-    let volumes =
-        volumes.filter_map(|(id, it)| Some((*id, replacements.get(&it.encryption.as_ref()?.data_key)?)));
+    let volumes = volumes
+        .filter_map(|(id, volume)| Some((*id, replacements.get(&volume.encryption.as_ref()?.data_key)?)));
     for (id, &(new, generation)) in Vec::from_iter(volumes) {
         if let Some(encryption) = state.volumes.get_mut(&id).and_then(|volume| volume.encryption.as_mut()) {
             encryption.data_key = new.clone();
@@ -95,8 +99,9 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
         }
     }
     let targets = state.backups.targets.iter();
-    let targets = targets
-        .filter_map(|(name, it)| Some((name.clone(), replacements.get(it.wrapped_secrets.as_ref()?)?)));
+    let targets = targets.filter_map(|(name, target)| {
+        Some((name.clone(), replacements.get(target.wrapped_secrets.as_ref()?)?))
+    });
     for (name, &(new, _)) in Vec::from_iter(targets) {
         if let Some(target) = state.backups.targets.get_mut(&name) {
             target.wrapped_secrets = Some(new.clone());

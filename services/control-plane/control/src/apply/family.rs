@@ -91,8 +91,11 @@ pub(super) fn check_recovery(state: &State, id: SegmentId, kept: PoolId) -> Resu
     for (clone, _, segment) in state.dependents(id) {
         let is_complete = segment.is_in_sync_in(kept)
             && state.latest_data(segment).is_available(|node| Some(node) == state.node_of(kept));
+        if is_complete {
+            continue;
+        }
         let mut members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-        if let Some(other) = members.find(|replica| replica.pool != kept && !is_complete) {
+        if let Some(other) = members.find(|replica| replica.pool != kept) {
             return Err(has_clone(state, id, other.pool, clone));
         }
     }
@@ -105,9 +108,9 @@ pub(super) fn delete_missed(state: &mut State, id: VolumeId, first: Layer) {
         return;
     }
     let Some(volume) = state.volumes.get(&id) else { return };
-    for layer in
-        Vec::from_iter(volume.history.listed().map(|(layer, _)| layer).filter(|layer| *layer >= first))
-    {
+    let layers = volume.history.listed().map(|(layer, _)| layer);
+    let missed = Vec::from_iter(layers.filter(|layer| *layer >= first));
+    for layer in missed {
         snapshots::delete_ready(state, id, layer);
     }
 }
@@ -167,9 +170,10 @@ fn check_links(state: &State, changed: &BTreeMap<VolumeId, PlacementSettings>) -
     let settings = |id, volume: &Volume| changed.get(&id).cloned().unwrap_or_else(|| volume.placement());
     for (id, clone) in state.clones() {
         let sources = BTreeSet::from_iter(clone.ancestors().into_iter().map(|ancestor| ancestor.volume));
-        for source in
-            sources.into_iter().filter(|source| changed.contains_key(source) || changed.contains_key(&id))
-        {
+        for source in sources {
+            if !changed.contains_key(&source) && !changed.contains_key(&id) {
+                continue;
+            }
             let Some(volume) = state.volumes.get(&source) else { continue };
             if !settings(id, clone).can_follow(&settings(source, volume)) {
                 let access = clone.history.access;

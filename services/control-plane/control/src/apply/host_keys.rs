@@ -49,7 +49,9 @@ fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(),
                 create(&mut next, nqn, keys, true)?;
             }
             let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
-            grant(&mut next, *volume, nqn, *exclusive).map(|()| *state = next)
+            grant(&mut next, *volume, nqn, *exclusive)?;
+            *state = next;
+            Ok(())
         }
         HostChange::Rotate(new) => {
             let host = existing?;

@@ -68,7 +68,11 @@ pub(super) fn require(
     let volume = records::find(state, id)?;
     let mut required = volume.required_security.clone();
     required.retain(|mechanism| !changes.contains_key(mechanism));
-    required.extend(changes.iter().filter_map(|(mechanism, is_required)| is_required.then_some(mechanism)));
+    for (&mechanism, &is_required) in changes {
+        if is_required {
+            required.insert(mechanism);
+        }
+    }
     check_requirements(&volume.name, &volume.hosts, &required)?;
     volume.required_security = required;
     Ok(())
@@ -87,7 +91,7 @@ pub(super) fn grant(state: &mut State, id: VolumeId, host: &str, exclusive: bool
         return Err(different_access(host, &volume.name));
     }
     let other = volume.hosts.iter().chain(&volume.revoking_hosts).find(|other| *other != host);
-    if let (true, Some(other)) = (exclusive, other) {
+    if exclusive && let Some(other) = other {
         return Err(Rejection::InUse(format!("host {other} still has access to volume {}", volume.name)));
     }
     change(state, id, |hosts, revoking| {

@@ -69,7 +69,9 @@ fn stop_rolled_back(
     let is_affected = |clone: &Volume| {
         let mut replicas = clone.segments.iter().flat_map(|segment| segment.replicas.values());
         clone.ancestors().iter().any(|ancestor| ancestor.volume == id)
-            && replicas.any(|it| it.in_sync.is_none() && !it.is_blank && newer_pools.contains(&it.pool))
+            && replicas.any(|replica| {
+                replica.in_sync.is_none() && !replica.is_blank && newer_pools.contains(&replica.pool)
+            })
     };
     let clones = state.volumes.iter().filter(|(_, volume)| is_affected(volume)).map(|(id, _)| *id);
     for volume in Vec::from_iter(clones.chain([id])) {
@@ -223,7 +225,8 @@ mod tests {
         assert!(matches!(change(&mut state, &request(0..9, 3)), Err(Rejection::Invalid(_))));
         let first = run(&mut state, request(0..3, 1)).acceptance.expect("request is pending");
         let second = run(&mut state, request(4..9, 2)).acceptance.expect("request is pending");
-        assert_eq!((first.ranges, second.ranges), (vec![range(2, 3)], vec![range(4, 6)]));
+        assert_eq!(first.ranges, [range(2, 3)]);
+        assert_eq!(second.ranges, [range(4, 6)]);
         let finish = |id| IntegrityChange::FinishAcceptance { proposer, id, blocks: 1 };
         assert!(run(&mut state, finish(first.id)).acceptance.is_some());
         assert!(run(&mut state, finish(second.id)).acceptance.is_none());
@@ -254,9 +257,8 @@ mod tests {
             apply_ok(&mut state, Command::AcceptDataLoss { volume: VOLUME, epoch, from, lost, failed_pools });
             promote(&mut state);
             let volume = &state.volumes[&VOLUME];
-            assert!(
-                volume.primary.is_some() && volume.segments[0].in_sync().eq([ReplicaId(id(10 + chosen))])
-            );
+            assert!(volume.primary.is_some());
+            assert!(volume.segments[0].in_sync().eq([ReplicaId(id(10 + chosen))]));
             assert_eq!(volume.segments[0].replicas.len(), 1);
         }
     }
@@ -266,7 +268,8 @@ mod tests {
         let mut state = cluster(1);
         let proposer = promote(&mut state);
         let segment = state.volumes.get_mut(&VOLUME).and_then(|volume| volume.segments.get_mut(0));
-        let replica = segment.and_then(|it| it.replicas.get_mut(&ReplicaId(id(12)))).expect("replica exists");
+        let replica =
+            segment.and_then(|segment| segment.replicas.get_mut(&ReplicaId(id(12)))).expect("replica exists");
         replica.in_sync = None;
         replica.is_blank = true;
         run(&mut state, IntegrityChange::ReportRollback { proposer, newer_pools: [PoolId(id(2))].into() });
@@ -300,7 +303,8 @@ mod tests {
         step(IntegrityChange::CancelScrub { volume: VOLUME });
         assert_eq!(step(report(first, None)).stage, ScrubStage::Canceled);
         let second = step(start());
-        assert_eq!((second.offset, step(report(first, None))), (0, second));
+        assert_eq!(second.offset, 0);
+        assert_eq!(step(report(first, None)), second);
         assert_eq!(step(report(second.id, None)).stage, ScrubStage::Finished);
     }
 }

@@ -71,13 +71,9 @@ mod tests {
         let redeem = |disk| Command::UseToken { hash: "h".to_owned(), disk };
         assert_eq!(submit(5, redeem(first)), Some(Rejection::InvalidToken));
         assert_eq!(submit(5, Command::AddToken { hash: "h".to_owned(), expires_at_ms: 10 }), None);
-        assert_eq!(
-            [submit(6, redeem(first)), submit(6, redeem(other))],
-            [None, Some(Rejection::InvalidToken)]
-        );
-        assert_eq!(
-            [submit(9, redeem(first)), submit(10, redeem(first))],
-            [None, Some(Rejection::InvalidToken)]
-        );
+        assert_eq!(submit(6, redeem(first)), None);
+        assert_eq!(submit(6, redeem(other)), Some(Rejection::InvalidToken));
+        assert_eq!(submit(9, redeem(first)), None);
+        assert_eq!(submit(10, redeem(first)), Some(Rejection::InvalidToken));
     }
 }

@@ -211,10 +211,14 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
 
 fn execute_atomically(state: &mut State, commands: &[Command]) -> Result<(), Rejection> {
     atomically(state, |next| {
-        commands.iter().try_for_each(|command| match execute(next, command)? {
-            Outcome::Items(items) => items.into_iter().try_for_each(|item| item.map(drop)),
-            Outcome::Done => Ok(()),
-        })
+        for command in commands {
+            if let Outcome::Items(items) = execute(next, command)? {
+                for item in items {
+                    item?;
+                }
+            }
+        }
+        Ok(())
     })
 }
 

@@ -44,8 +44,8 @@ pub(super) fn register(
     else {
         return Err(Rejection::Invalid(format!("limit of {NODES_MAX} nodes reached; remove unused ones")));
     };
-    let (scheduling, is_down) =
-        before.map_or((SchedulingState::Ready, false), |node| (node.scheduling, node.is_down));
+    let scheduling = before.map_or(SchedulingState::Ready, |node| node.scheduling);
+    let is_down = before.is_some_and(|node| node.is_down);
     let is_stopping = before.is_some_and(|node| node.is_stopping && node.instance == instance);
     let impairment = before.and_then(|node| node.impairment);
     let maintenance = before.and_then(|node| node.maintenance.clone());
@@ -203,8 +203,8 @@ pub(super) fn set_impairment(
     id: NodeId,
     impairment: Option<Impairment>,
 ) -> Result<(), Rejection> {
-    state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?.impairment =
-        impairment;
+    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    node.impairment = impairment;
     Ok(())
 }
 

@@ -23,7 +23,10 @@ fn update(state: &mut State, volume: VolumeId, change: impl FnOnce(&mut VolumePa
 }
 
 fn check_node(state: &State, node: NodeId) -> Result<(), Rejection> {
-    state.nodes.get(&node).map(drop).ok_or_else(|| Rejection::NotFound(format!("node {node}")))
+    if !state.nodes.contains_key(&node) {
+        return Err(Rejection::NotFound(format!("node {node}")));
+    }
+    Ok(())
 }
 
 /// Records a node's report. It needs no epoch, because the node corrects whatever a delayed report overwrites.
@@ -35,10 +38,15 @@ pub(super) fn report(state: &mut State, node: NodeId, changes: &[PathChange]) ->
         if state.volumes.contains_key(&change.volume) {
             update(state, change.volume, |paths| {
                 let nodes = paths.hosts.entry(change.host.clone()).or_default();
-                let unchanged = nodes.remove(&node).filter(|path| Some(path.state) == change.state);
-                nodes.extend(
-                    change.state.map(|state| (node, unchanged.unwrap_or(HostPath { state, since_ms }))),
-                );
+                match change.state {
+                    Some(state) if nodes.get(&node).is_some_and(|path| path.state == state) => {}
+                    Some(state) => {
+                        nodes.insert(node, HostPath { state, since_ms });
+                    }
+                    None => {
+                        nodes.remove(&node);
+                    }
+                }
             });
         }
     }

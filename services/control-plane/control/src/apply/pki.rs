@@ -43,10 +43,8 @@ fn ca(state: &mut State, generation: CaGeneration) -> Result<&mut CertificateAut
 }
 
 fn check_member(state: &State, disk: DiskId) -> Result<(), Rejection> {
-    state
-        .member_of_disk(disk)
-        .map(drop)
-        .ok_or_else(|| Rejection::NotFound(format!("member with disk {disk}")))
+    state.member_of_disk(disk).ok_or_else(|| Rejection::NotFound(format!("member with disk {disk}")))?;
+    Ok(())
 }
 
 /// Returns the key of a current member.

@@ -35,12 +35,12 @@ pub(super) fn apply(
     for volume in affected {
         let Some(record) = state.volumes.get_mut(&volume) else { continue };
         for index in 0..record.segments.len() {
-            let replicas =
-                record.segments.get_mut(index).into_iter().flat_map(|segment| segment.replicas.values_mut());
-            // The pool may be returning to a process that had it before.
-            for replica in replicas.filter(|replica| replica.pool == id && replica.in_sync == Some(instance))
-            {
-                replica.in_sync = Some(Instance(Uuid::max()));
+            let Some(segment) = record.segments.get_mut(index) else { continue };
+            for replica in segment.replicas.values_mut() {
+                // The pool may be returning to a process that had it before.
+                if replica.pool == id && replica.in_sync == Some(instance) {
+                    replica.in_sync = Some(Instance(Uuid::max()));
+                }
             }
         }
         let epoch = record.primary_epoch;

@@ -72,9 +72,11 @@ pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
     let Some(standby) = volume.history.restore().filter(|restore| restore.poll_s.is_some()) else {
         return invalid(format!("volume {name} is not a standby"));
     };
+    if volume.history.reverting.is_some() {
+        return Ok(());
+    }
     let source = standby.reached.as_ref().map(|&(_, snapshot)| SnapshotRef { volume: id, snapshot });
     match source.filter(|source| snapshots::find_ready(state, *source).is_ok()) {
-        _ if volume.history.reverting.is_some() => Ok(()),
         // A recovered control plane may have forgotten a goal. The end of the revert admits the hosts.
         Some(source) => reverts::begin(state, source),
         None if standby.goal.is_none() => finish(state, id, volume.primary_epoch),

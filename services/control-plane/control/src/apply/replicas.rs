@@ -62,20 +62,24 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     if request.primary.is_some() {
         check_no_rollback(request.volume, volume)?;
     }
-    volume.integrity.lost.retain(|_| !forgets_lost_blocks);
+    if forgets_lost_blocks {
+        volume.integrity.lost.clear();
+    }
     let before = std::mem::replace(&mut volume.primary, request.primary);
     volume.primary_epoch.advance();
     let epoch = volume.primary_epoch;
     snapshots::on_new_epoch(state, request.volume);
-    let [from, to] = [before, request.primary].map(|primary| primary.map(|primary| primary.node));
+    let from = before.map(|primary| primary.node);
+    let to = request.primary.map(|primary| primary.node);
     if from != to
         && let Some(node) = to
     {
         paths::record_promotion(state, request.volume, node, request.cause);
     }
     // Block the node only if the device is still missing; it may have recovered since the proposal.
-    if let (PrimaryChangeCause::DeviceMissing, Some(node), Some(volume)) =
-        (request.cause, from, state.volumes.get(&request.volume))
+    if request.cause == PrimaryChangeCause::DeviceMissing
+        && let Some(node) = from
+        && let Some(volume) = state.volumes.get(&request.volume)
         && state.is_blocked_by_missing_device(volume)
     {
         records::find(state, request.volume)?.blocked_nodes.insert(node);
@@ -85,7 +89,8 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
         && (to.is_some() || request.cause != PrimaryChangeCause::Requested)
         && let Some(volume) = state.volume_ref(request.volume)
     {
-        let [from, to] = [from, to].map(|node| node.map(|node| state.node_name(node)));
+        let from = from.map(|node| state.node_name(node));
+        let to = to.map(|node| state.node_name(node));
         state.record_event(EventKind::Primary { volume, from, to, cause: request.cause });
     }
     Ok(epoch)
@@ -93,9 +98,7 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
 
 /// Returns whether any in-sync replica may hold the only copy of a write (PROTOCOL R3).
 fn needs_all_replicas(state: &State, id: SegmentId) -> bool {
-    let segments = state.volumes.get(&id.volume).map(|volume| &volume.segments);
-    let segment = segments.and_then(|segments| segments.get(id.index as usize));
-    segment.is_some_and(|segment| state.latest_data(segment).needs_all)
+    state.segment(id).is_some_and(|segment| state.latest_data(segment).needs_all)
 }
 
 /// Returns whether all members but `replica` may have lost unflushed writes in a restart (PROTOCOL R3).
@@ -154,12 +157,10 @@ fn change_in_sync(
         return Ok(segment.membership_epoch);
     };
     if let Some(instance) = request.joins {
-        let node = state.node_of(replica.pool);
-        check_instance(
-            state,
-            node.ok_or_else(|| Rejection::NotFound(format!("pool {}", replica.pool)))?,
-            instance,
-        )?;
+        let node = state
+            .node_of(replica.pool)
+            .ok_or_else(|| Rejection::NotFound(format!("pool {}", replica.pool)))?;
+        check_instance(state, node, instance)?;
         if replica.in_sync.is_none() {
             family::check_join(state, id, replica.pool)?;
         }
@@ -210,8 +211,8 @@ pub(super) fn place(
             Some(replica) => Some((old, replica.pool)),
         },
     };
-    let retained = segment.replicas.iter().filter(|(replica, _)| Some(**replica) != old);
-    if retained.into_iter().any(|(_, existing)| existing.pool == new.pool) {
+    let mut retained = segment.replicas.iter().filter(|(replica, _)| Some(**replica) != old);
+    if retained.any(|(_, existing)| existing.pool == new.pool) {
         return Err(Rejection::AlreadyExists(format!("a replica of segment {id} in pool {}", new.pool)));
     }
     records::check_new(state, &BTreeSet::from([new.replica]))?;
@@ -289,11 +290,15 @@ pub(super) fn change_in_sync_sets(
     primary: Primary,
     changes: &[InSyncChange],
 ) -> Result<Outcome, Rejection> {
-    let mut rejected = BTreeMap::<_, Rejection>::new();
-    apply_batch(changes, |item| match rejected.get(&item.segment) {
-        Some(rejection) => Err(rejection.clone()),
-        None => change_in_sync(state, primary, item)
-            .map(|epoch| epoch.0)
-            .inspect_err(|rejection| _ = rejected.insert(item.segment, rejection.clone())),
+    let mut rejected = BTreeMap::<SegmentId, Rejection>::new();
+    apply_batch(changes, |item| {
+        if let Some(rejection) = rejected.get(&item.segment) {
+            return Err(rejection.clone());
+        }
+        let result = change_in_sync(state, primary, item);
+        if let Err(rejection) = &result {
+            rejected.insert(item.segment, rejection.clone());
+        }
+        result.map(|epoch| epoch.0)
     })
 }

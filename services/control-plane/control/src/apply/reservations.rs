@@ -16,7 +16,7 @@ pub(super) fn set(
 ) -> Result<(), Rejection> {
     let checks_primary = !state.has_bug(Bug::AcceptStaleReservation);
     let volume = records::find(state, id)?;
-    if checks_primary && (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
+    if checks_primary && (volume.primary != Some(primary) || volume.primary_epoch != epoch) {
         return Err(Rejection::NotPrimary(id));
     }
     // An equal record is a retry after a lost response.

@@ -74,14 +74,12 @@ pub(super) fn check_usage(volume: &Volume, segments: &BTreeMap<u32, SnapshotUsag
 
 pub(super) fn set_usage(volume: &mut Volume, segments: &BTreeMap<u32, SnapshotUsage>) {
     for index in 0..volume.segments.len() {
-        let usage = u32::try_from(index).ok().and_then(|index| segments.get(&index)).copied();
-        if volume
-            .segments
-            .get(index)
-            .is_some_and(|segment| segment.history.usage != usage.unwrap_or_default())
-            && let Some(segment) = volume.segments.get_mut(index)
-        {
-            segment.history.usage = usage.unwrap_or_default();
+        let reported = u32::try_from(index).ok().and_then(|index| segments.get(&index));
+        let usage = reported.copied().unwrap_or_default();
+        // Only modified segments are written to storage, and `get_mut` counts as a modification.
+        let has_changed = volume.segments.get(index).is_some_and(|segment| segment.history.usage != usage);
+        if has_changed && let Some(segment) = volume.segments.get_mut(index) {
+            segment.history.usage = usage;
         }
     }
 }

@@ -31,7 +31,7 @@ const INTERVAL_S_MIN: u32 = 60;
 pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Rejection> {
     let Proposer { volume: id, primary, epoch } = proposer;
     let volume = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    if (volume.primary, volume.primary_epoch) != (Some(primary), epoch) {
+    if volume.primary != Some(primary) || volume.primary_epoch != epoch {
         return Err(Rejection::NotPrimary(id));
     }
     Ok(volume)
@@ -42,10 +42,9 @@ pub(crate) fn find_ready(
     state: &State,
     source: SnapshotRef,
 ) -> Result<(&Volume, Layer, &Snapshot), Rejection> {
-    let found =
-        state.volumes.get(&source.volume).and_then(|item| Some((item, item.history.find(source.snapshot)?)));
-    let (volume, (layer, snapshot)) =
-        found.ok_or_else(|| Rejection::NotFound(format!("snapshot {}", source.snapshot)))?;
+    let not_found = || Rejection::NotFound(format!("snapshot {}", source.snapshot));
+    let volume = state.volumes.get(&source.volume).ok_or_else(not_found)?;
+    let (layer, snapshot) = volume.history.find(source.snapshot).ok_or_else(not_found)?;
     if snapshot.state != SnapshotState::Ready {
         return Err(
             SnapshotError::Pending { volume: volume.name.clone(), snapshot: snapshot.name.clone() }.into()
@@ -59,8 +58,10 @@ pub(super) fn cut_of(state: &State, id: VolumeId) -> Option<&Cut> {
 }
 
 fn record_event(state: &mut State, id: VolumeId, layer: Layer, change: SnapshotEvent) {
-    let snapshot = state.volumes.get(&id).and_then(|volume| volume.history.snapshots.get(&layer));
-    if let Some((volume, snapshot)) = state.volume_ref(id).zip(snapshot.map(|item| item.name.clone())) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let Some(snapshot) = volume.history.snapshots.get(&layer) else { return };
+    let snapshot = snapshot.name.clone();
+    if let Some(volume) = state.volume_ref(id) {
         state.record_event(EventKind::Snapshot { volume, snapshot, change });
     }
 }
@@ -83,8 +84,11 @@ fn exists(state: &State, name: &str, group: &BTreeSet<VolumeId>) -> Result<bool,
         owners.entry(snapshot.id).or_default().insert(id);
     }
     owners.retain(|_, owners| !owners.is_disjoint(group));
-    if owners.is_empty() || owners.values().any(|owners| owners == group) {
-        return Ok(!owners.is_empty());
+    if owners.is_empty() {
+        return Ok(false);
+    }
+    if owners.values().any(|owners| owners == group) {
+        return Ok(true);
     }
     Err(Rejection::AlreadyExists(format!("snapshot {name}")))
 }
@@ -195,7 +199,9 @@ pub(super) fn seal(
         if let Some(snapshot) = snapshot_mut(volume, layer) {
             snapshot.bytes = bytes;
         }
-        volume.history.cut.iter_mut().for_each(advance);
+        if let Some(cut) = &mut volume.history.cut {
+            advance(cut);
+        }
         volume.history.revision += 1;
     });
     let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
@@ -274,7 +280,11 @@ pub(super) fn delete(
     match members.first() {
         None => return Err(Rejection::NotFound(format!("snapshot {snapshot}"))),
         Some((id, _, SnapshotState::Pending)) => abort(state, *id, AbortCause::Deleted),
-        Some(_) => members.into_iter().for_each(|(id, layer, _)| delete_ready(state, id, layer)),
+        Some(_) => {
+            for (id, layer, _) in members {
+                delete_ready(state, id, layer);
+            }
+        }
     }
     Ok(())
 }
@@ -370,24 +380,20 @@ pub(super) fn change_schedule(
 ) -> Result<(), Rejection> {
     check_name("schedule", name, SCHEDULE_NAME_MAX)?;
     let last_ms = schedules.remove(name).map_or(now_ms, |schedule| schedule.last_ms);
-    if let Some(policy) = policy {
-        schedules.insert(name.to_owned(), Schedule { policy, last_ms });
-        // A schedule deletes its oldest snapshot only after the next one is ready.
-        let needed: u64 = schedules.values().map(|schedule| u64::from(schedule.policy.keep) + 1).sum();
-        let problem = if policy.interval_s < INTERVAL_S_MIN {
-            Some(format!("the interval must be at least {INTERVAL_S_MIN} seconds"))
-        } else if policy.keep == 0 {
-            Some(format!("it must keep at least one {kind}"))
-        } else if schedules.len() > SCHEDULES_MAX {
-            Some(format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one"))
-        } else {
-            (needed > SNAPSHOTS_MAX as u64).then(|| {
-                format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
-            })
-        };
-        if let Some(problem) = problem {
-            return Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")));
-        }
-    }
-    Ok(())
+    let Some(policy) = policy else { return Ok(()) };
+    schedules.insert(name.to_owned(), Schedule { policy, last_ms });
+    // A schedule deletes its oldest snapshot only after the next one is ready.
+    let needed: u64 = schedules.values().map(|schedule| u64::from(schedule.policy.keep) + 1).sum();
+    let problem = if policy.interval_s < INTERVAL_S_MIN {
+        format!("the interval must be at least {INTERVAL_S_MIN} seconds")
+    } else if policy.keep == 0 {
+        format!("it must keep at least one {kind}")
+    } else if schedules.len() > SCHEDULES_MAX {
+        format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one")
+    } else if needed > SNAPSHOTS_MAX as u64 {
+        format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")))
 }

@@ -16,18 +16,17 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
         .iter()
         .filter(|(_, volume)| volume.history.schedules.values().any(|schedule| schedule.last_ms > to_ms));
     for id in Vec::from_iter(blocked.map(|(id, _)| *id)) {
-        for schedule in
-            state.volumes.get_mut(&id).into_iter().flat_map(|it| it.history.schedules.values_mut())
-        {
+        let Some(volume) = state.volumes.get_mut(&id) else { continue };
+        for schedule in volume.history.schedules.values_mut() {
             schedule.last_ms = schedule.last_ms.min(to_ms);
         }
     }
     for key in Vec::from_iter(state.backups.series.keys().cloned()) {
         let Some(series) = state.backups.series.get_mut(&key) else { continue };
-        let schedules = series.schedules.values_mut().map(|schedule| &mut schedule.last_ms);
-        for time_ms in schedules.chain([&mut series.covered_ms]) {
-            *time_ms = to_ms.min(*time_ms);
+        for schedule in series.schedules.values_mut() {
+            schedule.last_ms = schedule.last_ms.min(to_ms);
         }
+        series.covered_ms = series.covered_ms.min(to_ms);
     }
     state.record_event(EventKind::Cluster { change: ClusterChange::TimeRewound });
 }

@@ -28,8 +28,9 @@ fn check_set(state: &State, id: VolumeId, volume: &Volume, set: &UnwrittenSet) -
         if let Some(pool) = set.members.keys().find(is_unused) {
             return Err(Rejection::NotFound(format!("replica of segment {index} in pool {pool}")));
         }
-        let mut joining = set.members.keys().filter(|pool| !segment.is_in_sync_in(**pool));
-        joining.try_for_each(|pool| family::check_join(state, SegmentId { volume: id, index }, *pool))?;
+        for pool in set.members.keys().filter(|pool| !segment.is_in_sync_in(**pool)) {
+            family::check_join(state, SegmentId { volume: id, index }, *pool)?;
+        }
     }
     Ok(())
 }
@@ -47,7 +48,9 @@ pub(super) fn replace_sets(
     if volume.primary != Some(primary) || volume.primary_epoch != epoch {
         return Err(Rejection::NotPrimary(id));
     }
-    sets.iter().try_for_each(|set| check_set(state, id, volume, set))?;
+    for set in sets {
+        check_set(state, id, volume, set)?;
+    }
     let volume = records::find(state, id)?;
     let mut counts = BTreeMap::new();
     for set in sets {
@@ -59,7 +62,9 @@ pub(super) fn replace_sets(
                 if in_sync.is_some() != replica.in_sync.is_some() {
                     *counts.entry((replica.pool, in_sync.is_some())).or_insert(0) += 1;
                 }
-                replica.is_blank &= in_sync.or(replica.in_sync).is_none();
+                if in_sync.is_some() || replica.in_sync.is_some() {
+                    replica.is_blank = false;
+                }
                 replica.in_sync = in_sync;
             }
         }

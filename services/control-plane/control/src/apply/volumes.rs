@@ -225,7 +225,7 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
-    let standby = volume.history.restore().and_then(|it| it.reached.clone());
+    let standby = volume.history.restore().and_then(|restore| restore.reached.clone());
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
     if let Some((_, snapshot)) = standby {

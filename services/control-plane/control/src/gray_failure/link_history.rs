@@ -50,12 +50,11 @@ impl LinkHistory {
             self.0.entry(*id).or_default();
         }
         self.0.retain(|id, link| {
-            let measured = local.links.get(id).zip(reported(*id));
-            link.score = if measured.is_some_and(|(probe, peer)| is_unexplained(*probe, [local, peer])) {
-                (link.score + 1).min(SCORE_MAX)
-            } else {
-                link.score.saturating_sub(1)
+            let is_poor = match (local.links.get(id), reported(*id)) {
+                (Some(probe), Some(peer)) => is_unexplained(*probe, [local, peer]),
+                _ => false,
             };
+            link.score = if is_poor { (link.score + 1).min(SCORE_MAX) } else { link.score.saturating_sub(1) };
             link.is_reported |= link.score == SCORE_MAX;
             link.score > 0
         });
@@ -77,7 +76,8 @@ mod tests {
     }
 
     /// Adds a round, and returns whether the link is reported.
-    fn round(history: &mut LinkHistory, probe: Probe, [local, peer]: [&Measurements; 2]) -> bool {
+    fn round(history: &mut LinkHistory, probe: Probe, ends: [&Measurements; 2]) -> bool {
+        let [local, peer] = ends;
         let mut local = Measurements { links: [(PEER, probe)].into(), ..local.clone() };
         history.update(&mut local, |_| Some(peer));
         local.poor_links.contains(&PEER)
@@ -106,7 +106,8 @@ mod tests {
             Measurements { scheduling_delay_us: 15_000, ..idle() },
             Measurements { threshold_us: 50_000, ..idle() },
         ] {
-            assert!(!is_reported(LOSSY, [&excused, &idle()]) && !is_reported(LOSSY, [&idle(), &excused]));
+            assert!(!is_reported(LOSSY, [&excused, &idle()]));
+            assert!(!is_reported(LOSSY, [&idle(), &excused]));
             assert!(is_reported(BLOCKED, [&excused; 2]));
         }
     }

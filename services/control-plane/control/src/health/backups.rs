@@ -16,8 +16,10 @@ fn describe_age(age_s: u64) -> String {
 }
 
 fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: &mut Vec<Condition>) {
-    let object =
-        || view.state.visible_volume(key.volume).map_or(Object::Cluster, |_| Object::Volume(key.volume));
+    let object = || match view.state.visible_volume(key.volume) {
+        Some(_) => Object::Volume(key.volume),
+        None => Object::Cluster,
+    };
     let target = &key.target;
     let volume = series.display_name();
     if let Some((job, failure)) = series.failures.first_key_value() {
@@ -65,17 +67,19 @@ fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condi
         let cause = format!("cannot restore {source} from target {target}: {}", failure.message);
         return Some(Kind::RestoreFailing.on(object, cause, "remove the cause, or delete the volume"));
     }
-    let ((reached, _), poll_s) = restore.reached.as_ref().zip(restore.poll_s)?;
+    let (reached, _) = restore.reached.as_ref()?;
+    let poll_s = restore.poll_s?;
     // The standby may take another interval to apply a backup.
     let limit_s = (OVERDUE_INTERVALS + 1) * u64::from(reached.interval_s?) + u64::from(poll_s);
     let age_s = now_ms.saturating_sub(reached.created_ms) / 1000;
-    (age_s > limit_s).then(|| {
-        Kind::StandbyLagging.on(
-            object,
-            format!("it has the contents that {source} had {} ago", describe_age(age_s)),
-            "check the backups of the source cluster; if `ashlar backup list` shows a new series, follow that one",
-        )
-    })
+    if age_s <= limit_s {
+        return None;
+    }
+    Some(Kind::StandbyLagging.on(
+        object,
+        format!("it has the contents that {source} had {} ago", describe_age(age_s)),
+        "check the backups of the source cluster; if `ashlar backup list` shows a new series, follow that one",
+    ))
 }
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
@@ -87,8 +91,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         return;
     }
     for (id, volume) in &view.state.volumes {
-        found.extend(
-            volume.history.restore().and_then(|it| check_restore(view.now_ms, Object::Volume(*id), it)),
-        );
+        if let Some(restore) = volume.history.restore() {
+            found.extend(check_restore(view.now_ms, Object::Volume(*id), restore));
+        }
     }
 }

@@ -27,7 +27,8 @@ pub(super) fn locked(view: ClusterView<'_>, id: VolumeId, volume: &Volume) -> Op
     let encryption = volume.encryption.as_ref()?;
     let node = volume.primary?.node;
     let name = view.state.node_name(node);
-    let condition = match &view.reports.latest(node)?.0.volumes.get(&id)?.lock_cause {
+    let (report, _) = view.reports.latest(node)?;
+    let condition = match &report.volumes.get(&id)?.lock_cause {
         Some(cause) => Kind::VolumeLocked.on(
             Object::Volume(id),
             format!("primary node {name} cannot decrypt it: {cause}"),

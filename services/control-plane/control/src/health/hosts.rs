@@ -40,8 +40,8 @@ fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut 
             let is_missing = required.iter().any(|mechanism| !mechanism.is_possible_with(keys));
             is_missing.then_some((MISSING, "add the key with `ashlar host rotate`"))
         }
-        None => (!required.is_empty())
-            .then_some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
+        None if required.is_empty() => None,
+        None => Some((MISSING, "run `ashlar host create`; on Kubernetes, detach and attach the volume")),
     };
     let mut affected = volume.hosts.iter().filter_map(|nqn| Some((nqn, problem(nqn)?)));
     let Some((nqn, (cause, remedy))) = affected.next() else { return };

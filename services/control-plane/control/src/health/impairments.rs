@@ -80,12 +80,15 @@ fn unattributed_links(view: ClusterView<'_>) -> Option<Condition> {
             }
         }
     }
+    if links.is_empty() {
+        return None;
+    }
     let describe =
-        |[a, b]: &[NodeId; 2]| format!("between {} and {}", state.node_name(*a), state.node_name(*b));
+        |ends: &[NodeId; 2]| format!("between {} and {}", state.node_name(ends[0]), state.node_name(ends[1]));
     let mut names: Vec<_> = links.iter().take(NAMED_LINKS_MAX).map(describe).collect();
     if links.len() > names.len() {
         names.push(format!("and {} more", links.len() - names.len()));
     }
     let cause = format!("links are slow or lossy, and no single node can be avoided: {}", names.join(", "));
-    (!links.is_empty()).then(|| Kind::NetworkSlow.on(Object::Cluster, cause, NETWORK_REMEDY))
+    Some(Kind::NetworkSlow.on(Object::Cluster, cause, NETWORK_REMEDY))
 }

@@ -21,15 +21,16 @@ pub(super) fn check(
 ) -> Option<Condition> {
     let lost = state.lost_data(id, volume);
     if lost.is_empty() {
+        if !symptoms?.has_lost_blocks {
+            return None;
+        }
         // The ranges cannot be recorded without a quorum.
-        return symptoms.filter(|symptoms| symptoms.has_lost_blocks).map(|_| {
-            Kind::VolumeDataLost.on(
-                Object::Volume(id),
-                "some blocks have no valid data on any in-sync replica, so reads of them fail",
-                "bring back any absent replica, or overwrite the blocks; they are listed once the primary has \
-                 reached the control plane leader",
-            )
-        });
+        return Some(Kind::VolumeDataLost.on(
+            Object::Volume(id),
+            "some blocks have no valid data on any in-sync replica, so reads of them fail",
+            "bring back any absent replica, or overwrite the blocks; they are listed once the primary has \
+             reached the control plane leader",
+        ));
     }
     let blocks = lost.iter().map(|lost| lost.range.lost_blocks).fold(0, u64::saturating_add);
     let mut ranges = Vec::from_iter(lost.iter().take(NAMED_RANGES_MAX).map(|lost| describe(state, id, lost)));
@@ -47,7 +48,8 @@ pub(super) fn check(
     Some(condition.caused_by(ancestors.into_iter().map(Object::Volume)))
 }
 
-fn describe(state: &State, id: VolumeId, LostData { owner, snapshot, range }: &LostData<'_>) -> String {
+fn describe(state: &State, id: VolumeId, lost: &LostData<'_>) -> String {
+    let LostData { owner, snapshot, range } = lost;
     let bytes = format!("{}-{}", range.bytes().start, range.bytes().end.saturating_sub(1));
     match snapshot {
         None => bytes,
@@ -87,13 +89,14 @@ fn remedy(
         steps.push("a snapshot keeps its lost blocks until it is deleted and has no clones".to_owned());
     }
     // By default the bytes in place win, which on a rolled-back device are older than those that a resync has withheld.
-    let source = damaged.first().zip(undamaged).map_or_else(String::new, |(damaged, other)| {
-        format!(
+    let source = match (damaged.first(), undamaged) {
+        (Some(damaged), Some(other)) => format!(
             ", but if a device in {} has returned with older contents, add `--from {}` to keep that replica's data",
             state.pool_name(*damaged),
             state.pool_name(other.pool)
-        )
-    });
+        ),
+        _ => String::new(),
+    };
     format!(
         "{}; or accept them as they are with `ashlar volume accept-lost-blocks {name} --accept-data-loss`{source}; \
          `ashlar volume show {name}` lists all ranges, and `ashlar volume scrub {name}` finds any others",

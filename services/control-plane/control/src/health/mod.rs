@@ -108,7 +108,7 @@ fn sorted(mut found: Vec<Condition>) -> Vec<Condition> {
     found.sort_by_key(|condition| {
         (Reverse(condition.kind.severity()), condition.kind, condition.object.clone())
     });
-    found.dedup_by(|a, b| (a.kind, &a.object) == (b.kind, &b.object));
+    found.dedup_by(|a, b| a.kind == b.kind && a.object == b.object);
     found
 }
 

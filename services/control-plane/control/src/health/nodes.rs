@@ -12,45 +12,46 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             |kind: Kind, cause: &str, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
         let name = &node.name;
         let if_lost = format!("if it is permanently lost, run `ashlar node remove {name}`");
-        match view.report(id).map(|report| report.summary.clock_offset_ms) {
-            _ if !view.state.members.contains_key(&node.member) => raise(
+        if !view.state.members.contains_key(&node.member) {
+            let remedy = format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}");
+            raise(Kind::NodeDown, "no longer a member", &remedy);
+        } else if !view.is_live(id) {
+            let cause = match view.state.address(id) {
+                Some(address) if !address.is_empty() => format!("unreachable at {address}"),
+                _ => "unreachable".to_owned(),
+            };
+            raise(
                 Kind::NodeDown,
-                "no longer a member",
-                &format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}"),
-            ),
-            _ if !view.is_live(id) => raise(
-                Kind::NodeDown,
-                &match view.state.address(id).filter(|address| !address.is_empty()) {
-                    Some(address) => format!("unreachable at {address}"),
-                    None => "unreachable".to_owned(),
-                },
+                &cause,
                 "start ashlard on it, or check its log and its network; if addresses have changed, set \
                  `cluster.seeds` on it",
-            ),
-            // Without a leader, a live node is this one or one that is reporting, so its link is not the cause.
-            None if !observation.has_leader => raise(
-                Kind::NodeStatusUnknown,
-                "has restarted, and cannot register without a leader",
-                "resolve NoLeader first",
-            ),
-            None => raise(
+            );
+        } else if let Some(report) = view.report(id) {
+            let offset_ms = report.summary.clock_offset_ms;
+            if offset_ms != 0 {
+                let cause = format!("clock differs from the cluster time by {offset_ms:+} ms");
+                raise(Kind::ClockSkew, &cause, "synchronize the clocks with NTP");
+            }
+        } else if observation.has_leader {
+            raise(
                 Kind::NodeStatusUnknown,
                 "no current status report",
                 "check its log, its CPU load and its link to the contacted node",
-            ),
-            Some(0) => {}
-            Some(offset_ms) => raise(
-                Kind::ClockSkew,
-                &format!("clock differs from the cluster time by {offset_ms:+} ms"),
-                "synchronize the clocks with NTP",
-            ),
+            );
+        } else {
+            // Without a leader, a live node is this one or one that is reporting, so its link is not the cause.
+            raise(
+                Kind::NodeStatusUnknown,
+                "has restarted, and cannot register without a leader",
+                "resolve NoLeader first",
+            );
         }
         if let Some(reason) = &node.maintenance {
             let remedy = format!("afterward, run `ashlar node end-maintenance {name}` or `kubectl uncordon`");
             raise(Kind::NodeCordoned, &format!("in maintenance: {reason}"), &remedy);
         } else if node.scheduling != SchedulingState::Ready {
-            let (cause, remedy) =
-                describe_cordon(name, view.state.is_draining(id).then(|| node_progress(view, id)));
+            let drain = view.state.is_draining(id).then(|| node_progress(view, id));
+            let (cause, remedy) = describe_cordon(name, drain);
             raise(Kind::NodeCordoned, &cause, &remedy);
         }
         let failures = view.state.node_failures(id);
@@ -69,31 +70,25 @@ pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> (Stri
     let uncordon = format!("run `ashlar node uncordon {name}`");
     let after_maintenance = format!("{uncordon} after the maintenance");
     let Some(drain) = drain else { return ("cordoned".to_owned(), after_maintenance) };
-    match (drain.blocked, drain.missing_paths.split_first()) {
-        _ if drain.is_done => ("drained".to_owned(), after_maintenance),
-        (Some(error), _) => (
-            format!("drain is blocked: {error}"),
-            format!("provide capacity on other nodes, or {uncordon} to cancel the drain"),
-        ),
-        (None, Some((MissingPath { host, volume, node, command }, others))) => {
-            let more = match others.len() {
-                0 => String::new(),
-                count => format!(" (and {count} more paths, which `ashlar node show {name}` lists)"),
-            };
-            (
-                format!(
-                    "drain is waiting for host {host} to connect to volume {volume} on node {node}{more}"
-                ),
-                format!(
-                    "run `{command}` on the host, or `ashlar node drain {name} --force` to stall its I/O"
-                ),
-            )
-        }
-        (None, None) => match drain.missing_key {
-            Some(cause) => {
-                (format!("drain is blocked: {cause}"), "give them the key; see `ashlar key list`".to_owned())
-            }
-            None => ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress")),
-        },
+    if drain.is_done {
+        ("drained".to_owned(), after_maintenance)
+    } else if let Some(error) = &drain.blocked {
+        let remedy = format!("provide capacity on other nodes, or {uncordon} to cancel the drain");
+        (format!("drain is blocked: {error}"), remedy)
+    } else if let Some((first, others)) = drain.missing_paths.split_first() {
+        let MissingPath { host, volume, node, command } = first;
+        let more = match others.len() {
+            0 => String::new(),
+            count => format!(" (and {count} more paths, which `ashlar node show {name}` lists)"),
+        };
+        let cause =
+            format!("drain is waiting for host {host} to connect to volume {volume} on node {node}{more}");
+        let remedy =
+            format!("run `{command}` on the host, or `ashlar node drain {name} --force` to stall its I/O");
+        (cause, remedy)
+    } else if let Some(cause) = &drain.missing_key {
+        (format!("drain is blocked: {cause}"), "give them the key; see `ashlar key list`".to_owned())
+    } else {
+        ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress"))
     }
 }

@@ -56,9 +56,10 @@ fn waiting_bytes(view: ClusterView<'_>) -> u64 {
         for (index, segment) in (0..).zip(&volume.segments) {
             let live = || segment.replicas.values().filter(|replica| view.is_pool_live(replica.pool));
             let missing = (volume.replica_count as usize).saturating_sub(live().count());
-            let Some(source) = live().find(|replica| missing > 0 && replica.in_sync.is_some()) else {
+            if missing == 0 {
                 continue;
-            };
+            }
+            let Some(source) = live().find(|replica| replica.in_sync.is_some()) else { continue };
             let fill = *fills.entry(source.pool).or_insert_with(|| fill(source));
             bytes += missing as f64 * volume.segment_space(index) as f64 * fill.unwrap_or(1.0);
         }
@@ -86,7 +87,8 @@ mod tests {
         };
         let all = nodes([1, 2]);
         let one = nodes([1]);
-        assert!(causes(&all, 4 << 20, 60).is_empty() && causes(&all, 1 << 30, 5).is_empty());
+        assert!(causes(&all, 4 << 20, 60).is_empty());
+        assert!(causes(&all, 1 << 30, 5).is_empty());
         assert!(causes(&all, 1 << 30, 60)[0].contains("582 hours"));
         assert!(causes(&one, 4 << 20, 60)[0].contains("36 MiB"));
     }

@@ -35,17 +35,16 @@ fn check_shared_space(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         let free_bytes = limit_bytes.saturating_sub(used_bytes);
         let is_below = |percent: u64| free_bytes < (limit_bytes / 100 * percent).max(EXTENT_BYTES);
         if is_below(NEAR_FULL_FREE_PERCENT) {
-            found.push(
-                (if is_below(FULL_FREE_PERCENT) { Kind::PoolFull } else { Kind::SnapshotSpaceLow }).on(
-                    Object::Pool(id),
-                    format!(
-                        "writes to volumes with snapshots fail once they have used {}, of which {} is left",
-                        Size(limit_bytes),
-                        Size(free_bytes)
-                    ),
-                    "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
+            let kind = if is_below(FULL_FREE_PERCENT) { Kind::PoolFull } else { Kind::SnapshotSpaceLow };
+            found.push(kind.on(
+                Object::Pool(id),
+                format!(
+                    "writes to volumes with snapshots fail once they have used {}, of which {} is left",
+                    Size(limit_bytes),
+                    Size(free_bytes)
                 ),
-            );
+                "delete snapshots or volumes, keep fewer scheduled snapshots, or add a device",
+            ));
         }
     }
 }
@@ -71,18 +70,28 @@ fn large_families(state: &State) -> BTreeMap<PoolId, &Volume> {
             }
         }
     }
-    let large = growing.into_iter().filter_map(|(key @ (pool, _, index), volume, next)| {
-        let mut size = *sizes.get(&key)?;
+    let mut large = BTreeMap::new();
+    for (key, volume, next) in growing {
+        let (pool, _, index) = key;
+        let Some(mut size) = sizes.get(&key).copied() else { continue };
         size.add(volume, index, next);
-        (!size.fits_pool(&limits, pool)).then_some((pool, volume))
-    });
-    large.collect()
+        if !size.fits_pool(&limits, pool) {
+            large.insert(pool, volume);
+        }
+    }
+    large
 }
 
 pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
-    let state = view.state;
-    let mut pools = BTreeMap::<PoolId, PoolSnapshots>::new();
     check_shared_space(view, found);
+    check_thick_snapshots(view.state, found);
+    check_clone_count(view.state, found);
+    check_index(view, found);
+}
+
+/// Reports the pools that are about to refuse thick snapshots.
+fn check_thick_snapshots(state: &State, found: &mut Vec<Condition>) {
+    let mut pools = BTreeMap::<PoolId, PoolSnapshots>::new();
     for volume in state.volumes.values().filter(|volume| uses_thick_snapshots(volume)) {
         let held = volume.sum_by_pool(|_, segment| segment.history.usage.held_bytes);
         let next = volume.sum_by_pool(|index, _| volume.packed_space(volume.segment_len(index)));
@@ -99,10 +108,11 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     }
     let large_families = large_families(state);
     for (id, PoolSnapshots { held_bytes, next_bytes, pending_bytes }) in pools {
+        let Some(pool) = state.pools.get(&id) else { continue };
         // An offline pool has its own condition.
-        let Some(pool) = state.pools.get(&id).filter(|pool| pool.capacity_bytes > 0 && next_bytes > 0) else {
+        if pool.capacity_bytes == 0 || next_bytes == 0 {
             continue;
-        };
+        }
         let held_bytes = held_bytes.saturating_sub(pending_bytes);
         let free_bytes =
             pool.limit_bytes().saturating_sub(pool.provisioned_bytes.saturating_sub(pending_bytes));
@@ -127,6 +137,10 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
     }
+}
+
+/// Reports the pools that are about to refuse clones.
+fn check_clone_count(state: &State, found: &mut Vec<Condition>) {
     for (id, shards) in state.clone_shards() {
         let Some(pool) = state.pools.get(&id).filter(|pool| pool.capacity_bytes > 0) else { continue };
         let max = clone_shards_max(pool.capacity_bytes);
@@ -138,7 +152,6 @@ pub(crate) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
     }
-    check_index(view, found);
 }
 
 /// Reports the nodes whose snapshot index is outgrowing its memory.

@@ -28,7 +28,9 @@ impl Observation {
         for (id, node) in others {
             match self.absence(*id, node) {
                 Some(cause) => absent.push(format!("node {} {cause}", node.name)),
-                None => drop(remaining.insert(*id)),
+                None => {
+                    remaining.insert(*id);
+                }
             }
         }
         let check = StopCheck { view: self.view(), stopping: nodes, remaining };
@@ -68,41 +70,53 @@ impl Observation {
     fn pending_transfers(&self, node: NodeId) -> Vec<String> {
         let view = self.view();
         let state = &self.state;
-        let is_moving = |(id, volume): &(&VolumeId, &Volume)| {
-            let Some(primary) = volume.primary else { return false };
-            let open_epoch = view.report(primary.node).and_then(|it| it.volumes.get(*id)?.open_epoch);
+        let mut moving = Vec::new();
+        for (&id, volume) in &state.volumes {
+            let Some(primary) = volume.primary else { continue };
+            let open_epoch = view.report(primary.node).and_then(|report| report.volumes.get(&id)?.open_epoch);
             let has_replica = || volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(node));
             let is_opening = view.is_live(primary.node) && open_epoch != Some(volume.primary_epoch);
-            primary.node == node || (is_opening && has_replica())
-        };
-        let moving = state.volumes.iter().filter(is_moving).map(|(id, volume)| volume.display_name(*id));
+            if primary.node == node || (is_opening && has_replica()) {
+                moving.push(volume.display_name(id));
+            }
+        }
+        let mut transfers = Vec::from_iter(describe(moving, "the switchover is not complete for", ""));
         let is_voter = state.nodes.get(&node).is_some_and(|node| self.voters.contains(&node.member));
-        let vote =
-            (is_voter && self.voters.len() == 1).then(|| "the node still has the only vote".to_owned());
-        describe(moving.collect(), "the switchover is not complete for", "").into_iter().chain(vote).collect()
+        if is_voter && self.voters.len() == 1 {
+            transfers.push("the node still has the only vote".to_owned());
+        }
+        transfers
     }
 
     /// Returns why a node cannot be relied on, if it cannot.
     fn absence(&self, id: NodeId, node: &Node) -> Option<&'static str> {
-        let causes = [
-            (node.maintenance.is_some(), "is in maintenance"),
-            (!self.live_nodes.contains(&id), "is down"),
-            (node.is_stopping, "is shutting down"),
-            (self.view().report(id).is_none(), "is not reporting"),
-        ];
-        causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
+        if node.maintenance.is_some() {
+            Some("is in maintenance")
+        } else if !self.live_nodes.contains(&id) {
+            Some("is down")
+        } else if node.is_stopping {
+            Some("is shutting down")
+        } else if self.view().report(id).is_none() {
+            Some("is not reporting")
+        } else {
+            None
+        }
     }
 
     fn quorum_blocker(&self, remaining: &BTreeSet<NodeId>) -> Option<String> {
         let members = remaining.iter().filter_map(|id| Some(self.state.nodes.get(id)?.member));
         let current = members.filter(|member| {
-            self.followers.get(member).is_none_or(|it| !it.diverged && it.lag_entries <= LAG_ENTRIES_MAX)
+            self.followers
+                .get(member)
+                .is_none_or(|follower| !follower.diverged && follower.lag_entries <= LAG_ENTRIES_MAX)
         });
         let total = self.voters.len();
         // A sole voter transfers its vote to a learner when it shuts down or enters maintenance (CONTROL C7).
         let voters = current.filter(|member| total == 1 || self.voters.contains(member)).count();
-        (voters <= total / 2)
-            .then(|| format!("the control plane would lose its quorum, with {voters} of {total} voters left"))
+        if voters > total / 2 {
+            return None;
+        }
+        Some(format!("the control plane would lose its quorum, with {voters} of {total} voters left"))
     }
 }
 
@@ -115,7 +129,8 @@ struct StopCheck<'a> {
 
 impl StopCheck<'_> {
     fn volume_blockers(&self) -> Vec<String> {
-        let mut needed = Vec::new();
+        let mut single = Vec::new();
+        let mut replicated = Vec::new();
         let mut locked = Vec::new();
         for (&id, volume) in &self.view.state.volumes {
             let is_served = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
@@ -127,7 +142,8 @@ impl StopCheck<'_> {
             let sources = |segment| self.sources(id, volume, segment);
             let lacks_key = |node| self.view.can_unlock(node, volume) != Some(true);
             if volume.segments.iter().filter(is_affected).any(|segment| sources(segment).next().is_none()) {
-                needed.push((volume.replica_count, volume.display_name(id)));
+                let names = if volume.replica_count == 1 { &mut single } else { &mut replicated };
+                names.push(volume.display_name(id));
             } else if is_served
                 && volume.encryption.is_some()
                 && volume.segments.iter().flat_map(sources).all(lacks_key)
@@ -135,9 +151,6 @@ impl StopCheck<'_> {
                 locked.push(volume.display_name(id));
             }
         }
-        let (single, replicated): (Vec<_>, Vec<_>) = needed.into_iter().partition(|(count, _)| *count == 1);
-        let [single, replicated] =
-            [single, replicated].map(|all| Vec::from_iter(all.into_iter().map(|(_, name)| name)));
         let blockers = [
             describe(replicated, "no other node has an in-sync replica of", ""),
             describe(
@@ -165,7 +178,8 @@ impl StopCheck<'_> {
                 own.missing_replicas.contains(replica_id) || own.damaged_pools.contains(&replica.pool)
             });
             let primary = volume.primary.and_then(|primary| report(primary.node));
-            let is_blocking = primary.is_some_and(|it| it.symptoms.blocking.contains(&replica.pool));
+            let is_blocking =
+                primary.is_some_and(|primary| primary.symptoms.blocking.contains(&replica.pool));
             let is_in_sync = replica.in_sync == Some(self.view.state.nodes.get(&node)?.instance);
             (is_in_sync && !is_broken && !is_blocking).then_some(node)
         };
@@ -174,7 +188,9 @@ impl StopCheck<'_> {
 
     fn path_blockers(&self) -> Vec<String> {
         let paths = self.stopping.iter().flat_map(|node| {
-            let live_nodes = &(&self.remaining | &[*node].into()) & self.view.live_nodes;
+            let mut live_nodes = self.remaining.clone();
+            live_nodes.insert(*node);
+            live_nodes.retain(|other| self.view.live_nodes.contains(other));
             ClusterView { live_nodes: &live_nodes, ..self.view }.replacement_paths(*node)
         });
         paths.take(NAMED_MAX).map(|path| path.to_string()).collect()

@@ -19,19 +19,26 @@ fn add_device(state: &State, pool: PoolId) -> String {
 }
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    check_devices(view, found);
+    check_pools(view, found);
+}
+
+fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, device) in &view.state.devices {
-        let report = view.state.node_of(device.pool).and_then(|node| view.report(node));
-        let failure = report.and_then(|report| report.summary.devices.get(id)?.failure.as_deref());
+        let node_report = view.state.node_of(device.pool).and_then(|node| view.report(node));
+        let report = node_report.and_then(|node_report| node_report.summary.devices.get(id));
+        let failure = report.and_then(|report| report.failure.as_deref());
         if device.is_missing || failure.is_some() {
-            let is_detached = report
-                .and_then(|report| report.summary.devices.get(id))
-                .is_some_and(|device| device.used_bytes == 0 && device.free_bytes == 0);
+            let is_detached = report.is_some_and(|report| report.used_bytes == 0 && report.free_bytes == 0);
             let kind =
                 if device.is_missing || is_detached { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let add = add_device(view.state, device.pool);
             let mut remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
-            let mut in_pool =
-                view.state.devices.iter().filter(|(other, it)| *other != id && it.pool == device.pool);
+            let mut in_pool = view
+                .state
+                .devices
+                .iter()
+                .filter(|(other_id, other)| *other_id != id && other.pool == device.pool);
             if let Some((old, _)) = in_pool.find(|(_, other)| other.draining.is_some() && !other.is_missing) {
                 remedy += &format!(
                     "; to go back to the old device instead of adding one, run `ashlar device remove --cancel {old}`"
@@ -39,9 +46,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             }
             found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
         }
-        if let Some(report) = report.and_then(|report| report.summary.devices.get(id))
-            && !report.warnings.is_empty()
-        {
+        let Some(report) = report else { continue };
+        if !report.warnings.is_empty() {
             let replace = format!("run `ashlar device replace {id} PATH` on its node");
             let (kind, remedy) = match (report.is_failing, device.draining.is_some()) {
                 (true, true) => {
@@ -52,9 +58,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             };
             found.push(kind.on(Object::Device(*id), report.warnings.join("; "), remedy));
         }
-        if let Some(shards @ 1..) =
-            report.and_then(|report| Some(report.summary.devices.get(id)?.damaged_shards))
-        {
+        let shards = report.damaged_shards;
+        if shards > 0 {
             found.push(Kind::DeviceMetadataLost.on(
                 Object::Device(*id),
                 format!(
@@ -66,13 +71,17 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
     }
+}
+
+fn check_pools(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, pool) in &view.state.pools {
         let Some(PoolUsage { used_bytes, free_bytes }) = view.pool_usage(*id) else { continue };
         let total_bytes = used_bytes.saturating_add(free_bytes);
         let is_below = |percent| free_bytes < total_bytes / 100 * percent;
         if is_below(NEAR_FULL_FREE_PERCENT) {
             let is_full = is_below(FULL_FREE_PERCENT) && pool.provisioned_bytes > total_bytes;
-            found.push((if is_full { Kind::PoolFull } else { Kind::PoolNearFull }).on(
+            let kind = if is_full { Kind::PoolFull } else { Kind::PoolNearFull };
+            found.push(kind.on(
                 Object::Pool(*id),
                 format!("{} MiB of {} MiB are free", free_bytes >> 20, total_bytes >> 20),
                 format!(

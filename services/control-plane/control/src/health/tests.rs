@@ -264,7 +264,9 @@ fn device_with_damaged_shards_is_reported() {
             is_failing,
             ..Default::default()
         };
-        report(&mut seen, 1, |report| drop(report.summary.devices.insert(device, warned)));
+        report(&mut seen, 1, |report| {
+            report.summary.devices.insert(device, warned);
+        });
         expect(&seen, VolumeHealth::Healthy, &[expected]);
     }
 }
@@ -358,7 +360,8 @@ fn missing_leader_is_named_as_the_blocker() {
     report(&mut seen, 3, |report| report.summary.instance = Some(Instance(id(9))));
     let seen = seen.without_leader();
     let Condition { cause, remedy, .. } = find(&seen, Kind::VolumeUnavailable);
-    assert!(cause.ends_with("has no leader") && remedy.contains("quorum"), "{cause}; {remedy}");
+    assert!(cause.ends_with("has no leader"), "{cause}; {remedy}");
+    assert!(remedy.contains("quorum"), "{cause}; {remedy}");
     assert_eq!(find(&seen, Kind::NodeStatusUnknown).remedy, "resolve NoLeader first");
     assert_eq!(find(&seen, Kind::NodeDown).cause, "unreachable at 10.0.0.1:9420");
 }
@@ -382,19 +385,24 @@ fn blocked_failover_is_reported_once() {
 
 #[test]
 fn remedy_of_a_waiting_drain_connects_the_host() {
-    let [host, volume, node, command] = ["h", "v1", "n2", "nvme connect"].map(str::to_owned);
     let progress = DrainProgress {
         missing_key: None,
         primary_volumes: 1,
         replicas: 0,
         replica_bytes: 0,
         blocked: None,
-        missing_paths: vec![MissingPath { host, volume, node, command }],
+        missing_paths: vec![MissingPath {
+            host: "h".to_owned(),
+            volume: "v1".to_owned(),
+            node: "n2".to_owned(),
+            command: "nvme connect".to_owned(),
+        }],
         is_done: false,
     };
     let (cause, remedy) = nodes::describe_cordon("n1", Some(progress));
     assert_eq!(cause, "drain is waiting for host h to connect to volume v1 on node n2");
-    assert!(remedy.contains("`nvme connect`") && remedy.contains("drain n1 --force"), "{remedy}");
+    assert!(remedy.contains("`nvme connect`"), "{remedy}");
+    assert!(remedy.contains("drain n1 --force"), "{remedy}");
 }
 
 #[test]
@@ -433,11 +441,12 @@ fn ten_thousand_conditions_of_one_kind_hide_no_other() {
     let mut seen = healthy();
     let volume = volume(&mut seen).clone();
     for number in 2..=10_000 {
-        drop(seen.state.volumes.insert(VolumeId(id(number)), volume.clone()));
+        seen.state.volumes.insert(VolumeId(id(number)), volume.clone());
     }
     seen.live_nodes = nodes([2, 3]);
     let all = seen.conditions();
-    assert_eq!((all.len(), listed(&all).count()), (10_002, LISTED_PER_KIND_MAX + 2));
+    assert_eq!(all.len(), 10_002);
+    assert_eq!(listed(&all).count(), LISTED_PER_KIND_MAX + 2);
     assert_eq!(listed(&all).last().map(|found| found.kind), Some(Kind::NodeDown));
 }
 

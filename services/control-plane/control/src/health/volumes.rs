@@ -151,9 +151,9 @@ impl<'a> VolumeCheck<'a> {
     /// Returns the symptoms of a volume that is being served, or else the reason that it is not.
     fn availability(&self) -> Result<&'a VolumeSymptoms, Condition> {
         let Self { view, id, volume, .. } = *self;
-        let primary = volume
-            .primary
-            .ok_or_else(|| self.rollback().unwrap_or_else(|| self.unavailable(NO_CANDIDATE)))?;
+        let Some(primary) = volume.primary else {
+            return Err(self.rollback().unwrap_or_else(|| self.unavailable(NO_CANDIDATE)));
+        };
         let about_primary =
             |problem| format!("primary node {} {problem}", view.state.node_name(primary.node));
         let unavailable =
@@ -170,11 +170,12 @@ impl<'a> VolumeCheck<'a> {
                 .caused_by([Object::Node(primary.node)]));
         };
         // Either the new instance's report or its registration may arrive first.
-        let instances =
-            [report.summary.instance, view.state.nodes.get(&primary.node).map(|node| node.instance)];
+        let registered = view.state.nodes.get(&primary.node).map(|node| node.instance);
+        if report.summary.instance != Some(primary.instance) || registered != Some(primary.instance) {
+            return Err(unavailable("has restarted"));
+        }
         let is_reachable = |segment| in_sync_pools(segment).any(|pool| view.is_pool_live(pool));
         match report.volumes.get(&id).filter(|report| report.open_epoch == Some(volume.primary_epoch)) {
-            _ if instances != [Some(primary.instance); 2] => Err(unavailable("has restarted")),
             None => Err(unavailable("is opening the volume")),
             Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
@@ -186,8 +187,8 @@ impl<'a> VolumeCheck<'a> {
     fn rollback(&self) -> Option<Condition> {
         let state = self.view.state;
         let newer = &self.volume.integrity.newer_pools;
-        let older = BTreeSet::from_iter(self.volume.segments.iter().flat_map(in_sync_pools));
-        let older = &older - newer;
+        let in_sync = BTreeSet::from_iter(self.volume.segments.iter().flat_map(in_sync_pools));
+        let older = &in_sync - newer;
         let command = |pool: Option<&PoolId>| {
             let node = pool.and_then(|pool| state.node_of(*pool));
             let node = node.map_or_else(|| "NODE".to_owned(), |node| state.node_name(node));
@@ -199,18 +200,12 @@ impl<'a> VolumeCheck<'a> {
             command(Some(newer.first()?)),
             command(older.first())
         );
-        let describe = |pools: &BTreeSet<PoolId>, fault: &str| {
-            Vec::from_iter(pools.iter().map(|pool| (Object::Pool(*pool), fault.to_owned())))
-        };
-        let faults = [describe(&older, "has older contents"), describe(newer, "has the missing writes")];
+        let mut faults = Faults::new();
+        faults.extend(older.iter().map(|pool| (Object::Pool(*pool), "has older contents".to_owned())));
+        faults.extend(newer.iter().map(|pool| (Object::Pool(*pool), "has the missing writes".to_owned())));
         let summary =
             "stopped because the in-sync replicas were rolled back, so hosts may have read outdated data";
-        Some(self.condition(
-            Kind::VolumeUnavailable,
-            summary,
-            faults.into_iter().flatten().collect(),
-            &remedy,
-        ))
+        Some(self.condition(Kind::VolumeUnavailable, summary, faults, &remedy))
     }
 
     fn unavailable(&self, summary: &str) -> Condition {
@@ -218,9 +213,9 @@ impl<'a> VolumeCheck<'a> {
         let pools: BTreeSet<_> = self.volume.segments.iter().flat_map(in_sync_pools).collect();
         let mut faults: Faults = pools.iter().filter_map(|pool| self.fault(*pool)).collect();
         // The summary names an unreachable primary.
-        faults.retain(|object, _| {
-            self.volume.primary.is_none_or(|primary| *object != Object::Node(primary.node))
-        });
+        if let Some(primary) = self.volume.primary {
+            faults.remove(&Object::Node(primary.node));
+        }
         if state.has_bug(Bug::OmitCause) {
             faults.clear();
         }
@@ -233,10 +228,7 @@ impl<'a> VolumeCheck<'a> {
         let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
         if !self.has_leader {
             condition.cause += "; failover is blocked because the control plane has no leader";
-        }
-        if self.has_leader
-            && let Some((wait, remedy)) = self.replica_wait()
-        {
+        } else if let Some((wait, remedy)) = self.replica_wait() {
             return Condition { cause: format!("{}; {wait}", condition.cause), remedy, ..condition };
         }
         let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
@@ -249,6 +241,7 @@ impl<'a> VolumeCheck<'a> {
 
     /// Describes the wait for absent replicas and how to end it, if nothing else blocks the volume (PROTOCOL R31).
     fn replica_wait(&self) -> Option<(String, String)> {
+        const UNLIMITED_S: u64 = u64::MAX;
         let state = self.view.state;
         let now_ms = self.view.now_ms;
         let faulty =
@@ -262,7 +255,7 @@ impl<'a> VolumeCheck<'a> {
             let (absent, present): (Vec<_>, Vec<_>) =
                 members.partition(|replica| faulty.contains(&replica.pool));
             let best = present.iter().filter_map(|replica| state.standing(segment, replica)).max()?;
-            if best > Standing::Waiting || absent.is_empty() && !is_failing {
+            if best > Standing::Waiting || (absent.is_empty() && !is_failing) {
                 continue;
             }
             let pools = || present.iter().filter_map(|replica| state.pools.get(&replica.pool));
@@ -270,8 +263,8 @@ impl<'a> VolumeCheck<'a> {
                 let instance = state.nodes.get(&pool.node)?.instance;
                 pool.cache.as_ref().filter(|cache| cache.report.instance == instance)
             });
-            longest_s =
-                longest_s.max(records.map(|cache| cache.remaining_s(now_ms).unwrap_or(u64::MAX)).min()?);
+            let wait_s = records.map(|cache| cache.remaining_s(now_ms).unwrap_or(UNLIMITED_S)).min()?;
+            longest_s = longest_s.max(wait_s);
             awaited.extend(absent.iter().map(|replica| state.pool_name(replica.pool)));
             source = source.or(pools().map(|pool| pool.node).next());
         }
@@ -283,7 +276,7 @@ impl<'a> VolumeCheck<'a> {
             format!("the replicas in {}", Vec::from_iter(awaited).join(" and "))
         };
         let (duration, alternative) = match longest_s {
-            u64::MAX => ("indefinitely".to_owned(), ""),
+            UNLIMITED_S => ("indefinitely".to_owned(), ""),
             seconds => (format!("up to {seconds} s more"), ", wait"),
         };
         let cause = format!(
@@ -408,11 +401,15 @@ impl<'a> VolumeCheck<'a> {
             }
         }
         let restore = "restore the replica's node or device, or provide capacity for a rebuild";
-        let (kind, remedy) = match fewest {
-            _ if fewest == desired => return None,
-            _ if is_recovering => (Kind::VolumeResyncing, "wait; `ashlar operation list` shows the progress"),
-            0 | 1 => (Kind::VolumeNoRedundancy, restore),
-            _ => (Kind::VolumeDegraded, restore),
+        if fewest == desired {
+            return None;
+        }
+        let (kind, remedy) = if is_recovering {
+            (Kind::VolumeResyncing, "wait; `ashlar operation list` shows the progress")
+        } else if fewest <= 1 {
+            (Kind::VolumeNoRedundancy, restore)
+        } else {
+            (Kind::VolumeDegraded, restore)
         };
         let summary = format!("{fewest} of {desired} replicas are in sync");
         Some(self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy))

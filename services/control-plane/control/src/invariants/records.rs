@@ -120,13 +120,13 @@ fn check_replicas(state: &State, id: SegmentId, segment: &Segment) -> Result<(),
 
 fn check_ancestors(state: &State, id: SegmentId, segment: &Segment) -> Result<(), Violation> {
     for &Ancestor { volume, layer } in &segment.history.ancestors {
-        let has_snapshot =
-            state.volumes.get(&volume).is_some_and(|source| source.history.snapshots.contains_key(&layer));
-        let (true, Some(source)) = (has_snapshot, state.segment(SegmentId { volume, ..id })) else {
-            return Err(Violation(format!(
-                "segment {id} has lost its ancestor in layer {layer} of volume {volume} (C35)"
-            )));
+        let lost = || {
+            Violation(format!("segment {id} has lost its ancestor in layer {layer} of volume {volume} (C35)"))
         };
+        let source = state.segment(SegmentId { volume, ..id }).ok_or_else(lost)?;
+        if !state.volumes.get(&volume).is_some_and(|owner| owner.history.snapshots.contains_key(&layer)) {
+            return Err(lost());
+        }
         for replica in segment.replicas.values() {
             let is_backed = source.replica_in(replica.pool).is_some_and(|(_, inherited)| {
                 replica.in_sync.is_none() || inherited.in_sync.is_some() || !inherited.is_blank

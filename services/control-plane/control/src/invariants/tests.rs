@@ -80,8 +80,12 @@ fn in_sync_set_is_never_empty() {
 
 #[test]
 fn references_lead_to_existing_records() {
-    assert_violation("refers to unknown pool", |state| _ = state.pools.remove(&PoolId(id(2))));
-    assert_violation("refers to unknown node", |state| _ = state.nodes.remove(&NodeId(id(3))));
+    assert_violation("refers to unknown pool", |state| {
+        state.pools.remove(&PoolId(id(2)));
+    });
+    assert_violation("refers to unknown node", |state| {
+        state.nodes.remove(&NodeId(id(3)));
+    });
     assert_violation("has lost its ancestor", |state| {
         segment(state).history.ancestors.push(Ancestor { volume: VolumeId(id(9)), layer: Layer(0) });
     });
@@ -89,7 +93,9 @@ fn references_lead_to_existing_records() {
 
 #[test]
 fn provisioned_bytes_follow_replicas_and_tombstones() {
-    assert_violation("provisioned bytes", |state| _ = state.volumes.remove(&VOLUME));
+    assert_violation("provisioned bytes", |state| {
+        state.volumes.remove(&VOLUME);
+    });
     assert_violation("provisioned bytes", |state| {
         state.pools.get_mut(&PoolId(id(3))).expect("pool exists").provisioned_bytes += 1;
     });

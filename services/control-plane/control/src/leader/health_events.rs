@@ -84,7 +84,9 @@ impl HealthEvents {
         let mut is_due = |key: &ConditionKey| {
             let since = before.get(key).copied().unwrap_or(elapsed);
             let is_due = elapsed >= since + RECORD_AFTER;
-            self.changes.extend((!is_due).then(|| (key.clone(), since)));
+            if !is_due {
+                self.changes.insert(key.clone(), since);
+            }
             is_due
         };
         let mut current = self.found.clone();
@@ -108,6 +110,9 @@ impl HealthEvents {
                 raised.push((key.clone(), cause.clone()));
             }
         }
-        (raised.len() + cleared.len() > 0).then_some(Command::RecordConditions { raised, cleared })
+        if raised.is_empty() && cleared.is_empty() {
+            return None;
+        }
+        Some(Command::RecordConditions { raised, cleared })
     }
 }

@@ -41,7 +41,8 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     let mut member = leader(state);
     let mut reconcilers = Reconcilers::new(None, 1);
     run(&mut member, &mut reconcilers, 30);
-    assert!(member.state().volumes[&volume].primary.is_some() && member.state().is_down(NodeId(id(2))));
+    assert!(member.state().volumes[&volume].primary.is_some());
+    assert!(member.state().is_down(NodeId(id(2))));
     assert!(member.state().failures.is_empty(), "short failures are not reported");
     run(&mut member, &mut reconcilers, 150);
     let failures = member.state().volume_failures(volume, |_| true);
@@ -53,7 +54,8 @@ fn blocked_rebuild_is_reported_once_and_cleared() {
     member.propose(&Entry { now_ms: 0, request: None, command }).expect("propose command");
     run(&mut member, &mut reconcilers, 30);
     let state = member.state();
-    assert_eq!((state.failures.len(), state.volumes[&volume].pools().len()), (0, 3));
+    assert_eq!(state.failures.len(), 0);
+    assert_eq!(state.volumes[&volume].pools().len(), 3);
     let events = state.events.values().map(|event| event.kind.to_string());
     assert_eq!(events.filter(|text| text.starts_with("task `rebuild` for volume v1")).count(), 2);
 }
@@ -63,7 +65,7 @@ fn events_are_limited_per_kind_and_omit_brief_conditions() {
     let mut state = cluster(1);
     let volume = state.volumes[&VolumeId(id(1))].clone();
     for number in 2..=150 {
-        drop(state.volumes.insert(VolumeId(id(number)), volume.clone()));
+        state.volumes.insert(VolumeId(id(number)), volume.clone());
     }
     let mut member = leader(state);
     let mut reconcilers = Reconcilers::new(None, 1);
@@ -93,7 +95,9 @@ fn rejected_commands_are_retried_with_backoff_and_reported() {
     for second in 0..40 {
         runner.tick(&mut member, &nodes([1]), 0, Duration::from_secs(second), &mut IdGenerator::new(0));
         for (ticket, completion) in member.process().expect("process pending work").completions {
-            attempts.extend(matches!(completion, Completion::Applied(Err(_))).then_some(second));
+            if matches!(completion, Completion::Applied(Err(_))) {
+                attempts.push(second);
+            }
             runner.on_completion(ticket, &completion);
         }
     }
@@ -112,7 +116,8 @@ fn agent_failures_are_cleared_by_restart_and_deletion() {
     }
     assert_eq!(state.volume_failures(volume, |_| true), ["task on node n1: error"]);
     apply_ok(&mut state, Command::DeleteVolume { volume });
-    assert_eq!((state.failures.len(), state.node_failures(node)), (1, vec!["task: error".to_owned()]));
+    assert_eq!(state.failures.len(), 1);
+    assert_eq!(state.node_failures(node), ["task: error".to_owned()]);
     start(&mut state, 1, 11);
     assert!(state.failures.is_empty());
 }
@@ -130,7 +135,8 @@ fn schedules_and_tokens_recover_from_a_clock_that_was_ahead() {
     let mut member = leader(state);
     run(&mut member, &mut Reconcilers::new(None, 1), 2);
     let state = member.state();
-    assert_eq!((state.now_ms, state.volumes[&volume].history.schedules["often"].last_ms), (0, 0));
+    assert_eq!(state.now_ms, 0);
+    assert_eq!(state.volumes[&volume].history.schedules["often"].last_ms, 0);
     assert!(state.tokens.is_empty());
     assert_eq!(
         state.events.values().filter(|event| event.kind.to_string().contains("moved back")).count(),

@@ -59,12 +59,15 @@ impl VoterSelection {
         let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
         let learners = learners.map(|(id, _)| *id).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
-        let inputs = (member.state().revision, candidates);
-        if self.settled.as_ref() == Some(&inputs) {
+        let revision = member.state().revision;
+        if let Some((settled_revision, settled_candidates)) = &self.settled
+            && *settled_revision == revision
+            && *settled_candidates == candidates
+        {
             return;
         }
-        let Some(voters) = choose(member.state(), inputs.1.clone()) else {
-            self.settled = Some(inputs);
+        let Some(voters) = choose(member.state(), candidates.clone()) else {
+            self.settled = Some((revision, candidates));
             return;
         };
         // A refusal means that a learner is still catching up or that another change is in progress.
@@ -114,13 +117,13 @@ fn limit_for(
 }
 
 /// Returns better voters than the current ones, if there are any.
-fn choose(
-    state: &State,
-    Candidates { leader, voters, lost, mut learners }: Candidates,
-) -> Option<BTreeSet<MemberId>> {
+fn choose(state: &State, candidates: Candidates) -> Option<BTreeSet<MemberId>> {
+    let Candidates { leader, voters, lost, mut learners } = candidates;
     let spread = VoterSpread::new(state);
     // The domain of a member is unknown until its node has registered.
-    learners.retain(|id| spread.is_uniform() || state.node_of_member(*id).is_some());
+    if !spread.is_uniform() {
+        learners.retain(|id| state.node_of_member(*id).is_some());
+    }
     let available = &voters | &learners;
     let count_max = limit_for(&spread, state, leader, &voters);
     let count = match available.len().min(count_max) {
@@ -152,7 +155,8 @@ mod tests {
             node.topology = [("zone".to_owned(), zone.to_string())].into();
             state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
         }
-        let [voters, lost] = [voters, lost].map(|ids| BTreeSet::from_iter(ids.iter().copied().map(MemberId)));
+        let voters = BTreeSet::from_iter(voters.iter().copied().map(MemberId));
+        let lost = BTreeSet::from_iter(lost.iter().copied().map(MemberId));
         let step = |voters: &BTreeSet<MemberId>| {
             let learners =
                 state.members.keys().copied().filter(|id| !voters.contains(id) && !lost.contains(id));
@@ -169,7 +173,8 @@ mod tests {
     fn number_of_voters_is_odd_unless_one_of_five_was_removed() {
         let counts = [1, 2, 3, 4, 5, 7].map(|nodes| settle(&"a".repeat(nodes), &[1], &[]).len());
         assert_eq!(counts, [1, 1, 3, 3, 5, 5]);
-        assert_eq!([settle("aa", &[1, 2], &[]).len(), settle("aaaa", &[1, 2, 3, 4], &[]).len()], [1, 4]);
+        assert_eq!(settle("aa", &[1, 2], &[]).len(), 1);
+        assert_eq!(settle("aaaa", &[1, 2, 3, 4], &[]).len(), 4);
     }
 
     #[test]

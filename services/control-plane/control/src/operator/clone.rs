@@ -85,9 +85,12 @@ pub(super) fn plan(
     if !wanted.can_follow(&original.placement()) {
         commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
     }
-    let hosts = (!spec.hosts.is_empty()).then(|| Command::SetHosts { volume, hosts: spec.hosts.clone() });
-    let thick = thick_snapshots(volume, spec.has_thick_snapshots);
-    commands.extend(hosts.into_iter().chain(thick));
+    if !spec.hosts.is_empty() {
+        commands.push(Command::SetHosts { volume, hosts: spec.hosts.clone() });
+    }
+    if spec.has_thick_snapshots {
+        commands.push(thick_snapshots(volume));
+    }
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }
 
@@ -96,16 +99,18 @@ fn plan_placement(
     view: ClusterView<'_>,
     id: VolumeId,
     create: &Command,
-    PlacementSettings { replica_count, domain, class }: PlacementSettings,
+    wanted: PlacementSettings,
     ids: &mut IdGenerator,
 ) -> Result<Vec<Command>, PlanError> {
     let mut state = view.state.clone();
     execute(&mut state, create)?;
     let clone = state.volumes.get(&id).ok_or_else(|| Rejection::NotFound(format!("volume {id}")))?;
-    let replica_count = Some(replica_count);
-    let domain = Some(domain);
-    let class = Some(class);
-    let update = VolumeUpdate { replica_count, domain, class, ..VolumeUpdate::default() };
+    let update = VolumeUpdate {
+        replica_count: Some(wanted.replica_count),
+        domain: Some(wanted.domain),
+        class: Some(wanted.class),
+        ..VolumeUpdate::default()
+    };
     update::commands(ClusterView { state: &state, ..view }, id, clone, &update, ids)
 }
 

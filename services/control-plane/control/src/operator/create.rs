@@ -95,11 +95,16 @@ pub(super) fn check_pool_count(
     replica_count: u32,
 ) -> Result<(), PlanError> {
     let mut pools = BTreeSet::new();
-    let shared = state.devices.values().map(|device| device.pool).filter(|pool| !pools.insert(*pool)).min();
+    let mut shared = BTreeSet::new();
+    for device in state.devices.values() {
+        if !pools.insert(device.pool) {
+            shared.insert(device.pool);
+        }
+    }
     let needs_split = *domain == FailureDomain::Device
         && (pools.len() + 1..=state.devices.len()).contains(&(replica_count as usize));
-    match shared {
-        Some(pool) if needs_split => Err(PlanError::SharedPool(state.pool_name(pool))),
+    match shared.first() {
+        Some(&pool) if needs_split => Err(PlanError::SharedPool(state.pool_name(pool))),
         _ => Ok(()),
     }
 }
@@ -140,18 +145,21 @@ pub(super) fn plan(
         preferred_topology: request.preferred_topology,
         hosts: spec.hosts.clone(),
     };
-    let populate = spec.population.clone().map(|population| Command::ChangeBackups {
-        change: Box::new(BackupChange::Populate { volume, population }),
-    });
-    let commands = [Some(create), populate, thick_snapshots(volume, spec.has_thick_snapshots)];
-    let commands = commands.into_iter().flatten().collect();
+    let mut commands = vec![create];
+    if let Some(population) = spec.population.clone() {
+        commands
+            .push(Command::ChangeBackups { change: Box::new(BackupChange::Populate { volume, population }) });
+    }
+    if spec.has_thick_snapshots {
+        commands.push(thick_snapshots(volume));
+    }
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }
 
-/// Returns the command that makes the snapshots of a new volume thick, if they are to be.
-pub(super) fn thick_snapshots(volume: VolumeId, is_requested: bool) -> Option<Command> {
+/// Returns the command that makes the snapshots of a new volume thick.
+pub(super) fn thick_snapshots(volume: VolumeId) -> Command {
     let change = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
-    is_requested.then_some(Command::ChangeSnapshots { change })
+    Command::ChangeSnapshots { change }
 }
 
 /// Combines the commands that create a volume with those for the settings that differ from their defaults.
@@ -162,10 +170,15 @@ pub(super) fn with_settings(
     labels: &BTreeMap<String, String>,
     required_security: &BTreeSet<Mechanism>,
 ) -> Command {
-    let limit = (!io_limits.is_default()).then(|| Command::SetIoLimits { volume, update: io_limits.into() });
-    let labels = (!labels.is_empty()).then(|| Command::SetLabels { volume, labels: labels.clone() });
-    let mechanisms = BTreeMap::from_iter(required_security.iter().map(|mechanism| (*mechanism, true)));
-    let security = (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms });
-    commands.extend([limit, labels, security].into_iter().flatten());
-    <[Command; 1]>::try_from(commands).map_or_else(|commands| Command::Batch { commands }, |[single]| single)
+    if !io_limits.is_default() {
+        commands.push(Command::SetIoLimits { volume, update: io_limits.into() });
+    }
+    if !labels.is_empty() {
+        commands.push(Command::SetLabels { volume, labels: labels.clone() });
+    }
+    if !required_security.is_empty() {
+        let mechanisms = BTreeMap::from_iter(required_security.iter().map(|mechanism| (*mechanism, true)));
+        commands.push(Command::RequireSecurity { volume, mechanisms });
+    }
+    if commands.len() == 1 { commands.remove(0) } else { Command::Batch { commands } }
 }

@@ -168,7 +168,8 @@ fn plan_move(
     if volume.primary == primary {
         return Ok(request);
     }
-    if let (PathPolicy::Preserve, Some(from)) = (paths, volume.primary)
+    if paths == PathPolicy::Preserve
+        && let Some(from) = volume.primary
         && let Some(path) = Connectivity::new(view, id, volume).missing_path(from.node, to)
     {
         return Err(PlanError::MissingPath(Box::new(path)));

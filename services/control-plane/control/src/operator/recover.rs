@@ -38,7 +38,7 @@ fn failed_pools(view: ClusterView<'_>, id: VolumeId, volume: &Volume, from: Node
     });
     let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
     let members: BTreeSet<PoolId> =
-        replicas.filter_map(|replica| replica.in_sync.map(|_| replica.pool)).collect();
+        replicas.filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool).collect();
     let has_known_cause = members.iter().any(|pool| failed.contains(pool) || !view.is_pool_live(*pool));
     if !has_known_cause && state.is_takeover_failing(id) {
         // A replica is damaged, or cut off from the other nodes.

@@ -41,7 +41,7 @@ pub(super) fn plan(
                 .pending_moves()
                 .filter(|status| status.from == replica.pool && !state.rebalance.is_paused);
             // A replica that leaves the pool does not grow in it.
-            let is_last = |segment: SegmentId| (segment.volume, segment.index as usize) == (id, last);
+            let is_last = |segment: SegmentId| segment.volume == id && segment.index as usize == last;
             let leaving: u64 =
                 moves.map(|status| if is_last(status.plan.segment) { growth } else { status.bytes }).sum();
             let is_temporary = growth <= free_bytes + leaving + state.unfreed_bytes(replica.pool);

@@ -171,7 +171,9 @@ fn retry_after_lost_response_reports_success() {
     let apply_twice = |state: &mut State, command: Command| {
         let key = state.revision.to_string();
         let entry = Entry { now_ms: 0, request: (!command.is_idempotent()).then_some(key), command };
-        assert_eq!([apply(state, &entry), apply(state, &entry)], [const { Ok(Outcome::Done) }; 2]);
+        for _ in 0..2 {
+            assert_eq!(apply(state, &entry), Ok(Outcome::Done));
+        }
     };
     let mut state = cluster(1);
     let volume = VolumeId(id(1));

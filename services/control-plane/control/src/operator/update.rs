@@ -55,36 +55,50 @@ impl VolumeUpdate {
             security,
             provisioning,
         } = self.clone();
-        let replica_count =
-            replica_count.map(|replica_count| Command::SetReplicaCount { volume, replica_count });
-        let name = name.map(|name| Command::RenameVolume { volume, name });
-        let domain = domain.map(|domain| Command::SetFailureDomain { volume, domain });
-        let class = class.map(|class| Command::SetClass { volume, class });
-        let limit = resync_limit.map(|bytes_per_s| Command::SetResyncLimit { volume, bytes_per_s });
-        let provisioning = provisioning.map(|provisioning| Command::ChangeSnapshots {
-            change: SnapshotChange::SetProvisioning { volume, provisioning },
-        });
-        let io_limits = (io_limits != IoLimitsUpdate::default())
-            .then_some(Command::SetIoLimits { volume, update: io_limits });
-        // Removed hosts may still have I/O in flight, so they go through revocation, unless the new list allows any
-        // host.
-        let named = hosts.iter().filter(|hosts| !hosts.contains(ANY_HOST));
-        let revoked = named.flat_map(|hosts| before.difference(hosts)).filter(|host| *host != ANY_HOST);
-        let revoked: Vec<Command> =
-            revoked.map(|host| Command::RevokeHost { volume, host: host.clone() }).collect();
-        let hosts = hosts.map(|hosts| Command::SetHosts { volume, hosts });
+        let mut commands = Vec::new();
+        if let Some(name) = name {
+            commands.push(Command::RenameVolume { volume, name });
+        }
+        if let Some(replica_count) = replica_count {
+            commands.push(Command::SetReplicaCount { volume, replica_count });
+        }
+        if let Some(domain) = domain {
+            commands.push(Command::SetFailureDomain { volume, domain });
+        }
+        if let Some(class) = class {
+            commands.push(Command::SetClass { volume, class });
+        }
+        if let Some(bytes_per_s) = resync_limit {
+            commands.push(Command::SetResyncLimit { volume, bytes_per_s });
+        }
+        if io_limits != IoLimitsUpdate::default() {
+            commands.push(Command::SetIoLimits { volume, update: io_limits });
+        }
+        if let Some(provisioning) = provisioning {
+            let change = SnapshotChange::SetProvisioning { volume, provisioning };
+            commands.push(Command::ChangeSnapshots { change });
+        }
+
         // A volume never allows any host while it requires a mechanism, not even between two commands.
-        let (added, dropped) = security.into_iter().partition(|(_, is_required)| *is_required);
-        let require = |mechanisms: BTreeMap<_, _>| {
-            (!mechanisms.is_empty()).then_some(Command::RequireSecurity { volume, mechanisms })
-        };
-        [name, replica_count, domain, class, limit, io_limits, provisioning, require(dropped)]
-            .into_iter()
-            .flatten()
-            .chain(revoked)
-            .chain(hosts)
-            .chain(require(added))
-            .collect()
+        let (added, dropped): (BTreeMap<Mechanism, bool>, BTreeMap<Mechanism, bool>) =
+            security.into_iter().partition(|(_, is_required)| *is_required);
+        if !dropped.is_empty() {
+            commands.push(Command::RequireSecurity { volume, mechanisms: dropped });
+        }
+        if let Some(hosts) = hosts {
+            // Removed hosts may still have I/O in flight, so they go through revocation, unless the new list allows any
+            // host.
+            if !hosts.contains(ANY_HOST) {
+                for host in before.difference(&hosts).filter(|host| *host != ANY_HOST) {
+                    commands.push(Command::RevokeHost { volume, host: host.clone() });
+                }
+            }
+            commands.push(Command::SetHosts { volume, hosts });
+        }
+        if !added.is_empty() {
+            commands.push(Command::RequireSecurity { volume, mechanisms: added });
+        }
+        commands
     }
 }
 
@@ -98,8 +112,12 @@ pub(super) fn commands(
 ) -> Result<Vec<Command>, PlanError> {
     let mut state = view.state.clone();
     let mut commands = update.commands(id, &volume.hosts);
-    commands.iter().try_for_each(|command| execute(&mut state, command).map(drop))?;
-    if let (Some(bytes), Some(volume)) = (update.bytes, state.volumes.get(&id)) {
+    for command in &commands {
+        execute(&mut state, command)?;
+    }
+    if let Some(bytes) = update.bytes
+        && let Some(volume) = state.volumes.get(&id)
+    {
         let grow = resize::plan(ClusterView { state: &state, ..view }, id, volume, bytes, ids)?;
         execute(&mut state, &grow)?;
         commands.push(grow);
@@ -116,17 +134,16 @@ pub(super) fn commands(
         let mut capacity = classifier.capacity();
         // The volume's hidden sources may have changed with it (CONTROL C34).
         let has_changed = |other: &VolumeId, after: &Volume| {
-            view.state.volumes.get(other).is_some_and(|before| {
-                (before.replica_count, &before.domain, &before.class)
-                    != (after.replica_count, &after.domain, &after.class)
-            })
+            view.state.volumes.get(other).is_some_and(|before| before.placement() != after.placement())
         };
         let changed = state
             .volumes
             .iter()
-            .filter(|(other, after)| **other == id || after.is_hidden() && has_changed(other, after));
+            .filter(|(other, after)| **other == id || (after.is_hidden() && has_changed(other, after)));
         let segments = changed.flat_map(|(id, volume)| classifier.unsettled(*id, volume));
-        parents_first(segments).try_for_each(|segment| segment.reserve_all(&state, &mut capacity))?;
+        for segment in parents_first(segments) {
+            segment.reserve_all(&state, &mut capacity)?;
+        }
     }
     Ok(commands)
 }

@@ -215,8 +215,10 @@ impl PkiView<'_> {
             Some(RotationCause::HolderRemoved)
         } else if ca.is_obsolete {
             Some(RotationCause::Requested)
+        } else if self.key_holders(newest).iter().any(can_provide) {
+            None
         } else {
-            (!self.key_holders(newest).iter().any(can_provide)).then_some(RotationCause::KeyLost)
+            Some(RotationCause::KeyLost)
         }
     }
 
@@ -253,23 +255,40 @@ impl PkiView<'_> {
         // A state that is older than the certificate must not bring back an earlier CA.
         let renews = holdings.certificate < newest
             || (local.is_renewal_due && holdings.certificate == newest && newest != CaGeneration::NONE);
-        let renewal = renews.then_some(Step::RenewCertificate);
         let Some(reported) = self.state.holdings(id) else {
-            return [Step::RegisterKey].into_iter().chain(renewal).collect();
+            return if renews {
+                vec![Step::RegisterKey, Step::RenewCertificate]
+            } else {
+                vec![Step::RegisterKey]
+            };
         };
-        let mut sources = self.key_holders(holdings.ca_key.next());
-        sources.retain(|source| *source != id && self.may_hold_key(id));
-        let leading = local.is_leader.then(|| self.leader_step(holdings, &sources)).flatten();
+        let mut sources = Vec::new();
+        if self.may_hold_key(id) {
+            sources = self.key_holders(holdings.ca_key.next());
+            sources.retain(|source| *source != id);
+        }
+
+        let mut steps = Vec::new();
+        if !sources.is_empty() {
+            steps.push(Step::FetchCaKeys(sources.clone()));
+        }
+        if renews {
+            steps.push(Step::RenewCertificate);
+        }
         // With fewer than three voters, the second node of a former pair is about to vote, or is the only other copy.
         let is_surplus = !self.may_hold_key(id) && self.voters.len() >= 3;
-        let steps = [
-            (!sources.is_empty()).then_some(Step::FetchCaKeys(sources)),
-            renewal,
-            (local.has_ca_keys && is_surplus).then_some(Step::DropCaKeys),
-            (reported != holdings).then_some(Step::ReportHoldings),
-            leading,
-        ];
-        steps.into_iter().flatten().collect()
+        if local.has_ca_keys && is_surplus {
+            steps.push(Step::DropCaKeys);
+        }
+        if reported != holdings {
+            steps.push(Step::ReportHoldings);
+        }
+        if local.is_leader
+            && let Some(step) = self.leader_step(holdings, &sources)
+        {
+            steps.push(step);
+        }
+        steps
     }
 
     /// Returns the leader's next step. `sources` are the members that have a newer key than the leader.

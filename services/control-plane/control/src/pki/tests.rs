@@ -164,8 +164,11 @@ impl Model {
 
     fn settle(&mut self) {
         for _ in 0..100 {
-            let members = Vec::from_iter(self.files.keys().copied());
-            if members.into_iter().filter(|member| self.step(*member)).count() == 0 {
+            let mut has_stepped = false;
+            for member in Vec::from_iter(self.files.keys().copied()) {
+                has_stepped |= self.step(member);
+            }
+            if !has_stepped {
                 return;
             }
         }
@@ -185,7 +188,8 @@ fn only_voters_and_both_nodes_of_a_pair_hold_the_key() {
     assert_eq!(pair.holders(), [1, 2], "the second copy stays until there are more voters");
     pair.voters.extend([3, 4].map(MemberId));
     pair.settle();
-    assert_eq!((pair.holders(), pair.trusted()), (vec![1, 3, 4], vec![1]));
+    assert_eq!(pair.holders(), [1, 3, 4]);
+    assert_eq!(pair.trusted(), [1]);
     pair.remove(2);
     assert_eq!(pair.view().rotation_cause(), Some(RotationCause::HolderRemoved), "it once had the key");
 }
@@ -199,7 +203,8 @@ fn only_the_removal_of_a_holder_rotates_the_ca() {
     model.remove(3);
     model.voters.insert(MemberId(4));
     model.settle();
-    assert_eq!((model.trusted(), model.holders()), (vec![2], vec![1, 2, 4]));
+    assert_eq!(model.trusted(), [2]);
+    assert_eq!(model.holders(), [1, 2, 4]);
     assert!(model.commit(PkiChange::GrantCaKey { disk: disk(MemberId(3)) }).is_err());
 }
 
@@ -211,14 +216,17 @@ fn rotation_waits_for_members_that_are_up_but_not_for_those_that_are_down() {
     model.request_rotation();
     model.settle();
     assert_eq!(model.view().blocker(), Some(Blocker::Members(vec![MemberId(4)])));
-    assert_eq!((model.trusted(), model.conditions(0)), (vec![1, 2], Vec::new()));
+    assert_eq!(model.trusted(), [1, 2]);
+    assert!(model.conditions(0).is_empty());
     assert!(model.conditions(60_000)[0].starts_with("CaRotationStalled"));
     model.stuck.clear();
     model.settle();
-    assert_eq!((model.trusted(), model.conditions(60_000)), (vec![2], Vec::new()));
+    assert_eq!(model.trusted(), [2]);
+    assert!(model.conditions(60_000).is_empty());
     model.set_down(3, false);
     model.settle();
-    assert_eq!((model.files[&MemberId(3)].certificate, model.holders()), (CaGeneration(2), vec![1, 2, 3]));
+    assert_eq!(model.files[&MemberId(3)].certificate, CaGeneration(2));
+    assert_eq!(model.holders(), [1, 2, 3]);
 }
 
 #[test]
@@ -229,7 +237,8 @@ fn new_leader_replaces_a_ca_whose_key_went_down_with_its_creator() {
     model.set_down(1, true);
     model.leader = MemberId(2);
     model.settle();
-    assert_eq!((model.trusted(), model.clients_can_follow), (vec![3], true));
+    assert_eq!(model.trusted(), [3]);
+    assert!(model.clients_can_follow);
 }
 
 #[test]
@@ -244,7 +253,8 @@ fn rotation_waits_for_the_only_holder_unless_it_is_removed() {
     assert!(model.conditions(0)[0].starts_with("CaKeyUnavailable"));
     model.remove(1);
     model.settle();
-    assert_eq!((model.trusted(), model.clients_can_follow), (vec![2], false));
+    assert_eq!(model.trusted(), [2]);
+    assert!(!model.clients_can_follow);
 }
 
 #[test]
@@ -257,8 +267,10 @@ fn rotation_waits_for_a_member_that_has_not_registered_its_key() {
     assert_eq!(model.trusted(), [1, 2], "the member would be locked out");
     model.set_down(4, false);
     model.settle();
-    assert_eq!((model.trusted(), model.holders()), (vec![2], vec![1, 2, 3]));
-    assert!(model.files[&MemberId(4)].keys.is_empty() && model.clients_can_follow);
+    assert_eq!(model.trusted(), [2]);
+    assert_eq!(model.holders(), [1, 2, 3]);
+    assert!(model.files[&MemberId(4)].keys.is_empty());
+    assert!(model.clients_can_follow);
 }
 
 #[test]
@@ -292,7 +304,9 @@ fn random_faults_end_with_one_ca_that_no_removed_member_has() {
                 1 if can_fail && model.voters.len() > 3 => model.remove(member.0),
                 2 | 3 if can_fail => model.set_down(member.0, true),
                 4 | 5 => model.set_down(member.0, false),
-                _ => drop(model.step(member)),
+                _ => {
+                    model.step(member);
+                }
             }
             if !model.is_running(model.leader) {
                 model.leader = others[0];
@@ -303,7 +317,9 @@ fn random_faults_end_with_one_ca_that_no_removed_member_has() {
         }
         model.settle();
         let voters = Vec::from_iter(model.voters.iter().map(|voter| voter.0));
-        assert_eq!((model.trusted().len(), model.holders()), (1, voters), "seed {seed}");
-        assert!(model.clients_can_follow && model.view().rotation_cause().is_none(), "seed {seed}");
+        assert_eq!(model.trusted().len(), 1, "seed {seed}");
+        assert_eq!(model.holders(), voters, "seed {seed}");
+        assert!(model.clients_can_follow, "seed {seed}");
+        assert!(model.view().rotation_cause().is_none(), "seed {seed}");
     }
 }

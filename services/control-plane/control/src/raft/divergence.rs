@@ -19,9 +19,10 @@ impl<S: Storage> Member<S> {
     /// Sends the checksum to the leader if the leader or the applied position has changed.
     pub(super) fn send_digest(&mut self) {
         let status = self.status();
-        let (Role::Follower, Some(leader)) = (status.role, status.leader) else { return };
+        let Some(leader) = status.leader else { return };
         let report = Some((leader, self.applied.position));
-        if report != std::mem::replace(&mut self.digest.last_report, report) {
+        if status.role == Role::Follower && self.digest.last_report != report {
+            self.digest.last_report = report;
             let position = self.applied.position;
             let checksum = self.digest.checksum;
             self.send(leader, Priority::Urgent, Body::Digest { position, checksum });

@@ -23,7 +23,7 @@ impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
         // A new member has no state yet, but must notice when its leader falls silent.
-        let leader = Some(MemberId(self.node.raft.leader_id)).filter(|leader| leader.0 != raft::INVALID_ID);
+        let leader = self.raft_leader();
         let members = &self.state.members;
         self.ticks_since_contact.retain(|id, ticks| {
             *ticks += 1;

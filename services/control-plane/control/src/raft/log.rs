@@ -174,12 +174,16 @@ impl raft::Storage for Log {
         let max = max_size.into().unwrap_or(u64::MAX);
         let mut total_bytes = 0_u64;
         let from = usize::try_from(low - self.compacted.index - 1).unwrap_or(usize::MAX);
-        let selected = self.entries.iter().skip(from).take_while(|entry| {
-            let is_first = total_bytes == 0;
+        let mut selected = Vec::new();
+        for entry in self.entries.iter().skip(from) {
             total_bytes = total_bytes.saturating_add(size(entry));
-            entry.index < high && (is_first || total_bytes <= max)
-        });
-        Ok(selected.cloned().collect())
+            // The first entry is returned whatever its size.
+            if entry.index >= high || (total_bytes > max && !selected.is_empty()) {
+                break;
+            }
+            selected.push(entry.clone());
+        }
+        Ok(selected)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {

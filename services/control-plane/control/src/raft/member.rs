@@ -202,10 +202,16 @@ impl<S: Storage> Member<S> {
             StateRole::PreCandidate | StateRole::Candidate => Role::Candidate,
             StateRole::Leader => Role::Leader,
         };
-        let leader = Some(MemberId(self.node.raft.leader_id)).filter(|leader| leader.0 != 0);
         // Learners never campaign, so raft-rs would report a dead leader indefinitely.
-        let leader = leader.filter(|leader| role == Role::Leader || self.has_recent_contact(*leader));
+        let leader =
+            self.raft_leader().filter(|leader| role == Role::Leader || self.has_recent_contact(*leader));
         RaftStatus { role, leader, term: self.node.raft.term }
+    }
+
+    /// Returns the leader that raft-rs knows, even if it has fallen silent.
+    pub(super) fn raft_leader(&self) -> Option<MemberId> {
+        let id = self.node.raft.leader_id;
+        (id != raft::INVALID_ID).then_some(MemberId(id))
     }
 
     pub fn identity(&self) -> Identity {

@@ -29,8 +29,8 @@ pub enum Completion {
 #[derive(Debug)]
 struct ReadBatch {
     tickets: Vec<Ticket>,
-    /// The ReadIndex context, or zero if no request has been sent yet.
-    context: u64,
+    /// The ReadIndex context, or `None` if no request has been sent yet.
+    context: Option<u64>,
     /// The index that must be applied before the reads complete, once known.
     index: Option<u64>,
     ticks_since_sent: u32,
@@ -39,12 +39,18 @@ struct ReadBatch {
     waited_ticks: u32,
 }
 
+#[derive(Debug)]
+struct Proposal {
+    ticket: Ticket,
+    waited_ticks: u32,
+}
+
 /// Proposals and reads that have not completed yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     issued: u64,
     contexts: u64,
-    proposals: BTreeMap<Position, (Ticket, u32)>,
+    proposals: BTreeMap<Position, Proposal>,
     reads: Vec<ReadBatch>,
 }
 
@@ -60,7 +66,7 @@ impl PendingRequests {
     /// Tracks the proposal at `position`.
     pub(super) fn add_proposal(&mut self, position: Position) -> Ticket {
         let ticket = self.issue();
-        self.proposals.insert(position, (ticket, 0));
+        self.proposals.insert(position, Proposal { ticket, waited_ticks: 0 });
         ticket
     }
 
@@ -69,10 +75,10 @@ impl PendingRequests {
         let ticket = self.issue();
         match self.reads.last_mut() {
             // Join the batch that has not been sent yet.
-            Some(reads) if reads.context == 0 => reads.tickets.push(ticket),
+            Some(reads) if reads.context.is_none() => reads.tickets.push(ticket),
             _ => self.reads.push(ReadBatch {
                 tickets: vec![ticket],
-                context: 0,
+                context: None,
                 index: None,
                 ticks_since_sent: 0,
                 sent_in_term: None,
@@ -93,8 +99,8 @@ impl PendingRequests {
         if self.proposals.first_key_value().is_none_or(|(first, _)| first.index > position.index) {
             return;
         }
-        if let Some((ticket, _)) = self.proposals.remove(&position) {
-            completions.push((ticket, completion()));
+        if let Some(proposal) = self.proposals.remove(&position) {
+            completions.push((proposal.ticket, completion()));
         }
         self.complete_through(position.index, &Completion::Dropped, completions);
     }
@@ -107,7 +113,7 @@ impl PendingRequests {
     fn complete_through(&mut self, index: u64, completion: &Completion, completions: &mut Completions) {
         let later = self.proposals.split_off(&Position { index: index + 1, term: 0 });
         let before = std::mem::replace(&mut self.proposals, later);
-        completions.extend(before.into_values().map(|(ticket, _)| (ticket, completion.clone())));
+        completions.extend(before.into_values().map(|proposal| (proposal.ticket, completion.clone())));
     }
 
     /// Returns the ReadIndex contexts to send. Unanswered requests may have been dropped and are retried with a new
@@ -115,12 +121,12 @@ impl PendingRequests {
     pub(super) fn due_read_contexts(&mut self, retry_ticks: u32, serving_term: Option<u64>) -> Vec<u64> {
         let mut due = Vec::new();
         for reads in &mut self.reads {
-            let is_due = reads.context == 0
+            let is_due = reads.context.is_none()
                 || reads.ticks_since_sent >= retry_ticks
                 || serving_term > reads.sent_in_term;
             if reads.index.is_none() && is_due {
                 self.contexts += 1;
-                reads.context = self.contexts;
+                reads.context = Some(self.contexts);
                 reads.ticks_since_sent = 0;
                 reads.sent_in_term = serving_term;
                 due.push(self.contexts);
@@ -131,7 +137,7 @@ impl PendingRequests {
 
     /// Records a ReadIndex response.
     pub(super) fn on_read_index(&mut self, context: u64, index: u64) {
-        if let Some(reads) = self.reads.iter_mut().find(|reads| reads.context == context) {
+        if let Some(reads) = self.reads.iter_mut().find(|reads| reads.context == Some(context)) {
             reads.index = Some(index);
         }
     }
@@ -149,11 +155,11 @@ impl PendingRequests {
 
     /// Advances the timers and completes requests that have timed out.
     pub(super) fn tick(&mut self, request_timeout_ticks: u32, completions: &mut Completions) {
-        self.proposals.retain(|_, (ticket, waited)| {
-            *waited += 1;
-            let is_pending = *waited < request_timeout_ticks;
+        self.proposals.retain(|_, proposal| {
+            proposal.waited_ticks += 1;
+            let is_pending = proposal.waited_ticks < request_timeout_ticks;
             if !is_pending {
-                completions.push((*ticket, Completion::Unknown));
+                completions.push((proposal.ticket, Completion::Unknown));
             }
             is_pending
         });

@@ -47,11 +47,13 @@ impl<S: Storage> Member<S> {
         self.compact()?;
         self.is_halted = false;
         let status = self.status();
-        let status_changed = status != std::mem::replace(&mut self.reported_status, status);
-        match status {
-            RaftStatus { role: Role::Leader, .. } if status_changed => self.reset_failure_detector(),
-            RaftStatus { role: Role::Leader, .. } | RaftStatus { leader: None, .. } => {}
-            RaftStatus { leader, .. } => self.previous_leader = leader,
+        let status_changed = status != self.reported_status;
+        self.reported_status = status;
+        if status.role == Role::Leader && status_changed {
+            self.reset_failure_detector();
+        }
+        if status.role != Role::Leader && status.leader.is_some() {
+            self.previous_leader = status.leader;
         }
         Ok(Output {
             messages: std::mem::take(&mut self.messages),

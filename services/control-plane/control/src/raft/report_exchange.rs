@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn update_size_does_not_depend_on_the_number_of_volumes() {
-        let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
+        let mut sender = ReportExchange::default();
+        let mut receiver = ReportExchange::default();
         assert!(receiver.apply(SENDER, open(&mut sender, 0..10_000, Some(PrimaryEpoch(1)))));
         for (volumes, epoch) in
             [(0..10_000, Some(PrimaryEpoch(1))), (7..8, Some(PrimaryEpoch(2))), (8..9, None)]
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn report_keeps_aging_after_a_lost_change_until_a_full_update_arrives() {
-        let (mut sender, mut receiver) = <(ReportExchange, ReportExchange)>::default();
+        let mut sender = ReportExchange::default();
+        let mut receiver = ReportExchange::default();
         assert!(receiver.apply(SENDER, open(&mut sender, 0..2, Some(PrimaryEpoch(1)))));
         open(&mut sender, 0..0, None);
         assert!(receiver.apply(SENDER, open(&mut sender, 0..0, None)), "the lost update had no changes");
@@ -183,7 +185,8 @@ mod tests {
         receiver.reports.advance(TICK, |_| true);
         assert!(!receiver.apply(SENDER, latest.clone()));
         assert_eq!(receiver.reports.latest(NODE).map(|(_, age)| age), Some(TICK + REPORT_INTERVAL));
-        assert!(receiver.apply(SENDER, sender.full_update(&latest)) && receiver.apply(SENDER, delayed));
+        assert!(receiver.apply(SENDER, sender.full_update(&latest)));
+        assert!(receiver.apply(SENDER, delayed));
         assert_eq!(receiver.reports.latest(NODE), Some((&sender.sent, Default::default())));
     }
 }

@@ -45,7 +45,9 @@ impl<S: Storage> Member<S> {
 
     pub(super) fn receive_report(&mut self, from: MemberId, bytes: &[u8]) -> Result<(), MessageError> {
         match serde_json::from_slice(bytes).map_err(|_| MessageError::Invalid("malformed node report"))? {
-            Message::FullUpdateRequest => _ = self.exchange.requesters.insert(from),
+            Message::FullUpdateRequest => {
+                self.exchange.requesters.insert(from);
+            }
             Message::Update(update) => {
                 if !self.exchange.apply(from, *update) {
                     self.send_report(&[from], &Message::FullUpdateRequest);
@@ -58,7 +60,9 @@ impl<S: Storage> Member<S> {
     fn send_report(&mut self, recipients: &[MemberId], message: &Message) {
         match serde_json::to_vec(message) {
             Ok(bytes) => {
-                recipients.iter().for_each(|to| self.send(*to, Priority::Bulk, Body::Report(bytes.clone())))
+                for &to in recipients {
+                    self.send(to, Priority::Bulk, Body::Report(bytes.clone()));
+                }
             }
             Err(error) => tracing::error!(%error, "failed to encode node report"),
         }

@@ -57,7 +57,9 @@ fn add_nodes(count: u128) -> State {
 fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
     let volume = VolumeId(id(number));
     let nodes = state.nodes.len() as u128;
-    let [first, second] = [0, 1 + number / nodes % (ZONES - 1)].map(|step| (number + step) % nodes + 1);
+    let first = number % nodes + 1;
+    let zones_apart = 1 + number / nodes % (ZONES - 1);
+    let second = (number + zones_apart) % nodes + 1;
     let placement =
         |node: u128| Placement { replica: ReplicaId(id(number << 8 | node)), pool: PoolId(id(node)) };
     let create = Command::CreateVolume {
@@ -192,20 +194,21 @@ impl Cluster {
             let mut replicas = record.segments[0].replicas.iter();
             let wrong =
                 replicas.find(|(_, replica)| replica.in_sync.is_some() != running.contains(&replica.pool.0));
-            batches.entry(primary).or_default().extend(wrong.map(|(id, replica)| InSyncChange {
+            let Some((id, replica)) = wrong else { continue };
+            batches.entry(primary).or_default().push(InSyncChange {
                 segment: SegmentId { volume, index: 0 },
                 epoch: record.segments[0].membership_epoch,
                 primary_epoch: record.primary_epoch,
                 replica: *id,
                 joins: replica.in_sync.is_none().then_some(Instance(replica.pool.0)),
                 is_incomplete: false,
-            }));
+            });
         }
         for (number, node) in &mut self.nodes {
             node.member.submit_report(NodeId(id(*number)), node.report.clone());
         }
         let leader = &mut self.nodes.get_mut(&leader.0.into()).expect("leader is running").member;
-        for (number, changes) in batches.into_iter().filter(|(_, changes)| !changes.is_empty()) {
+        for (number, changes) in batches {
             let primary = Primary { node: NodeId(id(number)), instance: Instance(id(number)) };
             let command = Command::ChangeInSyncSets { primary, changes };
             leader.propose(&Entry { now_ms, request: None, command }).expect("propose changes");
@@ -245,7 +248,8 @@ fn survives_loss_of_leaders_zone(nodes: u128, volumes: u128) {
     let lost = zone(cluster.leader().expect("there is a leader").identity().id.0.into());
     cluster.nodes.retain(|number, _| zone(*number) != lost);
     cluster.run_until("failover", 4, |leader| {
-        let is_served = |volume: &Volume| volume.primary.is_some_and(|it| zone(it.node.0.as_u128()) != lost);
+        let is_served =
+            |volume: &Volume| volume.primary.is_some_and(|primary| zone(primary.node.0.as_u128()) != lost);
         leader.state().volumes.values().all(is_served)
     });
     let term = cluster.leader().map(|leader| leader.status().term);

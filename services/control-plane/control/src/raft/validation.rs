@@ -54,7 +54,7 @@ const CONTEXT_BYTES_MAX: usize = 64;
 
 /// Checks that the envelope comes from a member of this cluster and is addressed to this member.
 pub(super) fn check_sender(envelope: &Envelope, local: &Identity, state: &State) -> Result<(), MessageError> {
-    if (envelope.cluster, envelope.incarnation) != (local.cluster, local.incarnation) {
+    if envelope.cluster != local.cluster || envelope.incarnation != local.incarnation {
         return Err(MessageError::WrongCluster);
     }
     if envelope.to != local.id {

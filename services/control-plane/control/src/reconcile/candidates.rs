@@ -143,27 +143,30 @@ impl<'a> Candidates<'a> {
             let nodes = self.select(|_, rank| rank.key == KeyAccess::Present);
             return Some((PrimaryChangeCause::KeyMissing, nodes));
         }
-        let reroute = (current.unserved_hosts > 0)
-            .then(|| (PrimaryChangeCause::HostPath, self.reroute_targets(primary)));
+        if current.unserved_hosts > 0 {
+            let nodes = self.reroute_targets(primary);
+            if !nodes.is_empty() {
+                return Some((PrimaryChangeCause::HostPath, nodes));
+            }
+        }
+
         let has_replica = || self.volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(primary));
-        let (cause, is_remedy): (_, fn(Rank) -> bool) =
-            if reroute.as_ref().is_some_and(|(_, nodes)| !nodes.is_empty()) {
-                return reroute;
-            } else if current.is_leaving {
-                (self.departure_cause(primary), |_| true)
-            } else if current.is_impaired {
-                (PrimaryChangeCause::Impaired, |rank| !rank.is_impaired)
-            } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {
-                (PrimaryChangeCause::Locality, |rank| !rank.is_impaired && !rank.lacks_data)
-            } else {
-                return reroute;
-            };
-        Some((
-            cause,
+        let better_nodes = |is_remedy: fn(Rank) -> bool| {
             self.select(|node, rank| {
                 rank < current && !rank.is_leaving && is_remedy(rank) && self.is_safe(primary, node)
-            }),
-        ))
+            })
+        };
+        if current.is_leaving {
+            Some((self.departure_cause(primary), better_nodes(|_| true)))
+        } else if current.is_impaired {
+            Some((PrimaryChangeCause::Impaired, better_nodes(|rank| !rank.is_impaired)))
+        } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {
+            Some((PrimaryChangeCause::Locality, better_nodes(|rank| !rank.is_impaired && !rank.lacks_data)))
+        } else if current.unserved_hosts > 0 {
+            Some((PrimaryChangeCause::HostPath, Vec::new()))
+        } else {
+            None
+        }
     }
 
     fn departure_cause(&self, primary: NodeId) -> PrimaryChangeCause {
@@ -178,8 +181,10 @@ impl<'a> Candidates<'a> {
 
     /// Returns the nodes to which the primary may move to even out the load. No other policy would move it back.
     pub(super) fn rebalance_targets(&self) -> Vec<NodeId> {
-        let primary = self.volume.primary.map(|primary| primary.node);
-        let Some(primary) = primary.filter(|node| !self.hosts.is_requested(*node)) else { return Vec::new() };
+        let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
+        if self.hosts.is_requested(primary) {
+            return Vec::new();
+        }
         let current = self.rank(primary);
         // A node with few local segments would send most reads over the network.
         let most_segments = self.segments.values().copied().max().unwrap_or(0);

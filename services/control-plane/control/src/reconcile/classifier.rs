@@ -113,17 +113,19 @@ impl ClassifiedSegment<'_> {
         view: ClusterView<'_>,
         capacity: &mut CapacityTracker<'_>,
     ) -> Result<Option<PoolId>, PlacementError> {
-        match self.parent.as_ref().map(|_| self.destination(view)) {
+        if self.parent.is_none() {
             // Devices that are too small restore redundancy for as long as the written data fits.
-            None => self
+            return self
                 .reserve_root(view.state, capacity)
                 .or_else(|_| self.reserve_among(view.state, capacity, None, &[]))
-                .map(Some),
-            Some(Destination::Among(pools)) => {
+                .map(Some);
+        }
+        match self.destination(view) {
+            Destination::Among(pools) => {
                 self.reserve_among(view.state, capacity, Some(&pools), &[]).map(Some)
             }
-            Some(Destination::Interim(pool)) => Ok(Some(pool)),
-            Some(Destination::Wait) => Ok(None),
+            Destination::Interim(pool) => Ok(Some(pool)),
+            Destination::Wait => Ok(None),
         }
     }
 
@@ -146,15 +148,14 @@ impl ClassifiedSegment<'_> {
         let family = FamilySize::of(self.followers().chain([self.volume]), self.id.index.into());
         let too_small = capacity.too_small_for(family);
         self.reserve_among(state, capacity, None, &too_small).map_err(|mut error| {
-            let unused = too_small.iter().find(|pool| self.all.replica_in(**pool).is_none());
-            error.shortage.obstacles.extend(unused.map(|pool| {
-                format!(
+            if let Some(unused) = too_small.iter().find(|pool| self.all.replica_in(**pool).is_none()) {
+                error.shortage.obstacles.push(format!(
                     "with its snapshots and clones it needs {} x {}, each on a single device, which pool {} lacks",
                     family.families,
                     Size(family.bytes),
-                    state.pool_name(*pool)
-                )
-            }));
+                    state.pool_name(*unused)
+                ));
+            }
             error
         })
     }
@@ -219,16 +220,16 @@ impl ClassifiedSegment<'_> {
         capacity: &mut CapacityTracker<'_>,
     ) -> Result<(), PlacementError> {
         while self.needs_replica() {
-            let allowed = self.all.parent().map(|volume| {
-                let planned =
-                    capacity.planned.get(&SegmentId { volume, ..self.id }).into_iter().flatten().copied();
-                let kept = self.unused_targets().filter(|target| target.is_kept).map(|target| target.pool);
-                Vec::from_iter(kept.chain(planned))
-            });
-            let pool = match allowed {
-                Some(pools) => self
-                    .reserve_among(state, capacity, Some(&pools), &[])
-                    .or_else(|error| self.reserve_flattened(state, capacity).ok_or(error))?,
+            let pool = match self.all.parent() {
+                Some(parent) => {
+                    let kept = self.unused_targets().filter(|target| target.is_kept);
+                    let mut allowed = Vec::from_iter(kept.map(|target| target.pool));
+                    if let Some(planned) = capacity.planned.get(&SegmentId { volume: parent, ..self.id }) {
+                        allowed.extend_from_slice(planned);
+                    }
+                    self.reserve_among(state, capacity, Some(&allowed), &[])
+                        .or_else(|error| self.reserve_flattened(state, capacity).ok_or(error))?
+                }
                 None => self.reserve_root(state, capacity)?,
             };
             if !self.dependents.is_empty() {
@@ -310,14 +311,13 @@ impl<'a> Classifier<'a> {
 
     /// Returns whether the replica is out of sync and its node or device is considered lost.
     pub(super) fn is_lost(&self, id: ReplicaId, replica: &Replica) -> bool {
-        replica.in_sync.is_none()
-            && (self.on_missing_devices.contains(&id)
-                || self.expired.pools.contains(&replica.pool)
-                || self
-                    .view
-                    .state
-                    .node_of(replica.pool)
-                    .is_some_and(|node| self.expired.nodes.contains(&node)))
+        if replica.in_sync.is_some() {
+            return false;
+        }
+        let node = self.view.state.node_of(replica.pool);
+        self.on_missing_devices.contains(&id)
+            || self.expired.pools.contains(&replica.pool)
+            || node.is_some_and(|node| self.expired.nodes.contains(&node))
     }
 
     /// Returns whether an absent replica may have the only valid copy of a block that the in-sync replicas have lost.
@@ -331,12 +331,9 @@ impl<'a> Classifier<'a> {
                 && !replica.is_blank
                 && !self.draining.contains(self.view.state, id, replica)
         };
-        volume
-            .integrity
-            .lost
-            .iter()
-            .any(|range| range.clip(&(index * blocks..(index + 1) * blocks)).is_some())
-            && segment.all.replicas.get(&id).is_some_and(is_absent)
+        let segment_blocks = index * blocks..(index + 1) * blocks;
+        let has_lost_blocks = volume.integrity.lost.iter().any(|range| range.clip(&segment_blocks).is_some());
+        has_lost_blocks && segment.all.replicas.get(&id).is_some_and(is_absent)
     }
 
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
@@ -361,8 +358,16 @@ impl<'a> Classifier<'a> {
             let id = SegmentId { volume, ..id };
             Some(self.classify(id, state.volumes.get(&volume)?, state.segment(id)?).targets())
         });
-        let (keep, evict, lost, dependents) = Default::default();
-        let mut segment = ClassifiedSegment { id, volume, all, keep, evict, lost, parent, dependents };
+        let mut segment = ClassifiedSegment {
+            id,
+            volume,
+            all,
+            keep: Vec::new(),
+            evict: Vec::new(),
+            lost: Vec::new(),
+            parent,
+            dependents: Vec::new(),
+        };
         for (id, replica) in replicas {
             // The device of the last in-sync replica may return, and there is no other source.
             let is_awaited = self.on_missing_devices.contains(&id) && all.in_sync().eq([id]);

@@ -25,7 +25,8 @@ pub struct CopyProgress {
 pub type Resyncs = BTreeMap<(String, String), (u64, CopyProgress)>;
 
 /// Removes one segment's share from the progress of a resync.
-fn take_share((segments, rest): &mut (u64, CopyProgress)) -> Option<CopyProgress> {
+fn take_share(resync: &mut (u64, CopyProgress)) -> Option<CopyProgress> {
+    let (segments, rest) = resync;
     let count = *segments;
     *segments = count.checked_sub(1)?;
     let take = |value: &mut u64| {
@@ -45,10 +46,13 @@ pub fn estimate(view: ClusterView<'_>, leaving: &DrainSet, resyncs: &Resyncs) ->
     let state = view.state;
     let mut resyncs = resyncs.clone();
     let mut sum = CopyProgress::default();
-    let fill = state.pools.iter().filter_map(|(id, pool)| {
-        Some((*id, (view.pool_usage(*id)?.used_bytes as f64 / pool.provisioned_bytes.max(1) as f64).min(1.0)))
-    });
-    let fill: BTreeMap<PoolId, f64> = fill.collect();
+    let mut fill = BTreeMap::<PoolId, f64>::new();
+    for (&id, pool) in &state.pools {
+        if let Some(usage) = view.pool_usage(id) {
+            let used_share = usage.used_bytes as f64 / pool.provisioned_bytes.max(1) as f64;
+            fill.insert(id, used_share.min(1.0));
+        }
+    }
     for (&volume_id, volume) in &state.volumes {
         for (index, segment) in (0..).zip(&volume.segments) {
             if !segment.replicas.iter().any(|(id, replica)| leaving.contains(state, *id, replica)) {

@@ -44,7 +44,7 @@ fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
 
 /// Halves a limit for something that is already on record, so that a borderline case does not flap.
 fn with_hysteresis(limit: u64, is_on_record: bool) -> u64 {
-    limit >> u8::from(is_on_record)
+    if is_on_record { limit / 2 } else { limit }
 }
 
 impl<'a> Diagnosis<'a> {
@@ -56,7 +56,7 @@ impl<'a> Diagnosis<'a> {
         for (&from, node) in &nodes {
             for (&to, &probe) in node.links.iter().filter(|(to, _)| nodes.contains_key(to)) {
                 let best = links.entry([from.min(to), from.max(to)]).or_insert(probe);
-                if probe.is_blocked() || probe.rate > best.rate && !best.is_blocked() {
+                if probe.is_blocked() || (probe.rate > best.rate && !best.is_blocked()) {
                     *best = probe;
                 }
             }
@@ -84,8 +84,8 @@ impl<'a> Diagnosis<'a> {
             let links = poor.extract_if(.., |ends, _| ends.contains(&id));
             let Some(([first, second], probe)) = links.max_by_key(|(_, probe)| probe.rate) else { return };
             let peer = if first == id { second } else { first };
-            self.culprits
-                .insert(id, (if count == 1 { Impairment::Link(peer) } else { Impairment::Network }, probe));
+            let cause = if count == 1 { Impairment::Link(peer) } else { Impairment::Network };
+            self.culprits.insert(id, (cause, probe));
         }
     }
 

@@ -36,7 +36,7 @@ pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), Place
     classifier.draining.nodes.extend(&new.nodes);
     classifier.draining.replicas.extend(&new.replicas);
     let mut capacity = classifier.capacity();
-    parents_first(classifier.all_unsettled()).try_for_each(|segment| {
+    for segment in parents_first(classifier.all_unsettled()) {
         // A clone moves with its ancestors, even if it has no data of its own on a device.
         let ancestors = segment.all.history.ancestors.iter();
         let ancestors =
@@ -45,8 +45,11 @@ pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), Place
         let is_affected = replicas.any(|(id, replica)| new.contains(view.state, *id, replica));
         // Reserve for unrelated segments too, since they compete for the same capacity.
         let reserved = segment.reserve_all(view.state, &mut capacity);
-        if is_affected { reserved } else { Ok(()) }
-    })
+        if is_affected {
+            reserved?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the progress of a node drain.
@@ -67,15 +70,18 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
         let mut others = nodes.filter(|other| *other != node).peekable();
         others.peek().is_some() && others.all(|other| view.can_unlock(other, volume) == Some(false))
     };
-    let mut served = state.volumes.values().filter(|volume| volume.primary.is_some_and(|it| it.node == node));
-    let key_bound = served.find(|volume| is_key_bound(volume));
+    let mut served =
+        state.volumes.values().filter(|volume| volume.primary.is_some_and(|primary| primary.node == node));
+    let missing_key = served
+        .find(|volume| is_key_bound(volume))
+        .map(|volume| format!("the other nodes of volume {} lack its master key", volume.name));
     let missing_paths = view.replacement_paths(node);
     DrainProgress {
         primary_volumes,
         replicas,
         replica_bytes,
         blocked: check_capacity(view, &draining).err(),
-        missing_key: key_bound.map(|it| format!("the other nodes of volume {} lack its master key", it.name)),
+        missing_key,
         is_done: primary_volumes + replicas == 0 && is_free && missing_paths.is_empty(),
         missing_paths,
     }
@@ -94,9 +100,13 @@ mod tests {
         let live_nodes = nodes([1, 2, 3]);
         set_scheduling(&mut state, 1, SchedulingState::Draining);
         set_scheduling(&mut state, 3, SchedulingState::Draining);
-        let [first, third] = [1, 3].map(|node| node_progress(view(&state, &live_nodes), NodeId(id(node))));
-        assert_eq!((first.is_done, first.replica_bytes, first.blocked.is_some()), (false, 64 << 20, true));
-        assert_eq!((third.is_done, third.blocked), (true, None), "node 3 is empty");
+        let first = node_progress(view(&state, &live_nodes), NodeId(id(1)));
+        assert!(!first.is_done);
+        assert_eq!(first.replica_bytes, 64 << 20);
+        assert!(first.blocked.is_some());
+        let third = node_progress(view(&state, &live_nodes), NodeId(id(3)));
+        assert!(third.is_done, "node 3 is empty");
+        assert_eq!(third.blocked, None);
         let device = DrainSet::replicas([ReplicaId(id(12))].into());
         assert_eq!(device.remaining(&state), (1, 64 << 20));
         let error = check_capacity(view(&state, &live_nodes), &device).expect_err("no node is left");

@@ -74,10 +74,10 @@ impl Reconciler for Failover {
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, _: &mut IdGenerator) -> Plan {
         self.attempts.retain(|_, attempts| elapsed < attempts.last + BACKOFF_RESET_AFTER);
         for (id, attempts) in &mut self.attempts {
-            if view.state.volumes.get(id).is_some_and(|volume| volume.primary.is_none()) {
-                attempts.failed.extend(
-                    attempts.promoted.take().map(|(primary, cause)| (primary, (attempts.last, cause))),
-                );
+            if view.state.volumes.get(id).is_some_and(|volume| volume.primary.is_none())
+                && let Some((primary, cause)) = attempts.promoted.take()
+            {
+                attempts.failed.insert(primary, (attempts.last, cause));
             }
         }
         let (mut moves, mut plan) = self.plan_primaries(view, elapsed, |_| true);

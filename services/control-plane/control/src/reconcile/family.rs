@@ -34,12 +34,15 @@ impl ClassifiedSegment<'_> {
     }
 
     pub(super) fn targets(&self) -> Vec<Target> {
-        let target = |(rank, (_, replica)): (usize, (_, Replica))| Target {
-            pool: replica.pool,
-            is_kept: rank < self.keep.len(),
-            is_in_sync: replica.in_sync.is_some(),
-        };
-        self.ranked().into_iter().take(self.desired()).enumerate().map(target).collect()
+        let mut targets = Vec::new();
+        for (rank, (_, replica)) in self.ranked().into_iter().take(self.desired()).enumerate() {
+            targets.push(Target {
+                pool: replica.pool,
+                is_kept: rank < self.keep.len(),
+                is_in_sync: replica.in_sync.is_some(),
+            });
+        }
+        targets
     }
 
     /// Returns whether a dependent is in sync in a pool, so that the segment cannot leave it.

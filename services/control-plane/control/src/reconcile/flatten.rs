@@ -39,9 +39,15 @@ struct Crowding<'a> {
 impl<'a> Crowding<'a> {
     fn new(view: ClusterView<'a>) -> Self {
         let state = view.state;
-        let pools = eligible_pools(view).into_keys().filter_map(|id| Some((id, state.pools.get(&id)?)));
-        let pools = pools.filter(|(_, pool)| pool.overcommit_percent.is_none() && !state.rebalance.is_paused);
-        let pools = pools.map(|(id, pool)| (id, (pool, percent_of(pool, pool.provisioned_bytes)))).collect();
+        let mut pools = BTreeMap::new();
+        for id in eligible_pools(view).into_keys() {
+            if let Some(pool) = state.pools.get(&id)
+                && pool.overcommit_percent.is_none()
+                && !state.rebalance.is_paused
+            {
+                pools.insert(id, (pool, percent_of(pool, pool.provisioned_bytes)));
+            }
+        }
         let mut crowding = Self { state, pools, families: BTreeMap::new() };
         for (_, clone) in state.clones().filter(|(_, clone)| clone.history.flatten.is_none()) {
             for (family, bytes) in crowding.memberships(clone) {
@@ -67,11 +73,10 @@ impl<'a> Crowding<'a> {
 
     /// Returns whether a clone is part of a family that is too large, in a pool that it could leave for an emptier one.
     fn must_leave(&self, clone: &Volume) -> bool {
-        self.memberships(clone).into_iter().any(|(family @ (_, id), _)| {
-            let (Some(&(from, share)), Some(&bytes)) = (self.pools.get(&id), self.families.get(&family))
-            else {
-                return false;
-            };
+        self.memberships(clone).into_iter().any(|(family, _)| {
+            let (_, id) = family;
+            let Some(&(from, share)) = self.pools.get(&id) else { return false };
+            let Some(&bytes) = self.families.get(&family) else { return false };
             if percent_of(from, bytes) <= FAMILY_PERCENT_MAX {
                 return false;
             }
@@ -120,9 +125,11 @@ pub(super) fn has_lost_blocks(state: &State, volume: &Volume) -> bool {
 /// Starts flattening a volume in `next`, if that is possible, and returns the command.
 pub(super) fn start(next: &mut State, id: VolumeId) -> Option<Command> {
     let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume: id } };
-    let is_possible =
-        is_allowed(next) && next.can_flatten(id) && !has_lost_blocks(next, next.volumes.get(&id)?);
-    (is_possible && execute(next, &command).is_ok()).then_some(command)
+    if !is_allowed(next) || !next.can_flatten(id) || has_lost_blocks(next, next.volumes.get(&id)?) {
+        return None;
+    }
+    execute(next, &command).ok()?;
+    Some(command)
 }
 
 /// Returns the commands that start the flattens that are due and for which there is space.

@@ -98,18 +98,18 @@ impl Reconciler for Impairments {
         let mut advanced = BTreeMap::new();
         for (&node, &measured) in &diagnosis.nodes {
             let (round, history) = self.nodes.entry(node).or_default();
-            if std::mem::replace(round, measured.round) == measured.round {
+            if *round == measured.round {
                 continue;
             }
+            *round = measured.round;
             advanced.insert(node, measured);
-            // A state disk error is certain, so it needs neither a comparison nor a delay.
             let recorded = state.impairment(node);
-            let impairment = history
-                .update(
-                    recorded.filter(|cause| *cause != Impairment::StateDisk),
-                    diagnosis.node(node, measured),
-                )
-                .or(measured.state_disk_error.is_some().then_some(Impairment::StateDisk));
+            let compared = recorded.filter(|cause| *cause != Impairment::StateDisk);
+            let mut impairment = history.update(compared, diagnosis.node(node, measured));
+            // A state disk error is certain, so it needs neither a comparison nor a delay.
+            if impairment.is_none() && measured.state_disk_error.is_some() {
+                impairment = Some(Impairment::StateDisk);
+            }
             if impairment != recorded {
                 tracing::info!(
                     node = state.node_name(node),

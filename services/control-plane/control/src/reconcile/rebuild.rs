@@ -72,16 +72,52 @@ impl Reconciler for Rebuild {
     }
 }
 
+/// The commands that unwritten segments may still add to a pass, beyond the ordinary limits.
+struct UnwrittenBudget {
+    remaining: usize,
+}
+
+impl UnwrittenBudget {
+    /// Uses up one command if `segment` is unwritten and one is left. Returns whether it did.
+    fn spend_on(&mut self, view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
+        if self.remaining == 0 || !is_unwritten(view, segment) {
+            return false;
+        }
+        self.remaining -= 1;
+        true
+    }
+}
+
 /// Plans at most one command per segment, because each changes the membership epoch.
 fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> Plan {
-    let state = view.state;
     let mut classifier = Classifier::new(view);
     classifier.expired = expired;
     let mut plan = Plan::default();
+    let mut budget = UnwrittenBudget { remaining: UNWRITTEN_CHANGES_MAX };
+    let incomplete = plan_removals(&classifier, &mut budget, &mut plan);
+    if incomplete.is_empty() || view.state.has_bug(Bug::SkipRebuild) {
+        return plan;
+    }
+    let stranded = plan_placements(&classifier, incomplete, &mut budget, ids, &mut plan);
+    plan_flattens(view, stranded, &mut plan);
+    plan
+}
+
+fn rebuilds_max(view: ClusterView<'_>) -> usize {
+    REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len())
+}
+
+/// Adds the removals of surplus replicas to `plan`. Returns the segments whose next step is a new replica instead.
+fn plan_removals<'a>(
+    classifier: &Classifier<'a>,
+    budget: &mut UnwrittenBudget,
+    plan: &mut Plan,
+) -> Vec<ClassifiedSegment<'a>> {
+    let view = classifier.view;
+    let state = view.state;
     let mut incomplete = Vec::new();
     let mut switchovers = BTreeMap::new();
     let slow = state.slow_pools();
-    let mut spare = 0..UNWRITTEN_CHANGES_MAX;
     for segment in classifier.all_unsettled() {
         plan.is_waiting = true;
         if segment.needs_replica() && !has_source(view, segment.all) {
@@ -96,12 +132,12 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             continue;
         }
         let can_switch_over = *switchovers.entry(segment.id.volume).or_insert_with(|| {
-            let switchover = Candidates::new(&classifier, segment.id.volume, segment.volume).switchover();
+            let switchover = Candidates::new(classifier, segment.id.volume, segment.volume).switchover();
             switchover.is_some_and(|(_, nodes)| !nodes.is_empty())
         });
         // A switchover keeps I/O local. A primary that cannot move continues without its replica (CONTROL C18).
         let must_wait = |id| {
-            can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id)
+            (can_switch_over && state.is_needed_by_primary(segment.volume, segment.all, id))
                 || classifier.may_have_lost_blocks(&segment, id)
         };
         let removable = match surplus {
@@ -109,7 +145,7 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             None => removable_replica(state, &segment, must_wait),
         };
         if let Some(replica) = removable
-            && (plan.commands.len() < REMOVALS_MAX || is_unwritten(view, &segment) && spare.next().is_some())
+            && (plan.commands.len() < REMOVALS_MAX || budget.spend_on(view, &segment))
         {
             tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
             plan.commands.push(Command::RemoveReplica {
@@ -119,16 +155,28 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             });
         }
     }
-    if incomplete.is_empty() || state.has_bug(Bug::SkipRebuild) {
-        return plan;
-    }
+    incomplete
+}
+
+/// Adds new replicas to `plan`, the least redundant segments first. Returns the clones that cannot follow their
+/// parents.
+fn plan_placements(
+    classifier: &Classifier<'_>,
+    mut incomplete: Vec<ClassifiedSegment<'_>>,
+    budget: &mut UnwrittenBudget,
+    ids: &mut IdGenerator,
+    plan: &mut Plan,
+) -> BTreeSet<VolumeId> {
+    let view = classifier.view;
+    let state = view.state;
+    let slow = state.slow_pools();
     incomplete.sort_by_cached_key(|segment| {
         (is_unwritten(view, segment), segment.all.in_sync().count(), segment.id)
     });
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
-    let rebuilds = active_rebuilds(&classifier);
+    let rebuilds = active_rebuilds(classifier);
     let suspended = rebuilds.iter().filter(|pool| slow.contains(*pool)).count();
-    let max = REBUILDS_MAX.max(REBUILDS_PER_NODE * view.live_nodes.len());
+    let max = rebuilds_max(view);
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let mut capacity = classifier.capacity();
     let mut active = rebuilds.len() - suspended;
@@ -145,17 +193,10 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             continue;
         }
         match reserved {
-            Ok(Some(pool))
-                if active < limit(pool) || is_unwritten(view, &segment) && spare.next().is_some() =>
-            {
+            Ok(Some(pool)) if active < limit(pool) || budget.spend_on(view, &segment) => {
                 active += 1;
                 let replica = ReplicaId(ids.generate());
-                // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
-                let lost = segment.lost.iter().filter(|(_, lost)| !segment.is_pinned(lost.pool));
-                let lost = lost.filter(|(id, lost)| {
-                    lost.pool == pool || !classifier.may_have_lost_blocks(&segment, *id)
-                });
-                let old = lost.min_by_key(|(_, lost)| lost.pool != pool).map(|(id, _)| *id);
+                let old = replaced_replica(classifier, &segment, pool);
                 tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
                 let epoch = segment.all.membership_epoch;
                 let new = Placement { replica, pool };
@@ -167,24 +208,46 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
             }
         }
     }
-    // Clones that cannot follow their parents are flattened, and then rebuilt like any other volume.
+    stranded
+}
+
+/// Picks the lost replica that a new one in `pool` replaces.
+fn replaced_replica(
+    classifier: &Classifier<'_>,
+    segment: &ClassifiedSegment<'_>,
+    pool: PoolId,
+) -> Option<ReplicaId> {
+    // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
+    segment
+        .lost
+        .iter()
+        .filter(|(_, lost)| !segment.is_pinned(lost.pool))
+        .filter(|(id, lost)| lost.pool == pool || !classifier.may_have_lost_blocks(segment, *id))
+        .min_by_key(|(_, lost)| lost.pool != pool)
+        .map(|(id, _)| *id)
+}
+
+/// Starts flattening the `stranded` clones, which are then rebuilt like any other volume.
+fn plan_flattens(view: ClusterView<'_>, stranded: BTreeSet<VolumeId>, plan: &mut Plan) {
+    let state = view.state;
     let is_flattening =
         |id: &VolumeId| state.volumes.get(id).is_some_and(|item| item.history.flatten.is_some());
     let (running, waiting): (Vec<_>, Vec<_>) = stranded.into_iter().partition(is_flattening);
     let mut next = state.clone();
     let flattens = waiting.into_iter().filter_map(|id| flatten::start(&mut next, id));
-    plan.commands.extend(flattens.take(max.saturating_sub(running.len())));
-    plan
+    plan.commands.extend(flattens.take(rebuilds_max(view).saturating_sub(running.len())));
 }
 
 /// Returns whether the primary reports a segment as unwritten.
 fn is_unwritten(view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
-    let report =
-        segment.volume.primary.and_then(|primary| view.report(primary.node)?.volumes.get(&segment.id.volume));
-    report.is_some_and(|report| {
+    if let Some(primary) = segment.volume.primary
+        && let Some(node_report) = view.report(primary.node)
+        && let Some(report) = node_report.volumes.get(&segment.id.volume)
+    {
         let position = report.unwritten.partition_point(|range| range.end <= segment.id.index);
-        report.unwritten.get(position).is_some_and(|range| range.start <= segment.id.index)
-    })
+        return report.unwritten.get(position).is_some_and(|range| range.start <= segment.id.index);
+    }
+    false
 }
 
 /// Returns whether a live node has an in-sync replica to rebuild from.

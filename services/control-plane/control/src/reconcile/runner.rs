@@ -80,7 +80,7 @@ pub(crate) trait Reconciler {
 #[derive(Debug, PartialEq, Eq)]
 enum PassOutcome {
     /// There was nothing to do at these revisions of the state and the reports.
-    Idle(u64, u64),
+    Idle { state_revision: u64, reports_revision: u64 },
     /// No command has completed.
     Waiting,
     /// At least one command was applied.
@@ -128,32 +128,38 @@ impl<R: Reconciler> Runner<R> {
         ids: &mut IdGenerator,
     ) {
         let state = member.state();
-        let reports_revision = member.reports().revision();
+        let idle = PassOutcome::Idle {
+            state_revision: state.revision,
+            reports_revision: member.reports().revision(),
+        };
         let (failed_passes, error) = match &self.outcome {
             PassOutcome::Failed(error) => (self.failed_passes.saturating_add(1), Some(error)),
             _ => (0, None),
         };
-        let is_due = self.outcome != PassOutcome::Idle(state.revision, reports_revision)
-            && elapsed >= self.last_pass + backoff(R::INTERVAL, failed_passes);
+        let is_due = self.outcome != idle && elapsed >= self.last_pass + backoff(R::INTERVAL, failed_passes);
         if !self.pending.is_empty() || (!is_due && self.live_nodes == *live_nodes) {
             return;
         }
         let view = ClusterView { state, live_nodes, reports: member.reports(), now_ms };
         let plan = self.reconciler.plan(view, elapsed, ids);
         let blocked = plan.blocked.into_iter().map(|(volume, reason)| (Some(volume), reason));
-        let failures: BTreeMap<_, _> = blocked.chain(error.map(|error| (None, error.clone()))).collect();
+        let mut failures: BTreeMap<_, _> = blocked.collect();
+        if let Some(error) = error {
+            failures.insert(None, error.clone());
+        }
         let reports = self.plan_reports(state, &failures, elapsed);
         let is_idle =
             !plan.is_waiting && plan.commands.is_empty() && failures.is_empty() && reports.is_empty();
-        self.outcome =
-            if is_idle { PassOutcome::Idle(state.revision, reports_revision) } else { PassOutcome::Waiting };
+        self.outcome = if is_idle { idle } else { PassOutcome::Waiting };
         self.last_pass = elapsed;
         self.failed_passes = failed_passes;
         self.live_nodes.clone_from(live_nodes);
         let mut propose = |command| member.propose(&Entry { now_ms, request: None, command });
         for command in plan.commands {
             match propose(command) {
-                Ok(ticket) => drop(self.pending.insert(ticket)),
+                Ok(ticket) => {
+                    self.pending.insert(ticket);
+                }
                 Err(error) => self.outcome = PassOutcome::Failed(error.to_string()),
             }
         }
@@ -171,20 +177,22 @@ impl<R: Reconciler> Runner<R> {
         elapsed: Duration,
     ) -> Vec<Command> {
         let persistent = self.failing.update(failures.keys().copied(), elapsed, REPORT_AFTER);
-        let new = failures.iter().filter(|(volume, _)| persistent.contains(volume)).filter_map(
-            |(&volume, error)| {
-                let key = R::failure_key(volume);
-                (state.failures.get(&key) != Some(error)).then(|| {
-                    let volume = volume.and_then(|id| state.volumes.get(&id)).map(|volume| &volume.name);
-                    tracing::warn!(task = R::TASK, volume, error, "reconciliation keeps failing");
-                    Command::SetFailure { key, message: Some(error.clone()) }
-                })
-            },
-        );
         let recorded = state.failures.keys().filter(|key| key.node.is_none() && key.task == R::TASK);
         let resolved = recorded.filter(|key| !failures.contains_key(&key.volume));
         let cleared = resolved.map(|key| Command::SetFailure { key: key.clone(), message: None });
-        cleared.chain(new).take(REPORTS_MAX).collect()
+        let mut commands: Vec<_> = cleared.take(REPORTS_MAX).collect();
+        for (&volume, error) in failures {
+            if commands.len() >= REPORTS_MAX {
+                break;
+            }
+            let key = R::failure_key(volume);
+            if persistent.contains(&volume) && state.failures.get(&key) != Some(error) {
+                let volume = volume.and_then(|id| state.volumes.get(&id)).map(|volume| &volume.name);
+                tracing::warn!(task = R::TASK, volume, error, "reconciliation keeps failing");
+                commands.push(Command::SetFailure { key, message: Some(error.clone()) });
+            }
+        }
+        commands
     }
 
     pub(crate) fn on_completion(&mut self, ticket: Ticket, completion: &Completion) {

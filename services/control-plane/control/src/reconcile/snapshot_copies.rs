@@ -114,7 +114,9 @@ fn leaving(
             let to = capacity.reserve_if(&request, |_, to, _| {
                 to.class == class && to.share_ppm(to.provisioned_bytes) <= from.share_ppm(limit)
             });
-            leaving.extend(to.is_ok().then_some(placement.replica));
+            if to.is_ok() {
+                leaving.insert(placement.replica);
+            }
             pools.push(to.unwrap_or(placement.pool));
         }
     }
@@ -132,11 +134,14 @@ fn start(
     let view = ClusterView { state: &next.clone(), ..view };
     let layout = layout_copy(view, source, ids).ok()?;
     let copy = clones::draft_copy(view.state, source, layout.copy).ok()?;
-    let leaving =
-        leaving(view, &layout, &copy, (image.bytes / image.clones.max(1)).saturating_mul(GAP_CLONES));
-    let is_useful = !leaving.is_empty() && !flatten::has_lost_blocks(view.state, &copy);
+    let average_clone_bytes = image.bytes / image.clones.max(1);
+    let leaving = leaving(view, &layout, &copy, average_clone_bytes.saturating_mul(GAP_CLONES));
+    if leaving.is_empty() || flatten::has_lost_blocks(view.state, &copy) {
+        return None;
+    }
     let command = Command::ChangeSnapshots { change: SnapshotChange::CreateCopy { layout, leaving } };
-    (is_useful && execute(next, &command).is_ok()).then_some(command)
+    execute(next, &command).ok()?;
+    Some(command)
 }
 
 /// Adds the commands that make and release copies to `plan`. `unused` has the ages of the surplus ones.

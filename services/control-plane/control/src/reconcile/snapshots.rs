@@ -68,12 +68,24 @@ impl Reconciler for Snapshots {
     const INTERVAL: Duration = Duration::from_secs(1);
 
     fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
-        let state = view.state;
-        let mut plan = Plan::default();
-        plan.is_waiting = state
+        let is_waiting = view
+            .state
             .volumes
             .values()
-            .any(|item| item.history.cut.is_some() || !item.history.schedules.is_empty());
+            .any(|volume| volume.history.cut.is_some() || !volume.history.schedules.is_empty());
+        let mut plan = Plan { is_waiting, ..Plan::default() };
+        self.plan_removals(view, elapsed, &mut plan);
+        plan.commands.extend(flatten::plan(view));
+        snapshot_copies::plan(view, &mut self.unused_copies, elapsed, ids, &mut plan);
+        self.plan_due(view, elapsed, ids, &mut plan);
+        plan
+    }
+}
+
+impl Snapshots {
+    /// Aborts the snapshots that stay pending, and deletes those that were abandoned or have expired.
+    fn plan_removals(&mut self, view: ClusterView<'_>, elapsed: Duration, plan: &mut Plan) {
+        let state = view.state;
         let cuts =
             state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.cut.as_ref()?.layer)));
         let overdue = self.pending.update(cuts, elapsed, PENDING_TIMEOUT).into_iter();
@@ -99,19 +111,14 @@ impl Reconciler for Snapshots {
         }
         let changes = aborts.chain(abandoned).chain(expired).take(DELETIONS_MAX);
         plan.commands.extend(changes.map(|change| Command::ChangeSnapshots { change }));
-        plan.commands.extend(flatten::plan(view));
-        snapshot_copies::plan(view, &mut self.unused_copies, elapsed, ids, &mut plan);
-        self.plan_due(view, elapsed, ids, &mut plan);
-        plan
     }
-}
 
-impl Snapshots {
+    /// Takes the snapshots whose schedules are due.
     fn plan_due(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator, plan: &mut Plan) {
         // The commands of one pass compete for capacity.
         let mut next = view.state.clone();
         let mut before = std::mem::take(&mut self.attempts);
-        let mut budget = 0..ATTEMPTS_MAX;
+        let mut attempts_left = ATTEMPTS_MAX;
         for (&id, volume) in &view.state.volumes {
             for (name, schedule) in &volume.history.schedules {
                 let Some(due_s) = due_since_s(schedule, view.now_ms) else { continue };
@@ -119,11 +126,9 @@ impl Snapshots {
                 let mut attempt = before.remove(&key);
                 // A volume without a primary is reported as unavailable.
                 let is_idle = next.volumes.get(&id).is_some_and(|item| item.history.cut.is_none());
-                if is_idle
-                    && volume.primary.is_some()
-                    && attempt.as_ref().is_none_or(|attempt| elapsed >= attempt.at + RETRY_AFTER)
-                    && budget.next().is_some()
-                {
+                let may_retry = attempt.as_ref().is_none_or(|attempt| elapsed >= attempt.at + RETRY_AFTER);
+                if is_idle && volume.primary.is_some() && may_retry && attempts_left > 0 {
+                    attempts_left -= 1;
                     let change = SnapshotChange::Create {
                         snapshot: SnapshotId(ids.generate()),
                         name: scheduled_name(name, id, due_s),
@@ -147,7 +152,9 @@ impl Snapshots {
                 if let Some(refusal) = attempt.as_ref().and_then(|attempt| attempt.refusal.as_ref()) {
                     plan.blocked.insert(id, format!("schedule {name} cannot take a snapshot: {refusal}"));
                 }
-                self.attempts.extend(attempt.map(|attempt| (key, attempt)));
+                if let Some(attempt) = attempt {
+                    self.attempts.insert(key, attempt);
+                }
             }
         }
     }
@@ -160,15 +167,17 @@ fn backup_snapshots(view: ClusterView<'_>) -> (Vec<SnapshotRef>, Vec<SnapshotRef
     let ready =
         state.find_snapshots(SnapshotKey::Backup).filter(|(.., item)| item.state == SnapshotState::Ready);
     let idle = ready.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
-    let (mut bases, unused): (Vec<_>, _) =
-        idle.filter(|it| !state.is_snapshot_in_use(*it)).partition(|it| state.is_backup_base(*it));
+    let (mut bases, unused): (Vec<_>, _) = idle
+        .filter(|snapshot| !state.is_snapshot_in_use(*snapshot))
+        .partition(|snapshot| state.is_backup_base(*snapshot));
     let is_filling = |pool| {
-        let free_percent =
-            |it: SharedSpace| it.limit_bytes.saturating_sub(it.used_bytes) / (it.limit_bytes / 100).max(1);
+        let free_percent = |space: SharedSpace| {
+            space.limit_bytes.saturating_sub(space.used_bytes) / (space.limit_bytes / 100).max(1)
+        };
         view.shared_space(pool).is_some_and(|space| free_percent(space) < BASE_FREE_PERCENT_MIN)
     };
     bases.retain(|base| {
-        state.volumes.get(&base.volume).is_some_and(|it| it.pools().into_iter().any(is_filling))
+        state.volumes.get(&base.volume).is_some_and(|volume| volume.pools().into_iter().any(is_filling))
     });
     (unused, bases)
 }

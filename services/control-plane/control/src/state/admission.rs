@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::host::{Host, Keys, Mechanism, Registration};
+use super::host::{Host, KeyVersion, Keys, Mechanism, Registration};
 use super::{State, Volume};
 
 /// Who may connect to a volume, and with which keys.
@@ -41,19 +41,35 @@ impl State {
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
     /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
     pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {
-        let mut hosts = volume.hosts.clone();
+        let is_complete = volume.history.population.is_none();
+        let mut hosts = if is_complete { volume.hosts.clone() } else { BTreeSet::new() };
         let mut keys = BTreeMap::new();
-        hosts.retain(|_| volume.history.population.is_none());
         for (nqn, version) in &volume.keyed_hosts {
-            let stored = self.host(nqn).filter(|host| host.keys != Keys::Lost);
-            let stored = stored.filter(|host| host.version.changed_ms >= version.changed_ms);
-            let retained = || applied?.keys.get(nqn).filter(|host| host.version == *version);
-            match stored.or_else(retained).filter(|host| host.keys.current().is_some()) {
-                Some(host) => drop(keys.insert(nqn.clone(), host.clone())),
-                None => drop(hosts.remove(nqn)),
+            if let Some(host) = self.host_as_of(nqn, *version, applied)
+                && host.keys.current().is_some()
+            {
+                keys.insert(nqn.clone(), host.clone());
+            } else {
+                hosts.remove(nqn);
             }
         }
         Admission { hosts, keys, required: volume.required_security.clone() }
+    }
+
+    /// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.
+    fn host_as_of<'a>(
+        &'a self,
+        nqn: &str,
+        version: KeyVersion,
+        applied: Option<&'a Admission>,
+    ) -> Option<&'a Host> {
+        if let Some(stored) = self.host(nqn)
+            && stored.keys != Keys::Lost
+            && stored.version.changed_ms >= version.changed_ms
+        {
+            return Some(stored);
+        }
+        applied?.keys.get(nqn).filter(|host| host.version == version)
     }
 
     /// Removes all host keys, for a backup. Adoption recreates the ephemeral hosts that are still attached.

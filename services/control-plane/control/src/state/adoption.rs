@@ -62,8 +62,10 @@ impl Adoption {
     /// records lag behind.
     pub(crate) fn primary(&self) -> Option<NodeId> {
         let volume = &self.newest.volume;
-        let newer = self.fence.filter(|fence| fence.epoch > volume.primary_epoch);
-        newer.map(|fence| fence.node).or(volume.primary.map(|primary| primary.node))
+        match self.fence {
+            Some(fence) if fence.epoch > volume.primary_epoch => Some(fence.node),
+            _ => volume.primary.map(|primary| primary.node),
+        }
     }
 }
 

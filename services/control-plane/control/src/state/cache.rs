@@ -60,7 +60,7 @@ impl CacheRecord {
         let is_same_process = previous.is_some_and(|previous| previous.report.instance == report.instance);
         let is_provable = !report.devices.is_empty() && report.devices.values().all(Option::is_some);
         // A device that a process adds has no earlier writes to lose.
-        let is_unchanged = |previous: &&Self| {
+        let is_unchanged = |previous: &Self| {
             let known = &previous.report.devices;
             report
                 .devices
@@ -69,8 +69,14 @@ impl CacheRecord {
         };
         let mut kept = Vec::new();
         if is_provable {
-            kept.extend(previous.filter(is_unchanged).into_iter().flat_map(|previous| &previous.kept));
-            kept.extend((!is_same_process).then_some(report.instance));
+            if let Some(previous) = previous
+                && is_unchanged(previous)
+            {
+                kept.extend_from_slice(&previous.kept);
+            }
+            if !is_same_process {
+                kept.push(report.instance);
+            }
             kept.drain(..kept.len().saturating_sub(KEPT_INSTANCES_MAX));
         }
         let since_ms = match previous {

@@ -432,8 +432,12 @@ impl fmt::Display for EventKind {
             }
             Self::Reconcile { volume, node, task, error } => {
                 write!(f, "task `{task}`")?;
-                volume.iter().try_for_each(|volume| write!(f, " for volume {}", volume.name))?;
-                node.iter().try_for_each(|node| write!(f, " on node {node}"))?;
+                if let Some(volume) = volume {
+                    write!(f, " for volume {}", volume.name)?;
+                }
+                if let Some(node) = node {
+                    write!(f, " on node {node}")?;
+                }
                 match error {
                     Some(error) => write!(f, " keeps failing: {error}"),
                     None => f.write_str(" is no longer failing"),
@@ -563,6 +567,7 @@ mod tests {
         let texts: Vec<_> = state.events.values().map(|event| event.kind.to_string()).collect();
         let [one, two, three] = <[String; 3]>::try_from(texts).expect("three events");
         assert_eq!(one, "replica of volume db on node a is out of sync (2 segments)");
-        assert_eq!((two.as_str(), two.clone()), ("replica of volume db on node a is in sync", three));
+        assert_eq!(two, "replica of volume db on node a is in sync");
+        assert_eq!(two, three);
     }
 }

@@ -13,7 +13,8 @@ impl State {
         let revision = self.revision + 1;
         let timestamp_ms = self.now_ms;
         let last = self.events.get_max().map(|(number, event)| (*number, event.revision));
-        if let Some((number, _)) = last.filter(|(_, last_revision)| *last_revision == revision)
+        if let Some((number, last_revision)) = last
+            && last_revision == revision
             && let Some(event) = self.events.get_mut(&number)
             && event.kind.merge(&kind)
         {

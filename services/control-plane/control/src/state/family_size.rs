@@ -63,7 +63,7 @@ impl Segment {
 impl Volume {
     /// Returns the number of this volume's shards that have ancestors, in each of its pools.
     pub(crate) fn inheriting_shards(&self) -> BTreeMap<PoolId, u64> {
-        self.sum_by_pool(|_, segment| segment.parent().map_or(0, |_| self.shards.into()))
+        self.sum_by_pool(|_, segment| if segment.parent().is_some() { u64::from(self.shards) } else { 0 })
     }
 }
 

@@ -131,6 +131,6 @@ impl Mechanism {
     /// Returns whether a host with `keys` can use the mechanism. Secure concatenation derives a TLS key from
     /// DH-HMAC-CHAP, so a host secret is enough for both.
     pub fn is_possible_with(self, keys: &KeySet) -> bool {
-        keys.contains_key(&KeyType::Host) || self == Self::Tls && keys.contains_key(&KeyType::Tls)
+        keys.contains_key(&KeyType::Host) || (self == Self::Tls && keys.contains_key(&KeyType::Tls))
     }
 }

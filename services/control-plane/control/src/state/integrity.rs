@@ -172,17 +172,31 @@ impl LostRange {
 /// closest ones of a layer are merged. Nothing is dropped, so the result can be as long as the number of layers.
 pub fn merge_lost_ranges(mut ranges: Vec<LostRange>) -> Vec<LostRange> {
     ranges.sort_unstable();
-    ranges.dedup_by(|next, range| {
-        let is_touching = range.layer == next.layer && next.start <= range.end;
-        is_touching.then(|| range.extend(next)).is_some()
-    });
+    let ranges = join_neighbors(ranges, |range, next| range.layer == next.layer && next.start <= range.end);
     let pairs = ranges.iter().zip(ranges.iter().skip(1)).filter(|(range, next)| range.layer == next.layer);
     let mut gaps = Vec::from_iter(pairs.map(|(range, next)| (next.start.saturating_sub(range.end), *next)));
     gaps.sort_unstable();
     gaps.truncate(ranges.len().saturating_sub(LOST_RANGES_MAX));
     let absorbed = BTreeSet::from_iter(gaps.into_iter().map(|(_, next)| next));
-    ranges.dedup_by(|next, range| absorbed.contains(next).then(|| range.extend(next)).is_some());
-    ranges
+    join_neighbors(ranges, |_, next| absorbed.contains(next))
+}
+
+/// Extends each range over the following ones, for as long as `should_join` accepts the next.
+fn join_neighbors(
+    ranges: Vec<LostRange>,
+    should_join: impl Fn(&LostRange, &LostRange) -> bool,
+) -> Vec<LostRange> {
+    let mut joined = Vec::<LostRange>::new();
+    for next in ranges {
+        if let Some(range) = joined.last_mut()
+            && should_join(range, &next)
+        {
+            range.extend(&next);
+        } else {
+            joined.push(next);
+        }
+    }
+    joined
 }
 
 impl Integrity {
@@ -260,7 +274,8 @@ mod tests {
         let far = (1..LOST_RANGES_MAX as u64 - 1).map(|index| block(0, index << 20));
         let all = Vec::from_iter(far.chain((0..1000).map(|index| block(0, index * 3))).chain([block(1, 0)]));
         let merged = merge_lost_ranges(all.clone());
-        assert_eq!((merged.len(), merged[0]), (LOST_RANGES_MAX, (Layer(0), 0, 2998, 1000).into()));
+        assert_eq!(merged.len(), LOST_RANGES_MAX);
+        assert_eq!(merged[0], LostRange { layer: Layer(0), start: 0, end: 2998, lost_blocks: 1000 });
         assert!(all.iter().all(|range| merged.iter().any(|outer| outer.contains(range))));
         let layers = Vec::from_iter((0..1000).map(|layer| block(layer, 0)));
         assert_eq!(merge_lost_ranges(layers.clone()), layers, "no layer is dropped");

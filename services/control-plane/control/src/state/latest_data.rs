@@ -38,7 +38,8 @@ impl LatestData {
     /// Returns the nodes from which the segment would be served, some of which may be down.
     pub fn sources(&self, is_live: impl Fn(NodeId) -> bool) -> Option<&BTreeSet<NodeId>> {
         let mut nodes = self.nodes.iter().copied();
-        if if self.needs_all { nodes.all(&is_live) } else { nodes.any(&is_live) } {
+        let has_nodes = if self.needs_all { nodes.all(&is_live) } else { nodes.any(&is_live) };
+        if has_nodes {
             return Some(&self.nodes);
         }
         self.fallback.iter().copied().any(is_live).then_some(&self.fallback)
@@ -50,10 +51,12 @@ impl State {
     pub fn describe_required_nodes(&self, volume: &Volume) -> String {
         let describe = |segment: &Segment| {
             let LatestData { nodes, needs_all, fallback } = self.latest_data(segment);
-            let (nodes, separator) = match needs_all {
-                true if fallback.is_empty() => (nodes, " and "),
-                true => (fallback, " or "),
-                false => (&nodes | &fallback, " or "),
+            let (nodes, separator) = if !needs_all {
+                (&nodes | &fallback, " or ")
+            } else if fallback.is_empty() {
+                (nodes, " and ")
+            } else {
+                (fallback, " or ")
             };
             let names: BTreeSet<String> = nodes.iter().map(|node| self.node_name(*node)).collect();
             Vec::from_iter(names).join(separator)
@@ -101,14 +104,18 @@ impl State {
     ) -> Option<Standing> {
         let member = replica.in_sync?;
         let pool = self.pools.get(&replica.pool)?;
-        let cache = pool.cache.as_ref().filter(|cache| cache.report.instance == instance);
-        let stage = cache.map_or(WaitStage::Returned, |cache| cache.report.stage);
-        Some(match stage {
-            _ if member == instance => Standing::Running,
-            _ if !pool.is_volatile || !self.may_diverge_on_restart(segment) => Standing::Intact,
-            WaitStage::Returned => Standing::Waiting,
-            _ if cache.is_some_and(|cache| cache.kept.contains(&member)) => Standing::Intact,
-            WaitStage::Waiting => Standing::Waiting,
+        if member == instance {
+            return Some(Standing::Running);
+        }
+        if !pool.is_volatile || !self.may_diverge_on_restart(segment) {
+            return Some(Standing::Intact);
+        }
+        let Some(cache) = pool.cache.as_ref().filter(|cache| cache.report.instance == instance) else {
+            return Some(Standing::Waiting);
+        };
+        Some(match cache.report.stage {
+            WaitStage::Waiting | WaitStage::Expired if cache.kept.contains(&member) => Standing::Intact,
+            WaitStage::Returned | WaitStage::Waiting => Standing::Waiting,
             WaitStage::Expired => Standing::Expired,
         })
     }

@@ -91,10 +91,8 @@ mod tests {
         }
         let command = Command::DeleteVolume { volume: VolumeId(fixture::id(1)) };
         let entry = Entry { now_ms: RESULTS_MAX as u64, request: Some("new".to_owned()), command };
-        assert_eq!(
-            [apply(&mut state, &entry), apply(&mut state, &entry)],
-            [Ok(Outcome::Done), Ok(Outcome::Done)]
-        );
+        assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done));
+        assert_eq!(apply(&mut state, &entry), Ok(Outcome::Done), "the retry gets the cached result");
         assert_eq!(["0", "1"].map(|request| state.requests.find(request).is_some()), [false, true]);
     }
 }

@@ -94,20 +94,17 @@ pub fn feature_level_in(header: &[u8]) -> Result<FeatureLevel, RowError> {
 
 impl State {
     fn header(&self) -> Result<Row, serde_json::Error> {
-        let Self { cluster, feature_level: level, revision, now_ms, last_member, ref node_reports, .. } =
-            *self;
-        let node_reports = node_reports.clone();
         let header = Header {
-            cluster,
-            level,
-            revision,
-            now_ms,
-            last_member,
+            cluster: self.cluster,
+            level: self.feature_level,
+            revision: self.revision,
+            now_ms: self.now_ms,
+            last_member: self.last_member,
             background_priority: self.background_priority,
             encryption: self.encryption,
             rebalance: self.rebalance,
             rebalance_progress: self.rebalance_progress,
-            node_reports,
+            node_reports: self.node_reports.clone(),
         };
         let value = serde_json::to_vec(&header)?;
         Ok(Row { key: HEADER_KEY.into(), value })
@@ -213,21 +210,21 @@ impl State {
     pub fn from_rows<'a>(rows: impl IntoIterator<Item = &'a Row, IntoIter: Clone>) -> Result<Self, RowError> {
         let rows = rows.into_iter();
         let header = rows.clone().find(|row| row.key == HEADER_KEY.as_bytes());
-        feature_level_in(&header.ok_or(RowError::MissingHeader)?.value)?.check()?;
+        let header = header.ok_or(RowError::MissingHeader)?;
+        feature_level_in(&header.value)?.check()?;
         let mut state = Self::new(Uuid::nil());
         let mut segments = BTreeMap::new();
         for row in rows {
             let decode_error = |source| RowError::Decode { key: row.name(), source };
             if row.key == HEADER_KEY.as_bytes() {
                 let header: Header = serde_json::from_slice(&row.value).map_err(decode_error)?;
-                let Header { cluster, level, revision, now_ms, last_member, node_reports, .. } = header;
                 state = Self {
-                    cluster,
-                    feature_level: level,
-                    revision,
-                    now_ms,
-                    last_member,
-                    node_reports,
+                    cluster: header.cluster,
+                    feature_level: header.level,
+                    revision: header.revision,
+                    now_ms: header.now_ms,
+                    last_member: header.last_member,
+                    node_reports: header.node_reports,
                     background_priority: header.background_priority,
                     encryption: header.encryption,
                     rebalance: header.rebalance,
@@ -270,9 +267,12 @@ impl State {
             restored.map_err(decode_error)?;
         }
         for (id, segment) in segments {
-            let volume = state.volumes.get_mut_untracked(&id.volume);
-            let volume = volume.filter(|volume| volume.segments.len() == id.index as usize);
-            volume.ok_or(RowError::Segment(id))?.segments.restore(segment);
+            match state.volumes.get_mut_untracked(&id.volume) {
+                Some(volume) if volume.segments.len() == id.index as usize => {
+                    volume.segments.restore(segment)
+                }
+                _ => return Err(RowError::Segment(id)),
+            }
         }
         state.requests.restore_order();
         state.update_index();
@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(changes.delete.len(), 1);
         store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
         for key in &changes.delete {
-            drop(store.remove(key));
+            store.remove(key);
         }
         assert_eq!(State::from_rows(store.values()).expect("load state from rows"), state);
         assert_eq!(

@@ -194,8 +194,10 @@ impl Volume {
     }
 
     pub(crate) fn set_placement(&mut self, settings: PlacementSettings) {
-        PlacementSettings { replica_count: self.replica_count, domain: self.domain, class: self.class } =
-            settings;
+        let PlacementSettings { replica_count, domain, class } = settings;
+        self.replica_count = replica_count;
+        self.domain = domain;
+        self.class = class;
         self.history.next_placement = None;
     }
 

@@ -271,9 +271,9 @@ impl Backups {
 
     /// Removes the secrets, for a backup of the control plane.
     pub(crate) fn omit_secrets(&mut self) {
-        for (name, mut target) in
-            Vec::from_iter(self.targets.iter().map(|(name, it)| (name.clone(), it.clone())))
-        {
+        let targets =
+            Vec::from_iter(self.targets.iter().map(|(name, target)| (name.clone(), target.clone())));
+        for (name, mut target) in targets {
             target.secrets.take_if(|secrets| !secrets.is_empty());
             target.wrapped_secrets = None;
             self.targets.insert(name, target);
@@ -284,7 +284,8 @@ impl Backups {
     pub(crate) fn disown(&mut self, seed: uuid::Uuid) {
         self.complete.retain(|_, _| false);
         self.series.retain(|_, series| !series.schedules.is_empty());
-        for (key, old) in Vec::from_iter(self.series.iter().map(|(key, it)| (key.clone(), it.clone()))) {
+        let scheduled = Vec::from_iter(self.series.iter().map(|(key, series)| (key.clone(), series.clone())));
+        for (key, old) in scheduled {
             let id = SeriesId(uuid::Uuid::new_v5(&seed, old.id.0.as_bytes()));
             let new = Series::new(id, old.display_name().to_owned(), old.covered_ms);
             self.series.insert(key, Series { schedules: old.schedules, ..new });

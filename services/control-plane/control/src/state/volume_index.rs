@@ -64,34 +64,61 @@ impl VolumeKey<'_> {
 }
 
 /// Returns the keys of a volume, except those of the parts that are the same in `other`.
-fn keys<'a>(volume: &'a Volume, other: Option<&'a Volume>) -> impl Iterator<Item = VolumeKey<'a>> {
-    let snapshots = Some(&volume.history.snapshots)
-        .filter(|own| other.is_none_or(|other| !Arc::ptr_eq(own, &other.history.snapshots)));
-    let snapshots = snapshots.into_iter().flat_map(|all| all.values()).flat_map(SnapshotKey::of);
-    let segments = volume.segments.iter().enumerate();
-    let segments =
-        segments.filter(move |(index, own)| other.and_then(|it| it.segments.get(*index)) != Some(own));
-    let segments = segments.flat_map(|(_, segment)| {
-        let ancestors = segment.history.ancestors.iter().map(|item| VolumeKey::Ancestor(item.volume));
-        ancestors.chain(segment.replicas.keys().copied().map(VolumeKey::Replica))
-    });
-    let clone = volume.history.origin.is_some().then_some(VolumeKey::Clone);
-    [VolumeKey::Name(&volume.name)]
-        .into_iter()
-        .chain(clone)
-        .chain(segments)
-        .chain(snapshots.map(VolumeKey::Snapshot))
+fn keys<'a>(volume: &'a Volume, other: Option<&Volume>) -> Vec<VolumeKey<'a>> {
+    let mut keys = vec![VolumeKey::Name(&volume.name)];
+    if volume.history.origin.is_some() {
+        keys.push(VolumeKey::Clone);
+    }
+    for (index, segment) in volume.segments.iter().enumerate() {
+        if other.is_some_and(|other| other.segments.get(index) == Some(segment)) {
+            continue;
+        }
+        keys.extend(segment.history.ancestors.iter().map(|ancestor| VolumeKey::Ancestor(ancestor.volume)));
+        keys.extend(segment.replicas.keys().copied().map(VolumeKey::Replica));
+    }
+    let snapshots = &volume.history.snapshots;
+    let shares_snapshots = other.is_some_and(|other| Arc::ptr_eq(snapshots, &other.history.snapshots));
+    if !shares_snapshots {
+        keys.extend(snapshots.values().flat_map(SnapshotKey::of).map(VolumeKey::Snapshot));
+    }
+    keys
 }
 
-/// Returns the old and the new record of each volume that differs.
-fn changes<'a>(
-    old: &'a Volumes,
-    new: &'a Volumes,
-) -> impl Iterator<Item = (VolumeId, [Option<&'a Volume>; 2])> {
+/// A volume that differs between two versions of the table.
+struct Change<'a> {
+    id: VolumeId,
+    /// `None` if the volume was added.
+    old: Option<&'a Volume>,
+    /// `None` if the volume was removed.
+    new: Option<&'a Volume>,
+}
+
+impl Change<'_> {
+    /// Returns by how much the number of keys with each hash has changed.
+    fn count_differences(&self) -> BTreeMap<u32, i32> {
+        let mut differences = BTreeMap::<u32, i32>::new();
+        if let Some(old) = self.old {
+            for key in keys(old, self.new) {
+                *differences.entry(key.hash()).or_default() -= 1;
+            }
+        }
+        if let Some(new) = self.new {
+            for key in keys(new, self.old) {
+                *differences.entry(key.hash()).or_default() += 1;
+            }
+        }
+        differences.retain(|_, difference| *difference != 0);
+        differences
+    }
+}
+
+fn changes<'a>(old: &'a Volumes, new: &'a Volumes) -> impl Iterator<Item = Change<'a>> {
     old.diff(new).map(|item| match item {
-        DiffItem::Add(id, new) => (*id, [None, Some(new)]),
-        DiffItem::Remove(id, old) => (*id, [Some(old), None]),
-        DiffItem::Update { old: (_, old), new: (id, new) } => (*id, [Some(old), Some(new)]),
+        DiffItem::Add(id, new) => Change { id: *id, old: None, new: Some(new) },
+        DiffItem::Remove(id, old) => Change { id: *id, old: Some(old), new: None },
+        DiffItem::Update { old: (_, old), new: (id, new) } => {
+            Change { id: *id, old: Some(old), new: Some(new) }
+        }
     })
 }
 
@@ -116,19 +143,15 @@ impl VolumeIndex {
     /// Catches up with the `current` volumes.
     pub(super) fn update(&mut self, current: &Volumes) {
         let Self { volumes, counts } = self;
-        for (id, [old, new]) in changes(volumes, current) {
-            let mut differences = BTreeMap::<u32, i32>::new();
-            for (sign, volume, other) in [(-1, old, new), (1, new, old)] {
-                let keys = volume.into_iter().flat_map(|volume| keys(volume, other));
-                for key in keys {
-                    *differences.entry(key.hash()).or_default() += sign;
+        for change in changes(volumes, current) {
+            for (hash, difference) in change.count_differences() {
+                let key = (hash, change.id);
+                let count = counts.get(&key).copied().unwrap_or(0) + difference;
+                if count == 0 {
+                    counts.remove(&key);
+                } else {
+                    counts.insert(key, count);
                 }
-            }
-            for (hash, difference) in differences.into_iter().filter(|(_, difference)| *difference != 0) {
-                match counts.get(&(hash, id)).unwrap_or(&0) + difference {
-                    0 => counts.remove(&(hash, id)),
-                    count => counts.insert((hash, id), count),
-                };
             }
         }
         volumes.clone_from(current);
@@ -140,7 +163,7 @@ impl VolumeIndex {
         current: &Volumes,
         keys: impl IntoIterator<Item = VolumeKey<'k>>,
     ) -> BTreeSet<VolumeId> {
-        let mut ids = BTreeSet::from_iter(changes(&self.volumes, current).map(|(id, _)| id));
+        let mut ids = BTreeSet::from_iter(changes(&self.volumes, current).map(|change| change.id));
         for hash in keys.into_iter().map(VolumeKey::hash) {
             let first = (hash, VolumeId(Uuid::nil()));
             let last = (hash, VolumeId(Uuid::max()));

@@ -42,7 +42,8 @@ impl PlacementSettings {
     /// Returns whether a clone with these settings can share the pools of a source with the others (CONTROL C34).
     pub fn can_follow(&self, source: &Self) -> bool {
         self.replica_count <= source.replica_count
-            && (&self.domain, &self.class) == (&source.domain, &source.class)
+            && self.domain == source.domain
+            && self.class == source.class
     }
 }
 

@@ -47,13 +47,15 @@ impl<'a> VoterSpread<'a> {
 
     /// Returns the label and value of each domain without which `voters` have no quorum.
     pub(crate) fn critical_domains(&self, voters: &BTreeSet<MemberId>) -> Vec<(&'a str, &'a str)> {
-        let critical = self.labels.iter().filter_map(|(label, values)| {
-            let mut domains = voters.iter().filter_map(|voter| values.get(voter));
-            let all = domains.clone();
-            let value =
-                domains.find(|value| all.clone().filter(|other| other == value).count() * 2 >= voters.len());
-            Some((*label, *value?))
-        });
-        critical.collect()
+        let mut critical = Vec::new();
+        for (label, values) in &self.labels {
+            let domains: Vec<&'a str> =
+                voters.iter().filter_map(|voter| values.get(voter)).copied().collect();
+            let voters_in = |domain: &str| domains.iter().filter(|other| **other == domain).count();
+            if let Some(domain) = domains.iter().find(|domain| voters_in(domain) * 2 >= voters.len()) {
+                critical.push((*label, *domain));
+            }
+        }
+        critical
     }
 }

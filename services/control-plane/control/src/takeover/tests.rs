@@ -74,7 +74,9 @@ fn leader_primary_and_state_machine_agree_on_when_one_replica_suffices() {
         (Some("new"), WaitStage::Expired, true, 1),
     ] {
         let mut state = after_outage();
-        cache.inspect(|cache| report(&mut state, cache, stage));
+        if let Some(cache) = cache {
+            report(&mut state, cache, stage);
+        }
         let volume = &state.volumes[&VOLUME];
         let reached = [((0, ReplicaId(id(11))), RETURNED)].into();
         let is_promoted = state.latest_data(&volume.segments[0]).is_available(|node| node == NodeId(id(1)));
@@ -123,7 +125,8 @@ fn recovery_gives_up_a_running_node_only_if_takeovers_keep_failing() {
     apply_ok(&mut state, Command::SetFailure { key, message: Some("unreachable".to_owned()) });
     assert_eq!(recover(&mut state), Ok(Outcome::Done));
     let segment = &state.volumes[&VOLUME].segments[0];
-    assert!(segment.in_sync().eq([ReplicaId(id(11))]) && segment.replicas.len() == 2, "{segment:?}");
+    assert!(segment.in_sync().eq([ReplicaId(id(11))]), "{segment:?}");
+    assert_eq!(segment.replicas.len(), 2, "{segment:?}");
     assert_eq!(loss_events(&state), 1);
 }
 
@@ -139,7 +142,7 @@ fn mirror_is_recovered_although_its_failed_pool_has_another_device() {
         state.devices.insert(DeviceId(id(device)), serde_json::from_value(row).expect("valid device"));
     }
     let volume = state.volumes.get_mut(&VOLUME).expect("volume exists");
-    let stale = volume.segments.get_mut(0).and_then(|it| it.replicas.get_mut(&ReplicaId(id(12))));
+    let stale = volume.segments.get_mut(0).and_then(|segment| segment.replicas.get_mut(&ReplicaId(id(12))));
     if let Some(replica) = stale {
         replica.in_sync = None;
         replica.is_blank = false;

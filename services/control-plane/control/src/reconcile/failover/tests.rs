@@ -217,7 +217,8 @@ fn flapping_host_rarely_pauses_the_others() {
 #[test]
 fn served_host_keeps_the_primary_until_it_is_revoked() {
     let mut state = connected(&[("a", 1), ("b", 2), ("c", 2)]);
-    assert_eq!((reconcile_at(&mut state, 60_000, &[]), rebalance_targets(&state, 60_000)), (vec![], vec![]));
+    assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
+    assert_eq!(rebalance_targets(&state, 60_000), []);
     apply_ok(&mut state, Command::RevokeHost { volume: VolumeId(id(1)), host: "a".to_owned() });
     assert_eq!(reconcile_at(&mut state, 60_000, &[]), [2]);
 }
@@ -252,7 +253,9 @@ fn failed_switchover_returns_to_the_previous_primary_at_once() {
         cause: PrimaryChangeCause::Failed,
     }];
     apply_ok(&mut state, Command::ChangePrimaries { moves });
-    assert_eq!([pass(&mut state), pass(&mut state)], [Some(1); 2], "node 3 is in backoff");
+    for _ in 0..2 {
+        assert_eq!(pass(&mut state), Some(1), "node 3 is in backoff");
+    }
 }
 
 #[test]

@@ -126,7 +126,8 @@ fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
         assert_eq!(rounds(Some(()), Verdict::Normal), Some(hold_down));
     }
     assert_eq!(rounds(None, Verdict::Normal), None);
-    assert_eq!((rounds(None, Verdict::Slow(())), rounds(Some(()), Verdict::Normal)), (Some(5), Some(15)));
+    assert_eq!(rounds(None, Verdict::Slow(())), Some(5));
+    assert_eq!(rounds(Some(()), Verdict::Normal), Some(15));
 }
 
 #[test]

@@ -49,11 +49,14 @@ pub(super) fn headroom(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
     for status in view.state.pending_moves().filter(|status| status.stage != MoveStage::Planned) {
         *incoming.entry(status.plan.to).or_default() += status.bytes;
     }
-    let headroom = |(id, pool): (&PoolId, &Pool)| {
-        let physical = view.usage_headroom(*id).saturating_sub(incoming.get(id).copied().unwrap_or(0));
-        (*id, pool.free_bytes().min(physical).max(pool.capacity_bytes.saturating_sub(pool.provisioned_bytes)))
-    };
-    view.state.pools.iter().map(headroom).collect()
+    let mut headroom = BTreeMap::new();
+    for (&id, pool) in &view.state.pools {
+        let within_capacity = pool.capacity_bytes.saturating_sub(pool.provisioned_bytes);
+        let physical = view.usage_headroom(id).saturating_sub(incoming.get(&id).copied().unwrap_or(0));
+        let with_overcommit = pool.free_bytes().min(physical);
+        headroom.insert(id, with_overcommit.max(within_capacity));
+    }
+    headroom
 }
 
 /// Returns whether a pool is overcommitted and close to full.
@@ -118,11 +121,12 @@ impl<'a> Constraints<'a> {
             (other.pool.node != to.pool.node || stays_on_node)
                 && (label(to).is_none() || label(to) != label(other))
         };
+        let lacks_label = label(to) == Some(None);
         to.pool.class == from.class
             && (from.is_volatile || !to.pool.is_volatile)
             && (stays_on_node || !self.is_pinned)
             && to.node.affinity(&self.volume.preferred_topology) >= self.affinity_min
-            && label(to) != Some(None)
+            && !lacks_label
             && others.all(|other| other.id != to.id && (is_separate(other) || self.ignores_domain))
     }
 }

@@ -178,7 +178,9 @@ impl<'a> Planner<'a> {
                     self.assign(replica, to);
                     has_moved = true;
                 }
-                None => _ = exhausted.insert(from),
+                None => {
+                    exhausted.insert(from);
+                }
             }
         }
         has_moved
@@ -229,8 +231,9 @@ impl<'a> Planner<'a> {
         });
         let fits = (returning.is_some() || self.pools[to].headroom_bytes >= replica.bytes)
             && replica.family.fits_pool(&self.device_limits, self.pools[to].location.id);
-        (to == replica.origin || (fits && replica.constraints.allow(self.pools[to].location, others)))
-            .then_some(Step { replica: index, to, returning })
+        let is_allowed =
+            to == replica.origin || (fits && replica.constraints.allow(self.pools[to].location, others));
+        is_allowed.then_some(Step { replica: index, to, returning })
     }
 
     fn assign(&mut self, index: usize, to: usize) {

@@ -55,8 +55,11 @@ impl Reconciler for PrimaryBalancer {
         if elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into()) {
             let was_tried = |volume, to| self.attempts.contains_key(&(volume, to));
             let moves = Vec::from_iter(plan_moves(view, &self.nodes, load, was_tried).take(SWITCHOVERS_MAX));
-            self.attempts
-                .extend(moves.iter().filter_map(|change| Some(((change.volume, change.primary?), elapsed))));
+            for change in &moves {
+                if let Some(primary) = change.primary {
+                    self.attempts.insert((change.volume, primary), elapsed);
+                }
+            }
             if !moves.is_empty() {
                 tracing::info!(volumes = moves.len(), "rebalancing primaries");
                 plan.commands.push(Command::ChangePrimaries { moves });
@@ -123,7 +126,8 @@ fn ready_nodes(view: ClusterView<'_>) -> BTreeMap<NodeId, Primary> {
 fn uneven_load(view: ClusterView<'_>, nodes: &BTreeMap<NodeId, Primary>) -> Option<BTreeMap<NodeId, u32>> {
     let counts = view.state.primary_counts();
     let load = BTreeMap::from_iter(nodes.keys().map(|node| (*node, counts.get(node).copied().unwrap_or(0))));
-    (load.values().max()? - load.values().min()? >= 2).then_some(load)
+    let spread = load.values().max()? - load.values().min()?;
+    (spread >= 2).then_some(load)
 }
 
 /// Plans switchovers, each time between the two nodes whose loads differ most.

@@ -19,6 +19,9 @@ use crate::{ClusterView, Command};
 /// A byte count for each pool that takes part.
 type PoolBytes = BTreeMap<PoolId, u64>;
 
+/// Precedes the revision of every command.
+const NO_REVISION: u64 = 0;
+
 /// The reason that no replica is moving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Blocker {
@@ -53,9 +56,10 @@ pub fn progress(view: ClusterView<'_>) -> Option<Progress> {
     let is_idle = state.pending_moves().all(|status| status.stage == MoveStage::Planned);
     let blocked = if state.rebalance.is_paused {
         Some(Blocker::Paused)
+    } else if is_idle && Observation::new(view, &eligible_pools(view)).free_slots == 0 {
+        Some(Blocker::Recovery)
     } else {
-        (is_idle && Observation::new(view, &eligible_pools(view)).free_slots == 0)
-            .then_some(Blocker::Recovery)
+        None
     };
     let elapsed_s = view.now_ms.saturating_sub(done.resumed_at_ms) / 1000;
     Some(Progress {
@@ -81,37 +85,33 @@ impl Observation {
     fn new(view: ClusterView<'_>, pools: &PoolBytes) -> Self {
         let state = view.state;
         let classifier = Classifier::new(view);
-        let load = |id: &PoolId| {
-            Some((*id, state.pools.get(id)?.provisioned_bytes.saturating_sub(state.unfreed_bytes(*id))))
-        };
-        let mut loads: PoolBytes = pools.keys().filter_map(load).collect();
+        let mut loads = PoolBytes::new();
+        for &id in pools.keys() {
+            if let Some(pool) = state.pools.get(&id) {
+                loads.insert(id, pool.provisioned_bytes.saturating_sub(state.unfreed_bytes(id)));
+            }
+        }
+
         let mut capacity = classifier.capacity();
         let mut has_pending_rebuild = false;
         for segment in classifier.all_unsettled() {
             let ClassifiedSegment { id, volume, all, keep, evict, .. } = &segment;
             if segment.needs_replica() {
-                has_pending_rebuild = has_pending_rebuild
-                    || (has_source(view, all) && matches!(segment.reserve(view, &mut capacity), Ok(Some(_))));
+                if !has_pending_rebuild && has_source(view, all) {
+                    has_pending_rebuild = matches!(segment.reserve(view, &mut capacity), Ok(Some(_)));
+                }
                 continue;
             }
-            for (_, replica) in evict.iter().chain(keep.iter().skip(segment.desired())) {
+            let surplus = evict.iter().chain(keep.iter().skip(segment.desired()));
+            for (_, replica) in surplus {
                 if let Some(load) = loads.get_mut(&replica.pool) {
                     *load = load.saturating_sub(volume.segment_space(id.index.into()));
                 }
             }
         }
-        // Copies that cannot progress do not count. A full pool may need the rebalance in order to resync.
-        let served = state
-            .volumes
-            .values()
-            .filter(|volume| volume.primary.is_some_and(|primary| view.is_live(primary.node)));
-        let copies = served
-            .flat_map(|volume| &volume.segments)
-            .flat_map(|segment| segment.replicas.values())
-            .filter(|replica| replica.in_sync.is_none() && pools.contains_key(&replica.pool))
-            .filter(|replica| !is_filling(view, replica.pool));
+
         let slots = if has_pending_rebuild { 0 } else { state.rebalance.concurrency as usize };
-        Self { loads, has_pending_rebuild, free_slots: slots.saturating_sub(copies.count()) }
+        Self { loads, has_pending_rebuild, free_slots: slots.saturating_sub(running_copies(view, pools)) }
     }
 
     /// Returns the loads after `moves`, which have not started.
@@ -119,8 +119,8 @@ impl Observation {
         let mut loads = self.loads.clone();
         let dependents = Dependents::new(state);
         for (id, ReplicaMove { segment, to }) in moves {
-            if let Some((replica, volume)) =
-                state.replica(*segment, *id).zip(state.volumes.get(&segment.volume))
+            if let Some(replica) = state.replica(*segment, *id)
+                && let Some(volume) = state.volumes.get(&segment.volume)
             {
                 let bytes =
                     volume.segment_space(segment.index.into()) + dependents.bytes_in(*segment, replica.pool);
@@ -129,6 +129,52 @@ impl Observation {
             }
         }
         loads
+    }
+}
+
+/// Counts the resyncs and rebuilds in `pools`. Those that cannot progress do not count, because a full pool may need
+/// the rebalance in order to resync.
+fn running_copies(view: ClusterView<'_>, pools: &PoolBytes) -> usize {
+    view.state
+        .volumes
+        .values()
+        .filter(|volume| volume.primary.is_some_and(|primary| view.is_live(primary.node)))
+        .flat_map(|volume| &volume.segments)
+        .flat_map(|segment| segment.replicas.values())
+        .filter(|replica| replica.in_sync.is_none() && pools.contains_key(&replica.pool))
+        .filter(|replica| !is_filling(view, replica.pool))
+        .count()
+}
+
+/// The moves of the recorded plan. Their sizes include the clones that follow them.
+struct PendingMoves<'a> {
+    /// The moves that have not started and are still possible.
+    waiting: Vec<MoveStatus<'a>>,
+    started: Vec<MoveStatus<'a>>,
+    /// Clones have yet to follow a started move. Until then, the loads do not show where they will go.
+    has_followers: bool,
+}
+
+impl<'a> PendingMoves<'a> {
+    fn new(view: ClusterView<'a>, pools: &PoolBytes, headroom: &PoolBytes) -> Self {
+        let state = view.state;
+        let dependents = Dependents::new(state);
+        let limits = state.device_limits();
+        let mut pending = Self { waiting: Vec::new(), started: Vec::new(), has_followers: false };
+        for mut status in state.pending_moves() {
+            let clone_bytes = dependents.bytes_in(status.plan.segment, status.from);
+            status.bytes += clone_bytes;
+            if status.stage == MoveStage::Planned {
+                let family = dependents.family_in(status.plan.segment, status.volume, status.from);
+                if family.fits_pool(&limits, status.plan.to) && is_valid(view, &status, pools, headroom) {
+                    pending.waiting.push(status);
+                }
+            } else {
+                pending.has_followers |= clone_bytes > 0;
+                pending.started.push(status);
+            }
+        }
+        pending
     }
 }
 
@@ -141,7 +187,7 @@ pub(crate) struct ReplicaBalancer {
     last_change: Duration,
     /// The loads in which the current plan ends. `None` if it was made for other pools or by another leader.
     expected: Option<PoolBytes>,
-    /// The revision at which a plan was last considered.
+    /// The revision at which a plan was last considered, or [`NO_REVISION`] if one must be considered again.
     revision: u64,
 }
 
@@ -165,78 +211,87 @@ impl Reconciler for ReplicaBalancer {
         if !is_due && !is_running {
             return plan;
         }
+
         let is_paused = state.rebalance.is_paused && !state.has_bug(Bug::IgnoreRebalancePause);
         let observed = Observation::new(view, &self.pools);
         let headroom = headroom(view);
-        let dependents = Dependents::new(state);
-        let with_clones = state.pending_moves().map(|status| MoveStatus {
-            bytes: status.bytes + dependents.bytes_in(status.plan.segment, status.from),
-            ..status
-        });
-        let (mut waiting, started): (Vec<_>, Vec<_>) =
-            with_clones.partition(|status| status.stage == MoveStage::Planned);
-        // The loads do not show where clones will go until they have followed.
-        let has_followers =
-            started.iter().any(|status| dependents.bytes_in(status.plan.segment, status.from) > 0);
-        let must_stop = |to| is_paused || !self.pools.contains_key(&to) || is_filling(view, to);
-        plan.commands.extend(started.iter().filter(|status| must_stop(status.plan.to)).filter_map(cancel));
+        let pending = PendingMoves::new(view, &self.pools, &headroom);
+        for status in &pending.started {
+            let to = status.plan.to;
+            let must_stop = is_paused || !self.pools.contains_key(&to) || is_filling(view, to);
+            if must_stop && let Some(command) = cancel(status) {
+                plan.commands.push(command);
+            }
+        }
 
-        let limits = state.device_limits();
-        waiting.retain(|status| {
-            let family = dependents.family_in(status.plan.segment, status.volume, status.from);
-            family.fits_pool(&limits, status.plan.to) && self.is_valid(view, status, &headroom)
-        });
-        let entry = |status: &MoveStatus<'_>| (status.replica, status.plan);
-        let mut moves: Vec<_> = waiting.iter().map(entry).collect();
-        if is_due && !observed.has_pending_rebuild && !has_followers {
+        let mut moves: Vec<_> = pending.waiting.iter().map(plan_entry).collect();
+        if is_due && !observed.has_pending_rebuild && !pending.has_followers {
             self.last_change = elapsed;
             self.revision = state.revision;
             if !is_running || self.expected != Some(observed.loads_after(state, &moves)) {
-                moves = planner::plan(view, &observed.loads, ITEMS_MAX.saturating_sub(started.len()));
+                moves = planner::plan(view, &observed.loads, ITEMS_MAX.saturating_sub(pending.started.len()));
                 self.expected = Some(observed.loads_after(state, &moves));
             }
         }
-        moves.extend(started.iter().map(entry));
-        let is_recorded =
-            |(replica, plan): &(ReplicaId, ReplicaMove)| state.replica_moves.get(replica) == Some(plan);
-        if moves.len() != state.replica_moves.len() || !moves.iter().all(is_recorded) {
+        moves.extend(pending.started.iter().map(plan_entry));
+
+        if !is_recorded(state, &moves) {
             tracing::info!(replicas = moves.len(), "updating rebalance plan");
             // Plan again if the command is lost.
-            self.revision = 0;
+            self.revision = NO_REVISION;
             plan.commands.push(Command::SetReplicaMoves { moves });
         } else if !is_paused && self.expected.is_some() {
-            waiting.retain(|status| is_healthy(view, status.volume, status.segment));
-            plan.commands.extend(select(waiting, &started, headroom).take(observed.free_slots).map(|status| {
-                let new = Placement { replica: ReplicaId(ids.generate()), pool: status.plan.to };
-                let segment = status.plan.segment;
-                let epoch = status.segment.membership_epoch;
-                tracing::info!(%segment, replica = %status.replica, to = state.pool_name(new.pool), "moving replica");
-                Command::PlaceReplica { segment, epoch, new, old: None }
-            }));
+            for status in select(view, pending, headroom, observed.free_slots) {
+                plan.commands.push(start(state, &status, ids));
+            }
         }
         plan
     }
 }
 
-impl ReplicaBalancer {
-    /// Returns whether a move that has not started is still possible, now or after another move of its segment.
-    fn is_valid(&self, view: ClusterView<'_>, status: &MoveStatus<'_>, headroom: &PoolBytes) -> bool {
-        let state = view.state;
-        let MoveStatus { from, plan, volume, segment, .. } = *status;
-        let others = segment.replicas.values().filter(|replica| replica.pool != from);
-        let others = others.filter_map(|replica| Location::new(state, replica.pool));
-        let usable = segment
-            .replicas
-            .values()
-            .filter(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool));
-        [from, plan.to].iter().all(|pool| self.pools.contains_key(pool))
-            && volume.primary.is_some()
-            && usable.count() >= volume.replica_count as usize
-            && headroom.get(&plan.to).is_some_and(|headroom| *headroom >= status.bytes)
-            && Constraints::new(state, plan.segment.volume, volume, segment, from)
-                .zip(Location::new(state, plan.to))
-                .is_some_and(|(constraints, to)| constraints.allow(to, others))
+fn plan_entry(status: &MoveStatus<'_>) -> (ReplicaId, ReplicaMove) {
+    (status.replica, status.plan)
+}
+
+/// Returns whether `moves` is the plan in the state.
+fn is_recorded(state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> bool {
+    moves.len() == state.replica_moves.len()
+        && moves.iter().all(|(replica, plan)| state.replica_moves.get(replica) == Some(plan))
+}
+
+/// Returns whether a move that has not started is still possible, now or after another move of its segment.
+fn is_valid(view: ClusterView<'_>, status: &MoveStatus<'_>, pools: &PoolBytes, headroom: &PoolBytes) -> bool {
+    let state = view.state;
+    let MoveStatus { from, plan, volume, segment, .. } = *status;
+    if !pools.contains_key(&from) || !pools.contains_key(&plan.to) || volume.primary.is_none() {
+        return false;
     }
+    let usable = segment
+        .replicas
+        .values()
+        .filter(|replica| replica.in_sync.is_some() && view.is_pool_live(replica.pool));
+    if usable.count() < volume.replica_count as usize || !fits_destination(status, headroom) {
+        return false;
+    }
+    let Some(constraints) = Constraints::new(state, plan.segment.volume, volume, segment, from) else {
+        return false;
+    };
+    let Some(to) = Location::new(state, plan.to) else { return false };
+    let others = segment.replicas.values().filter(|replica| replica.pool != from);
+    constraints.allow(to, others.filter_map(|replica| Location::new(state, replica.pool)))
+}
+
+fn fits_destination(status: &MoveStatus<'_>, headroom: &PoolBytes) -> bool {
+    headroom.get(&status.plan.to).is_some_and(|free_bytes| *free_bytes >= status.bytes)
+}
+
+/// Returns the command that adds a blank replica in the destination of a move.
+fn start(state: &State, status: &MoveStatus<'_>, ids: &mut IdGenerator) -> Command {
+    let new = Placement { replica: ReplicaId(ids.generate()), pool: status.plan.to };
+    let segment = status.plan.segment;
+    let epoch = status.segment.membership_epoch;
+    tracing::info!(%segment, replica = %status.replica, to = state.pool_name(new.pool), "moving replica");
+    Command::PlaceReplica { segment, epoch, new, old: None }
 }
 
 /// Returns the command that discards an unfinished copy, unless the segment now needs it to regain its redundancy.
@@ -248,28 +303,34 @@ fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
         .then_some(Command::RemoveReplica { segment, epoch, replica })
 }
 
-/// Yields moves of distinct segments that fit their destinations, each time between the least busy pools.
+/// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations, and each is
+/// between the least busy pools.
 fn select<'a>(
-    mut waiting: Vec<MoveStatus<'a>>,
-    started: &[MoveStatus<'_>],
+    view: ClusterView<'_>,
+    pending: PendingMoves<'a>,
     mut headroom: PoolBytes,
-) -> impl Iterator<Item = MoveStatus<'a>> {
+    slots: usize,
+) -> Vec<MoveStatus<'a>> {
+    let PendingMoves { mut waiting, started, .. } = pending;
+    waiting.retain(|status| is_healthy(view, status.volume, status.segment));
     let mut busy = BTreeMap::<PoolId, usize>::new();
     for pool in started.iter().flat_map(|status| [status.from, status.plan.to]) {
         *busy.entry(pool).or_default() += 1;
     }
     let mut segments = BTreeSet::new();
-    std::iter::from_fn(move || {
-        waiting.retain(|status| {
-            !segments.contains(&status.plan.segment) && headroom.get(&status.plan.to) >= Some(&status.bytes)
-        });
-        let count = |pool| busy.get(&pool).copied().unwrap_or(0);
-        let next = *waiting.iter().min_by_key(|status| count(status.from) + count(status.plan.to))?;
+    let mut selected = Vec::new();
+    while selected.len() < slots {
+        waiting
+            .retain(|status| !segments.contains(&status.plan.segment) && fits_destination(status, &headroom));
+        let count = |pool: PoolId| busy.get(&pool).copied().unwrap_or(0);
+        let least_busy = waiting.iter().min_by_key(|status| count(status.from) + count(status.plan.to));
+        let Some(&next) = least_busy else { break };
         for pool in [next.from, next.plan.to] {
             *busy.entry(pool).or_default() += 1;
         }
-        *headroom.get_mut(&next.plan.to)? -= next.bytes;
+        headroom.entry(next.plan.to).and_modify(|free_bytes| *free_bytes -= next.bytes);
         segments.insert(next.plan.segment);
-        Some(next)
-    })
+        selected.push(next);
+    }
+    selected
 }

@@ -36,11 +36,16 @@ struct Model {
 impl Model {
     /// Takes the capacity of each pool, in segments.
     fn new(capacities: &[u64]) -> Self {
-        let (live_nodes, reports, elapsed, replicas, primaries) = Default::default();
-        let state = State::new(id(0));
-        let ids = IdGenerator::new(1);
-        let mut model =
-            Self { state, live_nodes, reports, ids, elapsed, replicas, primaries, copied_bytes: 0 };
+        let mut model = Self {
+            state: State::new(id(0)),
+            live_nodes: BTreeSet::new(),
+            reports: Reports::default(),
+            ids: IdGenerator::new(1),
+            elapsed: Duration::ZERO,
+            replicas: ReplicaBalancer::default(),
+            primaries: PrimaryBalancer::default(),
+            copied_bytes: 0,
+        };
         for capacity in capacities.iter() {
             model.add_node(*capacity);
         }
@@ -80,9 +85,9 @@ impl Model {
 
     fn execute(&mut self, request: &Request) -> bool {
         let mut ids = IdGenerator::new(self.state.revision + 2);
-        operator::plan(self.view(), request, &mut ids)
-            .map(|command| apply_ok(&mut self.state, command))
-            .is_ok()
+        let Ok(command) = operator::plan(self.view(), request, &mut ids) else { return false };
+        apply_ok(&mut self.state, command);
+        true
     }
 
     fn create(&mut self, edit: impl Fn(&mut NewVolume)) -> bool {
@@ -160,7 +165,8 @@ impl Model {
             self.complete_copies();
             idle_passes = if revision == self.state.revision { idle_passes + 1 } else { 0 };
             if idle_passes == 6 {
-                assert_eq!((self.state.check_invariants(), progress(self.view())), (Ok(()), None));
+                assert_eq!(self.state.check_invariants(), Ok(()));
+                assert_eq!(progress(self.view()), None);
                 assert!(self.state.volumes.values().all(|volume| pending_segments(&self.state, volume) == 0));
                 return;
             }
@@ -222,7 +228,10 @@ proptest! {
     ) {
         let mut model = Model::new(&old);
         for (extents, replicas) in volumes {
-            model.create(|spec| (spec.bytes, spec.replica_count) = (extents * EXTENT_BYTES, replicas));
+            model.create(|spec| {
+                spec.bytes = extents * EXTENT_BYTES;
+                spec.replica_count = replicas;
+            });
         }
         for capacity in new.iter() {
             model.add_node(*capacity);
@@ -275,7 +284,8 @@ fn large_new_node_takes_one_replica_of_every_segment() {
     let mut model = Model::crowded(|_| {});
     model.add_node(20);
     model.settle();
-    assert_eq!((model.segments(), model.copied_bytes / SEGMENT_BYTES), (vec![2, 2, 2, 6], 6));
+    assert_eq!(model.segments(), [2, 2, 2, 6]);
+    assert_eq!(model.copied_bytes / SEGMENT_BYTES, 6);
     assert!(
         model.primary_counts().iter().all(|count| (1..=2).contains(count)),
         "{:?}",
@@ -293,16 +303,20 @@ fn pause_cancels_copies_and_keeps_the_plan() {
     assert_eq!(model.segments(), [4, 4, 4, 4], "four copies run, and no replica is removed yet");
     model.pause(true);
     model.reconcile(5);
-    assert_eq!((model.complete_copies(), model.segments()), (0, vec![4, 4, 4, 0]));
+    assert_eq!(model.complete_copies(), 0);
+    assert_eq!(model.segments(), [4, 4, 4, 0]);
     let paused = progress(model.view()).expect("moves remain");
-    assert_eq!((paused.replicas, paused.blocked), (6, Some(Blocker::Paused)));
+    assert_eq!(paused.replicas, 6);
+    assert_eq!(paused.blocked, Some(Blocker::Paused));
     model.pause(false);
     model.reconcile(2);
     model.complete_copies();
     model.reconcile(2);
     let Progress { remaining_bytes, total_bytes, bytes_per_s, .. } =
         progress(model.view()).expect("moves remain");
-    assert_eq!((remaining_bytes, total_bytes, bytes_per_s > 0), (2 * SEGMENT_BYTES, 6 * SEGMENT_BYTES, true));
+    assert_eq!(remaining_bytes, 2 * SEGMENT_BYTES);
+    assert_eq!(total_bytes, 6 * SEGMENT_BYTES);
+    assert!(bytes_per_s > 0);
 }
 
 #[test]
@@ -312,7 +326,8 @@ fn moves_are_canceled_if_the_destination_fails() {
     model.reconcile(5);
     model.live_nodes.remove(&NodeId(id(4)));
     model.settle();
-    assert_eq!((model.segments(), model.copied_bytes / SEGMENT_BYTES), (vec![4, 4, 4, 0], 4));
+    assert_eq!(model.segments(), [4, 4, 4, 0]);
+    assert_eq!(model.copied_bytes / SEGMENT_BYTES, 4);
 }
 
 #[test]
@@ -324,7 +339,8 @@ fn moving_replica_stays_if_the_replica_count_rises() {
     assert_eq!(model.segments(), [1, 1, 1]);
     apply_ok(&mut model.state, Command::SetReplicaCount { volume: VolumeId(id(1)), replica_count: 3 });
     model.settle();
-    assert_eq!((model.segments(), model.copied_bytes), (vec![1, 1, 1], SEGMENT_BYTES));
+    assert_eq!(model.segments(), [1, 1, 1]);
+    assert_eq!(model.copied_bytes, SEGMENT_BYTES);
 }
 
 #[test]
@@ -379,14 +395,16 @@ fn primaries_return_once_to_a_node_that_was_down() {
     assert_eq!(outage(&mut model)[0], 0);
     let progress = |model: &Model| super::primary_progress(model.view());
     let paused = progress(&model).expect("primaries can move");
-    assert_eq!((paused.switchovers, paused.remaining), (2, Err(super::Blocker::Paused)));
+    assert_eq!(paused.switchovers, 2);
+    assert_eq!(paused.remaining, Err(super::Blocker::Paused));
     model.pause(false);
     assert!(progress(&model).is_some_and(|progress| progress.remaining.is_ok_and(|eta| !eta.is_zero())));
     assert_eq!(outage(&mut model), [2, 2, 2]);
     assert_eq!(progress(&model), None);
     let returned: usize = (0..5).map(|_| outage(&mut model)[0]).sum();
     assert!(returned <= 2, "a flapping node got the same volume twice");
-    assert_eq!((model.primary_counts()[0], progress(&model)), (0, None), "no switchover is due");
+    assert_eq!(model.primary_counts()[0], 0, "no switchover is due");
+    assert_eq!(progress(&model), None, "no switchover is due");
 }
 
 #[test]
@@ -400,5 +418,6 @@ fn requested_primary_keeps_its_role_and_its_replica() {
     }
     model.add_node(100);
     model.settle();
-    assert_eq!((model.segments(), model.primary_counts()), (vec![4, 0, 4], vec![4, 0, 0]));
+    assert_eq!(model.segments(), [4, 0, 4]);
+    assert_eq!(model.primary_counts(), [4, 0, 0]);
 }

@@ -59,10 +59,9 @@ fn converge(state: &mut State) -> BTreeSet<u128> {
             }
         }
     }
-    assert_eq!(
-        (steps(state), reconcile_at(state, 0, &[]), state.check_invariants()),
-        (vec![], vec![], Ok(()))
-    );
+    assert_eq!(steps(state), []);
+    assert_eq!(reconcile_at(state, 0, &[]), [0; 0]);
+    assert_eq!(state.check_invariants(), Ok(()));
     pools(state)
 }
 
@@ -256,7 +255,8 @@ fn replicas_in_undersized_pool_move_to_another_node() {
     for command in plan(&state) {
         apply_ok(&mut state, command);
     }
-    assert_eq!((plan(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+    assert_eq!(plan(&state), []);
+    assert_eq!(pools(&state), [1, 3].into());
 }
 
 #[test]
@@ -268,11 +268,8 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     let Command::PlaceReplica { new, old: None, .. } = command else { panic!("{command:?}") };
     apply_ok(&mut state, command);
-    assert_eq!(
-        (steps(&state), pools(&state)),
-        (Vec::new(), [1, 2, 3].into()),
-        "the new replica is not in sync yet"
-    );
+    assert_eq!(steps(&state), [], "the new replica is not in sync yet");
+    assert_eq!(pools(&state), [1, 2, 3].into(), "the new replica is not in sync yet");
     change(&mut state, 1, new.replica, Some(3));
     let commands = steps(&state);
     assert!(
@@ -281,7 +278,8 @@ fn drained_replica_is_kept_until_replacement_is_in_sync() {
     for command in commands {
         apply_ok(&mut state, command);
     }
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+    assert_eq!(steps(&state), []);
+    assert_eq!(pools(&state), [1, 3].into());
     assert_eq!(state.check_invariants(), Ok(()));
 }
 
@@ -342,7 +340,8 @@ fn concurrent_drains_respect_replica_limit() {
     }
     placements.push(pools(&state));
     let [before, after] = &placements[..] else { panic!("{placements:?}") };
-    assert_eq!((before.len(), after.len()), (3, 3));
+    assert_eq!(before.len(), 3);
+    assert_eq!(after.len(), 3);
     assert_eq!(before.intersection(after).collect::<Vec<_>>(), [&1]);
 }
 
@@ -395,7 +394,8 @@ fn device_drain_moves_replicas() {
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 3].into()));
+    assert_eq!(steps(&state), []);
+    assert_eq!(pools(&state), [1, 3].into());
 }
 
 #[test]
@@ -410,7 +410,8 @@ fn canceled_drain_restores_replica_count() {
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
+    assert_eq!(steps(&state), [], "the blank replica is removed");
+    assert_eq!(pools(&state), [1, 2].into(), "the blank replica is removed");
     assert_eq!(state.volumes[&VolumeId(id(1))].segments[0].in_sync().count(), 2);
 }
 
@@ -427,17 +428,20 @@ fn replica_count_changes_are_reconciled() {
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 3 });
     let [command] = <[Command; 1]>::try_from(steps(&state)).expect("one new replica");
     apply_ok(&mut state, command);
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2, 3].into()));
+    assert_eq!(steps(&state), []);
+    assert_eq!(pools(&state), [1, 2, 3].into());
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 2 });
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1, 2].into()), "the blank replica is removed");
+    assert_eq!(steps(&state), [], "the blank replica is removed");
+    assert_eq!(pools(&state), [1, 2].into(), "the blank replica is removed");
     apply_ok(&mut state, Command::SetReplicaCount { volume, replica_count: 1 });
     for command in steps(&state) {
         apply_ok(&mut state, command);
     }
-    assert_eq!((steps(&state), pools(&state)), (Vec::new(), [1].into()), "the primary's replica is kept");
+    assert_eq!(steps(&state), [], "the primary's replica is kept");
+    assert_eq!(pools(&state), [1].into(), "the primary's replica is kept");
     assert_eq!(state.check_invariants(), Ok(()));
 }
 
@@ -526,7 +530,8 @@ fn drain_requires_capacity_elsewhere() {
     };
     assert_eq!([1, 2, 3].map(|node| check(&state, &nodes([1, 2, 3]), node)), [const { Ok(()) }; 3]);
     let rejection = check(&state, &nodes([1, 2]), 1).expect_err("node 3 is unreachable");
-    assert!(rejection.contains("volume v1") && rejection.contains("need 2 nodes"), "{rejection}");
+    assert!(rejection.contains("volume v1"), "{rejection}");
+    assert!(rejection.contains("need 2 nodes"), "{rejection}");
     set_scheduling(&mut state, 3, SchedulingState::Cordoned);
     assert!(check(&state, &nodes([1, 2, 3]), 1).is_err());
     assert_eq!(check(&state, &nodes([1, 2, 3]), 3), Ok(()), "node 3 holds no replicas");
@@ -555,9 +560,10 @@ fn failure_domain_change_spreads_a_mirror_over_nodes() {
     apply_ok(&mut state, Command::SetFailureDomain { volume, domain: FailureDomain::Node });
     assert_eq!(converge(&mut state), [1, 3].into());
     let after = &state.volumes[&volume];
+    assert_eq!(after.primary, before.primary, "the primary reopens the volume without its second replica");
     assert_eq!(
-        (after.primary, after.primary_epoch),
-        (before.primary, before.primary_epoch.next()),
+        after.primary_epoch,
+        before.primary_epoch.next(),
         "the primary reopens the volume without its second replica"
     );
 }

@@ -140,7 +140,9 @@ impl Checker {
             if volume.history.head <= *layer {
                 return Err(format!("the head of volume {id} has returned to layer {layer} (C31)"));
             }
-            attempt.state.take_if(|_| !volume.history.snapshots.contains_key(layer));
+            if !volume.history.snapshots.contains_key(layer) {
+                attempt.state = None;
+            }
         }
         Ok(())
     }

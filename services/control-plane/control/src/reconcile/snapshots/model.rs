@@ -50,24 +50,19 @@ impl Drop for Model {
 impl Model {
     /// Takes the capacity of each pool, in segments. New volumes have thick snapshots.
     pub(super) fn new(capacities: &[u64]) -> Self {
-        let (live_nodes, elapsed, unwritten, violation, blocked, checker, balancer, snapshots) =
-            Default::default();
-        let state = State::new(id(0));
-        let ids = IdGenerator::new(1);
-        let rebuild = Rebuild::new(Some(Duration::from_secs(30)));
         let mut model = Self {
-            state,
-            live_nodes,
-            elapsed,
+            state: State::new(id(0)),
+            live_nodes: BTreeSet::new(),
+            elapsed: Duration::ZERO,
             has_thick_snapshots: true,
-            unwritten,
-            violation,
-            blocked,
-            ids,
-            checker,
-            rebuild,
-            balancer,
-            snapshots,
+            unwritten: BTreeSet::new(),
+            violation: None,
+            blocked: BTreeMap::new(),
+            ids: IdGenerator::new(1),
+            checker: Checker::default(),
+            rebuild: Rebuild::new(Some(Duration::from_secs(30))),
+            balancer: ReplicaBalancer::default(),
+            snapshots: Snapshots::default(),
         };
         for (node, segments) in (1..).zip(capacities) {
             model.set_capacity(node, *segments);
@@ -323,12 +318,15 @@ impl Model {
     /// Takes steps until nothing has changed for longer than any delay. Returns false if that does not happen.
     pub(super) fn settle(&mut self) -> bool {
         let mut idle = 0;
-        (0..300).any(|_| {
+        for _ in 0..300 {
             let revision = self.state.revision;
             self.step();
             idle = if self.state.revision == revision { idle + 1 } else { 0 };
-            idle > 4
-        })
+            if idle > 4 {
+                return true;
+            }
+        }
+        false
     }
 
     pub(super) fn pools(&self, volume: VolumeId) -> BTreeSet<u128> {

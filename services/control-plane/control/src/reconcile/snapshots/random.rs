@@ -66,13 +66,15 @@ impl Run {
         self.model.unwritten.insert(SegmentId { volume, index });
     }
 
-    /// Makes a request, which may well be impossible.
+    /// Makes a request. Returns `None` if it was impossible or was refused, which is common.
     fn operate(&mut self) -> Option<()> {
         let has_room = self.model.state.volumes.len() < VOLUMES_MAX;
         let count = self.replica_count();
         let segments = 1 + self.below(3);
         if self.model.state.volumes.len() < 2 {
-            return self.model.create(segments, count).ok().map(|volume| self.add(volume));
+            let volume = self.model.create(segments, count).ok()?;
+            self.add(volume);
+            return Some(());
         }
         let volume = self.volume()?;
         match self.below(21) {
@@ -89,7 +91,8 @@ impl Run {
                     2 | 3 => spec.replica_count = Some(count),
                     _ => {}
                 });
-                clone.ok().map(|clone| self.add(clone))
+                self.add(clone.ok()?);
+                Some(())
             }
             8 => {
                 let source = self.snapshot()?;
@@ -188,7 +191,9 @@ impl Run {
                     self.model.set_in_sync(SegmentId { volume, ..segment }, info.pool, false).ok()?;
                 }
                 self.model.apply(Command::InvalidateReplicas { replicas: vec![(segment, replica)] }).ok()?;
-                self.pick(clones).map(|clone| self.model.serve(clone))
+                let clone = self.pick(clones)?;
+                self.model.serve(clone);
+                Some(())
             }
             9 => {
                 // The replica misses a snapshot, and then the others are lost for a while.
@@ -246,7 +251,8 @@ impl Run {
         }
         self.check_settled(&[])?;
         let mut nodes = Vec::new();
-        for _ in 0..if self.replicas_min > 1 { 1 } else { 4 } {
+        let count = if self.replicas_min > 1 { 1 } else { 4 };
+        for _ in 0..count {
             let pools = self.model.state.volumes.values().flat_map(|volume| volume.pools());
             let Some(node) = self.pick(pools.map(|pool| NodeId(pool.0)).collect()) else { break };
             nodes.push(node);
@@ -283,13 +289,23 @@ impl Run {
     fn operate_with_faults(&mut self) -> Result<(), String> {
         for _ in 0..OPERATIONS {
             match self.below(10) {
-                0..5 => _ = self.operate(),
-                5 | 6 => _ = self.inject_fault(),
+                0..5 => {
+                    self.operate();
+                }
+                5 | 6 => {
+                    self.inject_fault();
+                }
                 7 => self.model.reconcile(),
-                8 => self.volume().into_iter().for_each(|volume| self.model.serve(volume)),
+                8 => {
+                    if let Some(volume) = self.volume() {
+                        self.model.serve(volume);
+                    }
+                }
                 _ => self.model.step(),
             }
-            self.model.violation.take().map_or(Ok(()), Err)?;
+            if let Some(violation) = self.model.violation.take() {
+                return Err(violation);
+            }
         }
         Ok(())
     }
@@ -302,7 +318,7 @@ impl Run {
         self.evacuate()?;
         self.store_changes();
         let stored = State::from_rows(self.rows.values()).expect("load rows");
-        if (&stored.volumes, &stored.pools) != (&self.model.state.volumes, &self.model.state.pools) {
+        if stored.volumes != self.model.state.volumes || stored.pools != self.model.state.pools {
             return Err("the stored rows differ from the state".to_owned());
         }
         self.model.live_nodes = self.model.state.nodes.keys().copied().collect();
@@ -349,14 +365,21 @@ fn random_operations_keep_the_rules_and_converge() {
         assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");
         for volume in run.model.state.volumes.values() {
             let depth = volume.depth();
-            seen.extend((depth > 1).then_some("nested"));
-            seen.extend(volume.history.snapshot_copy.as_ref().map(|_| "copied"));
-            seen.extend(volume.is_hidden().then_some("hidden"));
-            seen.extend(volume.history.reverting.map(|_| "reverting"));
-            seen.extend((volume.history.origin.is_some() && depth == 0).then_some("flattened"));
+            for (feature, is_present) in [
+                ("nested", depth > 1),
+                ("copied", volume.history.snapshot_copy.is_some()),
+                ("hidden", volume.is_hidden()),
+                ("reverting", volume.history.reverting.is_some()),
+                ("flattened", volume.history.origin.is_some() && depth == 0),
+            ] {
+                if is_present {
+                    seen.insert(feature);
+                }
+            }
         }
         let result = run.wind_down();
-        assert_eq!((run.model.violation.take(), result), (None, Ok(())), "seed {seed}");
+        assert_eq!(run.model.violation.take(), None, "seed {seed}");
+        assert_eq!(result, Ok(()), "seed {seed}");
     }
     assert!(only.is_some() || seen.len() == 5, "the runs are too simple: {seen:?}");
 }

@@ -58,16 +58,20 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
     let update = VolumeUpdate { replica_count: Some(3), ..VolumeUpdate::default() };
     model.execute(&Request::UpdateVolume { volume: later, update }).expect("add a replica");
     let record = &model.state.volumes[&larger];
-    assert_eq!((record.requested_placement().replica_count, pending_segments(&model.state, record)), (3, 1));
+    assert_eq!(record.requested_placement().replica_count, 3);
+    assert_eq!(pending_segments(&model.state, record), 1);
     assert!(model.settle());
     let pools = [source.volume, larger, other, later].map(|volume| Vec::from_iter(model.pools(volume)));
     assert_eq!(pools, [vec![1, 2], vec![1, 2, 5], vec![3, 4], vec![1, 2, 5]]);
 
     let before = model.state.volumes.len();
     assert!(model.clone_snapshot(source, |spec| spec.class = Some("tape".to_owned())).is_err());
-    let read_only =
-        model.clone_snapshot(source, |spec| (spec.access, spec.replica_count) = (Access::ReadOnly, Some(3)));
-    assert!(read_only.is_err() && model.state.volumes.len() == before);
+    let read_only = model.clone_snapshot(source, |spec| {
+        spec.access = Access::ReadOnly;
+        spec.replica_count = Some(3);
+    });
+    assert!(read_only.is_err());
+    assert_eq!(model.state.volumes.len(), before);
 }
 
 #[test]
@@ -81,13 +85,15 @@ fn clones_are_rebuilt_and_drained_wherever_there_is_room() {
         }
         let node = NodeId(id(1));
         if is_drained {
-            model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).expect("drain node")
+            model.execute(&Request::DrainNode { node, paths: PathPolicy::Force }).expect("drain node");
         } else {
-            _ = model.live_nodes.remove(&node)
+            model.live_nodes.remove(&node);
         }
-        assert!(model.settle() && model.blocked.is_empty(), "{:?}", model.blocked);
+        assert!(model.settle(), "{:?}", model.blocked);
+        assert!(model.blocked.is_empty(), "{:?}", model.blocked);
         for (id, volume) in &model.state.volumes {
-            assert!(pending_segments(&model.state, volume) == 0 && !model.pools(*id).contains(&1));
+            assert_eq!(pending_segments(&model.state, volume), 0);
+            assert!(!model.pools(*id).contains(&1));
         }
         let shared = clones.iter().filter(|clone| model.state.volumes[*clone].depth() > 0).count();
         assert!((1..4).contains(&shared), "{shared} clones share the source");
@@ -107,7 +113,8 @@ fn check_spread(pools: usize, count: usize) -> (Model, SnapshotRef, Vec<VolumeId
         .map_or(0.0, |most| (most * pools as u64) as f64 / loads.iter().sum::<u64>() as f64);
     let images = model.state.volumes.values().filter(|volume| volume.depth() == 0).count();
     println!("{count} clones: the fullest pool has {ratio:.2} times the mean; {images} copies of the image");
-    assert!(ratio <= 1.5 && images * 20 <= count, "{loads:?}, {images} copies");
+    assert!(ratio <= 1.5, "{loads:?}, {images} copies");
+    assert!(images * 20 <= count, "{loads:?}, {images} copies");
     (model, source, clones)
 }
 
@@ -120,7 +127,9 @@ fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
     model
         .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
         .expect("delete snapshot");
-    assert!(model.settle() && copies(&model, source).is_empty() && model.state.volumes.contains_key(&copy));
+    assert!(model.settle());
+    assert!(copies(&model, source).is_empty());
+    assert!(model.state.volumes.contains_key(&copy));
     for volume in clones {
         model.execute(&Request::DeleteVolume { volume }).expect("delete clone");
     }
@@ -131,7 +140,8 @@ fn clones_spread_over_copies_that_end_with_the_snapshot_and_their_clones() {
 fn copy_is_made_only_for_emptier_pools_and_released_when_unused() {
     let (mut model, source) = cluster(&[1000, 1000]);
     let clones = create_clones(&mut model, source, 32, 32);
-    assert!(model.settle() && copies(&model, source).is_empty());
+    assert!(model.settle());
+    assert!(copies(&model, source).is_empty());
     model.set_capacity(3, 1000);
     for _ in 0..50 {
         model.step();

@@ -49,8 +49,10 @@ fn last_event(model: &Model) -> String {
     model.state.events.values().next_back().expect("log has events").kind.to_string()
 }
 
-fn delete(model: &mut Model, SnapshotRef { snapshot, .. }: SnapshotRef) {
-    model.change(SnapshotChange::Delete { snapshot, volume: None }).expect("delete snapshot");
+fn delete(model: &mut Model, source: SnapshotRef) {
+    model
+        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .expect("delete snapshot");
 }
 
 fn update(
@@ -82,7 +84,8 @@ fn group_is_ready_after_its_last_seal_and_aborted_by_any_new_epoch() {
     let moves =
         vec![PrimaryChange { volume: second, epoch: stale.epoch, primary: Some(stale.primary), cause }];
     model.apply(Command::ChangePrimaries { moves }).expect("raise epoch");
-    assert_eq!((states(&model, first), states(&model, second)), (vec![], vec![]));
+    assert_eq!(states(&model, first), []);
+    assert_eq!(states(&model, second), []);
     assert!(last_event(&model).ends_with("was aborted: a primary changed"));
 
     model.request(&[first, second]).expect("request group");
@@ -107,9 +110,11 @@ fn creation_is_idempotent_by_name() {
         let name = source.snapshot.to_string();
         model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })
     };
-    assert_eq!((again(&mut model, volume), states(&model, volume).len()), (Ok(()), 1));
+    assert_eq!(again(&mut model, volume), Ok(()));
+    assert_eq!(states(&model, volume).len(), 1);
     model.fail_over();
-    assert_eq!((again(&mut model, other), states(&model, other).len()), (Ok(()), 1));
+    assert_eq!(again(&mut model, other), Ok(()));
+    assert_eq!(states(&model, other).len(), 1);
     let snapshot = SnapshotId(id(10));
     let name = source.snapshot.to_string();
     let volumes = [volume, other].into();
@@ -208,7 +213,8 @@ fn families_must_fit_the_devices_of_their_pool() {
     // Each volume has two shards of 10 MiB, and a snapshot adds 4 MiB to each.
     let [root, unrelated] = [1, 2].map(|number| create_sharded(&mut model, number, 8 << 20));
     let source = model.snapshot(root);
-    let [clone, _] = [(); 2].map(|()| model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
+    let clone = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    model.clone_snapshot(source, |_| {}).expect("clone snapshot again");
     model.snapshot(unrelated);
     for error in [
         refusal(model.clone_snapshot(source, |_| {})),
@@ -304,7 +310,8 @@ fn flatten_releases_a_deleted_source() {
     let source = model.snapshot(root);
     let name = model.state.volumes[&root].name.clone();
     model.execute(&Request::DeleteVolume { volume: root }).expect("delete volume");
-    assert_eq!((model.state.find_volume(&name), model.state.find_volume(&root.to_string())), (None, None));
+    assert_eq!(model.state.find_volume(&name), None);
+    assert_eq!(model.state.find_volume(&root.to_string()), None);
     assert!(
         model.apply(Command::GrantHost { volume: root, host: "h".to_owned(), exclusive: false }).is_err()
     );
@@ -323,17 +330,13 @@ fn flatten_releases_a_deleted_source() {
     assert!(model.change(SnapshotChange::DropAncestors { proposer }).is_err(), "nothing has been copied");
     model.set_in_sync(segment, PoolId(id(2)), false).expect("evict replica");
     model.change(SnapshotChange::ReportCopied { proposer }).expect("report copy");
-    assert!(
-        model
-            .state
-            .segment(segment)
-            .and_then(|item| item.replica_in(PoolId(id(2))))
-            .expect("replica")
-            .1
-            .is_blank
-    );
-    assert!(model.state.volumes.contains_key(&root) && model.settle());
-    assert_eq!((model.state.volumes.len(), provisioned(&model)), (1, PACKED_BYTES + HELD_BYTES));
+    let record = model.state.segment(segment).expect("segment exists");
+    let (_, evicted) = record.replica_in(PoolId(id(2))).expect("replica exists");
+    assert!(evicted.is_blank);
+    assert!(model.state.volumes.contains_key(&root));
+    assert!(model.settle());
+    assert_eq!(model.state.volumes.len(), 1);
+    assert_eq!(provisioned(&model), PACKED_BYTES + HELD_BYTES);
 }
 
 #[test]
@@ -725,11 +728,9 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
         let policy = Some(SchedulePolicy { interval_s, keep });
         model.change(SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy })
     };
-    assert!(
-        [(59, 1), (60, 0), (60, 1024)]
-            .iter()
-            .all(|(interval_s, keep)| set(&mut model, *interval_s, *keep).is_err())
-    );
+    for (interval_s, keep) in [(59, 1), (60, 0), (60, 1024)] {
+        assert!(set(&mut model, interval_s, keep).is_err());
+    }
     set(&mut model, 60, 2).expect("set schedule");
     let manual = model.snapshot(volume);
     let times = |model: &mut Model, steps| {
@@ -745,7 +746,8 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     assert_eq!(times(&mut model, 12), [0, 180, 240].into(), "nothing expires without a successor");
     assert!(model.blocked[&volume].starts_with("schedule often cannot take a snapshot: volume"));
     model.set_capacity(1, 20);
-    assert_eq!((times(&mut model, 4), model.blocked.len()), ([0, 240, 390].into(), 0));
+    assert_eq!(times(&mut model, 4), [0, 240, 390].into());
+    assert_eq!(model.blocked.len(), 0);
 }
 
 #[test]
@@ -782,7 +784,8 @@ fn remedy_for_a_lost_hidden_volume_does_not_name_its_namesake() {
     );
     let remedy = adoption_condition(&state, root).expect("volume awaits adoption").remedy;
     let name = remedy.trim_end_matches('`').rsplit(' ').next().expect("remedy ends with a name");
-    assert_eq!((state.find_volume(name), state.find_hidden(name)), (None, Some(root)));
+    assert_eq!(state.find_volume(name), None);
+    assert_eq!(state.find_hidden(name), Some(root));
 }
 
 #[test]
@@ -794,7 +797,6 @@ fn leader_aborts_a_snapshot_that_stays_pending() {
     }
     assert_eq!(states(&model, volume), [(0, SnapshotState::Pending)]);
     model.reconcile();
-    assert!(
-        states(&model, volume).is_empty() && last_event(&model).ends_with("did not become ready in time")
-    );
+    assert!(states(&model, volume).is_empty());
+    assert!(last_event(&model).ends_with("did not become ready in time"));
 }

@@ -69,8 +69,9 @@ fn only_the_first_snapshot_needs_headroom() {
 fn filling_shared_space_is_reported_and_not_provisioned_again() {
     let (mut model, _) = cluster(100, 50);
     for (used, expected) in [(89, None), (91, Some(Kind::SnapshotSpaceLow)), (98, Some(Kind::PoolFull))] {
-        let [limit_bytes, used_bytes, unprovisioned_bytes] =
-            [100, used, used - 50].map(|size| size * SEGMENT_BYTES);
+        let limit_bytes = 100 * SEGMENT_BYTES;
+        let used_bytes = used * SEGMENT_BYTES;
+        let unprovisioned_bytes = (used - 50) * SEGMENT_BYTES;
         let reports =
             reports(&mut model, 0, Some(SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes }));
         let view = ClusterView { reports: &reports, ..view(&model.state, &model.live_nodes) };
@@ -81,8 +82,10 @@ fn filling_shared_space_is_reported_and_not_provisioned_again() {
     }
 }
 
-fn delete(model: &mut Model, SnapshotRef { snapshot, .. }: SnapshotRef) {
-    model.change(SnapshotChange::Delete { snapshot, volume: None }).expect("delete snapshot");
+fn delete(model: &mut Model, source: SnapshotRef) {
+    model
+        .change(SnapshotChange::Delete { snapshot: source.snapshot, volume: None })
+        .expect("delete snapshot");
 }
 
 #[test]
@@ -92,7 +95,8 @@ fn clone_is_flattened_once_it_is_the_last_reader_of_its_source() {
     let [clone, sibling] = [(); 2].map(|()| model.clone_snapshot(source, |_| {}).expect("clone snapshot"));
     delete(&mut model, source);
     for volume in [root, sibling] {
-        assert!(model.settle() && model.state.volumes[&clone].depth() == 1);
+        assert!(model.settle());
+        assert_eq!(model.state.volumes[&clone].depth(), 1);
         model.execute(&Request::DeleteVolume { volume }).expect("delete volume");
     }
     assert!(model.settle());
@@ -109,10 +113,11 @@ fn clones_become_copies_on_other_nodes_only_when_their_pools_fill() {
             assert_eq!(model.clone_snapshot(source, |_| {}).err(), None, "clone {count} on {nodes} nodes");
             assert!(model.settle());
             let shared = model.state.volumes.values().filter(|volume| volume.depth() == 1).count();
-            assert!(
-                if nodes == 2 || count <= 10 { shared == count } else { shared >= 8 },
-                "{shared} of {count}"
-            );
+            if nodes == 2 || count <= 10 {
+                assert_eq!(shared, count);
+            } else {
+                assert!(shared >= 8, "{shared} of {count}");
+            }
         }
     }
 }

@@ -128,7 +128,11 @@ impl State {
         } else {
             BTreeSet::new()
         };
-        pending.extend(primary.filter(|node| self.awaits_report(*node)).map(|node| self.node_name(node)));
+        if let Some(primary) = primary
+            && self.awaits_report(primary)
+        {
+            pending.insert(self.node_name(primary));
+        }
         pending
     }
 }

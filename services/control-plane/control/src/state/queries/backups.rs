@@ -11,7 +11,7 @@ impl State {
             || self.backups.series_of(snapshot.volume).any(|(_, series)| {
                 series.pending.iter().any(|PendingBackup { backup, .. }| {
                     backup.snapshot == snapshot
-                        || backup.upload.as_ref().is_some_and(|it| it.base == Some(snapshot))
+                        || backup.upload.as_ref().is_some_and(|upload| upload.base == Some(snapshot))
                 })
             })
     }

@@ -68,7 +68,7 @@ mod tests {
         let id = |number| VolumeId(Uuid::from_u128(number));
         let mut before = State::new(Uuid::nil());
         for number in 1..=100 {
-            drop(before.volumes.insert(id(number), volume.clone()));
+            before.volumes.insert(id(number), volume.clone());
         }
         let mut after = before.clone();
         after.volumes.remove(&id(7));

@@ -6,18 +6,16 @@ use crate::state::{Object, State};
 impl Object {
     /// Returns the object's display name, or its ID if it has none. A device is named `NODE:PATH`.
     pub fn name(&self, state: &State) -> String {
-        let name = match self {
-            Self::Node(id) => Some(state.node_name(*id)),
-            Self::Pool(id) => Some(state.pool_name(*id)),
-            Self::Device(id) => state
-                .devices
-                .get(id)
-                .zip(self.node(state))
-                .map(|(device, node)| format!("{}:{}", state.node_name(node), device.path)),
-            Self::Volume(id) => Some(state.volume_name(*id)),
-            Self::Cluster | Self::Member(_) | Self::Credential(_) => None,
-        };
-        name.unwrap_or_else(|| self.id())
+        match self {
+            Self::Node(id) => state.node_name(*id),
+            Self::Pool(id) => state.pool_name(*id),
+            Self::Device(id) => match (state.devices.get(id), self.node(state)) {
+                (Some(device), Some(node)) => format!("{}:{}", state.node_name(node), device.path),
+                _ => self.id(),
+            },
+            Self::Volume(id) => state.volume_name(*id),
+            Self::Cluster | Self::Member(_) | Self::Credential(_) => self.id(),
+        }
     }
 
     /// Returns the type and the name, such as `node a`.

@@ -24,7 +24,7 @@ impl Volume {
     /// Says what the volume is waiting for.
     pub fn check_complete(&self) -> Result<(), Rejection> {
         let name = &self.name;
-        Err(Rejection::Incomplete(match &self.history.population {
+        let reason = match &self.history.population {
             None => return Ok(()),
             Some(Population::Import) => {
                 format!(
@@ -37,6 +37,7 @@ impl Volume {
             Some(Population::Restore(_)) => {
                 format!("volume {name} is being restored; see `ashlar operation list`")
             }
-        }))
+        };
+        Err(Rejection::Incomplete(reason))
     }
 }

@@ -59,7 +59,9 @@ fn golden_log_covers_all_commands_and_round_trips() {
 
 #[test]
 fn golden_log_produces_golden_state() {
-    (FeatureLevel::OLDEST.0..=FeatureLevel::NEWEST.0).map(FeatureLevel).for_each(check_state);
+    for level in FeatureLevel::OLDEST.0..=FeatureLevel::NEWEST.0 {
+        check_state(FeatureLevel(level));
+    }
 }
 
 fn check_state(level: FeatureLevel) {

@@ -185,7 +185,7 @@ proptest! {
                 let changes = state.take_changes().expect("serialize rows");
                 store.retain(|key: &Vec<u8>, _| !changes.delete_prefixes.iter().any(|prefix| key.starts_with(prefix)));
                 for key in &changes.delete {
-                    drop(store.remove(key));
+                    store.remove(key);
                 }
                 store.extend(changes.put.into_iter().map(|row| (row.key.clone(), row)));
                 prop_assert_eq!(&State::from_rows(store.values()).expect("load state from rows"), &state);
@@ -484,7 +484,7 @@ fn retried_request_returns_cached_result() {
 
 #[test]
 fn deleted_volume_stays_provisioned_until_freed() {
-    let (mut state, volume, [first, _], primary) = fixture();
+    let (mut state, volume, [first, _], _) = fixture();
     let delete = entry(Command::DeleteVolume { volume });
     assert!(matches!(apply(&mut state, &delete), Err(Rejection::InUse(_))));
     let moves = vec![PrimaryChange {
@@ -503,7 +503,6 @@ fn deleted_volume_stays_provisioned_until_freed() {
         assert_eq!(state.pools[&pool].provisioned_bytes, 0);
     }
     assert_eq!(state.check_invariants(), Ok(()));
-    let _ = primary;
 }
 
 #[test]
@@ -533,7 +532,8 @@ fn capacity_is_provisioned_in_whole_extents() {
     };
     assert_eq!(provisioned(create(volume, 9, 50 * MIB)), 52 * MIB);
     let mut grow = |mib| provisioned(Command::GrowVolume { volume, bytes: mib * MIB, segments: Vec::new() });
-    assert_eq!([grow(52), grow(53)], [52 * MIB, 56 * MIB]);
+    assert_eq!(grow(52), 52 * MIB);
+    assert_eq!(grow(53), 56 * MIB);
     // 136 MiB are left. Two 66 MiB volumes round up to 68 MiB each and fill the pool.
     let other = |number| create(VolumeId(uuid(3, number)), number, 66 * MIB);
     assert_eq!(provisioned(other(10)), (56 + 68) * MIB);
@@ -618,7 +618,8 @@ fn takeover_with_volatile_caches_requires_all_replicas() {
         let missing = takeover::TakeoverBlocked::RequiredReplicaUnreachable { segment: 0, replica: second };
         assert_eq!(alone, if is_volatile { Err(missing) } else { Ok(1) });
         let (both, confirmed) = begin(&state, &[(first, 0), (second, 1)]);
-        assert_eq!((both, confirmed.len()), (Ok(0), 2));
+        assert_eq!(both, Ok(0));
+        assert_eq!(confirmed.len(), 2);
         if is_volatile {
             // A replica that fails during takeover may hold writes that the other one lost.
             assert_eq!(
@@ -686,7 +687,9 @@ fn pool_is_undersized_only_with_missing_device_and_low_capacity() {
         }
         state.undersized_pools().contains(&pool)
     };
-    assert_eq!([set(false, 0), set(true, SEGMENT_BYTES), set(true, 0)], [false, false, true]);
+    assert!(!set(false, 0));
+    assert!(!set(true, SEGMENT_BYTES));
+    assert!(set(true, 0));
     let messages: Vec<String> = state.events.values().map(|event| event.kind.to_string()).collect();
     assert!(
         messages.ends_with(&["device /dev/x in pool fast on node n1 failed or is missing".to_owned()]),
@@ -706,7 +709,8 @@ fn removing_node_discards_its_replicas() {
     assert_eq!(change(&mut state, primary, volume, 1, second, None), Ok(2));
     assert_eq!(apply(&mut state, &remove), Ok(Outcome::Done));
     assert_eq!(state.volumes[&volume].segments[0].replicas.len(), 1);
-    assert_eq!((state.pools.len(), state.check_invariants()), (1, Ok(())));
+    assert_eq!(state.pools.len(), 1);
+    assert_eq!(state.check_invariants(), Ok(()));
     let tombstones: Vec<_> = state.tombstones.values().flat_map(|tombstones| tombstones.keys()).collect();
     assert_eq!(tombstones.len(), 1, "a tombstone remains in case the node rejoins");
 }

@@ -101,7 +101,8 @@ fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State 
     state.reset_for_recovery(incarnation, MemberId(9), initial_member, ClusterChange::Restored);
     let mut apply_ok = |command| {
         let result = apply(&mut state, &entry(command));
-        assert_eq!((result, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
+        assert_eq!(result, Ok(Outcome::Done));
+        assert_eq!(state.check_invariants(), Ok(()));
     };
     for (&node, Node { name, instance, .. }) in &last.nodes {
         let name = name.clone();
@@ -233,7 +234,8 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     let report =
         |node| Command::ReportVolumes { node, volumes: nodes.reports(node, Bug::None), is_last: true };
     assert_eq!(apply(&mut state, &entry(report(first))), Ok(Outcome::Done));
-    assert!(state.volumes.is_empty() && state.adoptions.contains_key(&volume));
+    assert!(state.volumes.is_empty());
+    assert!(state.adoptions.contains_key(&volume));
     let delete = apply(&mut state, &entry(Command::DeleteVolume { volume }));
     assert!(matches!(delete, Err(Rejection::InUse(_))), "{delete:?}");
     let remove = apply(&mut state, &entry(Command::RemoveNode { node: first }));
@@ -242,10 +244,8 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     assert_eq!(state.check_invariants(), Ok(()));
     let old = &last.volumes[&volume];
     let new = &state.volumes[&volume];
-    assert!(
-        new.primary_epoch > old.primary_epoch && new.primary.is_none(),
-        "the previous primary has not registered yet"
-    );
+    assert!(new.primary_epoch > old.primary_epoch, "the previous primary has not registered yet");
+    assert!(new.primary.is_none(), "the previous primary has not registered yet");
     assert_eq!(new.segments[0].replicas.len(), 1, "the lost node's replica is discarded");
     assert_eq!(state.tombstones.len(), 1, "a tombstone remains in case the node returns");
     let late = apply(&mut state, &entry(report(second)));
@@ -333,7 +333,8 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     register(&mut without, third, 2);
     report(&mut without, dead, (10, &older), Some(second));
     assert_eq!(apply(&mut without, &entry(Command::MarkNodeLost { node: drained })), Ok(Outcome::Done));
-    assert_eq!((without.volumes.len(), without.pending_nodes()), (0, ["n2".to_owned()].into()));
+    assert_eq!(without.volumes.len(), 0);
+    assert_eq!(without.pending_nodes(), ["n2".to_owned()].into());
 }
 
 #[test]
@@ -368,11 +369,13 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
         assert_eq!(apply(&mut state, &entry(command)), Ok(Outcome::Done));
     }
     let lost_pool = pool_of(lost).0.0;
-    assert_eq!((state.volumes.len(), state.pending_nodes()), (0, [lost_pool.to_string()].into()));
+    assert_eq!(state.volumes.len(), 0);
+    assert_eq!(state.pending_nodes(), [lost_pool.to_string()].into());
     let unknown = apply(&mut state, &entry(Command::MarkNodeLost { node: lost }));
     assert!(matches!(unknown, Err(Rejection::NotFound(_))), "{unknown:?}");
     let marked_lost = apply(&mut state, &entry(Command::MarkNodeLost { node: NodeId(lost_pool) }));
-    assert_eq!((marked_lost, state.check_invariants()), (Ok(Outcome::Done), Ok(())));
+    assert_eq!(marked_lost, Ok(Outcome::Done));
+    assert_eq!(state.check_invariants(), Ok(()));
     assert_eq!(state.volumes[&volume].segments[0].replicas.len(), 1, "the lost node's replica is discarded");
 }
 
@@ -380,9 +383,11 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
 fn volume_without_replicas_is_not_recreated() {
     let (backup, last, _, volume) = stale_backup();
     let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
-    assert!(state.volumes.is_empty() && state.pending_nodes().is_empty());
+    assert!(state.volumes.is_empty());
+    assert!(state.pending_nodes().is_empty());
     assert_eq!(apply(&mut state, &entry(Command::DeleteVolume { volume })), Ok(Outcome::Done));
-    assert_eq!((state.adoptions.len(), state.check_invariants()), (0, Ok(())));
+    assert_eq!(state.adoptions.len(), 0);
+    assert_eq!(state.check_invariants(), Ok(()));
 }
 
 #[test]
