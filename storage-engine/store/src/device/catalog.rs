@@ -102,10 +102,11 @@ pub async fn write_catalog<W: World>(
 pub async fn extend_catalog<W: World>(
     world: &W,
     disk: &W::Disk,
-    Superblock { layout, device, .. }: &Superblock,
+    superblock: &Superblock,
     older: CatalogHeader,
     bytes: &[u8],
 ) -> Result<CatalogHeader, CatalogError> {
+    let Superblock { layout, device, .. } = superblock;
     let blocks = BlockIo::new(world, disk);
     let image = CatalogImage::extended(layout, *device, older, bytes)?;
     let first = blocks.read_one(image.slot.first).await?;

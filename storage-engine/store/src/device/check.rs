@@ -307,8 +307,11 @@ impl<W: World> Checker<'_, W> {
                 self.add_finding(Severity::Error, Component::Journal { lane }, Some(address), message);
             }
         }
-        let damage = view.root().and_then(|root| root.damage.as_ref());
-        if let Some(shards @ 1..) = damage.map(|damage| damage.shards.len()) {
+        if let Some(root) = view.root()
+            && let Some(damage) = &root.damage
+            && !damage.shards.is_empty()
+        {
+            let shards = damage.shards.len();
             let message = format!(
                 "{shards} shards had uncertain blocks at the last checkpoint, after a loss of metadata"
             );

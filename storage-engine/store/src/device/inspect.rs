@@ -231,13 +231,10 @@ pub async fn history<W: World>(
         let mut events = Vec::new();
         journal_scan::scan(&blocks, superblock, root, |journal_block| {
             for (record, content) in journal_block.records() {
-                let is_same_extent =
-                    |subject: &ChangeSubject| subject.shard == allocation.shard && subject.index == id.index;
-                let Some((subject, kind)) =
-                    event(&content, range).filter(|(subject, _)| is_same_extent(subject))
-                else {
+                let Some((subject, kind)) = event(&content, range) else { continue };
+                if subject.shard != allocation.shard || subject.index != id.index {
                     continue;
-                };
+                }
                 events.push(BlockEvent {
                     sequence: journal_block.header.sequence,
                     record,

@@ -77,13 +77,13 @@ pub(super) async fn slab_headers<W: World>(
     for slab in (0..layout.slabs()).map(Slab) {
         let first = layout.slab(slab).header(Slot::Even);
         let both = blocks.read_chunk(first, 2).await?;
-        let [even, odd] = Slot::BOTH.map(|slot| {
+        let slots = Slot::BOTH.map(|slot| {
             let address = layout.slab(slab).header(slot);
             let offset = (address - first) as usize * BLOCK_BYTES;
             let location = BlockLocation { device: superblock.device, address };
             (slot, SlabHeader::decode(&both[offset..offset + BLOCK_BYTES], location, layout, slab))
         });
-        headers.push([even, odd]);
+        headers.push(slots);
     }
     Ok(headers)
 }
@@ -154,11 +154,11 @@ impl LaneView {
                 }
                 _ => continue,
             };
-            let pages =
-                root_entry.filter(|entry| entry.owner_generation == generation).map(|entry| &entry.pages);
-            let entries = match pages {
-                Some(pages) => self.read_pages(blocks, superblock, slab, pages).await?,
-                None => vec![Entry::default(); superblock.layout.extents_per_slab() as usize],
+            let entries = match root_entry {
+                Some(entry) if entry.owner_generation == generation => {
+                    self.read_pages(blocks, superblock, slab, &entry.pages).await?
+                }
+                _ => vec![Entry::default(); superblock.layout.extents_per_slab() as usize],
             };
             self.slabs.insert(slab, SlabView { generation, entries });
         }
@@ -226,9 +226,10 @@ async fn read_root<W: World>(
     Ok(header.decode_body(&body, layout))
 }
 
-/// Applies a record.
+/// Applies one journal record to a view.
 struct Replay<'a> {
     view: &'a mut LaneView,
+    /// Number of extents per slab.
     extents: u32,
     /// The record's data is durable.
     landed: bool,

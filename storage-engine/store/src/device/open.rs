@@ -128,10 +128,8 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
     // Ignore back copies left by a previous format.
     let front = front.into_iter().max_by_key(|copy| copy.generation).cloned();
     if let Some(front) = &front {
-        for address in
-            front.layout.superblocks().into_iter().skip(2).filter(|copy_address| !ends.contains(copy_address))
-        {
-            if address < count {
+        for address in front.layout.superblocks().into_iter().skip(2) {
+            if !ends.contains(&address) && address < count {
                 copies.push(read_copy(&blocks, address, &mut first_io_error).await);
             }
         }
@@ -162,16 +160,14 @@ pub async fn open<W: World>(world: &W, disk: &W::Disk) -> Result<OpenDevice, Ope
         }
     }
     let state = |address| {
-        let state =
-            copies.iter().find(|(copy_address, _)| *copy_address == address).map(|(_, copy)| match copy {
-                Ok(copy) if copy.device == superblock.device => Ok(copy.generation),
-                Ok(copy) => Err(BadBlock::Device { found: copy.device }.into()),
-                Err(bad) => Err(*bad),
-            });
-        // Not expected to be used: the back copies were read from the end of the disk or from where the front copy
-        // points.
-        let unread = Err(BadBlock::Length(0).into());
-        CopyState { address, state: state.unwrap_or(unread) }
+        let state = match copies.iter().find(|(copy_address, _)| *copy_address == address) {
+            Some((_, Ok(copy))) if copy.device == superblock.device => Ok(copy.generation),
+            Some((_, Ok(copy))) => Err(BadBlock::Device { found: copy.device }.into()),
+            Some((_, Err(bad))) => Err(*bad),
+            // Not expected: the back copies were read from the end of the disk or from where the front copy points.
+            None => Err(BadBlock::Length(0).into()),
+        };
+        CopyState { address, state }
     };
     let copies = superblock.layout.superblocks().map(state);
     Ok(OpenDevice { copies, grown_by: count - expected, superblock })

@@ -194,14 +194,7 @@ impl<W: World> Salvage<W> {
             let marks = lane.marks(slot).expect("the lane has the shard");
             let stage = lane.stage(id).expect("the lane has the shard");
             let levels = ancestors.iter().map(|ancestor| (ancestor.shard, ancestor.layer));
-            let extents = levels.chain([(id, delta.last())]).map(|(shard, last)| {
-                let indices = id.index.extents(plan.segment_extents, plan.shards.max(1));
-                lane.limit_damaged_extents(shard, indices);
-                lane.view_extents(shard, last).ok()
-            });
-            let extents = extents
-                .collect::<Option<Vec<_>>>()
-                .map(|all| all.iter().flatten().map(|extent| extent.index).collect());
+            let extents = Self::view_extents(lane, plan, id, levels.chain([(id, delta.last())]));
             // A base is set only during a resync, so such a replica may be missing updates (PROTOCOL R5).
             let is_outdated = stage != ShardStage::Live
                 || marks.base != Version::ZERO
@@ -216,6 +209,24 @@ impl<W: World> Salvage<W> {
         }
         sources.sort_by_key(|source| (source.is_outdated, std::cmp::Reverse(source.newest)));
         ShardSources { id, delta, ancestors, sources }
+    }
+
+    /// Returns the extents in which any of `levels` has anything, or `None` if one cannot be listed. Each level is the
+    /// shard `id` or an ancestor, with its newest visible layer.
+    fn view_extents(
+        lane: &Lane<ReadOnlyWorld<W>>,
+        plan: &SalvagePlan,
+        id: ShardId,
+        levels: impl Iterator<Item = (ShardId, Layer)>,
+    ) -> Option<BTreeSet<ExtentIndex>> {
+        let mut extents = BTreeSet::new();
+        for (shard, last) in levels {
+            let indices = id.index.extents(plan.segment_extents, plan.shards.max(1));
+            lane.limit_damaged_extents(shard, indices);
+            let reports = lane.view_extents(shard, last).ok()?;
+            extents.extend(reports.iter().map(|report| report.index));
+        }
+        Some(extents)
     }
 }
 
@@ -277,14 +288,16 @@ impl<W: World> ShardSources<'_, W> {
         let view = View { shard: self.id, delta: self.delta, ancestors: &self.ancestors };
         let read = source.lane.read_view_unverified(view, index, blocks).await?;
         for (position, block) in (blocks.first()..blocks.end()).enumerate() {
-            let found = read
-                .buffer
-                .as_ref()
-                .map_or(&[0; BLOCK_BYTES][..], |data| &data[position * BLOCK_BYTES..][..BLOCK_BYTES]);
-            let defect = match read.corrupt.contains(&block) {
-                false => source.is_outdated.then_some(Defect::Outdated),
-                true if has_data(found) => Some(Defect::Unverified),
-                true => Some(Defect::Missing),
+            let found = match &read.buffer {
+                Some(data) => &data[position * BLOCK_BYTES..][..BLOCK_BYTES],
+                None => &[0; BLOCK_BYTES][..],
+            };
+            let defect = if !read.corrupt.contains(&block) {
+                source.is_outdated.then_some(Defect::Outdated)
+            } else if has_data(found) {
+                Some(Defect::Unverified)
+            } else {
+                Some(Defect::Missing)
             };
             let offset = (block - chunk.first) as usize;
             if defect < chunk.defects[offset] {
@@ -320,7 +333,7 @@ fn has_data(block: &[u8]) -> bool {
 
 fn push(defects: &mut Vec<DefectRange>, first: u64, blocks: u64, defect: Defect) {
     match defects.last_mut() {
-        Some(last) if (last.first + last.blocks, last.defect) == (first, defect) => last.blocks += blocks,
+        Some(last) if last.first + last.blocks == first && last.defect == defect => last.blocks += blocks,
         _ => defects.push(DefectRange { first, blocks, defect }),
     }
 }

@@ -321,9 +321,9 @@ impl Probe {
             self.add(Signature::Md("1.0"), offset);
         }
         let offset = (self.disk_blocks * BLOCK / (64 * KIB)).saturating_sub(1) * 64 * KIB;
-        if self.has(offset, MD_MAGIC) && self.u32(offset + 4) == 0
-            || self.has(offset, &[0xa9, 0x2b, 0x4e, 0xfc])
-        {
+        let is_little_endian = self.has(offset, MD_MAGIC) && self.u32(offset + 4) == 0;
+        let is_big_endian = self.has(offset, &[0xa9, 0x2b, 0x4e, 0xfc]);
+        if is_little_endian || is_big_endian {
             self.add(Signature::Md("0.90"), offset);
         }
     }

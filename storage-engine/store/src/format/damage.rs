@@ -54,7 +54,9 @@ impl Repair {
 
     /// Adds blocks.
     pub fn add(&mut self, blocks: Blocks) {
-        blocks.indices().for_each(|block| self.words[block / 64] |= 1 << (block % 64));
+        for block in blocks.indices() {
+            self.words[block / 64] |= 1 << (block % 64);
+        }
     }
 
     /// Returns whether a block of the extent is included.
@@ -80,7 +82,9 @@ impl LaneDamage {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put(out, [self.may_lack_shards.into(), self.segments.len() as u32]);
-        self.segments.iter().for_each(|segment| put_segment(out, *segment));
+        for segment in &self.segments {
+            put_segment(out, *segment);
+        }
         put(out, [self.shards.len() as u32]);
         for (shard, damage) in &self.shards {
             put_segment(out, shard.segment);
@@ -95,10 +99,10 @@ impl LaneDamage {
         let may_lack_shards = input.u32()? != 0;
         let segments = input.list(Input::segment)?;
         let shards = input.list(|input| {
-            Some((
-                ShardId { segment: input.segment()?, index: ShardIndex(input.u32()?) },
-                ShardDamage::decode(input)?,
-            ))
+            let segment = input.segment()?;
+            let index = ShardIndex(input.u32()?);
+            let damage = ShardDamage::decode(input)?;
+            Some((ShardId { segment, index }, damage))
         })?;
         input.0.is_empty().then_some(Self { shards, may_lack_shards, segments })
     }
@@ -134,9 +138,12 @@ impl ShardDamage {
         let version = Version { epoch: PrimaryEpoch(input.u32()?), sequence: input.u64()? };
         let since = input.u64()?;
         let repair = |input: &mut Input<'_>| {
-            let delta = Delta::new(input.u32()?.checked_sub(1).map(Layer), Layer(input.u32()?))?;
+            let first = input.u32()?;
+            let last = input.u32()?;
+            let delta = Delta::new(first.checked_sub(1).map(Layer), Layer(last))?;
             let mut words = [u64::MAX; WORDS];
-            if input.u32()? != 0 {
+            let is_partial = input.u32()? != 0;
+            if is_partial {
                 for word in &mut words {
                     *word = input.u64()?;
                 }

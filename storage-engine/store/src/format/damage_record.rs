@@ -70,9 +70,13 @@ impl From<Repaired> for RawRepaired {
 impl RawRepaired {
     /// Returns `None` if the extent, the blocks or the layers are invalid.
     pub(super) fn get(&self) -> Option<Repaired> {
+        let index = ExtentIndex(self.index.get());
+        if index.is_pack() {
+            return None;
+        }
         Some(Repaired {
             shard: self.shard.get(),
-            index: Some(ExtentIndex(self.index.get())).filter(|index| !index.is_pack())?,
+            index,
             blocks: Blocks::new(self.first.get().into(), self.count.get().into())?,
             delta: Delta::new(
                 self.first_layer.get().checked_sub(1).map(Layer),

@@ -69,7 +69,7 @@ impl ShardMask {
 
     /// Returns whether the shard may be in the set.
     pub fn contains(&self, shard: ShardSlot) -> bool {
-        self.0[shard.0 as usize / 8 % MASK_BYTES] & 1 << (shard.0 % 8) != 0
+        self.0[shard.0 as usize / 8 % MASK_BYTES] & (1 << (shard.0 % 8)) != 0
     }
 }
 
@@ -141,7 +141,9 @@ impl RecentBlocks {
     pub fn finish_recovery(&mut self, layout: &Layout) {
         for RecentBlock { mask, records, .. } in &mut self.0 {
             *mask = ShardMask::EMPTY;
-            super::journal::decode_records(records, layout).for_each(|record| mask.add(&record));
+            for record in super::journal::decode_records(records, layout) {
+                mask.add(&record);
+            }
         }
     }
 

@@ -246,8 +246,11 @@ impl PackMap {
 
     /// Returns the tag of a cell, or `None` if a pack has no such cell.
     pub fn get(&self, cell: u32) -> Option<Tag> {
-        let run = || self.runs(cell..cell + 1).next()?.within(cell..cell + 1);
-        (cell < PACK_CELLS).then(|| run().map_or(Tag::FREE, |run| run.tag))
+        if cell >= PACK_CELLS {
+            return None;
+        }
+        let run = self.runs(cell..cell + 1).next().and_then(|run| run.within(cell..cell + 1));
+        Some(run.map_or(Tag::FREE, |run| run.tag))
     }
 
     /// Gives `cells` the tags of [`Tag::per_cell`]. Cells that a pack does not have are ignored. Returns the runs in
@@ -298,9 +301,10 @@ impl PackMap {
             let candidates = &self.0[..self.0.len().min(cell as usize)];
             let (far, near) = candidates.split_at(candidates.len().saturating_sub(SCANNED_RUNS));
             let is_before = |run: &StoredRun| u32::from(run.first) < cell;
-            near.iter()
-                .rposition(is_before)
-                .map_or_else(|| far.partition_point(is_before), |last| far.len() + last + 1)
+            match near.iter().rposition(is_before) {
+                Some(last) => far.len() + last + 1,
+                None => far.partition_point(is_before),
+            }
         };
         starting_before(cells.start + 1).saturating_sub(1)..starting_before(cells.end.max(cells.start + 1))
     }
@@ -342,9 +346,10 @@ impl PackMap {
                 if *raw == RawTag::new_zeroed() {
                     continue;
                 }
-                raw.decode()
-                    .filter(|tag| tag.kind == TagKind::Zero)
-                    .ok_or_else(|| bad_field("tag of cell", cell))?;
+                let is_zero_range = raw.decode().is_some_and(|tag| tag.kind == TagKind::Zero);
+                if !is_zero_range {
+                    return Err(bad_field("tag of cell", cell));
+                }
             }
             let run = StoredRun { first: cell, tag: *raw };
             if !runs.last_mut().is_some_and(|last| last.absorb(run)) {

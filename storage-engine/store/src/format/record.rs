@@ -530,7 +530,8 @@ impl<'a> Record<'a> {
         let Some(body) = input.get(HEAD_BYTES..length) else {
             return Err(BadRecord::Length { length, remaining: input.len() });
         };
-        Ok((Body { kind: head.kind, flags: head.flags, bytes: body, layout }.decode()?, length))
+        let record = Body { kind: head.kind, flags: head.flags, bytes: body, layout }.decode()?;
+        Ok((record, length))
     }
 }
 
@@ -716,7 +717,7 @@ impl<'a> Body<'a, '_> {
         let checksums = <[U32]>::ref_from_bytes_with_elems(rest, count).map_err(|_| self.bad_size())?;
         let checksums = RecordChecksums::encoded(checksums);
         match self.kind {
-            kind::UPDATED if (tag.index, tag.blocks) == (subject.index, blocks) => {
+            kind::UPDATED if tag.index == subject.index && tag.blocks == blocks => {
                 Ok(Record::Updated { subject, tag, checksums })
             }
             kind::PLACED if tag.kind != TagKind::Data || tag.blocks.count() == blocks.count() => {

@@ -291,7 +291,9 @@ impl Root {
         let RootImage { mut first, mut body, .. } = old;
         body.clear();
         body.reserve((bytes as usize).next_multiple_of(BLOCK_BYTES));
-        self.slabs.iter().for_each(|slab| push_slab(&mut body, slab, layout.table_pages()));
+        for slab in &self.slabs {
+            push_slab(&mut body, slab, layout.table_pages());
+        }
         assert_eq!(self.shards.len(), self.extent_counts.len(), "each shard has extent counts");
         for (shard, counts) in self.shards.iter().zip(&self.extent_counts) {
             push_shard(&mut body, shard, *counts);

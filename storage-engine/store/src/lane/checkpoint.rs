@@ -318,8 +318,11 @@ impl<W: World> Inner<W> {
         extent_counts.clear();
         extent_counts.extend(shards.iter().map(|shard| tables.census.counts(shard.slot)));
         summaries.clear();
-        summaries
-            .extend(shards.iter().filter_map(|shard| Some((shard.slot, self.cell_summary(shard.slot)?))));
+        for shard in &shards {
+            if let Some(summary) = self.cell_summary(shard.slot) {
+                summaries.push((shard.slot, summary));
+            }
+        }
         let incarnation = self.journal.incarnation_from(tail.sequence);
         let damage = self.damage.section();
         let mut root = Root {

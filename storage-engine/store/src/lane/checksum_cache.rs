@@ -443,7 +443,9 @@ mod tests {
     const UNWRITTEN: [Checksum; PAGE_CHECKSUMS] = [Checksum::UNWRITTEN; PAGE_CHECKSUMS];
 
     fn install_many(cache: &mut ChecksumCache) {
-        (100..200).for_each(|extent| cache.install(PhysicalExtent(extent), &UNWRITTEN));
+        for extent in 100..200 {
+            cache.install(PhysicalExtent(extent), &UNWRITTEN);
+        }
     }
 
     #[test]
@@ -458,11 +460,14 @@ mod tests {
         };
         assert_eq!(get(&mut cache), [Some(97), None, Some(99)]);
         assert!(cache.get_all(PhysicalExtent(1), Blocks::new(7, 2).expect("valid range")).is_none());
-        assert_eq!((cache.len(), Vec::from_iter(cache.dirty())), (16, vec![PhysicalExtent(1)]));
+        assert_eq!(cache.len(), 16);
+        assert_eq!(Vec::from_iter(cache.dirty()), [PhysicalExtent(1)]);
         cache.install(PhysicalExtent(1), &[Checksum(5); _]);
         assert_eq!(get(&mut cache), [Some(97), Some(5), Some(99)]);
         cache.remove(PhysicalExtent(1));
-        assert_eq!((cache.deltas, cache.changed_blocks, cache.dirty_pages), (0, 0, 0));
+        assert_eq!(cache.deltas, 0);
+        assert_eq!(cache.changed_blocks, 0);
+        assert_eq!(cache.dirty_pages, 0);
     }
 
     #[test]

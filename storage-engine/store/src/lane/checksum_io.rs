@@ -151,7 +151,7 @@ impl<W: World> Inner<W> {
         let tables = self.tables.borrow();
         let mut strays = self.scratch.strays.collect([]);
         for written in written.chunk_by(|a, b| layout.slab_of(*a).0 == layout.slab_of(*b).0) {
-            let slab = layout.slab_of(written[0]).0;
+            let (slab, _) = layout.slab_of(written[0]);
             let is_busy = written.len() * 100 >= layout.extents_per_slab() as usize * BUSY_SLAB_PERCENT;
             if !is_busy {
                 continue;
@@ -159,9 +159,11 @@ impl<W: World> Inner<W> {
             let Some(state) = tables.slabs.get(slab) else { continue };
             let pages_in = |slot| {
                 let extents = layout.extents_of(slab).zip(&state.extents);
-                extents.filter_map(move |(extent, info)| {
-                    (Slot::of(info.page()?.generation) == slot).then_some(extent)
-                })
+                extents
+                    .filter(move |(_, info)| {
+                        info.page().is_some_and(|page| Slot::of(page.generation) == slot)
+                    })
+                    .map(|(extent, _)| extent)
             };
             let is_mostly_even = pages_in(Slot::Even).count() >= pages_in(Slot::Odd).count();
             strays.extend(pages_in(if is_mostly_even { Slot::Odd } else { Slot::Even }));

@@ -306,8 +306,12 @@ impl<W: World> Inner<W> {
     #[cold]
     pub(super) fn limit_damaged_versions(&self, slot: ShardSlot, version: Version) {
         let tables = self.tables.borrow();
-        if let Some(shard) = tables.shards.get(&slot).filter(|shard| shard.committed < version) {
-            self.damage.update(shard.id, |damage| _ = damage.version.get_or_insert(version));
+        if let Some(shard) = tables.shards.get(&slot)
+            && shard.committed < version
+        {
+            self.damage.update(shard.id, |damage| {
+                damage.version.get_or_insert(version);
+            });
         }
     }
 
@@ -391,9 +395,9 @@ impl<W: World> Lane<W> {
         }
         self.0.damage.update(shard, |damage| {
             let mut repairs = std::mem::take(&mut damage.extents);
-            damage
-                .extents
-                .extend(extents.into_iter().map(|index| (index, repairs.remove(&index).unwrap_or_default())));
+            for index in extents {
+                damage.extents.insert(index, repairs.remove(&index).unwrap_or_default());
+            }
             damage.is_listed = true;
             damage.prune_all();
         });
@@ -423,10 +427,12 @@ impl<W: World> Lane<W> {
             inner.limit_damaged_layers(shard, Layer::BASE);
         }
         let delta = delta.unwrap_or(PLAIN);
-        let top = inner
-            .damage
-            .update(shard, |damage| damage.is_uncertain(index, blocks, delta).then_some(damage.top));
-        let Some(top) = top.flatten() else { return Ok(()) };
+        let found =
+            inner.damage.update(shard, |damage| (damage.is_uncertain(index, blocks, delta), damage.top));
+        let Some((is_uncertain, top)) = found else { return Ok(()) };
+        if !is_uncertain {
+            return Ok(());
+        }
         // If a crash undid the change but not its repair record, the uncertain contents would be served.
         inner.wait_for_recovery_result().await?;
         inner.flush().await?;
@@ -452,21 +458,23 @@ impl<W: World> Lane<W> {
             self.limit_damaged_layers(shard, last);
         }
         let extents = self.0.damage.update(shard, |damage| Vec::from_iter(damage.extents.keys().copied()));
-        for index in extents.into_iter().flatten() {
+        let Some(extents) = extents else { return Ok(()) };
+        for index in extents {
             for delta in retention.deltas() {
                 let is_affected = |damage: &mut ShardDamage| damage.is_uncertain(index, Blocks::ALL, delta);
                 if self.0.damage.update(shard, is_affected) != Some(true) {
                     continue;
                 }
                 let checksums = self.delta_checksums(shard, delta, index).await?;
-                let blocks =
-                    Vec::from_iter(Blocks::ALL.singles().zip(checksums.map(|sum| sum != Checksum::LOST)));
-                for run in blocks.chunk_by(|a, b| a.1 == b.1) {
-                    if let [(first, true), ..] = run
-                        && let Some(certain) = Blocks::new(first.first(), run.len() as u32)
+                let mut first = 0;
+                for run in checksums.chunk_by(|a, b| (*a == Checksum::LOST) == (*b == Checksum::LOST)) {
+                    let count = run.len() as u32;
+                    if run[0] != Checksum::LOST
+                        && let Some(certain) = Blocks::new(first, count)
                     {
                         self.mark_repaired(shard, Some(delta), index, certain).await?;
                     }
+                    first += count;
                 }
             }
         }

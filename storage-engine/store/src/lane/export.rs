@@ -179,15 +179,18 @@ impl<W: World> Inner<W> {
         match change {
             ExportChange::Changed(_) if self.world.bug(Bug::MoveMissesWrites) => {}
             ExportChange::Changed(blocks) => export.add(id.index, blocks),
-            ExportChange::Freed => _ = export.freed.insert(id.index),
+            ExportChange::Freed => {
+                export.freed.insert(id.index);
+            }
         }
     }
 
     fn with_export<T>(&self, id: ShardId, access: impl FnOnce(&mut Export) -> T) -> Result<T, TransferError> {
         self.journal.check()?;
-        let slot = self.tables.borrow().slot(id);
+        let slot = self.tables.borrow().slot(id).ok_or(TransferError::Canceled)?;
         let mut exports = self.exports.borrow_mut();
-        slot.and_then(|slot| exports.get_mut(&slot)).map(access).ok_or(TransferError::Canceled)
+        let export = exports.get_mut(&slot).ok_or(TransferError::Canceled)?;
+        Ok(access(export))
     }
 }
 
@@ -218,7 +221,9 @@ impl<W: World> Lane<W> {
             cursor: Chunk::default(),
             passes: 0,
         };
-        self.extents_and_packs(slot).iter().for_each(|extent| export.add(extent.index, Blocks::ALL));
+        for extent in self.extents_and_packs(slot) {
+            export.add(extent.index, Blocks::ALL);
+        }
         self.0.exports.borrow_mut().insert(slot, export);
         Ok(())
     }
@@ -249,7 +254,8 @@ impl<W: World> Lane<W> {
         bad_sectors: BadSectors,
     ) -> Result<Batch<DataOf<W>>, TransferError> {
         self.0.wait_for_reclaim_step(id).await?;
-        let _pin = self.0.pin_index(self.0.with_export(id, |export| export.slot)?).await?;
+        let slot = self.0.with_export(id, |export| export.slot)?;
+        let _pin = self.0.pin_index(slot).await?;
         if self.condition(id) != ShardCondition::Intact {
             return Err(TransferError::Damaged);
         }
@@ -322,16 +328,18 @@ impl<W: World> Lane<W> {
     async fn salvage(&self, id: ExtentId, blocks: Blocks) -> Result<Vec<Run<DataOf<W>>>, LaneError> {
         let mut runs = Vec::new();
         for block in blocks.singles() {
-            runs.extend(match self.read_runs(id, block).await {
+            let salvaged = match self.read_runs(id, block).await {
                 Err(LaneError::Disk(error)) => {
                     tracing::warn!(extent = %id, %error, "moved unreadable block; a read or scrub will repair it");
                     let mut zeroes = self.0.world.spare_buffer(1);
                     zeroes.fill(0);
-                    let stored = self.checksums(id).await.map_or(Checksum::LOST, |all| all[block.first() as usize]);
+                    let stored =
+                        self.checksums(id).await.map_or(Checksum::LOST, |all| all[block.first() as usize]);
                     self.split(id, block, &[stored], Some(&zeroes.freeze()))
                 }
                 result => result?,
-            });
+            };
+            runs.extend(salvaged);
         }
         Ok(runs)
     }
@@ -384,7 +392,7 @@ fn split<D: Data>(
     debug_assert_eq!(checksums.len(), range.count() as usize, "each block has a checksum");
     let mut runs = Vec::new();
     let mut start = 0;
-    for sums in checksums.chunk_by(|a, b| a == b || a.has_data() && b.has_data()) {
+    for sums in checksums.chunk_by(|a, b| a == b || (a.has_data() && b.has_data())) {
         let end = start + sums.len();
         if sums[0] != Checksum::UNWRITTEN
             && let Some(blocks) = Blocks::new(range.first() + start as u32, sums.len() as u32)

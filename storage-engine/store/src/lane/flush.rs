@@ -82,9 +82,10 @@ impl Drop for RunningFlush<'_> {
                 assert!(!running.is_multiple_of(2), "only the lane that started a flush ends it");
             }
             failed => {
-                let cause = failed
-                    .and_then(Result::err)
-                    .map_or("the data core has stopped".to_owned(), |error| error.to_string());
+                let cause = match failed {
+                    Some(Err(error)) => error.to_string(),
+                    _ => "the data core has stopped".to_owned(),
+                };
                 self.device.failure.get_or_init(|| format!("failed to flush device cache: {cause}"));
             }
         }
@@ -160,7 +161,8 @@ impl<W: World> FlushCoalescer<W> {
             let is_done = sequence >= self.required.get() || device.failure().is_some();
             self.progressed.notify_all();
             if is_done {
-                return self.task_running.set(false);
+                self.task_running.set(false);
+                return;
             }
             if !sequence.is_multiple_of(2) {
                 device.wait(self.lane, sequence).await;

@@ -119,7 +119,9 @@ impl<W: World> Lane<W> {
         let guard = inner.import_lock.lock().await;
         let slot = self.incoming(id)?;
         let _pin = self.pin_incoming(id, slot).await?;
-        inner.layers.deleted.borrow_mut().extend(deleted.map(|deleted| (slot, deleted)));
+        if let Some(deleted) = deleted {
+            inner.layers.deleted.borrow_mut().insert(slot, deleted);
+        }
         self.set_lineage(slot, lineage);
         for extent in extents {
             self.import_extent(change(id, slot, extent.index), extent).await?;

@@ -353,8 +353,8 @@ impl<W: World> Lane<W> {
     /// recovered records, [`Lane::reports`] has the actual verdicts.
     pub fn uncommitted(&self, shard: ShardSlot) -> Vec<TailRecord> {
         let tables = self.0.tables.borrow();
-        let state = tables.shards.get(&shard);
-        state.into_iter().flat_map(|state| &state.uncommitted).map(Uncommitted::report).collect()
+        let Some(state) = tables.shards.get(&shard) else { return Vec::new() };
+        state.uncommitted.iter().map(Uncommitted::report).collect()
     }
 
     /// Returns a counter that rises whenever [`Lane::shards`] or any [`Lane::extent_count`] may have changed.
@@ -437,8 +437,11 @@ impl<W: World> Lane<W> {
         let inner = &self.0;
         inner.journal.wait_for_space(SpaceClass::Reserve).await?;
         inner.forget_damage(shard);
-        let report = inner.shard_id(shard).and_then(|id| self.report(id));
-        inner.removed_shards.borrow_mut().extend(report.map(|report| report.shard));
+        if let Some(id) = inner.shard_id(shard)
+            && self.report(id).is_some()
+        {
+            inner.removed_shards.borrow_mut().insert(id);
+        }
         inner.tables.borrow_mut().remove_shard(shard);
         inner.layers.deleted.borrow_mut().remove(&shard);
         inner.layers.clones.borrow_mut().remove(&shard);

@@ -119,18 +119,21 @@ pub(super) enum RawRead<B> {
 }
 
 /// Counts an I/O as in flight until dropped, which prevents reuse of the extent (PROTOCOL S7). Cancel-safe.
-pub(super) struct IoGuard<'a>(&'a RefCell<Tables>, PhysicalExtent);
+pub(super) struct IoGuard<'a> {
+    tables: &'a RefCell<Tables>,
+    extent: PhysicalExtent,
+}
 
 impl Drop for IoGuard<'_> {
     fn drop(&mut self) {
-        self.0.borrow_mut().end_io(self.1);
+        self.tables.borrow_mut().end_io(self.extent);
     }
 }
 
 impl<W: World> Inner<W> {
     pub(super) fn io_guard(&self, extent: PhysicalExtent) -> IoGuard<'_> {
         self.tables.borrow_mut().begin_io(extent);
-        IoGuard(&self.tables, extent)
+        IoGuard { tables: &self.tables, extent }
     }
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.

@@ -66,10 +66,10 @@ impl Staging {
 
     /// Fails unless there is one extent to fill and one to drain.
     fn check_space(&self, change: Change) -> Result<(), LaneError> {
-        match self.extents.borrow().len() {
-            2.. => Ok(()),
-            _ => Err(LaneError::NoSpace { extent: change.extent, is_temporary: false }),
+        if self.extents.borrow().len() < 2 {
+            return Err(LaneError::NoSpace { extent: change.extent, is_temporary: false });
         }
+        Ok(())
     }
 
     /// Associates the latest allocation with `record`.
@@ -96,7 +96,9 @@ impl<W: World> Inner<W> {
                     let staging_extent = StagingExtent { extent, used: 0, newest: 0 };
                     self.staging.extents.borrow_mut().push_back(staging_extent);
                 }
-                None if self.slabs.unowned() > 0 => drop(self.claim_slab().await?),
+                None if self.slabs.unowned() > 0 => {
+                    self.claim_slab().await?;
+                }
                 None => break,
             }
         }

@@ -312,8 +312,8 @@ impl ShardState {
             return false;
         }
         self.committed = version;
-        while let Some(record) =
-            self.uncommitted.front_mut().filter(|record| record.subject.version <= version)
+        while let Some(record) = self.uncommitted.front_mut()
+            && record.subject.version <= version
         {
             // Moving the whole record out can compile to a copy byte by byte, which costs a tenth of a write.
             if let UncommittedKind::Write { checksums, .. } | UncommittedKind::Layered { checksums, .. } =
@@ -791,7 +791,9 @@ impl Tables {
                 self.spare_checksums.push(checksums);
             }
         };
-        if shard.commit_with(version, release) && !std::mem::replace(&mut shard.mark_pending, true) {
+        let has_advanced = shard.commit_with(version, release);
+        if has_advanced && !shard.mark_pending {
+            shard.mark_pending = true;
             self.pending_marks.push_back(slot);
         }
     }
@@ -841,7 +843,8 @@ mod tests {
             let subject = ChangeSubject::empty(ShardSlot(0), version(sequence));
             shard.track_uncommitted(Uncommitted { record: 0, subject, kind: UncommittedKind::Empty });
         }
-        assert!(shard.commit(version(2)) && !shard.commit(version(2)));
+        assert!(shard.commit(version(2)));
+        assert!(!shard.commit(version(2)));
         let left: Vec<_> = shard.uncommitted.iter().map(|record| record.subject.version.sequence).collect();
         assert_eq!(left, [3, 4]);
     }

@@ -43,7 +43,7 @@ fn groups(blocks: Blocks) -> impl Iterator<Item = (u32, u32)> {
         let start = group * GROUP_BLOCKS;
         let before = blocks.first().saturating_sub(start);
         let after = (start + GROUP_BLOCKS).saturating_sub(blocks.end());
-        (group, u32::MAX << before & u32::MAX >> after)
+        (group, (u32::MAX << before) & (u32::MAX >> after))
     })
 }
 
@@ -110,7 +110,9 @@ mod tests {
     #[test]
     fn full_table_forces_a_flush_that_empties_it() {
         let mut writes = UnflushedWrites::default();
-        (1..=ENTRIES_MAX as u32).for_each(|extent| writes.add(PhysicalExtent(extent), blocks(0, 1), IDLE));
+        for extent in 1..=ENTRIES_MAX as u32 {
+            writes.add(PhysicalExtent(extent), blocks(0, 1), IDLE);
+        }
         assert!(writes.needs_flush(PhysicalExtent(0), blocks(0, 1), IDLE));
         assert!(!writes.needs_flush(PhysicalExtent(0), blocks(0, 1), FLUSHED));
         assert!(writes.groups.is_empty());

@@ -264,7 +264,8 @@ impl<W: World> Inner<W> {
         if self.stage_writes || self.world.bug(Bug::ReadPageOnOverwrite) {
             return None;
         }
-        Some(self.journal_write(write, recorder, self.try_begin_write(write.change, write.blocks)?))
+        let target = self.try_begin_write(write.change, write.blocks)?;
+        Some(self.journal_write(write, recorder, target))
     }
 
     /// Waits for journal space, allocates the extent and stages the data as needed, and appends the write's record.
@@ -547,7 +548,9 @@ impl<W: World> Inner<W> {
                 break;
             }
             // Losing a free extent to a concurrent writer does not mean that the device is full, so it is not counted.
-            failed_attempts += u32::from(!self.claim_slab().await?);
+            if !self.claim_slab().await? {
+                failed_attempts += 1;
+            }
             if self.tables.borrow().find(change.extent).is_some() {
                 return Ok(None);
             }
@@ -610,15 +613,8 @@ impl<W: World> Inner<W> {
         if !self.journal.has_space(SpaceClass::Reserve) {
             return Ok(());
         }
-        let spare = {
-            let mut tables = self.tables.borrow_mut();
-            let spare = tables.empty_slab();
-            if let Some((slab, _)) = spare {
-                tables.remove_slab(slab);
-            }
-            spare
-        };
-        let Some((slab, generation)) = spare else { return Ok(()) };
+        let Some((slab, generation)) = self.tables.borrow().empty_slab() else { return Ok(()) };
+        self.tables.borrow_mut().remove_slab(slab);
         let ticket = self.journal.append(&Record::SlabReleased { slab, generation });
         ticket.done();
         if !self.world.bug(Bug::TakeSlabBeforeReleaseDurable) {

@@ -270,10 +270,13 @@ impl State {
     }
 
     fn find_flow(&mut self, id: FlowId) {
-        self.last_flow = self.flows.binary_search_by_key(&id, |flow| flow.id).unwrap_or_else(|index| {
-            self.flows.insert(index, Flow { id, ..Flow::default() });
-            index
-        });
+        self.last_flow = match self.flows.binary_search_by_key(&id, |flow| flow.id) {
+            Ok(index) => index,
+            Err(index) => {
+                self.flows.insert(index, Flow { id, ..Flow::default() });
+                index
+            }
+        };
     }
 
     fn enter_contended(&mut self, id: FlowId, units: u32) -> Stage {
@@ -354,11 +357,14 @@ impl State {
             self.mode = mode;
             self.measurement = Measurement::new(now_ns);
         }
-        self.limit = mode.map_or(self.limit_max, |mode| {
-            let window = &mut self.windows[mode as usize];
-            window.update(&mut self.measurement, now_ns);
-            window.size().min(self.limit_max)
-        });
+        self.limit = match mode {
+            Some(mode) => {
+                let window = &mut self.windows[mode as usize];
+                window.update(&mut self.measurement, now_ns);
+                window.size().min(self.limit_max)
+            }
+            None => self.limit_max,
+        };
         let traffic = std::mem::take(&mut self.traffic);
         if let Scope::Lane { throttle, .. } = &self.scope {
             throttle.record_hosts(traffic, now_ns);
@@ -368,12 +374,12 @@ impl State {
         }
         if now_ns >= self.next_period_ns {
             self.next_period_ns = now_ns + PERIOD_NS;
-            self.flows.retain_mut(|flow| {
+            for flow in &mut self.flows {
                 flow.peaks = [flow.outstanding, flow.peaks[0]];
                 flow.read_ns /= 2;
                 flow.write_ns /= 2;
-                flow.demand() > 0
-            });
+            }
+            self.flows.retain(|flow| flow.demand() > 0);
             if cfg!(debug_assertions) {
                 self.assert_consistent();
             }

@@ -80,11 +80,8 @@ fn shares(scope: Scope, model: Model, run_ms: u64, loads: &[Load]) -> Vec<f64> {
     while now_ns < end_ns {
         for (flow, waiting) in waiting.iter_mut().enumerate() {
             while waiting.front_mut().and_then(|permit| permit.now_or_never()).is_some() {
-                running.extend(
-                    waiting
-                        .pop_front()
-                        .map(|permit| (device.submit(loads[flow].blocks, now_ns), (flow, permit))),
-                );
+                let permit = waiting.pop_front().expect("the flow has a request");
+                running.insert(device.submit(loads[flow].blocks, now_ns), (flow, permit));
             }
         }
         let ((at_ns, _), (flow, mut permit)) = running.pop_first().expect("a request is in flight");
@@ -152,7 +149,8 @@ fn busy_cores_share_the_rate_and_one_burst() {
         let cores = vec![TokenBucket::new(100, 50); 32];
         for now in [1, 100].map(|seconds| Instant::from_ns(seconds * SECOND_NS)) {
             let starts: Vec<_> = (0..=450).map(|turn| cores[turn % busy].reserve(1, now)).collect();
-            assert_eq!((starts[50], starts[450]), (now, now + Duration::from_secs(4)));
+            assert_eq!(starts[50], now);
+            assert_eq!(starts[450], now + Duration::from_secs(4));
         }
     }
 }

@@ -163,18 +163,25 @@ impl Traffic {
 }
 
 #[derive(Debug, Default)]
-struct SharedTraffic([AtomicU64; 3]);
+struct SharedTraffic {
+    requests: AtomicU64,
+    bytes: AtomicU64,
+    latency_ns: AtomicU64,
+}
 
 impl SharedTraffic {
-    fn add(&self, Traffic { requests, bytes, latency_ns }: Traffic) {
-        for (total, value) in self.0.iter().zip([requests, bytes, latency_ns]) {
-            total.fetch_add(value, Relaxed);
-        }
+    fn add(&self, traffic: Traffic) {
+        self.requests.fetch_add(traffic.requests, Relaxed);
+        self.bytes.fetch_add(traffic.bytes, Relaxed);
+        self.latency_ns.fetch_add(traffic.latency_ns, Relaxed);
     }
 
     fn take(&self) -> Traffic {
-        let [requests, bytes, latency_ns] = self.0.each_ref().map(|total| total.swap(0, Relaxed));
-        Traffic { requests, bytes, latency_ns }
+        Traffic {
+            requests: self.requests.swap(0, Relaxed),
+            bytes: self.bytes.swap(0, Relaxed),
+            latency_ns: self.latency_ns.swap(0, Relaxed),
+        }
     }
 }
 
@@ -309,8 +316,13 @@ impl BackgroundThrottle {
         self.advance(now_ns);
         let yields = self.classes[..urgency as usize].iter().any(|class| is_ahead(&class.waiting_until_ns));
         let start_ns = if yields {
-            self.reserve_on(&class.reserved_until_ns, u64::from(bytes) * YIELD_DIVISOR, now_ns)
-                .inspect(|_| _ = self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns))
+            let start_ns =
+                self.reserve_on(&class.reserved_until_ns, u64::from(bytes) * YIELD_DIVISOR, now_ns);
+            if start_ns.is_some() {
+                // The bytes also count against the rate that all classes share.
+                self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns);
+            }
+            start_ns
         } else {
             self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns)
         };
@@ -335,7 +347,8 @@ impl BackgroundThrottle {
             let duration_ns = (bytes as f64 * SECOND_NS as f64 / rate.get()) as u64;
             (start_ns <= now_ns + HORIZON_NS).then_some(start_ns + duration_ns)
         };
-        reserved_until_ns.fetch_update(Relaxed, Relaxed, extend).ok().map(|end_ns| end_ns.max(now_ns))
+        let previous_end_ns = reserved_until_ns.fetch_update(Relaxed, Relaxed, extend).ok()?;
+        Some(previous_end_ns.max(now_ns))
     }
 
     fn is_probe(&self, time_ns: u64) -> bool {
@@ -345,6 +358,10 @@ impl BackgroundThrottle {
     fn schedule_probe(&self, start_ns: u64, duration_ns: u64) {
         self.probe_start_ns.store(start_ns, Relaxed);
         self.probe_end_ns.store(start_ns + duration_ns, Relaxed);
+    }
+
+    fn cancel_probe(&self) {
+        self.schedule_probe(0, 0);
     }
 
     /// Evaluates the current slot if it has ended.
@@ -360,11 +377,13 @@ impl BackgroundThrottle {
         if end_ns == 0 || now_ns - end_ns > STALE_NS {
             self.slot_start_ns.store(now_ns, Relaxed);
             self.rate.set(f64::NAN);
-            return self.schedule_probe(0, 0);
+            self.cancel_probe();
+            return;
         }
         if was_unrestricted {
             // The slot's latency was not caused by the rate, which would otherwise fall with each pause of the hosts.
-            return self.slot_start_ns.store(now_ns, Relaxed);
+            self.slot_start_ns.store(now_ns, Relaxed);
+            return;
         }
         if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
@@ -381,12 +400,14 @@ impl BackgroundThrottle {
         if self.classes.iter().all(|class| class.active_until_ns.load(Relaxed) <= end_ns) {
             self.baseline.update(hosts, host_iops, background);
             self.rate.set(if is_deep { initial_rate } else { f64::NAN });
-            return self.schedule_probe(0, 0);
+            self.cancel_probe();
+            return;
         }
         if self.is_probe(end_ns - 1) {
             let duration_ns = end_ns + PROBE_NS - probe_start_ns;
             if background.latency_ns as f64 >= BACKLOG * elapsed_ns as f64 && duration_ns <= PROBE_MAX_NS {
-                return self.schedule_probe(probe_start_ns, duration_ns);
+                self.schedule_probe(probe_start_ns, duration_ns);
+                return;
             }
             if end_ns < probe_end_ns {
                 return;

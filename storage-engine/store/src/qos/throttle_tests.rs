@@ -88,8 +88,9 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
     let mut waiting = [(); LANES].map(|()| VecDeque::new());
     let mut events = BTreeMap::new();
     let mut ids = 0_u64..;
-    let mut schedule =
-        |events: &mut BTreeMap<_, _>, at_ns, event| _ = events.insert((at_ns, ids.next()), event);
+    let mut schedule = |events: &mut BTreeMap<_, _>, at_ns, event| {
+        events.insert((at_ns, ids.next()), event);
+    };
     let arrivals = match hosts {
         Hosts::Rate(_) => vec![0],
         Hosts::Periodic(ms) => {
@@ -98,13 +99,19 @@ fn run(model: Model, hosts: Hosts, share: BackgroundShare, tasks: &[Urgency]) ->
         Hosts::Depth(depth) => vec![0; depth],
         Hosts::Returning(at_ns) => [vec![SECOND_NS * 8 / 10, SECOND_NS * 9 / 10], vec![at_ns; 128]].concat(),
     };
-    arrivals.into_iter().for_each(|at_ns| schedule(&mut events, at_ns, Event::Arrival));
-    tasks.iter().for_each(|urgency| schedule(&mut events, SECOND_NS, Event::Reserve(*urgency)));
+    for at_ns in arrivals {
+        schedule(&mut events, at_ns, Event::Arrival);
+    }
+    for urgency in tasks {
+        schedule(&mut events, SECOND_NS, Event::Reserve(*urgency));
+    }
     let mut outcome = Outcome::default();
     let mut latencies = Vec::new();
     let mut served_ns = 0;
     let mut random = 1_u64;
-    while let Some(((now_ns, _), event)) = events.pop_first().filter(|((at_ns, _), _)| *at_ns < RUN_NS) {
+    while let Some(((now_ns, _), event)) = events.pop_first()
+        && now_ns < RUN_NS
+    {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let now = Instant::from_ns(now_ns);
         let fraction = (random >> 40) as f64 / f64::from(1 << 24);

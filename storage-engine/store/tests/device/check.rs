@@ -28,6 +28,12 @@ fn single_finding(fixture: &Fixture) -> (Severity, Component, Option<u64>) {
     (finding.severity, finding.component.clone(), finding.address)
 }
 
+/// Like [`single_finding`], but returns only the severity.
+fn single_severity(fixture: &Fixture) -> Severity {
+    let (severity, ..) = single_finding(fixture);
+    severity
+}
+
 #[test]
 fn a_new_device_has_no_findings() {
     let (disk, superblock) = formatted();
@@ -124,7 +130,8 @@ fn journal_gap_is_an_error_but_torn_last_block_is_not() {
     let findings = findings(&fixture);
     let hole = findings.iter().find(|finding| finding.component == Component::Journal { lane: LANE });
     let hole = hole.expect("gap below acked-through is reported");
-    assert_eq!((hole.severity, hole.address), (Severity::Error, Some(address(missing))));
+    assert_eq!(hole.severity, Severity::Error);
+    assert_eq!(hole.address, Some(address(missing)));
     assert!(hole.message.contains(&missing.to_string()), "{hole}");
 }
 
@@ -144,7 +151,7 @@ fn stale_slab_header_is_a_warning_and_newer_header_wins() {
     let fixture = Fixture::new();
     fixture.corrupt(fixture.superblock.layout.slab(SLAB).header(Slot::Odd));
     fixture.slab_header(None, 0);
-    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+    assert_eq!(single_severity(&fixture), Severity::Warning);
 
     let fixture = Fixture::new();
     fixture.slab_header(Some(0), 2);
@@ -159,7 +166,7 @@ fn unrecorded_data_is_an_error_in_single_replica_mode() {
     fixture.enable_single_replica_mode();
     assert_eq!(findings(&fixture), []);
     fixture.data(fixture.open, 32, 6, 3);
-    assert_eq!(single_finding(&fixture).0, Severity::Error);
+    assert_eq!(single_severity(&fixture), Severity::Error);
 }
 
 #[test]
@@ -168,9 +175,9 @@ fn torn_block_is_an_error_only_without_an_intact_staged_copy() {
     fixture.enable_single_replica_mode();
     let copy = fixture.stage_write(3);
     fixture.corrupt(fixture.superblock.layout.extent_block(fixture.open, 3));
-    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+    assert_eq!(single_severity(&fixture), Severity::Warning);
     fixture.corrupt(copy);
-    assert_eq!(single_finding(&fixture).0, Severity::Error);
+    assert_eq!(single_severity(&fixture), Severity::Error);
 }
 
 #[test]
@@ -210,11 +217,11 @@ fn mismatch_is_an_error_in_closed_extent_and_a_warning_in_open_extent() {
 
     let fixture = Fixture::new();
     blocks(&fixture, fixture.open, &[6]);
-    assert_eq!(single_finding(&fixture).0, Severity::Warning);
+    assert_eq!(single_severity(&fixture), Severity::Warning);
 
     let fixture = Fixture::new();
     blocks(&fixture, fixture.fresh, &[0]);
-    assert_eq!(single_finding(&fixture).0, Severity::Error, "the write has landed and the extent is closed");
+    assert_eq!(single_severity(&fixture), Severity::Error, "the write has landed and the extent is closed");
 
     let fixture = Fixture::new();
     blocks(&fixture, fixture.freed, &[0, 1, 2]);
@@ -227,7 +234,7 @@ fn in_doubt_write_accepts_old_or_new_data() {
     fixture.data(fixture.open, 32, 5, 2);
     assert_eq!(findings(&fixture), [], "new data is accepted");
     fixture.data(fixture.open, 32, 5, 3);
-    assert_eq!(single_finding(&fixture).0, Severity::Warning, "unrecorded data is a warning");
+    assert_eq!(single_severity(&fixture), Severity::Warning, "unrecorded data is a warning");
 }
 
 #[test]
@@ -238,7 +245,8 @@ fn misdirected_write_is_reported_at_its_address() {
     let elsewhere = fixture.superblock.layout.extent_block(fixture.closed, 4);
     let bytes = fixture.disk.block(fixture.superblock.layout.extent_block(fixture.closed, 3));
     fixture.disk.poke(elsewhere * BLOCK_BYTES as u64, &bytes);
-    assert_eq!(single_finding(&fixture).2, Some(elsewhere));
+    let (_, _, address) = single_finding(&fixture);
+    assert_eq!(address, Some(elsewhere));
 }
 
 proptest! {

@@ -103,7 +103,10 @@ impl Fixture {
         let disk = blank_disk(BLOCKS);
         let superblock = format(&disk, &options(7)).expect("format empty disk");
         let extent = |index| superblock.layout.extent(SLAB, index);
-        let [closed, open, fresh, freed] = [0, 1, 2, 63].map(extent);
+        let closed = extent(0);
+        let open = extent(1);
+        let fresh = extent(2);
+        let freed = extent(63);
         let end = Cell::new(JournalEnd { sequence: *JOURNAL.start(), predecessor: 77, first_record: 100 });
         let fixture = Self { disk, superblock, closed, open, fresh, freed, end };
         fixture.slab_header(Some(LANE), 1);
@@ -235,7 +238,9 @@ impl Fixture {
             }],
             &[Record::Committed { shard: SHARD, version: version(7) }],
         ];
-        records.into_iter().for_each(|records| self.append(records));
+        for block in records {
+            self.append(block);
+        }
         self.data(self.open, 32, 6, 1);
         self.data(self.fresh, 64, 0, 1);
     }

@@ -55,7 +55,8 @@ fn assert_complete(disk: &SimDisk, superblock: &Superblock) {
         assert_eq!(root(disk, superblock, lane), Root::empty(lane));
     }
     let catalog = run(read_catalog(&world(), disk, superblock)).expect("read back metadata");
-    assert_eq!((catalog.generation, catalog.bytes), (1, Vec::new()));
+    assert_eq!(catalog.generation, 1);
+    assert_eq!(catalog.bytes, Vec::<u8>::new());
 }
 
 #[test]

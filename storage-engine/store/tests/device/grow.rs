@@ -54,7 +54,9 @@ fn back_copies_are_current(disk: &SimDisk, size: u64) -> bool {
         return true;
     }
     let disk = disk.duplicate();
-    [0, BLOCK_BYTES as u64].into_iter().for_each(|offset| disk.poke(offset, &[0; BLOCK_BYTES]));
+    for offset in [0, BLOCK_BYTES as u64] {
+        disk.poke(offset, &[0; BLOCK_BYTES]);
+    }
     run(device::open(&world(), &disk)).is_ok_and(|opened| opened.superblock.layout.device_blocks() == size)
 }
 

@@ -46,7 +46,8 @@ fn block_history_reports_page_records_and_data() {
     let fixture = Fixture::new();
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     let [history] = histories.as_slice() else { panic!("expected exactly one lane: {histories:?}") };
-    assert_eq!((history.lane, history.extent), (LANE, fixture.open));
+    assert_eq!(history.lane, LANE);
+    assert_eq!(history.extent, fixture.open);
     assert_eq!(history.address, fixture.superblock.layout.extent_block(fixture.open, 5));
     assert_eq!(history.page, Ok(checksum(32, 5, 1)));
     let shown: Vec<_> = history.events.iter().map(|event| (event.record, event.landed, event.kind)).collect();
@@ -76,7 +77,9 @@ fn history_reports_corrupt_checksum_page() {
 fn superblocks_are_listed_when_open_fails() {
     let fixture = Fixture::new();
     let addresses = fixture.superblock.layout.superblocks();
-    addresses.into_iter().for_each(|address| fixture.corrupt(address));
+    for address in addresses {
+        fixture.corrupt(address);
+    }
     assert!(run(device::inspect(&world(), &fixture.disk)).is_err());
     let found = run(device::inspect::superblocks(&world(), &fixture.disk)).expect("disk I/O succeeds");
     let found: Vec<_> = found.into_iter().map(|(address, copy)| (address, copy.is_err())).collect();

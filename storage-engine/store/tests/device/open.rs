@@ -47,7 +47,9 @@ fn any_single_good_copy_is_enough() {
     let faults: [fn(&SimDisk, u64); 2] = [corrupt, |disk, block| disk.device().make_unreadable(block)];
     for (good, corrupt) in copies.into_iter().flat_map(|good| faults.map(|corrupt| (good, corrupt))) {
         let disk = disk.duplicate();
-        copies.into_iter().filter(|copy| *copy != good).for_each(|copy| corrupt(&disk, copy));
+        for copy in copies.into_iter().filter(|copy| *copy != good) {
+            corrupt(&disk, copy);
+        }
         let opened = open(&disk).expect("one copy is good");
         assert!(opened.needs_restoring());
         // The previous generation differs only in its number.
@@ -63,7 +65,9 @@ fn any_single_good_copy_is_enough() {
 #[test]
 fn all_superblocks_corrupt_reports_cause_and_remedy() {
     let (disk, superblock) = formatted();
-    superblock.layout.superblocks().into_iter().for_each(|copy| corrupt(&disk, copy));
+    for copy in superblock.layout.superblocks() {
+        corrupt(&disk, copy);
+    }
     let error = open(&disk).expect_err("no copy is good");
     assert!(matches!(error, OpenError::AllBad { .. }), "{error:?}");
     assert!(error.to_string().contains("CRC") && error.to_string().contains("--force"), "{error}");
@@ -72,7 +76,9 @@ fn all_superblocks_corrupt_reports_cause_and_remedy() {
 #[test]
 fn unreadable_superblocks_report_io_error() {
     let (disk, superblock) = formatted();
-    superblock.layout.superblocks().into_iter().for_each(|copy| disk.device().make_unreadable(copy));
+    for copy in superblock.layout.superblocks() {
+        disk.device().make_unreadable(copy);
+    }
     let error = open(&disk).expect_err("no copy is good");
     assert!(matches!(error, OpenError::Disk(_)), "{error:?}");
 }

@@ -48,7 +48,9 @@ const CASES: &[Case] = &[
 fn foreign_signatures_are_reported_and_overwritten_only_by_force() {
     for (expected, bytes) in CASES {
         let disk = blank_disk(BLOCKS);
-        bytes.iter().for_each(|(offset, bytes)| disk.poke(*offset, bytes));
+        for (offset, magic) in *bytes {
+            disk.poke(*offset, magic);
+        }
         let before = disk.content();
         let error = format(&disk, &options(1)).expect_err("disk is not empty");
         let FormatError::NotEmpty { found } = &error else { panic!("{expected}: {error}") };

@@ -21,7 +21,9 @@ fn to_text(bytes: &[u8]) -> String {
     for (index, line) in bytes.chunks(LINE_BYTES).enumerate().filter(|(_, line)| line.iter().any(|b| *b != 0))
     {
         write!(text, "{:05x}:", index * LINE_BYTES).expect("write to string");
-        line.iter().for_each(|byte| write!(text, " {byte:02x}").expect("write to string"));
+        for byte in line {
+            write!(text, " {byte:02x}").expect("write to string");
+        }
         text.push('\n');
     }
     text

@@ -63,8 +63,10 @@ fn slab_structures_are_contiguous() {
 fn the_last_table_page_has_the_rest_of_the_entries() {
     let layout = Layout::plan(1 << 24, 4).expect("plan 64 GiB layout");
     let slab = layout.slab(Slab(0));
-    assert_eq!((layout.extents_per_slab(), slab.table_pages()), (64, 2));
-    assert_eq!((slab.entries(0), slab.entries(1)), (ENTRIES_PER_PAGE, 1));
+    assert_eq!(layout.extents_per_slab(), 64);
+    assert_eq!(slab.table_pages(), 2);
+    assert_eq!(slab.entries(0), ENTRIES_PER_PAGE);
+    assert_eq!(slab.entries(1), 1);
 }
 
 #[test]

@@ -169,7 +169,9 @@ proptest! {
             let tag = tag([TagKind::Absent, TagKind::Zero, TagKind::Data][kind], blocks(first + shift, count));
             map.fill(first..first + count, tag);
             let filled = cells[first as usize..].iter_mut().take(count as usize);
-            filled.zip(tag.per_cell()).for_each(|(old, new)| *old = new);
+            for (old, new) in filled.zip(tag.per_cell()) {
+                *old = new;
+            }
         }
         prop_assert_eq!(Vec::from_iter((0..=PACK_CELLS).filter_map(|cell| map.get(cell))), cells);
         let (bytes, expected) = encoded_map(&map);

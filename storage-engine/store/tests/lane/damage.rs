@@ -48,7 +48,9 @@ impl Fixture {
                 self.write(&lane, slot, id(number, index), blocks(0, 1), byte).await.expect("write block");
             }
             let zeroes = (0..records).map(|block| self.zero(&lane, slot, id(number, 1), blocks(block, 1)));
-            join_all(zeroes).await.into_iter().for_each(|zeroed| zeroed.expect("zero block"));
+            for zeroed in join_all(zeroes).await {
+                zeroed.expect("zero block");
+            }
             self.world().sleep(Duration::from_secs(1)).await;
         }
         lane
@@ -63,9 +65,9 @@ impl Fixture {
     async fn reopen_at(&self, lane: impl Sized, reached: JournalPosition) -> Lane<SimWorld> {
         self.kill(lane).await;
         let lane = self.open_with(LaneConfig { reached, ..LaneConfig::default() }).await;
-        lane.shards()
-            .into_values()
-            .for_each(|shard| lane.limit_damaged_extents(shard, EXTENTS.map(ExtentIndex)));
+        for shard in lane.shards().into_values() {
+            lane.limit_damaged_extents(shard, EXTENTS.map(ExtentIndex));
+        }
         lane
     }
 
@@ -100,9 +102,9 @@ impl Fixture {
     /// Closes the lane and corrupts the table page with the first allocated extent. Each slab has one extent.
     pub(super) async fn lose_table_page(&self, lane: Lane<SimWorld>) {
         lane.close().await.expect("close lane");
-        Slot::BOTH
-            .into_iter()
-            .for_each(|slot| self.device.corrupt(self.layout.slab(Slab(0)).table_page(0, slot)));
+        for slot in Slot::BOTH {
+            self.device.corrupt(self.layout.slab(Slab(0)).table_page(0, slot));
+        }
         self.kill(lane).await;
     }
 }
@@ -138,7 +140,9 @@ fn any_journal_block_is_restored_from_its_copy() {
 fn adjacent_journal_blocks_are_restored() {
     run(async |fixture: Fixture| {
         let lane = fixture.populate(1).await;
-        (1..=8).for_each(|sequence| fixture.device.corrupt(fixture.layout.journal_block(0, sequence)));
+        for sequence in 1..=8 {
+            fixture.device.corrupt(fixture.layout.journal_block(0, sequence));
+        }
         let lane = fixture.reopen(lane).await;
         assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
     });
@@ -150,7 +154,9 @@ fn runs_of_bad_sectors_do_not_fail_the_device() {
         let lane = fixture.populate(1).await;
         let headers = Slot::BOTH.map(|slot| fixture.layout.slab(Slab(0)).header(slot));
         let unused = (100..200).map(|sequence| fixture.layout.journal_block(0, sequence));
-        unused.chain(headers).for_each(|address| fixture.device.make_unreadable(address));
+        for address in unused.chain(headers) {
+            fixture.device.make_unreadable(address);
+        }
         let lane = fixture.reopen(lane).await;
         assert_eq!([contents(&lane, 0).await, contents(&lane, 1).await], [EXPECTED; 2]);
     });
@@ -160,8 +166,9 @@ fn runs_of_bad_sectors_do_not_fail_the_device() {
 fn long_run_of_bad_sectors_is_not_the_end_of_the_journal() {
     run(async |fixture: Fixture| {
         let lane = fixture.populate(1).await;
-        let addresses = (fixture.zeroing_block()..200).map(|at| fixture.layout.journal_block(0, at));
-        addresses.for_each(|address| fixture.device.make_unreadable(address));
+        for sequence in fixture.zeroing_block()..200 {
+            fixture.device.make_unreadable(fixture.layout.journal_block(0, sequence));
+        }
         let lane = fixture.reopen(lane).await;
         assert_eq!(contents(&lane, 0).await, [None; 3]);
     });
@@ -282,10 +289,14 @@ async fn reopen_with_old_roots(fixture: &Fixture, count: impl Fn(u64) -> u64) ->
     for _ in 0..count(fixture.layout.journal(0).blocks) {
         let change = fixture.change(slot, id(0, 0));
         lane.zero(change, blocks(0, 1)).await.expect("zero block");
-        lane.shards().into_keys().for_each(|slot| lane.mark_committed(slot, change.version));
+        for slot in lane.shards().into_keys() {
+            lane.mark_committed(slot, change.version);
+        }
     }
     fixture.kill(lane).await;
-    old.into_iter().for_each(|(address, content)| fixture.device.overwrite(address, content));
+    for (address, content) in old {
+        fixture.device.overwrite(address, content);
+    }
     fixture.reopen(()).await
 }
 

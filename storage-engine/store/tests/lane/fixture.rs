@@ -231,11 +231,10 @@ impl Fixture {
         let root = Slot::BOTH.map(|slot| self.layout.root(0, slot).first);
         let older =
             root.into_iter().min_by_key(|address| self.root_generation(*address)).expect("two root slots");
-        unused
-            .chain([header, older])
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|address| self.device.make_unreadable(address));
+        let addresses: Vec<_> = unused.chain([header, older]).collect();
+        for address in addresses {
+            self.device.make_unreadable(address);
+        }
     }
 
     fn root_generation(&self, address: u64) -> Option<u64> {

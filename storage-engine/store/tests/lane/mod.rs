@@ -209,7 +209,9 @@ fn slab_release_interrupted_by_crash_is_completed() {
         }
         fixture.kill(lanes).await;
         // Simulate a crash before the slab header was written.
-        headers.into_iter().for_each(|(address, before)| fixture.device.poke(address, before));
+        for (address, before) in headers {
+            fixture.device.poke(address, before);
+        }
         let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
         assert!(matches!(lanes[0].read(extent(1), blocks(0, 8)).await, Ok(ReadData::Zeroes)));
         let shard = fixture.shard(&lanes[1]).await;
@@ -473,8 +475,9 @@ fn full_backing_store_rejects_only_new_allocations() {
         fixture.device.set_full(false);
         let first = fixture.write(&lane, shard, extent(1), blocks(0, 1), 4);
         let second = fixture.write(&lane, shard, extent(1), blocks(1, 1), 4);
-        let both = futures_util::future::join(first, second).await;
-        assert!(both.0.is_ok() && both.1.is_ok(), "{both:?}");
+        let (first, second) = futures_util::future::join(first, second).await;
+        assert!(first.is_ok(), "{first:?}");
+        assert!(second.is_ok(), "{second:?}");
         assert_eq!(lane.space().free, free - 1, "both writes share one new extent and none is leaked");
         assert_eq!(lane.stopped(), None);
     });

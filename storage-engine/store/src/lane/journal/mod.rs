@@ -426,7 +426,9 @@ impl<W: World> Journal<W> {
             let queued = state.queue.iter().map(|block| Rc::clone(&block.state));
             state.in_flight.iter().map(|sent| Rc::clone(&sent.state)).chain(queued).collect()
         };
-        waiting.iter().for_each(|block| block.wake_all());
+        for block in &waiting {
+            block.wake_all();
+        }
         self.freed.notify_all();
         self.checkpoint_due.notify_all();
         self.on_stop.notify_all();
@@ -510,7 +512,8 @@ impl<W: World> Journal<W> {
             let mut state = self.state.borrow_mut();
             self.update_watermarks(&mut state);
             let landed = state.landed > state.landed_sent;
-            if !(pending || landed || state.needs_successor) || !state.queue.is_empty() {
+            let is_due = pending || landed || state.needs_successor;
+            if !is_due || !state.queue.is_empty() {
                 return;
             }
         }
@@ -581,7 +584,8 @@ impl<W: World> Journal<W> {
             if let Some((anchor, anchor_address)) = journal.anchor_for(sequence)
                 && let Err(error) = journal.write_anchor(anchor, anchor_address).await
             {
-                return journal.stop(&format!("failed to write journal anchor: {error}"));
+                journal.stop(&format!("failed to write journal anchor: {error}"));
+                return;
             }
             let started = journal.world.now();
             // A failed write is retried without Force Unit Access, so that its waiters flush.
@@ -641,13 +645,18 @@ impl<W: World> Journal<W> {
         }
         let done = block.state.parallel_writes_done.get();
         let writing = block.state.parallel_writes.get() - done;
-        match state.in_flight.len() {
-            BLOCKS_IN_FLIGHT.. => false,
-            _ if state.queue.len() > 1 => true,
-            _ if self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done => false,
-            0 => true,
-            _ => RECORD_BYTES - block.builder.remaining() >= self.early_bytes,
+        if state.in_flight.len() >= BLOCKS_IN_FLIGHT {
+            return false;
         }
+        let is_full = state.queue.len() > 1;
+        if is_full {
+            return true;
+        }
+        let awaits_data = self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done;
+        if awaits_data {
+            return false;
+        }
+        state.in_flight.is_empty() || RECORD_BYTES - block.builder.remaining() >= self.early_bytes
     }
 
     /// Seals the oldest pending block if a write is still due.
@@ -734,7 +743,11 @@ impl<W: World> Journal<W> {
             }
             state.written += 1;
             state.landed_written = sent.landed;
-            if sent.is_fua { state.flush_fua_blocks() } else { state.fua_from = state.written }
+            if sent.is_fua {
+                state.flush_fua_blocks();
+            } else {
+                state.fua_from = state.written;
+            }
         }
         if !self.volatile {
             state.landed_durable = state.landed_written;

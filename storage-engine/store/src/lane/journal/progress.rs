@@ -149,7 +149,9 @@ impl Progress {
         let is_applied = |block: &Rc<BlockState>| block.applied.get() == block.records.get();
         while self.blocks.len() > 1 && self.blocks.front().is_some_and(is_applied) {
             self.spare.truncate(SPARE_STATES - 1);
-            self.spare.extend(self.blocks.pop_front());
+            if let Some(block) = self.blocks.pop_front() {
+                self.spare.push_back(block);
+            }
         }
         let frontier = |done: fn(&BlockState) -> &Cell<u32>| {
             let open = self.blocks.iter().find(|block| done(block).get() < block.records.get());

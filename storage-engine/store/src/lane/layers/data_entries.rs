@@ -74,7 +74,7 @@ impl TopLayer {
     #[inline]
     fn excludes(&self, block: u32, first: Layer) -> bool {
         let (word, mask) = Self::word_and_mask(block);
-        first > self.layer || first == self.layer && self.blocks[word] & mask == 0
+        first > self.layer || (first == self.layer && self.blocks[word] & mask == 0)
     }
 }
 
@@ -114,10 +114,11 @@ fn position_after(bucket: &Bucket, block: u16, layer: Layer) -> usize {
     if bucket.spilled() && bucket.last().is_some_and(is_included) {
         return bucket.len();
     }
-    match bucket.len() <= 2 * bucket.inline_size() {
+    if bucket.len() <= 2 * bucket.inline_size() {
         // Unlike a binary search, a scan loads its cache lines in parallel.
-        true => bucket.iter().filter(|entry| is_included(entry)).count(),
-        false => bucket.partition_point(is_included),
+        bucket.iter().filter(|entry| is_included(entry)).count()
+    } else {
+        bucket.partition_point(is_included)
     }
 }
 
@@ -255,7 +256,9 @@ mod tests {
         assert_eq!(entries.newest(5, Delta::through(Layer(9))), Some(entry(5, 8)));
         entries.insert(entry(5, 0));
         entries.insert(entry(5, 9));
-        all.for_each(|entry| entries.remove(entry));
+        for entry in all {
+            entries.remove(entry);
+        }
         assert!(entries.is_empty());
     }
 }

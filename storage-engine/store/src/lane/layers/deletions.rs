@@ -65,10 +65,9 @@ impl<W: World> Inner<W> {
             return Ok(());
         }
         for &Ancestor { shard, layer } in ancestors {
-            if tables
-                .slot(shard)
-                .and_then(|slot| deleted.get(&slot))
-                .is_some_and(|layers| layers.contains(layer))
+            if let Some(slot) = tables.slot(shard)
+                && let Some(layers) = deleted.get(&slot)
+                && layers.contains(layer)
                 && !self.world.bug(Bug::ReadDeletedAncestor)
             {
                 return Err(LaneError::DeletedAncestor { segment: shard.segment, layer });

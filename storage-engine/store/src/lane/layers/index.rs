@@ -126,7 +126,7 @@ impl ShardCells {
 
     /// Summarizes the cells, unless their extents are too far apart. `is_stale` injects a bug.
     pub(super) fn cell_summary(&mut self, is_stale: bool) -> Option<CellSummary> {
-        let is_kept = self.is_summarized || is_stale && self.summary.is_some();
+        let is_kept = self.is_summarized || (is_stale && self.summary.is_some());
         if !is_kept {
             let newest = self.totals.newest_layer.unwrap_or(Layer::BASE);
             self.summary =
@@ -144,7 +144,9 @@ impl ShardCells {
     /// Adds a map to the totals and the free cells, if it is read for the first time.
     fn count(&mut self, pack: ExtentIndex, map: &PackMap) {
         if self.unread_packs.remove(&pack) {
-            map.iter().for_each(|run| self.totals.add(Entry::of_run(pack, run)));
+            for run in map.iter() {
+                self.totals.add(Entry::of_run(pack, run));
+            }
             self.packs.insert(pack);
             self.packs.take(pack, map.iter().flat_map(CellRun::cells));
         }
@@ -173,7 +175,9 @@ impl ShardCells {
     fn list_unloaded(&mut self, index: ExtentIndex, layer: Layer) {
         match self.unloaded_extents.get_mut(&index) {
             Some(oldest) => *oldest = layer.min(*oldest),
-            None => _ = self.unloaded_extents.insert(index, layer),
+            None => {
+                self.unloaded_extents.insert(index, layer);
+            }
         }
     }
 
@@ -282,7 +286,9 @@ impl Index {
     pub(super) fn count_unloaded_pack(&mut self, shard: ShardSlot, pack: ExtentIndex, map: &PackMap) {
         self.update(shard, |index| {
             index.count(pack, map);
-            map.iter().for_each(|run| index.list_unloaded(run.tag.index, run.tag.layer));
+            for run in map.iter() {
+                index.list_unloaded(run.tag.index, run.tag.layer);
+            }
         });
     }
 
@@ -330,7 +336,9 @@ impl Index {
                 index.remove(pack, run);
             }
             let changed = |run: &CellRun| Some(run.within(cells.clone())?.cells());
-            old.iter().filter_map(changed).for_each(|cells| index.packs.release(pack, cells));
+            for released in old.iter().filter_map(changed) {
+                index.packs.release(pack, released);
+            }
             index.packs.take(pack, new.iter().filter_map(changed).flatten());
             index.last_reclaim.is_outdated = true;
         });
@@ -338,7 +346,8 @@ impl Index {
 
     /// Returns the packs that must be loaded before the entries of a shard can be looked up.
     pub(super) fn unloaded_packs(&self, shard: ShardSlot) -> Vec<ExtentIndex> {
-        Vec::from_iter(self.get(shard).into_iter().flat_map(|index| index.unloaded_packs.iter().copied()))
+        let Some(index) = self.get(shard) else { return Vec::new() };
+        index.unloaded_packs.iter().copied().collect()
     }
 
     /// Returns whether a shard has packs and all are loaded. Does not count as a use.
@@ -355,7 +364,9 @@ impl Index {
         self.update(shard, |index| {
             if index.mark_loaded(pack) {
                 index.count(pack, map);
-                map.iter().for_each(|run| index.insert(pack, run));
+                for run in map.iter() {
+                    index.insert(pack, run);
+                }
             }
         });
     }
@@ -417,7 +428,8 @@ impl Index {
 
     /// Returns the logical extents of a loaded shard that have entries, in ascending order.
     pub(super) fn extents(&self, shard: ShardSlot) -> Vec<ExtentIndex> {
-        let mut indices = Vec::from_iter(self.loaded(shard).into_iter().flat_map(|all| all.keys().copied()));
+        let Some(extents) = self.loaded(shard) else { return Vec::new() };
+        let mut indices = Vec::from_iter(extents.keys().copied());
         indices.sort_unstable();
         indices
     }

@@ -106,12 +106,16 @@ impl<W: World> Lane<W> {
             }
         }
         stored.sort_unstable();
-        for blocks in stored.chunk_by(|a, b| a.0.index == b.0.index) {
-            let page =
-                self.stored_checksums(ExtentId { segment: shard.segment, index: blocks[0].0.index }).await?;
-            blocks.iter().for_each(|(location, block)| checksums[*block] = page[location.block as usize]);
+        for blocks in stored.chunk_by(|(a, _), (b, _)| a.index == b.index) {
+            let (first, _) = blocks[0];
+            let page = self.stored_checksums(ExtentId { segment: shard.segment, index: first.index }).await?;
+            for (location, block) in blocks {
+                checksums[*block] = page[location.block as usize];
+            }
         }
-        uncertain.iter().for_each(|bad| checksums[bad.block as usize] = Checksum::LOST);
+        for bad in &uncertain {
+            checksums[bad.block as usize] = Checksum::LOST;
+        }
         Ok(checksums)
     }
 
@@ -147,8 +151,8 @@ impl<W: World> Lane<W> {
     /// of their blocks may be missing; [`Lane::read_delta`] shows what the lane holds.
     pub fn uncommitted_layers(&self, shard: ShardSlot) -> Vec<LayerUpdate> {
         let tables = self.0.tables.borrow();
-        let uncommitted = tables.shards.get(&shard).into_iter().flat_map(|state| &state.uncommitted);
-        uncommitted.filter_map(Uncommitted::layer_update).collect()
+        let Some(state) = tables.shards.get(&shard) else { return Vec::new() };
+        state.uncommitted.iter().filter_map(Uncommitted::layer_update).collect()
     }
 
     /// Returns the space in a shard's packs. They count as full until the shard is first loaded (SNAPSHOTS L16).
@@ -171,11 +175,15 @@ impl<W: World> Lane<W> {
             return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
         }
         let layers = self.0.layers.index.borrow();
-        let own_cells = layers.get(slot).zip(head).map_or(0, |(index, head)| {
+        let own_cells = if let Some(index) = layers.get(slot)
+            && let Some(head) = head
+        {
             let layers = index.totals.data_cells(head);
             // Until they are reclaimed, the hidden versions of a deleted snapshot are in the head's delta too.
             if index.last_reclaim.head == Some(head) { layers.sum() } else { layers.max().unwrap_or(0) }
-        });
+        } else {
+            0
+        };
         let extents = if has_homes { packs } else { self.0.tables.borrow().extent_count(slot) };
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
     }

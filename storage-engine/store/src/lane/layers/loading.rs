@@ -122,12 +122,13 @@ impl<W: World> Inner<W> {
     /// Loads a shard, and keeps it loaded until the guard is dropped.
     pub(in crate::lane) async fn pin_index(&self, shard: ShardSlot) -> Result<ShardGuard<'_>, LaneError> {
         let pin = ShardGuard::new(&self.layers.loading.pinned, shard);
-        self.load_index(shard).await.map(|()| pin)
+        self.load_index(shard).await?;
+        Ok(pin)
     }
 
     /// Returns whether a write or discard of a shard has begun and may yet allocate space.
     pub(in crate::lane) fn is_updating(&self, shard: ShardSlot) -> bool {
-        [&self.preparing, &self.layers.loading.waiting].iter().any(|list| list.borrow().contains(&shard))
+        self.preparing.borrow().contains(&shard) || self.layers.loading.waiting.borrow().contains(&shard)
     }
 
     /// Waits while the index lacks room that updates in flight or a checkpoint are about to free.
@@ -143,7 +144,7 @@ impl<W: World> Inner<W> {
             let awaits_maps = waited < CHECKPOINT_TIMEOUT
                 && loading.unwritten_bytes.get() > 0
                 && loading.target_bytes() > 0;
-            if !loading.lacks_room.get() || !awaits_pins && !awaits_maps {
+            if !loading.lacks_room.get() || (!awaits_pins && !awaits_maps) {
                 return;
             }
             if awaits_maps {
@@ -248,7 +249,7 @@ impl<W: World> Inner<W> {
         let loading = &self.layers.loading;
         let is_pinned = |shard| {
             loading.pinned.borrow().contains(&shard)
-                || self.preparing.borrow().contains(&shard) && !self.world.bug(Bug::EvictPinnedShard)
+                || (self.preparing.borrow().contains(&shard) && !self.world.bug(Bug::EvictPinnedShard))
         };
         let Some(shard) = self.layers.index.borrow_mut().evict(is_pinned) else { return false };
         let Some(segment) = self.shard_id(shard).map(|id| id.segment) else { return true };

@@ -41,9 +41,8 @@ impl Tables {
     /// Returns the logical extent and block with which the checksum of a physical block is seeded.
     pub(in crate::lane) fn logical_address(&self, extent: PhysicalExtent, block: u32) -> (ExtentId, u32) {
         let id = self.info(extent).id;
-        let map = self.maps.states.get(&extent);
-        let tag =
-            map.and_then(|map| map.replayed.get(&block).copied().or_else(|| map.tags.as_ref()?.get(block)));
+        let Some(map) = self.maps.states.get(&extent) else { return (id, block) };
+        let tag = map.replayed.get(&block).copied().or_else(|| map.tags.as_ref()?.get(block));
         match tag {
             Some(tag) => (ExtentId { index: tag.index, ..id }, tag.blocks.first()),
             None => (id, block),
@@ -64,7 +63,8 @@ impl<W: World> Inner<W> {
     /// Returns the logical extents that have cells in a pack whose map is in memory, with duplicates.
     pub(super) fn extents_in(&self, pack: PhysicalExtent) -> Vec<ExtentIndex> {
         let tables = self.tables.borrow();
-        tables.maps.get(pack).into_iter().flat_map(PackMap::iter).map(|run| run.tag.index).collect()
+        let Some(map) = tables.maps.get(pack) else { return Vec::new() };
+        map.iter().map(|run| run.tag.index).collect()
     }
 
     /// Makes the tags of a written record visible, if `id` is a pack. Its shard must be pinned.
@@ -319,7 +319,9 @@ impl<W: World> Lane<W> {
         let slot = self.0.require_shard(shard)?;
         let current = |pack: ExtentId| {
             let tables = inner.tables.borrow();
-            tables.find(pack).and_then(|extent| Some((extent, tables.info(extent).map?)))
+            let extent = tables.find(pack)?;
+            let map = tables.info(extent).map?;
+            Some((extent, map))
         };
         let mut damaged = 0;
         for report in self.extents_and_packs(slot) {

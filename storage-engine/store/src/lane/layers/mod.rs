@@ -165,8 +165,8 @@ impl<W: World> Inner<W> {
 /// Returns the ID of a logical extent of `shard`.
 fn logical_extent(shard: ShardId, index: ExtentIndex) -> Result<ExtentId, LaneError> {
     let extent = ExtentId { segment: shard.segment, index };
-    match extent.is_pack() || shard.index.0 >= packs::SHARDS_MAX {
-        true => Err(LaneError::OutOfRange { extent }),
-        false => Ok(extent),
+    if extent.is_pack() || shard.index.0 >= packs::SHARDS_MAX {
+        return Err(LaneError::OutOfRange { extent });
     }
+    Ok(extent)
 }

@@ -46,7 +46,10 @@ impl FreeCells {
     fn iter(&self) -> impl Iterator<Item = u32> {
         (0..).step_by(64).zip(self.0.iter().copied()).flat_map(|(first, mut word)| {
             std::iter::from_fn(move || {
-                let bit = (word != 0).then(|| word.trailing_zeros())?;
+                if word == 0 {
+                    return None;
+                }
+                let bit = word.trailing_zeros();
                 word &= word - 1;
                 Some(first + bit)
             })
@@ -56,10 +59,16 @@ impl FreeCells {
     /// Returns the first of `count` consecutive free cells.
     fn find_run(&self, count: u32) -> Option<u32> {
         let mut run = 0..0;
-        self.iter().find_map(|cell| {
-            run = if cell == run.end { run.start } else { cell }..cell + 1;
-            (run.end - run.start == count).then_some(run.start)
-        })
+        for cell in self.iter() {
+            if cell != run.end {
+                run.start = cell;
+            }
+            run.end = cell + 1;
+            if run.end - run.start == count {
+                return Some(run.start);
+            }
+        }
+        None
     }
 }
 
@@ -97,7 +106,9 @@ impl Packs {
     /// Marks cells as in use.
     pub(super) fn take(&mut self, pack: ExtentIndex, cells: impl IntoIterator<Item = u32>) {
         let Some(free) = self.with_space.get_mut(&pack) else { return };
-        cells.into_iter().for_each(|cell| free.0[cell as usize / 64] &= !(1 << (cell % 64)));
+        for cell in cells {
+            free.0[cell as usize / 64] &= !(1 << (cell % 64));
+        }
         if free.0.iter().all(|word| *word == 0) {
             self.with_space.remove(&pack);
         }
@@ -142,7 +153,9 @@ impl Packs {
         if cells.len() < count {
             return None;
         }
-        cells.iter().for_each(|cell| self.take(cell.index, [cell.block]));
+        for cell in &cells {
+            self.take(cell.index, [cell.block]);
+        }
         Some(cells)
     }
 

@@ -42,7 +42,9 @@ impl Mark {
 
     /// Appends the mark to a list, as an extension of the last one if possible.
     pub(super) fn push_to(self, marks: &mut Vec<Self>) {
-        if let Some(last) = marks.last_mut().filter(|last| (last.index, last.tag) == (self.index, self.tag))
+        if let Some(last) = marks.last_mut()
+            && last.index == self.index
+            && last.tag == self.tag
             && let Some(blocks) = last.blocks.join(self.blocks)
         {
             last.blocks = blocks;
@@ -55,7 +57,9 @@ impl Mark {
     /// none (SNAPSHOTS L5).
     pub(super) fn push_releases(mut entries: Vec<Entry>, marks: &mut Vec<Self>) {
         entries.sort_unstable();
-        entries.iter().for_each(|entry| Self::cell(entry.cell, Tag::FREE).push_to(marks));
+        for entry in entries {
+            Self::cell(entry.cell, Tag::FREE).push_to(marks);
+        }
     }
 }
 
@@ -201,7 +205,7 @@ impl<W: World> Inner<W> {
         assert_eq!(targets.len(), write.blocks.count() as usize, "each block has a target");
         let index = write.change.extent.index;
         let mut offset = 0;
-        let runs = targets.chunk_by(|a, b| a.0.is_followed_by(b.0) && a.1 == b.1);
+        let runs = targets.chunk_by(|(a, a_layer), (b, b_layer)| a.is_followed_by(*b) && a_layer == b_layer);
         let is_single = runs.clone().nth(1).is_none();
         let mut pieces = runs.map(|run| {
             let (target, layer) = run[0];

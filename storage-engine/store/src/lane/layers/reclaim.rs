@@ -183,8 +183,8 @@ impl<W: World> Reclaimer<'_, W> {
             {
                 index.last_reclaim.head = self.retention.delta_of(head);
             }
-            index.last_reclaim.idle_for =
-                (result == Reclaimed::default() && !self.has_waited).then(|| self.retention.clone());
+            let was_idle = result == Reclaimed::default() && !self.has_waited;
+            index.last_reclaim.idle_for = was_idle.then(|| self.retention.clone());
         }
         Ok(result)
     }
@@ -199,12 +199,17 @@ impl<W: World> Reclaimer<'_, W> {
         for index in extents {
             // Enough for every block, but bounded even if the host keeps writing.
             for _ in 0..=Blocks::ALL.count() as usize / MOVES_PER_STEP {
-                let before = (self.result.moved_blocks, self.result.released_cells, self.corrupt.len());
+                let moved_before = self.result.moved_blocks;
+                let released_before = self.result.released_cells;
+                let corrupt_before = self.corrupt.len();
                 self.step(index, draining).await?;
-                if before == (self.result.moved_blocks, self.result.released_cells, self.corrupt.len()) {
+                let has_progressed = self.result.moved_blocks != moved_before
+                    || self.result.released_cells != released_before
+                    || self.corrupt.len() != corrupt_before;
+                if !has_progressed {
                     break;
                 }
-                pace(self.result.moved_blocks - before.0).await;
+                pace(self.result.moved_blocks - moved_before).await;
             }
             self.lane.0.world.yield_now().await;
         }
@@ -280,25 +285,29 @@ impl<W: World> Reclaimer<'_, W> {
     fn plan(&self, slot: ShardSlot, index: ExtentIndex) -> Plan {
         let layers = self.lane.0.layers.index.borrow();
         let mut deltas: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
-        layers
-            .entries(slot, index)
-            .for_each(|entry| deltas.entry(self.delta_of(entry.layer)).or_default().push(entry));
+        for entry in layers.entries(slot, index) {
+            deltas.entry(self.delta_of(entry.layer)).or_default().push(entry);
+        }
         let mut plan = Plan { dead: deltas.remove(&None).unwrap_or_default(), ..Plan::default() };
-        for (delta, entries) in deltas.into_iter().filter_map(|(delta, entries)| Some((delta?, entries))) {
+        for (delta, entries) in deltas {
+            let Some(delta) = delta else { continue };
             for entry in entries {
                 let newest = layers.newest(slot, index, delta, entry.blocks);
                 // Zero ranges of one layer do not hide each other, because any of them may carry the newest version.
                 let is_visible = |newest: &Option<Entry>| match entry.kind {
                     TagKind::Zero => {
-                        newest.is_some_and(|newest| (newest.layer, newest.kind) == (entry.layer, entry.kind))
+                        newest.is_some_and(|newest| newest.layer == entry.layer && newest.kind == entry.kind)
                     }
                     _ => *newest == Some(entry),
                 };
-                let list = match (newest.iter().any(is_visible), delta.is_base(), entry.kind) {
-                    (false, ..) => &mut plan.dead,
-                    (true, false, _) => &mut plan.others,
-                    (true, true, TagKind::Data) => &mut plan.base_data,
-                    (true, true, _) => &mut plan.base_ranges,
+                let list = if !newest.iter().any(is_visible) {
+                    &mut plan.dead
+                } else if !delta.is_base() {
+                    &mut plan.others
+                } else if entry.kind == TagKind::Data {
+                    &mut plan.base_data
+                } else {
+                    &mut plan.base_ranges
                 };
                 list.push(entry);
             }
@@ -338,7 +347,9 @@ impl<W: World> Reclaimer<'_, W> {
             released.append(&mut plan.base_ranges);
         } else if can_write && self.ensure_home(change, &plan).await? {
             let tag = Tag { kind: TagKind::Zero, layer: Layer::BASE, index, blocks: Blocks::ALL };
-            plan.base_zeroes.iter().for_each(|&blocks| Mark { index, blocks, tag }.push_to(&mut marks));
+            for &blocks in &plan.base_zeroes {
+                Mark { index, blocks, tag }.push_to(&mut marks);
+            }
             released.append(&mut plan.base_ranges);
             let intact = plan.base_data.drain(..).filter(|entry| !self.corrupt.contains(&entry.cell));
             let home = |entry: Entry| (entry, Location { index, block: entry.blocks.first() });
@@ -392,7 +403,9 @@ impl<W: World> Reclaimer<'_, W> {
             return Ok(false);
         }
         let mut home = self.lane.checksums(change.extent).await?;
-        plan.base_zeroes.iter().for_each(|blocks| home[blocks.indices()].fill(Checksum::ZERO));
+        for blocks in &plan.base_zeroes {
+            home[blocks.indices()].fill(Checksum::ZERO);
+        }
         Ok(!home.iter().any(|checksum| checksum.has_data()))
     }
 
@@ -445,7 +458,7 @@ impl<W: World> Reclaimer<'_, W> {
     async fn copy_run(&self, change: Change, run: &[(Entry, Location)]) -> Result<Vec<u32>, LaneError> {
         let inner = &self.lane.0;
         let index = change.extent.index;
-        let Entry { layer, blocks, .. } = run[0].0;
+        let (Entry { layer, blocks, .. }, _) = run[0];
         let blocks = Location { index, block: blocks.first() }.blocks(run.len());
         let all = || (blocks.first()..blocks.end()).collect();
         let mut read = match self.lane.read_delta(self.shard, Delta::single(layer), index, blocks).await {
@@ -468,6 +481,7 @@ impl<W: World> Reclaimer<'_, W> {
             order: Order::RecordFirst,
         };
         let targets: PerBlock<_> = run.iter().map(|(_, target)| (*target, layer)).collect();
-        inner.scatter(&write, &targets).await.map(|()| Vec::new())
+        inner.scatter(&write, &targets).await?;
+        Ok(Vec::new())
     }
 }

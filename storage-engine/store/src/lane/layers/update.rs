@@ -175,7 +175,11 @@ impl<W: World> Lane<W> {
         for entry in entries {
             let mut kept = remainders(entry.blocks, blocks).map(|blocks| Tag { blocks, ..entry.tag(index) });
             let first = kept.next().unwrap_or(Tag::FREE);
-            marks.extend(kept.zip(&mut spare).map(|(second, cell)| Mark::cell(*cell, second)));
+            if let Some(second) = kept.next()
+                && let Some(cell) = spare.next()
+            {
+                marks.push(Mark::cell(*cell, second));
+            }
             debug_assert!(delta.contains(entry.layer), "an erasure changes only its own delta");
             Mark::cell(entry.cell, first).push_to(&mut marks);
         }
@@ -200,7 +204,8 @@ fn tag(kind: TagKind, delta: Delta, change: Change, blocks: Blocks) -> Tag {
 /// Iterates over the parts of `range` before and after `removed`, which overlaps it.
 fn remainders(range: Blocks, removed: Blocks) -> impl Iterator<Item = Blocks> {
     let before = Blocks::new(range.first(), removed.first().saturating_sub(range.first()));
-    before.into_iter().chain(Blocks::new(removed.end(), range.end().saturating_sub(removed.end())))
+    let after = Blocks::new(removed.end(), range.end().saturating_sub(removed.end()));
+    before.into_iter().chain(after)
 }
 
 impl<W: World> Inner<W> {

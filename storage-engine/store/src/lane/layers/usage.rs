@@ -86,11 +86,13 @@ impl UsageCounter {
             self.add(0..end, self.views[end].home_ends);
         }
         let mut shared = 0;
-        let usage = self.deltas.iter().zip(self.views).map(|(delta, view)| {
-            shared = shared + view.shared_starts - view.shared_ends;
-            ViewUsage { layer: delta.last(), exclusive: view.exclusive, shared }
-        });
-        usage.collect()
+        let mut usage = Vec::with_capacity(self.deltas.len());
+        for (delta, view) in self.deltas.iter().zip(self.views) {
+            shared += view.shared_starts;
+            shared -= view.shared_ends;
+            usage.push(ViewUsage { layer: delta.last(), exclusive: view.exclusive, shared });
+        }
+        usage
     }
 }
 
@@ -112,8 +114,8 @@ impl<W: World> Lane<W> {
         let mut versions = 0;
         for index in redirected {
             let entries = self.0.layers.index.borrow().entries(slot, index).collect();
-            versions +=
-                counter.add_extent(entries, homes.binary_search_by_key(&index, |home| home.index).is_ok());
+            let has_home = homes.binary_search_by_key(&index, |home| home.index).is_ok();
+            versions += counter.add_extent(entries, has_home);
             if versions >= VERSIONS_PER_YIELD {
                 self.0.world.yield_now().await;
                 slot = self.0.require_shard(shard)?;

@@ -45,16 +45,22 @@ impl Versions {
     pub(super) fn insert(&mut self, run: Entry) {
         debug_assert!(run.kind != TagKind::Absent, "a free cell has no entry");
         self.oldest = self.oldest.min(run.layer);
-        match is_range(run) {
-            true => self.ranges.insert(self.ranges.partition_point(|other| *other < run), run),
-            false => run.cells().for_each(|cell| self.singles.insert(cell)),
+        if is_range(run) {
+            let position = self.ranges.partition_point(|other| *other < run);
+            self.ranges.insert(position, run);
+        } else {
+            for cell in run.cells() {
+                self.singles.insert(cell);
+            }
         }
     }
 
     /// Reverses [`Self::insert`].
     pub(super) fn remove(&mut self, run: Entry) {
         if !is_range(run) {
-            run.cells().for_each(|cell| self.singles.remove(cell));
+            for cell in run.cells() {
+                self.singles.remove(cell);
+            }
             return;
         }
         let position = self.ranges.binary_search(&run);

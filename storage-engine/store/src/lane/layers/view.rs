@@ -83,7 +83,8 @@ impl Span {
     /// Returns whether the block at `offset` of the request is in this span or in line with it.
     fn lines_up(&self, offset: usize, source: Source) -> bool {
         let Source::Stored { depth, location, .. } = source else { return false };
-        (depth, location.index) == (self.depth, self.start.index)
+        depth == self.depth
+            && location.index == self.start.index
             && location.block as usize + self.offset == self.start.block as usize + offset
     }
 }
@@ -137,7 +138,10 @@ impl<W: World> Lane<W> {
             let stored = span.start.blocks(span.count);
             let verify = |inner: &Inner<W>, _, read| Ok(inner.verify_span(&search, span, read));
             match self.0.read_with(id, stored, source, verify).await? {
-                Some(data) => return self.0.check_ancestors(ancestors).map(|()| data),
+                Some(data) => {
+                    self.0.check_ancestors(ancestors)?;
+                    return Ok(data);
+                }
                 None => source = BufferSource::Spare,
             }
         }
@@ -155,7 +159,7 @@ impl<W: World> Lane<W> {
                 suspect,
             });
         };
-        corrupt.retain(|bad| (bad.depth, bad.layer) == (depth, layer));
+        corrupt.retain(|bad| bad.depth == depth && bad.layer == layer);
         Err(LaneError::InheritedMismatch {
             extent: search.extent(depth, index),
             layer,
@@ -181,10 +185,11 @@ impl<W: World> Lane<W> {
     /// Like [`Lane::read_delta`], for everything that a view sees.
     pub(crate) async fn read_view_unverified(
         &self,
-        View { shard, delta, ancestors }: View<'_>,
+        view: View<'_>,
         index: ExtentIndex,
         blocks: Blocks,
     ) -> Result<DeltaData<W::Buffer>, LaneError> {
+        let View { shard, delta, ancestors } = view;
         let delta = Delta::through(delta.last());
         self.read_unverified_search(&Search { shard, delta, ancestors, index, blocks }).await
     }
@@ -324,8 +329,9 @@ impl<W: World> Inner<W> {
         // A cell with a data tag never reads as zeroes.
         if span.start.index != search.index {
             let RawRead::Data(pack, _) = read else { return None };
-            self.count_checksums(pack, stored, Checksum::has_data)
-                .filter(|count| *count == stored.count())?;
+            if self.count_checksums(pack, stored, Checksum::has_data) != Some(stored.count()) {
+                return None;
+            }
         }
         let first = LogicalBlock { extent: search.index, block: search.blocks.first() };
         self.verify(stored, Some(first), read).ok()

@@ -126,12 +126,15 @@ impl<W: World> Inner<W> {
                 loss = loss.max(if earlier.version.is_some() { Loss::Cells } else { Loss::Records });
             }
             let earlier = state.shards.get(&shard.id).and_then(|earlier| earlier.version);
-            let mut damage = ShardDamage {
-                since: self.journal.next_record(),
-                version: (loss != Loss::Records)
-                    .then(|| shard.newest_version().max(earlier.unwrap_or(Version::ZERO))),
-                ..ShardDamage::default()
+            // Lost records may have had any version.
+            let version = match loss {
+                Loss::Records => None,
+                Loss::Homes | Loss::Cells => {
+                    Some(shard.newest_version().max(earlier.unwrap_or(Version::ZERO)))
+                }
             };
+            let mut damage =
+                ShardDamage { since: self.journal.next_record(), version, ..ShardDamage::default() };
             if loss == Loss::Homes {
                 // The packs and the remaining homes are intact.
                 damage.top = Some(Layer::BASE);

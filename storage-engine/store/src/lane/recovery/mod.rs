@@ -300,11 +300,14 @@ impl<W: World> Inner<W> {
             return Ok(false);
         }
         for records in result.chunks(RECORDS_IN_FLIGHT) {
-            records.iter().for_each(|record| self.journal.append(record).done());
+            for record in records {
+                self.journal.append(record).done();
+            }
             self.sync_journal().await?;
         }
         self.journal.end_doubt();
-        self.sync_journal().await.map(|()| true)
+        self.sync_journal().await?;
+        Ok(true)
     }
 
     /// Writes the first block of a new incarnation (PROTOCOL S5) and makes the result of recovery durable: in the
@@ -531,10 +534,13 @@ async fn read_page<W: World>(
     if result.is_err() {
         // Giving up a page is final, so the error must outlast a read that shows that the device works.
         let even = read_root_slot(world, disk, site, Slot::Even).await;
-        _ = retry::either_slot(even, read_root_slot(world, disk, site, Slot::Odd).await)?;
+        let odd = read_root_slot(world, disk, site, Slot::Odd).await;
+        _ = retry::either_slot(even, odd)?;
         (result, buffer) = retry::read(world, disk, address, buffer).await;
     }
+    if result.is_err() {
+        return Ok(Err(BadBlock::Unreadable));
+    }
     let location = BlockLocation { device: site.device, address };
-    let decode = |()| table::decode_page(&buffer, location, expected, &site.layout, page);
-    Ok(result.map_or(Err(BadBlock::Unreadable), decode))
+    Ok(table::decode_page(&buffer, location, expected, &site.layout, page))
 }

@@ -245,7 +245,9 @@ impl Replay {
 
     fn shard_updated(&mut self, entry: &ShardEntry) {
         let mut state = ShardState::from_entry(entry);
-        if let Some(known) = self.tables.shards.get(&entry.slot).filter(|known| known.id == state.id) {
+        if let Some(known) = self.tables.shards.get(&entry.slot)
+            && known.id == state.id
+        {
             state.commit(known.committed);
         }
         self.tables.add_shard(entry.slot, state);
@@ -329,7 +331,7 @@ impl Replay {
         // A record appears twice if it was carried forward by an interrupted checkpoint.
         if subject.carried || matches!(kind, UncommittedKind::Empty) {
             let is_same =
-                |old: &ChangeSubject| (old.version, old.origin) == (subject.version, subject.origin);
+                |old: &ChangeSubject| old.version == subject.version && old.origin == subject.origin;
             if let Some(old) = tail.iter_mut().find(|old| is_same(&old.subject)) {
                 old.record = record;
                 return;

@@ -181,12 +181,15 @@ pub(crate) async fn journal<W: World>(
             }
         }
         // An anchor of an earlier incarnation means that the device has lost a later write of it.
-        let anchor = anchor.filter(|anchor| anchor.incarnation >= evidence.incarnation);
-        let known = anchor.map(|anchor| anchor.sequence.max(evidence.newest).max(evidence.acked_through));
-        match known {
-            Some(known) if position >= known + SEARCHED_BLOCKS => ControlFlow::Break(()),
-            _ => ControlFlow::Continue(()),
+        if let Some(anchor) = anchor
+            && anchor.incarnation >= evidence.incarnation
+        {
+            let known = anchor.sequence.max(evidence.newest).max(evidence.acked_through);
+            if position >= known + SEARCHED_BLOCKS {
+                return ControlFlow::Break(());
+            }
         }
+        ControlFlow::Continue(())
     })
     .await?;
     let is_rolled_back = !world.bug(Bug::IgnoreJournalPosition) && evidence.add_position(reached, root.tail);
@@ -322,10 +325,12 @@ async fn read_blocks<W: World>(
         let (buffer, bad_sectors) = read?;
         unreadable.extend(bad_sectors);
         for (position, bytes) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)) {
-            let open =
-                || JournalBlock::open(bytes, layout, *device, *lane, layout.journal_block(*lane, position));
             // Most of the ring is outdated, and not worth a CRC.
-            let block = (unverified_generation(bytes) >= position).then(open).and_then(Result::ok);
+            let block = if unverified_generation(bytes) >= position {
+                JournalBlock::open(bytes, layout, *device, *lane, layout.journal_block(*lane, position)).ok()
+            } else {
+                None
+            };
             if visit(position, block.as_ref()).is_break() {
                 return Ok(unreadable);
             }

@@ -170,17 +170,17 @@ impl<W: World> Inner<W> {
             let repaired = self.repair_torn(address, id, logical, chain).await?;
             return Ok((repaired.unwrap_or(newest), repaired.is_some()));
         }
-        let matching = || chain.candidates.iter().rev().copied().find(|checksum| *checksum == found);
-        let chosen = match self.world.bug(Bug::CheckNewestRecordOnly) {
-            true => (found == newest).then_some(newest),
-            false => match matching().or_else(|| (floor == found).then_some(floor)) {
-                Some(checksum) => Some(checksum),
-                // If the floor reads as zeroes, any on-disk content is acceptable.
-                None => self
-                    .repair_torn(address, id, logical, chain)
-                    .await?
-                    .or_else(|| (!floor.has_data()).then_some(floor)),
-            },
+        let chosen = if self.world.bug(Bug::CheckNewestRecordOnly) {
+            (found == newest).then_some(newest)
+        } else if chain.candidates.contains(&found) || floor == found {
+            Some(found)
+        } else if let Some(repaired) = self.repair_torn(address, id, logical, chain).await? {
+            Some(repaired)
+        } else if floor.has_data() {
+            None
+        } else {
+            // If the floor reads as zeroes, any on-disk content is acceptable.
+            Some(floor)
         };
         // If the previous checksum was lost, keep it so: the mismatch must not be attributed to the crash.
         let fallback = if floor == Checksum::LOST { floor } else { newest };
@@ -251,9 +251,11 @@ impl<W: World> Inner<W> {
             });
             // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway
             // (R5).
-            tail.into_iter()
-                .filter(|record| record.subject.origin == Origin::Shard)
-                .for_each(|record| shard.track_uncommitted(record));
+            for record in tail {
+                if record.subject.origin == Origin::Shard {
+                    shard.track_uncommitted(record);
+                }
+            }
         }
         Ok(reports)
     }
@@ -275,13 +277,13 @@ impl<W: World> Inner<W> {
         };
         let mut verdicts = Vec::with_capacity(checksums.len());
         for (block, checksum) in (blocks.first()..).zip(checksums) {
-            let verdict = match still_allocated {
-                false => Verdict::NotLanded,
-                true if corrupt.contains(&BlockKey { extent: subject.extent, block }) => Verdict::Corrupt,
-                true => {
-                    let stored = self.stored_checksum(subject.extent, block).await?;
-                    if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
-                }
+            let verdict = if !still_allocated {
+                Verdict::NotLanded
+            } else if corrupt.contains(&BlockKey { extent: subject.extent, block }) {
+                Verdict::Corrupt
+            } else {
+                let stored = self.stored_checksum(subject.extent, block).await?;
+                if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
             };
             verdicts.push((*checksum, verdict));
         }

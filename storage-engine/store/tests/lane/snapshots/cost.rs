@@ -13,16 +13,28 @@ use super::volume::{SimLane, Volume, chunks};
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run, run_in};
 
-/// Device reads, device writes and simulated nanoseconds.
-async fn measure(fixture: &Fixture, work: impl Future<Output = ()>) -> [u64; 3] {
-    let now = || {
-        let writes = fixture.device.counts().values().map(|count| count.writes).sum();
-        [fixture.reads(), writes, fixture.simulation.now_ns()]
+/// Device requests and simulated time.
+#[derive(Debug)]
+struct Cost {
+    reads: u64,
+    writes: u64,
+    time_ns: u64,
+}
+
+async fn measure(fixture: &Fixture, work: impl Future<Output = ()>) -> Cost {
+    let now = || Cost {
+        reads: fixture.reads(),
+        writes: fixture.device.counts().values().map(|count| count.writes).sum(),
+        time_ns: fixture.simulation.now_ns(),
     };
     let before = now();
     work.await;
     let after = now();
-    std::array::from_fn(|index| after[index] - before[index])
+    Cost {
+        reads: after.reads - before.reads,
+        writes: after.writes - before.writes,
+        time_ns: after.time_ns - before.time_ns,
+    }
 }
 
 async fn commit(fixture: &Fixture, lane: &SimLane, volume: &Volume) {
@@ -60,9 +72,11 @@ fn first_write_after_a_snapshot_costs_as_much_as_a_plain_write() {
         };
         let first = measure(&fixture, write_first).await;
         println!("reads, writes and nanoseconds: plain {plain:?}, first {first:?}");
-        assert_eq!(first[..2], [0, 2 * u64::from(WRITES)], "the data and one journal block");
-        assert_eq!(first[..2], plain[..2]);
-        assert!(first[2] * 100 <= plain[2] * 105, "both I/Os run in parallel");
+        assert_eq!(first.reads, 0);
+        assert_eq!(first.writes, 2 * u64::from(WRITES), "the data and one journal block");
+        assert_eq!(first.reads, plain.reads);
+        assert_eq!(first.writes, plain.writes);
+        assert!(first.time_ns * 100 <= plain.time_ns * 105, "both I/Os run in parallel");
     });
 }
 
@@ -84,11 +98,11 @@ fn reads_do_not_depend_on_the_number_of_snapshots() {
                 async |view, range| drop(volume.read(&lane, view, 0, range).await.expect("read blocks"));
             for view in [Layer::BASE, volume.head()] {
                 for block in 0..EXTENT_BLOCKS {
-                    assert_eq!(measure(&fixture, read(view, blocks(block, 1))).await[0], 1);
+                    assert_eq!(measure(&fixture, read(view, blocks(block, 1))).await.reads, 1);
                 }
             }
             assert_eq!(
-                measure(&fixture, read(volume.head(), blocks(10, 32))).await[0],
+                measure(&fixture, read(volume.head(), blocks(10, 32))).await.reads,
                 2,
                 "the home and one cell"
             );
@@ -145,7 +159,8 @@ fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
         for index in 0..40 {
             clone.write(&fixture, &lane, index, blocks(index * 25, 1), 2).await.expect("write block");
         }
-        assert_eq!((homes(), lane.extent_count(slot)), (vec![], 1));
+        assert_eq!(homes(), Vec::<u32>::new());
+        assert_eq!(lane.extent_count(slot), 1);
         clone.write(&fixture, &lane, 40, blocks(0, 32), 3).await.expect("write blocks");
         for range in chunks(EXTENT_BLOCKS / 2) {
             clone.write(&fixture, &lane, 0, range, 4).await.expect("write blocks");
@@ -153,7 +168,8 @@ fn clone_gets_homes_only_for_streams_and_for_extents_that_are_half_written() {
         assert_eq!(homes(), [40]);
         commit(&fixture, &lane, &clone).await;
         clone.reclaim(&lane).await.expect("reclaim space");
-        assert_eq!((homes(), lane.pack_usage(slot).used_cells), (vec![0, 40], 39));
+        assert_eq!(homes(), [0, 40]);
+        assert_eq!(lane.pack_usage(slot).used_cells, 39);
         let read = clone.read(&lane, clone.head(), 0, blocks(511, 2)).await.expect("read blocks");
         assert_eq!(read, [4, 1]);
     });
@@ -183,10 +199,10 @@ fn usage_reads_no_checksums() {
             let usage = Vec::from_iter(usage.iter().map(|view| (view.exclusive, view.shared)));
             assert_eq!(usage, [(8 * 1024 + 2, 8 * 1024 - 2), (2, 8 * 1024 - 2)]);
         };
-        assert_eq!(measure(&fixture, count).await[0], 0);
+        assert_eq!(measure(&fixture, count).await.reads, 0);
         let home = ExtentId { segment: volume.shard.segment, index: ExtentIndex(EXTENTS - 1) };
         let load = async { drop(lane.checksums(home).await.expect("load checksums")) };
-        assert_eq!(measure(&fixture, load).await[0], 1, "the cache was cold");
+        assert_eq!(measure(&fixture, load).await.reads, 1, "the cache was cold");
     });
 }
 

@@ -188,7 +188,8 @@ fn folding_is_deferred_without_space_for_the_home() {
         fill_device(&fixture, &lane).await;
         volume.retention.snapshots.clear();
         let reclaimed = volume.reclaim(&lane).await.expect("reclaim space");
-        assert_eq!((reclaimed.moved_blocks, reclaimed.is_deferred), (4, true));
+        assert_eq!(reclaimed.moved_blocks, 4);
+        assert!(reclaimed.is_deferred);
         assert_eq!(volume.read(&lane, volume.head(), 1, blocks(0, 2)).await, Ok(vec![3, 0]));
     });
 }

@@ -147,7 +147,8 @@ fn open_listings_and_repeated_reclamation_load_nothing() {
         };
         assert_eq!(footprint(), Ok((PACK_CELLS, EXTENT_BLOCKS)), "an unread pack counts as full");
         assert_eq!(lane.index_usage().full_bytes, full_bytes);
-        assert_eq!((lane.index_usage().cached_bytes, lane.index_usage().loads), (0, 0));
+        assert_eq!(lane.index_usage().cached_bytes, 0);
+        assert_eq!(lane.index_usage().loads, 0);
         lane.set_index_bytes(0);
         for _ in 0..2 {
             volume.reclaim(&lane).await.expect("reclaim space");

@@ -133,7 +133,9 @@ impl Model {
             }
         };
         match (random.below(20), snapshot) {
-            (0..8, Some(layer)) => _ = expected.hidden.insert(layer),
+            (0..8, Some(layer)) => {
+                expected.hidden.insert(layer);
+            }
             (choice @ 8..10, Some(layer)) if has_space => {
                 let clone =
                     Expected::new(expected.volume.clone_at(layer, created), expected.views[&layer].clone());
@@ -155,7 +157,9 @@ impl Model {
 
     /// Deletes all snapshots.
     pub(super) fn delete_snapshots(&mut self) {
-        self.volumes.values_mut().for_each(|all| all.hidden = all.volume.retention.snapshots.clone());
+        for expected in self.volumes.values_mut() {
+            expected.hidden = expected.volume.retention.snapshots.clone();
+        }
     }
 
     /// Drops the deleted snapshots that no clone needs, and returns the volumes that have no view left.
@@ -169,15 +173,17 @@ impl Model {
             let Expected { volume, views, hidden, .. } = self.get(number);
             hidden.retain(|layer| {
                 let is_needed =
-                    needed.iter().any(|ancestor| (ancestor.shard, ancestor.layer) == (volume.shard, *layer));
+                    needed.iter().any(|ancestor| ancestor.shard == volume.shard && ancestor.layer == *layer);
                 if !is_needed {
                     volume.retention.snapshots.remove(layer);
                     views.remove(layer);
                 }
                 is_needed
             });
-            if views.is_empty() {
-                removed.extend(self.volumes.remove(&number).map(|expected| expected.volume));
+            if views.is_empty()
+                && let Some(expected) = self.volumes.remove(&number)
+            {
+                removed.push(expected.volume);
             }
         }
         removed
@@ -258,7 +264,11 @@ impl Model {
                 match &mut usage[..end] {
                     _ if values.get(block).is_some_and(|value| is_written_by(*value, number)) => {}
                     [only] => only.exclusive += 1,
-                    views => views.iter_mut().for_each(|view| view.shared += 1),
+                    views => {
+                        for view in views {
+                            view.shared += 1;
+                        }
+                    }
                 }
             }
         }

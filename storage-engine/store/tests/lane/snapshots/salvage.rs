@@ -90,7 +90,8 @@ fn damaged_and_outdated_ranges_are_listed() {
         fixture.kill(lane).await;
         let stale = SegmentPlan { in_sync_pools: Some([].into()), ..Default::default() };
         let (image, defects) = salvage(&fixture, &plan(&volume, None, stale)).await;
-        assert_eq!((image.len(), defects), (6, vec![(0, 2048, Defect::Outdated)]));
+        assert_eq!(image.len(), 6);
+        assert_eq!(defects, [(0, 2048, Defect::Outdated)]);
         let block = |block| fixture.layout.extent_block(PhysicalExtent(0), block);
         fixture.device.make_unreadable(block(1));
         fixture
@@ -112,6 +113,7 @@ fn damaged_and_outdated_ranges_are_listed() {
             fixture.device.corrupt(fixture.layout.slab(Slab(0)).table_page(0, slot));
         }
         let (image, defects) = salvage(&fixture, &plan).await;
-        assert_eq!((image.len(), defects[0]), (3, (0, 1024, Defect::Missing)));
+        assert_eq!(image.len(), 3);
+        assert_eq!(defects[0], (0, 1024, Defect::Missing));
     });
 }

@@ -83,7 +83,9 @@ impl Fixture {
         if !superblock.layers {
             superblock = device::enable_layers(&world, disk, &superblock).await?;
         }
-        lanes.iter().try_for_each(|lane| lane.allow_layers(&superblock))?;
+        for lane in &lanes {
+            lane.allow_layers(&superblock)?;
+        }
         Ok(lanes)
     }
 
@@ -234,7 +236,9 @@ pub(super) async fn write_values(
     values: &[u64],
 ) -> Result<(), LaneError> {
     let mut buffer = fixture.world().spare_buffer(values.len());
-    buffer.chunks_exact_mut(BLOCK_BYTES).zip(values).for_each(|(block, value)| encode(*value, block));
+    for (block, value) in buffer.chunks_exact_mut(BLOCK_BYTES).zip(values) {
+        encode(*value, block);
+    }
     let checksums: Vec<_> = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
     let write =
         Write { change, blocks, checksums: &checksums, data: &buffer.freeze(), order: fixture.order.get() };

@@ -87,7 +87,8 @@ impl Workload {
             volume.retention = self.model.borrow().volumes[&number].stale.clone();
         }
         self.pause(random).await;
-        Ok(volume.reclaim(&self.lane).await.map(drop)?)
+        volume.reclaim(&self.lane).await?;
+        Ok(())
     }
 
     async fn read_snapshots(&self, number: usize, random: &mut Random) -> Outcome {
@@ -177,11 +178,8 @@ impl Workload {
         expected.discards += if operation == Operation::Write { 0 } else { 2 };
         let head = expected.views.get_mut(&expected.volume.head()).expect("the head exists");
         for (position, value) in positions.clone().zip(&values) {
-            expected
-                .unflushed
-                .entry(position)
-                .or_default()
-                .push(std::mem::replace(&mut head[position], *value));
+            let old = std::mem::replace(&mut head[position], *value);
+            expected.unflushed.entry(position).or_default().push(old);
         }
         (positions, values)
     }
