@@ -14,7 +14,7 @@ impl BlockSet {
     }
 
     pub(crate) fn contains(&self, block: u32) -> bool {
-        self.0.get(block as usize / 64).is_some_and(|word| word & 1 << (block % 64) != 0)
+        self.0.get(block as usize / 64).is_some_and(|word| word & (1 << (block % 64)) != 0)
     }
 
     pub(crate) fn is_all(&self) -> bool {

@@ -47,8 +47,8 @@ impl DirtySet {
         if self.indices.len() <= slot.index() {
             self.indices.resize(slot.index() + 1, None);
         }
-        if let index @ None = &mut self.indices[slot.index()] {
-            *index = Some(self.slots.len() as u32);
+        if self.indices[slot.index()].is_none() {
+            self.indices[slot.index()] = Some(self.slots.len() as u32);
             self.slots.push(slot);
         }
     }
@@ -81,7 +81,8 @@ mod tests {
         for slot in [7, 9, 3, 7] {
             set.remove(GroupSlot(slot));
         }
-        assert_eq!((set.slots(), flag.is_set()), (&[GroupSlot(0)][..], true));
+        assert_eq!(set.slots(), &[GroupSlot(0)][..]);
+        assert!(flag.is_set());
         set.remove(GroupSlot(0));
         assert!(!flag.is_set());
         set.insert(GroupSlot(3));

@@ -76,7 +76,11 @@ impl History {
     }
 
     fn has_deleted(&self, layer: Layer) -> bool {
-        !self.snapshots.contains(&layer) && !matches!(self.head, Head::Live(head) if layer >= head)
+        let has_ended = match self.head {
+            Head::Live(head) => layer < head,
+            Head::Deleted => true,
+        };
+        has_ended && !self.snapshots.contains(&layer)
     }
 }
 
@@ -153,19 +157,32 @@ impl HistoryState {
 
     /// Returns whether a snapshot ends `layer`, and this core no longer writes in that layer.
     pub(crate) fn has_cut_snapshot(&self, layer: Layer) -> bool {
-        self.has_snapshot(layer) && !matches!(self.head(), Head::Live(head) if layer >= head)
+        if !self.has_snapshot(layer) {
+            return false;
+        }
+        match self.head() {
+            Head::Live(head) => layer < head,
+            Head::Deleted => true,
+        }
     }
 
     pub(crate) fn adopt(&self, history: &History) {
         self.committed.replace_with(|known| known.merge(history));
-        self.write_from(if let Head::Live(layer) = self.head() { layer } else { Layer::BASE });
+        let current = match self.head() {
+            Head::Live(layer) => layer,
+            Head::Deleted => Layer::BASE,
+        };
+        self.write_from(current);
     }
 
     /// Continues in the first layer from `from` on that a pending snapshot or the committed head ends with.
     pub(crate) fn write_from(&self, from: Layer) {
         let History { mut snapshots, head, .. } = self.committed.borrow().clone();
         let head = match head {
-            Head::Live(newest) => Head::Live(snapshots.split_off(&from).pop_first().unwrap_or(newest)),
+            Head::Live(newest) => {
+                let mut pending = snapshots.split_off(&from);
+                Head::Live(pending.pop_first().unwrap_or(newest))
+            }
             Head::Deleted => Head::Deleted,
         };
         let previous = self.views.replace(Retention { snapshots, head, lineage: Lineage::Original }).head;
@@ -252,7 +269,8 @@ mod tests {
     fn outdated_revision_revives_nothing() {
         let old = history(&[0, 1], 2);
         let new = history(&[1, 3], 4);
-        assert_eq!((old.merge(&new), new.merge(&old)), (new.clone(), new.clone()));
+        assert_eq!(old.merge(&new), new);
+        assert_eq!(new.merge(&old), new);
         let deleted = History { head: Head::Deleted, ..history(&[3], 0) };
         assert_eq!(deleted.merge(&new).merge(&old), deleted);
     }
@@ -263,7 +281,8 @@ mod tests {
         state.adopt(&history(&[0], 1));
         assert!(state.is_plain(0));
         state.adopt(&history(&[2], 3));
-        assert_eq!((state.head(), state.deltas()), (Head::Live(Layer(2)), vec![Delta::through(Layer(2))]));
+        assert_eq!(state.head(), Head::Live(Layer(2)));
+        assert_eq!(state.deltas(), [Delta::through(Layer(2))]);
         state.write_from(Layer(3));
         assert_eq!(state.deltas(), [Delta::through(Layer(2)), Delta::single(Layer(3))]);
     }

@@ -162,6 +162,7 @@ impl Layout {
         })
     }
 
+    /// Returns the piece that starts at byte `from` of the request for the bytes `request..end`, if any are left.
     #[inline]
     fn piece(&self, request: u64, from: u64, end: u64) -> Option<Piece> {
         if from >= end {
@@ -212,10 +213,8 @@ mod tests {
     fn the_last_segment_has_fewer_extents() {
         let layout = Layout::new((36 << 20) + 4096, 16 << 20, 2).expect("valid layout");
         assert_eq!([0, 1, 2, 3].map(|segment| layout.extents(segment)), [4, 4, 2, 0]);
-        assert_eq!(
-            [layout.offset(1, ExtentIndex(2)), layout.offset(2, ExtentIndex(2))],
-            [24 << 20, (36 << 20) + 4096]
-        );
+        assert_eq!(layout.offset(1, ExtentIndex(2)), 24 << 20);
+        assert_eq!(layout.offset(2, ExtentIndex(2)), (36 << 20) + 4096);
     }
 
     #[test]
@@ -223,7 +222,10 @@ mod tests {
         let layout = Layout::new(8 << 20, 8 << 20, 2).expect("valid layout");
         let pieces: Vec<_> = layout.pieces(4096 + 512, 4096).collect();
         let range = pieces[0].range;
-        assert_eq!((range.blocks.first(), range.blocks.count(), range.skip, range.len), (1, 2, 512, 4096));
+        assert_eq!(range.blocks.first(), 1);
+        assert_eq!(range.blocks.count(), 2);
+        assert_eq!(range.skip, 512);
+        assert_eq!(range.len, 4096);
         assert!(!pieces[0].is_aligned());
         assert_eq!(layout.pieces(8 << 20, 1).count(), 0);
     }

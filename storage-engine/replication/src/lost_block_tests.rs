@@ -68,11 +68,13 @@ fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
         }
         assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
         world.sleep(EVIDENCE_WAIT + Duration::from_secs(2)).await;
-        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
+        assert_eq!(volume.lost_ranges(), [LOST]);
+        assert_eq!(read(&volume).await, Err(false));
         shard(&volume).read(ExtentIndex(0), blocks(0, BLOCK)).await.expect("read the other blocks");
         mirror.resync(&volume, 1).await;
-        (volume.lost_ranges(), read(&volume).await, mirror.agreed_byte(ExtentIndex(0), BLOCK))
-            == (vec![], Ok(1), 1)
+        assert_eq!(volume.lost_ranges(), []);
+        assert_eq!(read(&volume).await, Ok(1));
+        mirror.agreed_byte(ExtentIndex(0), BLOCK) == 1
     });
 }
 
@@ -89,7 +91,9 @@ fn replica_that_boots_later_confirms_an_unrecorded_write() {
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
         mirror.peers[0].provenance.set(None);
         mirror.resync(&volume, 1).await;
-        assert_eq!((read(&volume).await, volume.counts().arbitrated, volume.counts().lost), (Ok(9), 1, 0));
+        assert_eq!(read(&volume).await, Ok(9));
+        assert_eq!(volume.counts().arbitrated, 1);
+        assert_eq!(volume.counts().lost, 0);
     });
 }
 
@@ -160,9 +164,11 @@ fn bad_sector_is_replaced_from_the_returning_replica() {
     run(async |world| {
         let (mirror, volume) = degraded(&world, 0).await;
         mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
-        assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
+        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(volume.lost_ranges(), [LOST]);
         mirror.resync(&volume, 1).await;
-        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(1)));
+        assert_eq!(volume.lost_ranges(), []);
+        assert_eq!(read(&volume).await, Ok(1));
         assert!(mirror.peers[0].bad_sectors.borrow().is_empty());
     });
 }
@@ -178,10 +184,12 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
         if let Either::Right(_) = select(resync, std::pin::pin!(timeout)).await {
             return false;
         }
-        assert_eq!((read(&volume).await, volume.lost_ranges()), (Err(false), vec![LOST]));
+        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(volume.lost_ranges(), [LOST]);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK + 1), 3);
         assert_eq!(volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, None).await, Ok(1));
-        assert_eq!((read(&volume).await, volume.lost_ranges()), (Ok(1), vec![]));
+        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(volume.lost_ranges(), []);
         mirror.agreed_byte(ExtentIndex(0), BLOCK + 1) == 3
     });
 }
@@ -219,7 +227,8 @@ fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
         volume.recheck(LostRange { first_block: 0, blocks: 8, ..LOST }).await.expect("recheck");
         assert_eq!(volume.lost_ranges(), [LOST]);
         write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 4).await;
-        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![], Ok(4)));
+        assert_eq!(volume.lost_ranges(), []);
+        assert_eq!(read(&volume).await, Ok(4));
     });
 }
 
@@ -237,8 +246,8 @@ fn scrub_repairs_a_divergent_block_from_the_majority() {
         let (mirror, volume) = diverged(world, 3).await;
         scrub(&volume).await;
         let status = volume.status().scrub;
-        (mirror.peers[2].first_byte(ExtentIndex(0), BLOCK), status.divergent_blocks, status.lost_blocks)
-            == (2, 1, 0)
+        let is_repaired = mirror.peers[2].first_byte(ExtentIndex(0), BLOCK) == 2;
+        is_repaired && status.divergent_blocks == 1 && status.lost_blocks == 0
     });
 }
 
@@ -247,9 +256,11 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
     run(async |world| {
         let (mirror, volume) = diverged(&world, 2).await;
         scrub(&volume).await;
-        assert_eq!((volume.lost_ranges(), read(&volume).await), (vec![LOST], Err(false)));
+        assert_eq!(volume.lost_ranges(), [LOST]);
+        assert_eq!(read(&volume).await, Err(false));
         assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
-        assert_eq!((read(&volume).await, mirror.agreed_byte(ExtentIndex(0), BLOCK)), (Ok(1), 1));
+        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK), 1);
     });
 }
 

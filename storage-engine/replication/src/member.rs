@@ -65,10 +65,9 @@ impl ReplicaHistory {
 
     /// Returns whether the replica had all updates that another replica's block reflects.
     pub(crate) fn covers(&self, provenance: &Provenance) -> bool {
-        self.end.is_some_and(|end| {
-            provenance.committed <= end
-                && provenance.update.is_none_or(|update| update <= end || self.later.contains(&update))
-        })
+        let Some(end) = self.end else { return false };
+        let has_update = |update: Version| update <= end || self.later.contains(&update);
+        provenance.committed <= end && provenance.update.is_none_or(has_update)
     }
 
     /// Returns whether the replica has the record of an update that another replica's block reflects, but has neither
@@ -88,11 +87,16 @@ impl ReplicaHistory {
         let newest = provenance.update.unwrap_or(provenance.committed).max(provenance.committed);
         let reflected =
             updates.clone().map(|update| update.version).filter(|version| *version <= newest).max();
+        let Some(reflected) = reflected else { return false };
         let has_landed = |update: &LayerUpdate| {
-            let written = update.checksums.get((block - update.tag.blocks.first()) as usize);
-            written.map_or(!stored.has_data(), |checksum| *checksum == stored)
+            let offset = (block - update.tag.blocks.first()) as usize;
+            match update.checksums.get(offset) {
+                Some(written) => *written == stored,
+                // Only writes have checksums.
+                None => !stored.has_data(),
+            }
         };
-        reflected.is_some_and(|first| !updates.filter(|update| update.version >= first).any(has_landed))
+        !updates.filter(|update| update.version >= reflected).any(has_landed)
     }
 }
 

@@ -92,12 +92,14 @@ struct Entry {
 impl Entry {
     #[inline]
     fn conflicts_with(&self, range: LockRange, mode: LockMode) -> bool {
-        self.range.overlaps(range)
-            && match self.mode {
-                LockMode::Exclusive => mode != LockMode::Optimistic,
-                LockMode::Shared => mode == LockMode::Exclusive,
-                LockMode::Optimistic => false,
-            }
+        if !self.range.overlaps(range) {
+            return false;
+        }
+        match self.mode {
+            LockMode::Exclusive => mode != LockMode::Optimistic,
+            LockMode::Shared => mode == LockMode::Exclusive,
+            LockMode::Optimistic => false,
+        }
     }
 
     #[inline]
@@ -280,7 +282,11 @@ impl RangeLockTable {
         age: Duration,
     ) -> BTreeMap<GroupSlot, MemberSet> {
         self.pending(|entry| {
-            entry.mode != LockMode::Optimistic && now.since(*entry.first_seen.get_or_insert(now)) >= age
+            if entry.mode == LockMode::Optimistic {
+                return false;
+            }
+            let first_seen = *entry.first_seen.get_or_insert(now);
+            now.since(first_seen) >= age
         })
     }
 
@@ -404,7 +410,10 @@ impl Drop for RangeLock {
             Some(entry) => entry.older = older,
             None => chains[range.chain()] = older,
         }
-        let mut key = if is_contended { newer } else { END };
+        if !is_contended {
+            return;
+        }
+        let mut key = newer;
         while let Some(later) = entries.get_mut(key as usize) {
             key = later.newer;
             if later.conflicts_with(range, mode) {

@@ -96,7 +96,8 @@ fn arbitration_prefers_data_matching_another_replicas_checksum() {
             first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read arbitrated block")),
             7
         );
-        assert_eq!((mirror.agreed_byte(ExtentIndex(0), 0), shard.counters().arbitrated.get()), (7, 1));
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
+        assert_eq!(shard.counters().arbitrated.get(), 1);
     });
 }
 

@@ -71,7 +71,8 @@ mod tests {
         let mut sequence = Sequence::new(PrimaryEpoch(3), 10);
         let first = sequence.assign();
         let second = sequence.assign();
-        assert_eq!((first.sequence, second.sequence, first.epoch), (11, 12, PrimaryEpoch(3)));
+        assert_eq!(first, Version { epoch: PrimaryEpoch(3), sequence: 11 });
+        assert_eq!(second.sequence, 12);
         assert_eq!(sequence.finish(second), None);
         assert_eq!(sequence.complete().sequence, 10);
         assert_eq!(sequence.finish(first), Some(second));

@@ -94,7 +94,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let world = self.group.world.clone();
         self.group.world.spawn(async move {
             world.sleep(HOLD_TIMEOUT).await;
-            if let Some(group) = group.upgrade().filter(|group| group.history.head() == Head::Live(layer)) {
+            if let Some(group) = group.upgrade()
+                && group.history.head() == Head::Live(layer)
+            {
                 debug_assert_ne!(group.history.cut.get(), Cut::NotStarted, "only a new layer resets the cut");
                 group.history.end_hold(Cut::Refused);
             }
@@ -376,8 +378,13 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let history = &self.0.group.history;
         // The lock keeps both snapshots from being reclaimed (SNAPSHOTS H8).
         let lock = shard.watch_lock();
-        if let Some(layer) = from.into_iter().chain([to]).find(|layer| !history.has_cut_snapshot(*layer)) {
-            return Err(SnapshotError::NotFound { layer });
+        if let Some(from) = from
+            && !history.has_cut_snapshot(from)
+        {
+            return Err(SnapshotError::NotFound { layer: from });
+        }
+        if !history.has_cut_snapshot(to) {
+            return Err(SnapshotError::NotFound { layer: to });
         }
         let delta = Delta::new(from, to).ok_or(SnapshotError::NotFound { layer: to })?;
         let inventory =

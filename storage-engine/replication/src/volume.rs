@@ -318,7 +318,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         segment.members.suspended.borrow_mut().insert(replica);
         segment.members.record_resync_failure(replica, reason.to_owned());
         for shard in segment.shards.values() {
-            if let Some(member) = shard.0.member(replica).filter(|member| member.role() != Role::Out) {
+            if let Some(member) = shard.0.member(replica)
+                && member.role() != Role::Out
+            {
                 shard.0.member_failed(&member, PeerError::TimedOut);
             }
         }
@@ -510,8 +512,12 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Must be called periodically.
     pub fn symptoms(&self, stalled_after: Duration) -> ReplicaSymptoms {
         let mut symptoms = ReplicaSymptoms::default();
-        self.group.for_each_late(stalled_after, |_, member| _ = symptoms.blocking.insert(member.replica));
-        self.group.for_each_delaying(stalled_after, |_, member| _ = symptoms.delaying.insert(member.replica));
+        self.group.for_each_late(stalled_after, |_, member| {
+            symptoms.blocking.insert(member.replica);
+        });
+        self.group.for_each_delaying(stalled_after, |_, member| {
+            symptoms.delaying.insert(member.replica);
+        });
         for (_, segment) in self.open_segments() {
             for (replica, failure) in segment.members.failures() {
                 let is_old = self.world.now().since(failure.detected_at) >= stalled_after;
@@ -715,11 +721,13 @@ async fn remove_absent<W: World, P, M: Membership>(
     shards: &[(ShardIndex, Peers<P>)],
 ) -> Result<(), OpenError> {
     let set = members.set().members;
-    let absent = set.iter().filter_map(|replica| {
-        let shard = shards.iter().find(|(_, peers)| peers.iter().all(|(id, _)| id != replica));
-        shard.map(|&(index, _)| (*replica, ShardId { segment, index }))
-    });
-    let absent: Vec<_> = absent.collect();
+    let mut absent = Vec::new();
+    for &replica in &set {
+        let missing = shards.iter().find(|(_, peers)| peers.iter().all(|(id, _)| *id != replica));
+        if let Some(&(index, _)) = missing {
+            absent.push((replica, ShardId { segment, index }));
+        }
+    }
     let all_absent = absent.len() == set.len();
     for (replica, shard) in absent {
         if !members.set().contains(replica) {

@@ -78,7 +78,10 @@ impl<W: World> LocalPeer<W> {
         // Use the current values, because the lane may have served I/O since recovery.
         let marks = lane.marks(slot);
         let committed = marks.as_ref().map_or(Version::ZERO, |marks| marks.committed);
-        let base = marks.as_ref().map(|marks| marks.base).filter(|base| *base != BASE_UNSET);
+        let base = match &marks {
+            Some(marks) if marks.base != BASE_UNSET => Some(marks.base),
+            _ => None,
+        };
         let single = marks.is_some_and(|marks| marks.single);
         Self {
             world,
@@ -173,8 +176,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             return Err(peer_error(stopped));
         }
         let committed = self.committed.get();
-        let mut tail =
-            self.recovered.borrow().as_ref().map(|recovered| recovered.tail.clone()).unwrap_or_default();
+        let mut tail = match self.recovered.borrow().as_ref() {
+            Some(recovered) => recovered.tail.clone(),
+            None => Vec::new(),
+        };
         tail.retain(|record| record.version > committed);
         // Include updates applied since recovery, because a new primary must see them too (PROTOCOL R8).
         let known: BTreeSet<Version> = tail
@@ -386,9 +391,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn reclaim(&self, retention: Retention, from: ReclaimFrom) -> Result<ReclaimStep, PeerError> {
-        let paused =
-            self.reclamation.take().filter(|run| from == ReclaimFrom::LastStep && run.is_for(&retention));
-        let mut run = paused.unwrap_or_else(|| Box::new(Reclamation::new(&self.lane, self.id, retention)));
+        let mut run = match self.reclamation.take() {
+            Some(paused) if from == ReclaimFrom::LastStep && paused.is_for(&retention) => paused,
+            _ => Box::new(Reclamation::new(&self.lane, self.id, retention)),
+        };
         let started = self.world.now();
         let step = run.step().await.map_err(peer_error)?;
         self.record_background(started);

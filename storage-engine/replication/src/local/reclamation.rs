@@ -40,7 +40,8 @@ impl Reclamation {
             // Needs no waker, because the next step polls the run.
             poll_fn(|_| if unreported.get().is_some() { Poll::Pending } else { Poll::Ready(()) }).await;
         };
-        Self { retention, copied, run: async move { lane.reclaim(shard, &views, pause).await }.boxed_local() }
+        let run = async move { lane.reclaim(shard, &views, pause).await };
+        Self { retention, copied, run: run.boxed_local() }
     }
 
     pub(super) fn is_for(&self, retention: &Retention) -> bool {

@@ -83,7 +83,9 @@ pub(crate) fn take_regressed(
             continue;
         };
         for block in blocks.singles() {
-            if versions[block.first() as usize].take_if(|held| *held < record.version).is_some() {
+            let version = &mut versions[block.first() as usize];
+            if version.is_some_and(|version| version < record.version) {
+                *version = None;
                 regressed.add(block);
             }
         }
@@ -168,8 +170,13 @@ pub(crate) fn contiguous_end(report: &ReplicaReport) -> Version {
     let records = report.tail.iter().filter(|record| record.origin == Origin::Shard);
     let mut versions: Vec<Version> = records.map(|record| record.version).collect();
     versions.sort_unstable();
-    let continues = |end: Version, next: Version| next.epoch > end.epoch || next.sequence == end.sequence + 1;
-    versions.into_iter().fold(report.committed, |end, next| if continues(end, next) { next } else { end })
+    let mut end = report.committed;
+    for next in versions {
+        if next.epoch > end.epoch || next.sequence == end.sequence + 1 {
+            end = next;
+        }
+    }
+    end
 }
 
 #[cfg(test)]

@@ -204,8 +204,10 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
         return Err(OpenError::StaleEpoch { shard: id, epoch, seen: seen.epoch });
     }
     let are_damaged = reports.iter().all(|entry| entry.report.condition == Condition::Damaged);
-    let used =
-        seen.sequence + if are_damaged && seen.sequence < COUNTER_MAX / 2 { LOST_SEQUENCES_MAX } else { 0 };
+    let mut used = seen.sequence;
+    if are_damaged && seen.sequence < COUNTER_MAX / 2 {
+        used += LOST_SEQUENCES_MAX;
+    }
     let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { used };
     let unused = shard.sequence.replace(Sequence::new(epoch, last));
     assert_eq!(unused.newest().sequence, 0, "no version is assigned before all replicas have reported");
@@ -277,7 +279,9 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         for member in members {
             let lock = shard.watch_lock();
             let state = async {
-                Ok((shard.initial_report(&member, &lock).await?, shard.full_inventory(&member, &lock).await?))
+                let report = shard.initial_report(&member, &lock).await?;
+                let inventory = shard.full_inventory(&member, &lock).await?;
+                Ok((report, inventory))
             };
             match state.await {
                 Ok((report, inventory)) => {
@@ -402,9 +406,12 @@ async fn equalize_deltas<W: World, P: Peer<W>>(
             let lock = shard.lock(index, Blocks::ALL, LockMode::Optimistic).await;
             let stored =
                 query_source(shard, member, async || shard.checksums(member, &lock, extent).await).await?;
-            versions.push(stored.as_ref().map_or_else(Vec::new, |stored| {
-                in_doubt::delta_versions(replica, report.committed, &updates, stored, unwritten)
-            }));
+            versions.push(match &stored {
+                Some(stored) => {
+                    in_doubt::delta_versions(replica, report.committed, &updates, stored, unwritten)
+                }
+                None => Vec::new(),
+            });
             checksums.push(stored);
         }
         let in_doubt = InDoubtExtent { extent, blocks: &blocks, versions, checksums, regressed: Vec::new() };
@@ -425,9 +432,11 @@ async fn equalize_extent<W: World, P: Peer<W>>(
         if !blocks.contains(block) {
             return Source::NotInDoubt;
         }
-        in_doubt::rank_replicas(versions, block)
-            .first()
-            .map_or(Source::Unknown, |newest| Source::Replica(*newest))
+        let ranked = in_doubt::rank_replicas(versions, block);
+        match ranked.first() {
+            Some(&newest) => Source::Replica(newest),
+            None => Source::Unknown,
+        }
     };
     let runs = group_runs(Blocks::ALL, EXTENT_BLOCKS, source_of);
     if blocks.is_all()
@@ -485,7 +494,8 @@ async fn equalize_range<W: World, P: Peer<W>>(
         let member = &reports[source].member;
         let blocks = lock.blocks();
         let read = async || shard.read_from(member, lock, extent.scope(), extent.index, blocks).await;
-        Ok::<_, ShardError>(query_source(shard, member, read).await?.map(|data| match data {
+        let data = query_source(shard, member, read).await?;
+        Ok::<_, ShardError>(data.map(|data| match data {
             ReadData::Buffer(buffer) => shard.write_update(extent.index, blocks, buffer.freeze()),
             ReadData::Zeroes => {
                 let stored = checksums.get(source).and_then(Option::as_ref);

@@ -116,15 +116,18 @@ fn watermark_does_not_advance_until_equalization_completes() {
             let _volume = opening.open().await;
             done.set(true);
         });
-        let mut in_doubt = true;
+        let mut is_held_back = true;
         while !opened.get() {
             world.sleep(MS / 2).await;
             let equal = mirror.peers[1].first_byte(ExtentIndex(0), 8) == 3;
             let committed = mirror.peers.iter().any(|peer| peer.committed.get().sequence >= 2);
-            in_doubt &= equal || !committed;
+            if committed && !equal {
+                is_held_back = false;
+            }
         }
-        assert_eq!((mirror.agreed_byte(ExtentIndex(0), 2), mirror.agreed_byte(ExtentIndex(0), 8)), (2, 3));
-        in_doubt
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 2), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 8), 3);
+        is_held_back
     });
 }
 
@@ -182,7 +185,8 @@ fn corrupt_newest_version_falls_back_to_older_one() {
         apply_to_one(&mirror, 1, 2, write_update(&world, blocks(0, 2), 2).await).await;
         mirror.peers[1].corrupt(ExtentIndex(0), 0);
         let volume = mirror.open().await;
-        assert_eq!([mirror.agreed_byte(ExtentIndex(0), 0), mirror.agreed_byte(ExtentIndex(0), 1)], [1, 2]);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 1);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 1), 2);
         shard(&volume).verify(ExtentIndex(0)).await.expect("all replicas verify");
     });
 }
@@ -198,7 +202,8 @@ fn corrupt_block_does_not_fall_back_below_a_commit_watermark() {
             let volume = mirror.open().await;
             let read = shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await;
             assert!(matches!(read, Err(ShardError::Unrecovered { .. })));
-            assert_eq!((mirror.agreed_byte(ExtentIndex(0), 1), mirror.members().len()), (1, 2));
+            assert_eq!(mirror.agreed_byte(ExtentIndex(0), 1), 1);
+            assert_eq!(mirror.members().len(), 2);
         }
     });
 }

@@ -151,8 +151,8 @@ impl<W: World> Calls<W> {
 
     /// Completes a call. Ignores an ID that is unknown, for example because the call was canceled.
     pub(super) fn complete(&self, id: CallId, result: CallResult<W>) {
-        if let Some(call) =
-            self.slots.borrow_mut().get_mut(id.slot as usize).filter(|call| call.request.id == id)
+        if let Some(call) = self.slots.borrow_mut().get_mut(id.slot as usize)
+            && call.request.id == id
         {
             call.complete(result);
         }
@@ -173,10 +173,10 @@ impl<W: World> Calls<W> {
         let mut unsent = self.unsent.borrow_mut();
         assert!(unsent.is_empty(), "a call is sent at most once on each connection");
         for (_, call) in self.slots.borrow_mut().iter_mut() {
-            if !call.to.allows(Some(instance)) {
-                call.complete(Err(restarted()));
-            } else {
+            if call.to.allows(Some(instance)) {
                 unsent.push_back(call.request.id);
+            } else {
+                call.complete(Err(restarted()));
             }
         }
         unsent.make_contiguous().sort_unstable_by_key(|id| id.sequence);
@@ -221,9 +221,17 @@ impl<W: World> Calls<W> {
     pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Message<W>> {
         let slots = self.slots.borrow();
         let mut unsent = self.unsent.borrow_mut();
-        let call = std::iter::from_fn(|| unsent.pop_front()).find_map(|id| {
-            slots.get(id.slot as usize).filter(|call| call.request.id == id && call.result.is_none())
-        });
+        let mut call = None;
+        // Skip the calls that were canceled or completed while they were queued.
+        while let Some(id) = unsent.pop_front() {
+            if let Some(queued) = slots.get(id.slot as usize)
+                && queued.request.id == id
+                && queued.result.is_none()
+            {
+                call = Some(queued);
+                break;
+            }
+        }
         debug_assert!(
             call.is_none_or(|call| call.to.allows(self.connected_to.get())),
             "a restarted node receives no call for its earlier process"

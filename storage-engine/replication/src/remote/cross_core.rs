@@ -113,7 +113,13 @@ impl<W: World, N: LaneCaller<W>> CrossCorePeer<W, N> {
         let committed = self.committed.get();
         debug_assert!(self.sent.get() <= committed, "a call carries only a watermark that was set");
         let is_withheld = self.world.bug(Bug::CallOvertakesWatermark) && self.is_timer_running.get();
-        let watermark = (!is_withheld && self.sent.replace(committed) < committed).then_some(committed);
+        let mut watermark = None;
+        if !is_withheld {
+            let previous = self.sent.replace(committed);
+            if previous < committed {
+                watermark = Some(committed);
+            }
+        }
         let call = self.node.call_lane(core, id, move |peer| {
             if let Some(version) = watermark {
                 peer.set_committed(version);

@@ -152,7 +152,8 @@ fn removed_replica_rejects_requests_on_every_core() {
             assert!(matches!(peer.set_single(true).await, Err(PeerError::Stopped { .. })));
         }
         let report = lane.report().await.expect("report");
-        assert_eq!((report.committed, report.single), (Version::ZERO, false));
+        assert_eq!(report.committed, Version::ZERO);
+        assert!(!report.single);
     });
 }
 
@@ -246,13 +247,11 @@ fn restart_during_a_takeover_does_not_cut_the_previous_lease_short() {
 fn takeover_from_all_cores_is_performed_once() {
     simulate(async |world: SimWorld| {
         let (node, servers) = TestNode::start(&world, MemoryLedger::default(), identity(1), 32);
-        assert!(
-            join_all(servers.iter().map(|server| server.take_over(VOLUME, PrimaryEpoch(1))))
-                .await
-                .iter()
-                .all(Result::is_ok)
-        );
-        assert_eq!((node.records.get(), node.queues.calls()), (1, 2 * 31));
+        let takeovers = servers.iter().map(|server| server.take_over(VOLUME, PrimaryEpoch(1)));
+        let results = join_all(takeovers).await;
+        assert!(results.iter().all(Result::is_ok));
+        assert_eq!(node.records.get(), 1);
+        assert_eq!(node.queues.calls(), 2 * 31);
     });
 }
 

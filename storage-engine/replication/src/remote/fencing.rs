@@ -217,7 +217,8 @@ impl Fence {
     #[inline]
     pub(super) fn accepts(&self, epoch: PrimaryEpoch) -> bool {
         let current = self.epoch.get();
-        (epoch == current || epoch < current && self.accepts_stale) && self.lease_holder.borrow().is_some()
+        let is_allowed = epoch == current || (epoch < current && self.accepts_stale);
+        is_allowed && self.lease_holder.borrow().is_some()
     }
 
     /// Fails unless requests from the primary of `epoch` are admitted.

@@ -39,7 +39,8 @@ impl Codec for Layer {
 
 impl Codec for Delta {
     fn encode(&self, to: &mut Vec<u8>) {
-        (self.previous(), self.last()).encode(to);
+        self.previous().encode(to);
+        self.last().encode(to);
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
@@ -53,7 +54,10 @@ impl Codec for Scope {
     fn encode(&self, to: &mut Vec<u8>) {
         match self {
             Self::Plain => {}
-            Self::Delta(delta) => (DELTA_TAG, *delta).encode(to),
+            Self::Delta(delta) => {
+                DELTA_TAG.encode(to);
+                delta.encode(to);
+            }
             Self::View(view) => {
                 VIEW_TAG.encode(to);
                 view.encode(to);
@@ -67,7 +71,10 @@ impl Codec for Scope {
             DELTA_TAG => <(u8, Delta)>::decode(from).map(|(_, delta)| Self::Delta(delta)),
             VIEW_TAG => {
                 let (_, view) = <(u8, View)>::decode(from)?;
-                (view.ancestors.len() <= ANCESTORS_MAX).then(|| Self::View(Arc::new(view)))
+                if view.ancestors.len() > ANCESTORS_MAX {
+                    return None;
+                }
+                Some(Self::View(Arc::new(view)))
             }
             _ => Some(Self::Plain),
         }
@@ -77,12 +84,15 @@ impl Codec for Scope {
 impl Codec for Retention {
     fn encode(&self, to: &mut Vec<u8>) {
         let head = if let Head::Live(layer) = self.head { Some(layer) } else { None };
-        (Vec::from_iter(self.snapshots.iter().copied()), head).encode(to);
+        let snapshots: Vec<Layer> = self.snapshots.iter().copied().collect();
+        snapshots.encode(to);
+        head.encode(to);
         self.lineage.encode(to);
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
-        let (snapshots, head) = <(Vec<Layer>, Option<Layer>)>::decode(from)?;
+        let snapshots = Vec::<Layer>::decode(from)?;
+        let head = Option::<Layer>::decode(from)?;
         if !snapshots.iter().chain(&head).is_sorted_by(|older, newer| older < newer) {
             return None;
         }
@@ -104,7 +114,8 @@ mod tests {
     fn delta_without_layers_is_rejected() {
         let decode = |previous, last| decode_exact::<Delta>(&to_bytes(&(Some(Layer(previous)), Layer(last))));
         assert_eq!(decode(3, 4), Some(Delta::single(Layer(4))));
-        assert_eq!((decode(4, 4), decode(u32::MAX, 0)), (None, None));
+        assert_eq!(decode(4, 4), None);
+        assert_eq!(decode(u32::MAX, 0), None);
     }
 
     #[test]

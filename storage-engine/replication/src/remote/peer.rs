@@ -55,15 +55,20 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             return Err(unexpected_response());
         }
         let first_call = session.calls.next_sequence();
-        let peers = shards.iter().zip(found).map(|(&ShardLocation { replica, shard, .. }, cache)| {
-            let is_volatile = cache.ok_or_else(|| shard_not_found(replica, shard))? == WriteCache::Volatile;
+        let mut peers = Vec::with_capacity(shards.len());
+        for (&ShardLocation { replica, shard, .. }, cache) in shards.iter().zip(found) {
+            let Some(cache) = cache else {
+                peers.push(Err(shard_not_found(replica, shard)));
+                continue;
+            };
+            let is_volatile = cache == WriteCache::Volatile;
             session.add_peer();
             let address = Address { volume, replica, shard, epoch };
             let session = Rc::clone(session);
             let watermark = ShardWatermark::new(address);
-            Ok(Self { session, instance, address, watermark, is_volatile, first_call })
-        });
-        Ok(peers.collect())
+            peers.push(Ok(Self { session, instance, address, watermark, is_volatile, first_call }));
+        }
+        Ok(peers)
     }
 
     /// Returns the ID of the process instance that serves the replica.
@@ -126,10 +131,8 @@ pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     volume: Uuid,
     epoch: PrimaryEpoch,
 ) -> Result<Uuid, PeerError> {
-    match session
-        .call(Recipient::AnyInstance, Request::TakeOver { volume, epoch, shards: Vec::new() }, None)
-        .await?
-    {
+    let request = Request::TakeOver { volume, epoch, shards: Vec::new() };
+    match session.call(Recipient::AnyInstance, request, None).await? {
         (Response::TakenOver { instance, .. }, _) => Ok(instance),
         _ => Err(unexpected_response()),
     }
@@ -148,7 +151,10 @@ fn checked_payload<B: std::ops::Deref<Target = [u8]>>(
     data: Option<B>,
     blocks: Blocks,
 ) -> Result<B, PeerError> {
-    data.filter(|data| data.len() == blocks.count() as usize * BLOCK_BYTES).ok_or_else(unexpected_response)
+    match data {
+        Some(data) if data.len() == blocks.count() as usize * BLOCK_BYTES => Ok(data),
+        _ => Err(unexpected_response()),
+    }
 }
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {

@@ -141,7 +141,9 @@ impl<W: World, N: LaneCaller<W>> Route<W, N> {
             let lane = LaneRoute::clone(&self.lane());
             let stopped = async {
                 match lane {
-                    LaneRoute::SameCore(peer) => drop(peer.lane().failure().await),
+                    LaneRoute::SameCore(peer) => {
+                        let _cause = peer.lane().failure().await;
+                    }
                     LaneRoute::CrossCore(peer) => peer.stopped.wait().await,
                 }
             };

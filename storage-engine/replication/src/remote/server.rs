@@ -323,6 +323,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         };
         if release(self) {
             for core in 0..self.node.core_count() {
+                // The task runs even though its result is dropped.
                 drop(self.node.call(core, move |server| async move { release(&server) }));
             }
         }
@@ -378,7 +379,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let look_up_on = async |core: u16| {
             let call = self.node.call(core, move |server| async move {
                 let registration = server.registration(volume, key)?;
-                server.registered(registration.id)?.lane().stopped().is_none().then_some(registration)
+                let peer = server.registered(registration.id)?;
+                let is_working = peer.lane().stopped().is_none();
+                is_working.then_some(registration)
             });
             call.await?
         };
@@ -397,7 +400,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     ) -> Option<Rc<Route<W, N>>> {
         let mut routes = volume.routes.borrow_mut();
         // Keep the route, which tracks the requests of its earlier users.
-        if let Some(route) = routes.get(&key).filter(|route| route.registration.get() == registration) {
+        if let Some(route) = routes.get(&key)
+            && route.registration.get() == registration
+        {
             return Some(Rc::clone(route));
         }
         let route = Route::new(self.lane_route(registration)?, registration);
@@ -450,10 +455,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Removes the registration of a paused shard, but keeps its routes. Returns whether it was registered.
     pub fn unregister(&self, replica: ReplicaId, shard: ShardId) -> bool {
-        let volume = self.volumes.borrow().get(&shard.segment.volume).cloned();
-        let removed = volume
-            .and_then(|volume| volume.registrations.borrow_mut().remove(&ShardKey::new(replica, shard)));
-        removed.and_then(|removed| self.registered.borrow_mut().remove(&removed.id)).is_some()
+        let Some(volume) = self.volumes.borrow().get(&shard.segment.volume).cloned() else { return false };
+        let key = ShardKey::new(replica, shard);
+        let Some(removed) = volume.registrations.borrow_mut().remove(&key) else { return false };
+        self.registered.borrow_mut().remove(&removed.id).is_some()
     }
 
     /// Redirects the routes of all cores to a shard that is now registered on this one. The shard must be paused
@@ -546,7 +551,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         data: Option<W::Buffer>,
     ) -> Result<(Response, Option<DataOf<W>>), PeerError> {
         let peer = self.peer(address)?;
-        if let Some(extent) = request.extent().filter(|extent| extent.is_pack()) {
+        if let Some(extent) = request.extent()
+            && extent.is_pack()
+        {
             // Without a delta, the lane would treat a pack like any other extent.
             return Err(PeerError::Stopped { cause: format!("extent {extent} is outside every segment") });
         }
@@ -595,12 +602,27 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             ShardRequest::Digest { extent, blocks } => {
                 Response::Digest { digest: peer.digest(scope, extent, blocks).await? }
             }
-            ShardRequest::SetBase { base } => peer.set_base(base).await.map(|()| Response::Done)?,
-            ShardRequest::SetSingle { single } => peer.set_single(single).await.map(|()| Response::Done)?,
-            ShardRequest::Flush => peer.flush().await.map(|()| Response::Done)?,
-            ShardRequest::Delete => peer.delete().await.map(|()| Response::Done)?,
+            ShardRequest::SetBase { base } => {
+                peer.set_base(base).await?;
+                Response::Done
+            }
+            ShardRequest::SetSingle { single } => {
+                peer.set_single(single).await?;
+                Response::Done
+            }
+            ShardRequest::Flush => {
+                peer.flush().await?;
+                Response::Done
+            }
+            ShardRequest::Delete => {
+                peer.delete().await?;
+                Response::Done
+            }
             ShardRequest::Inventory => Response::Inventory { inventory: peer.inventory(scope).await? },
-            ShardRequest::Settle => peer.settle().await.map(|()| Response::Done)?,
+            ShardRequest::Settle => {
+                peer.settle().await?;
+                Response::Done
+            }
             ShardRequest::Reclaim { retention, from } => {
                 Response::Reclaimed { step: peer.reclaim(retention, from).await? }
             }
@@ -608,7 +630,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 Response::Provenance { provenance: peer.provenance(extent, block).await? }
             }
             ShardRequest::TrackChanges { tracking } => {
-                peer.track_changes(tracking).await.map(|()| Response::Done)?
+                peer.track_changes(tracking).await?;
+                Response::Done
             }
             ShardRequest::ChangedBlocks { extent } => {
                 Response::ChangedBlocks { changes: peer.changed_blocks(extent).await? }

@@ -108,7 +108,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
-        let [connecting, renewing, flushing] = [&session; 3].map(Rc::clone);
+        let connecting = Rc::clone(&session);
+        let renewing = Rc::clone(&session);
+        let flushing = Rc::clone(&session);
         world.spawn(async move { connecting.run_until_closed(connecting.connect()).await });
         world.spawn(async move { renewing.run_until_closed(renewing.renew_leases()).await });
         world.spawn(async move { flushing.run_until_closed(flushing.flush_idle_watermarks()).await });
@@ -191,10 +193,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 Err(error) => {
                     tracing::debug!(%error, "failed to connect to replica server");
                     let was_connected = self.remote_instance.get().is_some();
-                    if matches!(error, LinkError::Refused(_))
-                        && was_connected
-                        && !self.is_refused.replace(true)
-                    {
+                    if matches!(error, LinkError::Refused(_)) && was_connected && !self.is_refused.get() {
+                        self.is_refused.set(true);
                         self.is_refusal_new.set(true);
                         self.refusal_waker.wake();
                     }

@@ -201,7 +201,10 @@ fn requests_are_resent_in_their_original_order() {
         assert!(second.id.slot < first.id.slot);
         server.0.close();
         let server = ScriptedServer::accept(listener, INSTANCE).await;
-        assert_eq!([server.receive().await.1, server.receive().await.1], [Some(first.id), Some(second.id)]);
+        for expected in [first.id, second.id] {
+            let (_, id) = server.receive().await;
+            assert_eq!(id, Some(expected));
+        }
     });
 }
 

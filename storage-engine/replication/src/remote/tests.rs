@@ -190,7 +190,8 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
 fn takeover_waits_for_in_flight_requests() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
+        let old_primary = LeaseHolder::new(identity(1).process());
+        let new_primary = LeaseHolder::new(identity(2).process());
         fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
         let permit = fence.admit(PrimaryEpoch(1)).expect("admit request of the current epoch");
         let is_complete = Rc::new(Cell::new(false));
@@ -246,7 +247,8 @@ fn takeover_waits_for_lease_regranted_after_restart() {
     // The previous primary may still be serving reads.
     assert_holds(async |world: SimWorld| {
         let ledger = MemoryLedger::default();
-        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
+        let old_primary = LeaseHolder::new(identity(1).process());
+        let new_primary = LeaseHolder::new(identity(2).process());
         ledger
             .record(VOLUME, TakeoverRecord { epoch: PrimaryEpoch(3), node: old_primary.process.node })
             .await
@@ -270,7 +272,8 @@ fn takeover_waits_for_lease_regranted_after_restart() {
 fn takeover_does_not_wait_for_released_lease() {
     let waited = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
+        let old_primary = LeaseHolder::new(identity(1).process());
+        let new_primary = LeaseHolder::new(identity(2).process());
         fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
         // The lease covers all of the primary's volumes, so it remains valid after one is released.
         old_primary.grant_lease(world.now());
@@ -286,7 +289,8 @@ fn takeover_does_not_wait_for_released_lease() {
 fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
     let excluded = simulate(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old, new] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
+        let old = LeaseHolder::new(identity(1).process());
+        let new = LeaseHolder::new(identity(2).process());
         fence.take_over(&world, PrimaryEpoch(2), &old).await.expect("initial takeover");
         fence.take_over(&world, PrimaryEpoch(4), &new).await.expect("take over with a newer epoch");
         [1, 3].map(|epoch| {
@@ -301,7 +305,8 @@ fn release_ends_the_exclusion_even_if_the_node_missed_the_last_epoch() {
 fn lease_is_held_until_switchover_is_committed() {
     assert_holds(async |world: SimWorld| {
         let fence = Fence::new(VOLUME, None, world.now(), false);
-        let [old_primary, new_primary] = [1, 2].map(|node| LeaseHolder::new(identity(node).process()));
+        let old_primary = LeaseHolder::new(identity(1).process());
+        let new_primary = LeaseHolder::new(identity(2).process());
         fence.take_over(&world, PrimaryEpoch(1), &old_primary).await.expect("initial takeover");
         old_primary.grant_lease(world.now());
         if world.bug(Bug::ReleaseBeforePromotion) {
@@ -371,8 +376,8 @@ fn takeover_succeeds_while_previous_primary_holds_a_lease() {
     assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let [old, new] =
-            [1, 3].map(|node| Session::new(local.clone(), network.dialer(0, &local, 1), identity(node), 0));
+        let old = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
+        let new = Session::new(local.clone(), network.dialer(0, &local, 1), identity(3), 0);
         let takeover = |epoch| Request::TakeOver { volume: VOLUME, epoch, shards: Vec::new() };
         old.call(Recipient::AnyInstance, takeover(PrimaryEpoch(1)), None).await.expect("first takeover");
         old.renew().await.expect("renew lease");

@@ -104,12 +104,12 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     own: Option<ChangedBlocks>,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
-    let Some(extent) = shard.in_layer(layer, index).map(Cell::new) else { return Ok(()) };
+    let Some(in_delta) = shard.in_layer(layer, index) else { return Ok(()) };
     let mut extent = ExtentResync {
         shard,
         member,
         layer,
-        extent,
+        extent: Cell::new(in_delta),
         index,
         changed: None,
         progress,
@@ -191,13 +191,16 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         for blocks in chunks(part, RUN_BLOCKS) {
             let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
             let action = |block| self.action(block, source, found);
-            let due =
-                Vec::from_iter((blocks.first()..blocks.end()).filter(|block| action(*block) != Action::Skip));
+            let due: Vec<u32> =
+                (blocks.first()..blocks.end()).filter(|block| action(*block) != Action::Skip).collect();
             if !due.is_empty() {
-                let is_read = |block: &&u32| matches!(action(**block), Action::Copy | Action::CompareDigest);
                 self.apply_limit(due.len() as u64 * BLOCK_BYTES as u64).await;
+                let reads = due
+                    .iter()
+                    .filter(|&&block| matches!(action(block), Action::Copy | Action::CompareDigest))
+                    .count();
                 // One block stands for the checksum page.
-                self.pace(due.iter().filter(is_read).count() as u32 + 1).await;
+                self.pace(reads as u32 + 1).await;
                 let _slot = self.shard.group.core.resync_slots.acquire().await;
                 check_attached(self.member)?;
                 let Some(lock) = self.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
@@ -270,7 +273,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let racing = self.shard.world.bug(Bug::FreeRacingWrite);
         let mode = if racing { LockMode::Optimistic } else { LockMode::Exclusive };
         let lock = self.shard.lock(self.index, Blocks::ALL, mode).await;
-        if !self.shard.is_plain() || !racing && self.shard.is_present(self.index) {
+        if !self.shard.is_plain() || (!racing && self.shard.is_present(self.index)) {
             return Ok(Shortcut::RuledOut);
         }
         if racing {
@@ -283,7 +286,9 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
     /// Applies an update to the destination only.
     async fn apply(&self, lock: &RangeLock, kind: UpdateKind<DataOf<W>>) -> Result<(), ResyncError> {
         check_attached(self.member)?;
-        self.is_modified.update(|is_modified| is_modified || !matches!(kind, UpdateKind::Erase(_)));
+        if !matches!(kind, UpdateKind::Erase(_)) {
+            self.is_modified.set(true);
+        }
         match self.shard.apply_to_one(lock, self.member, self.extent.get(), kind).await {
             Ok(()) => Ok(()),
             Err(ShardError::Failed { cause, .. }) => {
@@ -415,9 +420,11 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
             };
             return self.apply(lock, kind).await;
         }
-        let unknown =
-            ResyncError::Source(ShardError::Failed { shard: self.shard.id, cause: PeerError::Detached });
-        for (_, kind) in self.shard.copies(lock, extent, range, &data, |_| true).await.ok_or(unknown)? {
+        let Some(copies) = self.shard.copies(lock, extent, range, &data, |_| true).await else {
+            let unknown = ShardError::Failed { shard: self.shard.id, cause: PeerError::Detached };
+            return Err(ResyncError::Source(unknown));
+        };
+        for (_, kind) in copies {
             self.apply(lock, kind).await?;
         }
         Ok(())

@@ -88,16 +88,20 @@ pub enum ResyncError {
 impl ResyncError {
     /// Returns whether a retry may succeed without intervention.
     pub(crate) fn is_transient(&self) -> bool {
-        !matches!(
-            self,
-            ResyncError::Replica(
+        let is_permanent = match self {
+            Self::Replica(error) => matches!(
+                error,
                 PeerError::Stopped { .. } | PeerError::Fenced { .. } | PeerError::MissingAncestor { .. }
-            ) | ResyncError::SourceRolledBack { .. }
-                | ResyncError::Source(
-                    ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Stopped { .. }, .. }
-                )
-                | ResyncError::Membership(MembershipError::NotPrimary { .. })
-        )
+            ),
+            Self::SourceRolledBack { .. } => true,
+            Self::TooManyReplicas => false,
+            Self::Source(error) => matches!(
+                error,
+                ShardError::Demoted { .. } | ShardError::Failed { cause: PeerError::Stopped { .. }, .. }
+            ),
+            Self::Membership(error) => matches!(error, MembershipError::NotPrimary { .. }),
+        };
+        !is_permanent
     }
 }
 
@@ -378,7 +382,7 @@ async fn join<W: World, P: Peer<W>>(
         // a mark that is still in doubt, because the data matches its previous checksum (PROTOCOL R27).
         shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
     }
-    let base = (!shard.world.bug(Bug::BaseDuringResync)).then_some(base);
+    let base = if shard.world.bug(Bug::BaseDuringResync) { None } else { Some(base) };
     shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
 }
 

@@ -68,14 +68,9 @@ fn resync_applies_missed_writes_zeroes_and_frees() {
         assert_eq!(mirror.members().len(), 2);
         assert_replicas_equal(&mirror);
         assert_eq!(mirror.peers[1].base.get(), None, "the base follows the watermark again");
-        assert_eq!(
-            [
-                mirror.agreed_byte(ExtentIndex(0), 4),
-                mirror.agreed_byte(ExtentIndex(2), 2),
-                mirror.agreed_byte(ExtentIndex(4), 9)
-            ],
-            [3, 0, 4]
-        );
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 4), 3);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(2), 2), 0);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(4), 9), 4);
         assert!(!mirror.peers[1].has_extent(ExtentIndex(1)), "extent is freed on the resynced replica");
     });
 }
@@ -192,7 +187,8 @@ fn detached_replica_is_released_and_can_be_replaced() {
         let mirror = Mirror { peers: vec![Rc::clone(&mirror.peers[0]), fresh], ..mirror };
         mirror.resync(&volume, 1).await;
         assert_replicas_equal(&mirror);
-        assert_eq!([mirror.agreed_byte(ExtentIndex(0), 7), mirror.agreed_byte(ExtentIndex(1), 0)], [1, 2]);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 7), 1);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 0), 2);
     });
 }
 
@@ -445,10 +441,8 @@ fn copies_from_a_single_replica_do_not_wait_for_their_records() {
         mirror.peers[1].set_behavior(Behavior::Healthy);
         mirror.peers[1].record_first_writes.set(0);
         mirror.resync(&volume, 1).await;
-        assert_eq!(
-            (mirror.agreed_byte(ExtentIndex(0), 0), mirror.peers[1].record_first_writes.get()),
-            (2, 0)
-        );
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 2);
+        assert_eq!(mirror.peers[1].record_first_writes.get(), 0);
     });
 }
 
@@ -474,7 +468,8 @@ fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
                 world.sleep(MS / 10).await;
             }
             world.sleep(20 * MS).await;
-            assert_eq!((mirror.members(), mirror.peers[2].single.get()), (vec![replica(0)], false));
+            assert_eq!(mirror.members(), [replica(0)]);
+            assert!(!mirror.peers[2].single.get());
         };
         futures_util::future::join(mirror.resync(&volume, 2), failure).await;
     });
@@ -496,17 +491,16 @@ fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_remov
                 .write(ExtentIndex(0), blocks(0, 1), data(&world, 1, 9).await)
                 .await
                 .expect_err("last replica has stopped");
-            assert_eq!(
-                (mirror.peers[1].first_byte(ExtentIndex(0), 0), mirror.members()),
-                (9, vec![replica(0)])
-            );
+            assert_eq!(mirror.peers[1].first_byte(ExtentIndex(0), 0), 9);
+            assert_eq!(mirror.members(), [replica(0)]);
             assert_eq!(read().await, None);
             mirror.peers[0].set_behavior(Behavior::Healthy);
             assert_eq!(read().await, Some(2));
         };
         futures_util::future::join(mirror.resync(&volume, 1), host).await;
         world.sleep(10 * MS).await;
-        assert_eq!((mirror.members(), read().await), (vec![replica(1)], Some(9)));
+        assert_eq!(mirror.members(), [replica(1)]);
+        assert_eq!(read().await, Some(9));
     });
 }
 
@@ -528,7 +522,8 @@ fn write_that_only_a_joining_replica_accepted_is_undone_if_the_other_recovers() 
         };
         futures_util::future::join(mirror.resync(&volume, 1), host).await;
         world.sleep(100 * MS).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 0)), (2, 2));
+        assert_eq!(mirror.members().len(), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 2);
     });
 }
 
@@ -561,7 +556,8 @@ fn resync_overwrites_unjournaled_data() {
         mirror.peers[1].suspect.set(true);
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
         mirror.resync(&volume, 1).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 0)), (2, 7));
+        assert_eq!(mirror.members().len(), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
     });
 }
 
@@ -581,7 +577,8 @@ fn rolled_back_source_does_not_overwrite_newer_replica() {
         let peers = vec![(ShardIndex(0), Rc::clone(&mirror.peers[1]))];
         let rejected = volume.resync(0, replica(1), peers).await;
         assert!(matches!(rejected, Err(ResyncError::SourceRolledBack { .. })), "{rejected:?}");
-        assert_eq!((mirror.members(), mirror.peers[1].first_byte(ExtentIndex(0), 0)), (vec![replica(0)], 3));
+        assert_eq!(mirror.members(), [replica(0)]);
+        assert_eq!(mirror.peers[1].first_byte(ExtentIndex(0), 0), 3);
     });
 }
 
@@ -688,7 +685,8 @@ fn losing_the_race_to_join_does_not_repeat_the_resync() {
                 first.await;
                 second.await;
             }
-            assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(0), 7)), (3, 1));
+            assert_eq!(mirror.members().len(), 3);
+            assert_eq!(mirror.agreed_byte(ExtentIndex(0), 7), 1);
             let reads: u32 = mirror.peers.iter().map(|peer| peer.reads.get()).sum();
             (reads, mirror.membership.set.borrow().epoch)
         })
@@ -711,6 +709,7 @@ fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
             mirror.peers[1].set_behavior(Behavior::Healthy);
         };
         futures_util::future::join(mirror.resync(&volume, 1), miss_write).await;
-        assert_eq!((mirror.members().len(), mirror.agreed_byte(ExtentIndex(2), 0)), (2, 9));
+        assert_eq!(mirror.members().len(), 2);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(2), 0), 9);
     });
 }

@@ -116,7 +116,7 @@ impl<W: World> Scrub<W> {
         limit: &TokenBucket,
     ) {
         let shard = &shard.0;
-        let holes = shard.chunks_with_other_holes(layer, extent).await;
+        let holes = shard.chunks_with_differing_holes(layer, extent).await;
         let mut chunks = shard.chunks_to_verify(layer, extent, Coverage::Home).await;
         chunks.retain(|chunk| !holes.contains(chunk));
         for &chunk in chunks.iter().chain(&holes) {

@@ -35,8 +35,12 @@ fn scrub_verifies_and_repairs_all_replicas() {
         mirror.peers[1].corrupt(ExtentIndex(2), 7);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
-        assert_eq!((status.counts.corrupted, status.counts.repaired, status.counts.lost), (2, 2, 0));
-        assert_eq!((status.scrub.bad_blocks, status.scrub.lost_blocks, status.scrub.position), (2, 0, None));
+        assert_eq!(status.counts.corrupted, 2);
+        assert_eq!(status.counts.repaired, 2);
+        assert_eq!(status.counts.lost, 0);
+        assert_eq!(status.scrub.bad_blocks, 2);
+        assert_eq!(status.scrub.lost_blocks, 0);
+        assert_eq!(status.scrub.position, None);
         assert_eq!(status.scrub.verified_bytes, 3 * MIRRORED_EXTENT_BYTES);
         volume.scrub(BEGIN, FAST).await;
         assert_eq!(volume.status().scrub.bad_blocks, 2, "second pass finds no new corruption");
@@ -65,7 +69,8 @@ fn lost_blocks_are_counted_and_the_rest_is_verified() {
         mirror.peers[0].corrupt(ExtentIndex(1), 5);
         volume.scrub(BEGIN, FAST).await;
         let status = volume.status();
-        assert_eq!((status.scrub.lost_blocks, status.counts.lost), (1, 1));
+        assert_eq!(status.scrub.lost_blocks, 1);
+        assert_eq!(status.counts.lost, 1);
         assert_eq!(status.counts.repaired, 2, "block 4 of extent 0 and block 5 of extent 1");
     });
 }
@@ -88,7 +93,8 @@ fn interrupted_pass_resumes() {
         mirror.peers[1].corrupt(ExtentIndex(2), 0);
         volume.scrub(position, FAST).await;
         let status = volume.status().scrub;
-        assert_eq!((status.verified_bytes, status.bad_blocks), (4 * MIRRORED_EXTENT_BYTES, 1));
+        assert_eq!(status.verified_bytes, 4 * MIRRORED_EXTENT_BYTES);
+        assert_eq!(status.bad_blocks, 1);
     });
 }
 
@@ -124,7 +130,8 @@ fn concurrent_writes_are_not_reported_as_corruption() {
         };
         join(volume.scrub(BEGIN, FAST), writes).await;
         let status = volume.status();
-        assert_eq!((status.counts.corrupted, status.scrub.bad_blocks), (0, 0));
+        assert_eq!(status.counts.corrupted, 0);
+        assert_eq!(status.scrub.bad_blocks, 0);
         assert_eq!(mirror.agreed_byte(ExtentIndex(1), 4), 59);
     });
 }
@@ -140,6 +147,7 @@ fn scrub_continues_after_replica_failure() {
         world.sleep(10 * MS).await;
         let status = volume.status();
         assert_eq!(mirror.members().len(), 1);
-        assert_eq!((status.scrub.lost_blocks, status.scrub.unread_blocks), (1, 0));
+        assert_eq!(status.scrub.lost_blocks, 1);
+        assert_eq!(status.scrub.unread_blocks, 0);
     });
 }

@@ -71,19 +71,22 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the chunks in which one replica may inherit a block that another hides. Reads of the delta return zeroes
     /// for both.
-    pub(crate) async fn chunks_with_other_holes(
+    pub(crate) async fn chunks_with_differing_holes(
         self: &Rc<Self>,
         layer: Layer,
         index: ExtentIndex,
     ) -> Vec<Blocks> {
         let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
-        let Some(extent) = self.in_layer(layer, index).filter(|extent| self.inherits(*extent)) else {
+        let Some(extent) = self.in_layer(layer, index) else { return Vec::new() };
+        if !self.inherits(extent) {
             return Vec::new();
-        };
+        }
+        // For each replica that responds, whether it inherits each block.
         let mut holes = Vec::new();
         for member in self.in_sync() {
-            let checksums = self.checksums(&member, &lock, extent).await;
-            holes.extend(checksums.map(|all| all.map(|sum| self.content(extent, sum) == Content::Inherited)));
+            if let Ok(checksums) = self.checksums(&member, &lock, extent).await {
+                holes.push(checksums.map(|sum| self.content(extent, sum) == Content::Inherited));
+            }
         }
         let differs =
             |chunk: &Blocks| holes.iter().any(|other| other[chunk.indices()] != holes[0][chunk.indices()]);

@@ -235,9 +235,9 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         let mut without_space = self.members_with(|state| matches!(state, RequestState::NoSpace { .. }));
         let error = if !without_space.is_empty() {
             let extent = if let Job::Update(update) = &*job { update.extent } else { ExtentIndex(0) };
-            let full =
+            let permanently_full =
                 self.members_with(|state| matches!(state, RequestState::NoSpace { is_temporary: false }));
-            ShardError::NoSpace { shard: shard.id, extent, is_temporary: full.is_empty() }
+            ShardError::NoSpace { shard: shard.id, extent, is_temporary: permanently_full.is_empty() }
         } else {
             // Like `NoSpace`, `Full` means that the update had no effect on that replica.
             without_space = self.members_with(|state| matches!(state.error(), Some(PeerError::Full { .. })));

@@ -82,12 +82,17 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         if spare.len() < SPARE_BATCHES_MAX {
             spare.push(batch);
         }
-        error.map_or(Ok(()), Err)
+        match error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     async fn flush_batch(self: Rc<Self>, batch: Rc<FlushBatch>) {
-        let slots = std::iter::from_fn(|| batch.slots.borrow_mut().pop());
-        for shard in slots.filter_map(|slot| self.shard(slot)) {
+        // A closure, so that the borrow ends before the flush.
+        let next_slot = || batch.slots.borrow_mut().pop();
+        while let Some(slot) = next_slot() {
+            let Some(shard) = self.shard(slot) else { continue };
             if let Err(error) = shard.flush().await {
                 batch.first_error.borrow_mut().get_or_insert(error);
             }
@@ -116,8 +121,11 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     fn start_background_flushes(&self) -> bool {
         let dirty = self.dirty.borrow();
         let mut is_flushing = false;
-        let shards = dirty.slots().iter().filter_map(|slot| self.shard(*slot));
-        for shard in shards.filter(|shard| !shard.flush.failed.get() && shard.check_primary().is_ok()) {
+        for &slot in dirty.slots() {
+            let Some(shard) = self.shard(slot) else { continue };
+            if shard.flush.failed.get() || shard.check_primary().is_err() {
+                continue;
+            }
             is_flushing = true;
             if !shard.flush.running.replace(true) {
                 self.world.spawn(async move {

@@ -163,8 +163,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let delta = extent.delta.or_else(|| self.group.history.delta_of(Layer::BASE));
         let mut in_sync = inspections.iter().filter(|inspection| inspection.role.is_required());
         // The verification of the head says nothing about older snapshots, which are equal on all replicas anyway.
-        let is_unexposed = delta
-            .is_some_and(|it| it.last() < self.group.history.opened_in && !self.may_be_suspect(it.last()))
+        let is_older_snapshot = delta.is_some_and(|delta| {
+            delta.last() < self.group.history.opened_in && !self.may_be_suspect(delta.last())
+        });
+        let is_unexposed = is_older_snapshot
             || Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
         let is_unknown =
             is_unexposed && in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
@@ -174,8 +176,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 |extents: &BTreeSet<_>| delta.is_some_and(|delta| extents.contains(&(delta, extent.index)));
             // An unrecorded write of older contents also looks like missing data, but does so on both replicas.
             let stored = inspection.block(block).stored;
-            let is_confirmed =
-                inspections.iter().any(|it| it.role.is_required() && it.block(block).actual == stored);
+            let is_confirmed = inspections
+                .iter()
+                .any(|other| other.role.is_required() && other.block(block).actual == stored);
             let has_data =
                 |provenance| is_confirmed || !history.lacks_data(provenance, extent, block, stored);
             let is_current = is_in(&history.unchanged)

@@ -88,7 +88,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// lock that was requested before the call is held (SNAPSHOTS H8).
     pub(crate) fn in_layer(&self, layer: Layer, index: ExtentIndex) -> Option<DeltaExtent> {
         let delta = self.group.history.delta_of(layer)?;
-        Some(DeltaExtent { delta: (!self.is_plain()).then_some(delta), index })
+        let delta = if self.is_plain() { None } else { Some(delta) };
+        Some(DeltaExtent { delta, index })
     }
 
     /// Returns the indices of the extents that belong to the shard.
@@ -118,9 +119,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns whether the delta belongs to a sealed snapshot, which must never change.
     pub(super) fn is_sealed(&self, extent: DeltaExtent) -> bool {
-        extent.delta.is_some_and(|delta| {
-            delta.last() < self.group.history.opened_in || Some(delta.last()) <= self.sealed.get()
-        })
+        let Some(delta) = extent.delta else { return false };
+        let layer = delta.last();
+        layer < self.group.history.opened_in || self.sealed.get().is_some_and(|sealed| layer <= sealed)
     }
 
     pub(crate) async fn checksums(
@@ -258,11 +259,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns the content of each block of `extent` according to the in-sync replicas, or `None` for a block whose
     /// checksum none of them could provide.
     async fn contents(self: &Rc<Self>, lock: &RangeLock, extent: DeltaExtent) -> Vec<Option<Content>> {
-        let mut contents = vec![None; EXTENT_BLOCKS as usize];
+        let mut contents: Vec<Option<Content>> = vec![None; EXTENT_BLOCKS as usize];
         for member in self.readers(None) {
             let Ok(checksums) = self.checksums(&member, lock, extent).await else { continue };
             for (content, checksum) in contents.iter_mut().zip(*checksums) {
-                *content = content.or((checksum != Checksum::LOST).then(|| self.content(extent, checksum)));
+                if content.is_none() && checksum != Checksum::LOST {
+                    *content = Some(self.content(extent, checksum));
+                }
             }
             if !contents.contains(&None) {
                 break;
@@ -293,13 +296,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Some(_) if is_ambiguous => Some(self.contents(lock, extent).await),
             _ => None,
         };
-        let content = |block: u32| match &stored {
-            _ if has_bytes(block) => Some(Content::Data),
-            Some(stored) => {
-                stored[block as usize].filter(|content| *content != Content::Data || !bytes.is_empty())
+        let content = |block: u32| {
+            if has_bytes(block) {
+                return Some(Content::Data);
             }
             // All-zero blocks need no data write.
-            None => Some(Content::Zeroes),
+            let Some(stored) = &stored else { return Some(Content::Zeroes) };
+            match stored[block as usize] {
+                // The checksum shows data that the read did not return.
+                Some(Content::Data) if bytes.is_empty() => None,
+                content => content,
+            }
         };
         let mut updates = Vec::new();
         for range in selected_runs(whole, selected) {

@@ -204,7 +204,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn watch_lost(shard: Weak<Self>, world: W, mut seen: HealingState) {
         loop {
             world.sleep(WATCH_INTERVAL).await;
-            let Some(shard) = shard.upgrade().filter(|shard| shard.check_primary().is_ok()) else { return };
+            let Some(shard) = shard.upgrade() else { return };
+            if shard.check_primary().is_err() {
+                return;
+            }
             debug_assert!(shard.lost.is_watched.get(), "one task watches the lost blocks of a shard");
             shard
                 .lost
@@ -273,7 +276,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<UpdateKind<DataOf<W>>, PeerError> {
         let sources = self.inspect_all(self.readers(None), lock, extent, run).await;
         let own = self.inspect(member, lock, extent, run).await?;
-        let source = |block| as_it_is(sources.iter().map(|source| source.block(block)));
+        let source = |block| most_plausible(sources.iter().map(|source| source.block(block)));
         Ok(self.write_of(run, |block| mark(own.block(block), source(block))))
     }
 
@@ -303,7 +306,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             };
             let checksummer = self.checksummer.for_extent(index);
             let block = |block| {
-                let best = as_it_is(sources.iter().map(|source| source.block(block)));
+                let best = most_plausible(sources.iter().map(|source| source.block(block)));
                 let bytes = &*best.unwrap_or(first.block(block)).bytes;
                 (bytes, checksummer.checksum(block, bytes))
             };
@@ -317,9 +320,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     Content::Data
                 }
             };
-            for (run, content) in
-                group_runs(chunk, EXTENT_BLOCKS, |at| lost.contains(&at).then(|| content(at)))
-            {
+            let content_if_lost = |at: u32| lost.contains(&at).then(|| content(at));
+            for (run, content) in group_runs(chunk, EXTENT_BLOCKS, content_if_lost) {
                 let Some(content) = content else { continue };
                 lock = match content.update(run) {
                     None => self.replicate(lock, extent, self.write_of(run, block)).await?.lock,
@@ -335,7 +337,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 }
 
 /// Returns the most plausible version of a lost block: the one in place, even if damaged, or else an intact older one.
-fn as_it_is<'a>(blocks: impl Iterator<Item = &'a StoredBlock>) -> Option<&'a StoredBlock> {
+fn most_plausible<'a>(blocks: impl Iterator<Item = &'a StoredBlock>) -> Option<&'a StoredBlock> {
     let readable = blocks.filter(|block| block.state != BlockState::Unreadable);
     readable.min_by_key(|block| (looks_erased(&block.bytes), block.state == BlockState::Withheld))
 }

@@ -437,7 +437,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 && matches!(*member.failure.borrow(), Some(PeerError::Stopped { .. } | PeerError::Detached))
         };
         let has_diverged = |member: &Rc<Member<P>>| {
-            has_stopped(member) || member.is_ahead.get() && member.role().receives_writes()
+            has_stopped(member) || (member.is_ahead.get() && member.role().receives_writes())
         };
         if self.members.borrow().iter().any(has_diverged) && !self.world.bug(Bug::CommitWithoutLastReplica) {
             return;

@@ -40,7 +40,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let stale = self.world.bug(Bug::ReadStaleReplica);
         let rotated = members[start..].iter().chain(&members[..start]);
         rotated
-            .filter(|member| stale || member.role() == Role::InSync && !member.is_ahead.get())
+            .filter(|member| stale || (member.role() == Role::InSync && !member.is_ahead.get()))
             .min_by_key(|member| member.read_cost())
             .cloned()
     }
@@ -106,7 +106,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             let lock = self.watch_lock();
             let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;
             drop(lock);
-            if reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await {
+            let is_granted = reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await;
+            if is_granted {
                 return;
             }
         }

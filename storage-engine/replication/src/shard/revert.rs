@@ -39,7 +39,8 @@ enum Action {
 /// Returns a block of a read, or `None` if it has only zeroes.
 fn nonzero_block<B: std::ops::Deref<Target = [u8]>>(data: &ReadData<B>, offset: u32) -> Option<&[u8]> {
     let ReadData::Buffer(buffer) = data else { return None };
-    buffer.chunks_exact(BLOCK_BYTES).nth(offset as usize).filter(|bytes| bytes.iter().any(|byte| *byte != 0))
+    let bytes = buffer.chunks_exact(BLOCK_BYTES).nth(offset as usize)?;
+    if bytes.iter().all(|byte| *byte == 0) { None } else { Some(bytes) }
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -96,16 +97,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             lock = returned;
             current = read.ok();
         }
-        let action = |block: u32| match nonzero_block(&wanted, block - blocks.first()) {
-            None if changes[block as usize] == Checksum::ZERO => Action::Keep,
-            None if self.world.bug(Bug::RevertKeepsNewBlocks) => Action::Keep,
-            None => Action::Zero,
-            bytes
-                if bytes == current.as_ref().and_then(|data| nonzero_block(data, block - blocks.first())) =>
-            {
-                Action::Keep
+        let action = |block: u32| {
+            let offset = block - blocks.first();
+            match nonzero_block(&wanted, offset) {
+                None if changes[block as usize] == Checksum::ZERO => Action::Keep,
+                None if self.world.bug(Bug::RevertKeepsNewBlocks) => Action::Keep,
+                None => Action::Zero,
+                Some(bytes) => {
+                    let in_head = current.as_ref().and_then(|data| nonzero_block(data, offset));
+                    if in_head == Some(bytes) { Action::Keep } else { Action::Write }
+                }
             }
-            Some(_) => Action::Write,
         };
         for (run, action) in group_runs(blocks, blocks.count(), action) {
             let kind = match (action, &wanted) {

@@ -266,14 +266,9 @@ fn out_of_space_write_is_rolled_back() {
         assert_eq!(first_byte(shard.read(ExtentIndex(1), blocks(0, 1)).await.expect("read blocks")), 0);
         write(&world, &shard, ExtentIndex(0), blocks(0, 1), 7).await;
         shard.quiesce().await;
-        assert_eq!(
-            (
-                mirror.agreed_byte(ExtentIndex(1), 0),
-                mirror.agreed_byte(ExtentIndex(0), 0),
-                mirror.members().len()
-            ),
-            (0, 7, 2)
-        );
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 0), 0);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
+        assert_eq!(mirror.members().len(), 2);
         assert_eq!(
             mirror.peers[0].sequences(),
             mirror.peers[1].sequences(),
@@ -396,7 +391,8 @@ fn reads_are_balanced_across_replicas() {
             shard.read(ExtentIndex(0), blocks(block, 1)).await.expect("read blocks");
         }
         let after: Vec<u32> = mirror.peers.iter().map(|peer| peer.reads.get()).collect();
-        assert_eq!((after[0] - before[0], after[1] - before[1]), (4, 4));
+        assert_eq!(after[0] - before[0], 4);
+        assert_eq!(after[1] - before[1], 4);
     });
 }
 
@@ -458,7 +454,8 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
             assert_eq!(flag.is_set(), is_volatile);
             for _ in 0..2 {
                 volume.flush().await.expect("flush volume");
-                assert_eq!((mirror.peers[0].flushes.get(), flag.is_set()), (expected, false));
+                assert_eq!(mirror.peers[0].flushes.get(), expected);
+                assert!(!flag.is_set());
             }
         });
     }
@@ -497,7 +494,8 @@ fn read_repairs_corrupt_blocks() {
         let read =
             shard.read(ExtentIndex(0), blocks(0, 8)).await.expect("each block is valid on some replica");
         assert_eq!(first_byte(read), 5);
-        assert_eq!((shard.counters().corrupted.get(), shard.counters().repaired.get()), (2, 2));
+        assert_eq!(shard.counters().corrupted.get(), 2);
+        assert_eq!(shard.counters().repaired.get(), 2);
         assert_eq!(shard.committed().sequence, 1, "repairs consume no sequence numbers");
         shard.verify(ExtentIndex(0)).await.expect("all replicas verify");
         assert_eq!(shard.counters().corrupted.get(), 2);
@@ -587,14 +585,9 @@ fn clearing_a_whole_extent_frees_it_everywhere() {
         write(&world, &shard, ExtentIndex(1), blocks(8, 1), 1).await;
         shard.clear(ExtentIndex(1), blocks(2, 2)).await.expect("clear blocks");
         assert_eq!(allocation.bytes(), crate::layout::EXTENT_BYTES);
-        assert_eq!(
-            [
-                mirror.agreed_byte(ExtentIndex(1), 1),
-                mirror.agreed_byte(ExtentIndex(1), 2),
-                mirror.agreed_byte(ExtentIndex(1), 4)
-            ],
-            [1, 0, 1]
-        );
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 1), 1);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 2), 0);
+        assert_eq!(mirror.agreed_byte(ExtentIndex(1), 4), 1);
         shard.clear(ExtentIndex(1), Blocks::ALL).await.expect("clear blocks");
         assert!(mirror.peers.iter().all(|peer| !peer.has_extent(ExtentIndex(1))));
         let used = shard.committed().sequence;
@@ -652,7 +645,8 @@ fn volatile_replicas_commit_on_flush() {
         assert_eq!(shard.committed().sequence, 0);
         mirror.peers[1].flushes.set(0);
         volume.flush().await.expect("flush volume");
-        assert_eq!((shard.committed().sequence, mirror.peers[1].flushes.get()), (1, 1));
+        assert_eq!(shard.committed().sequence, 1);
+        assert_eq!(mirror.peers[1].flushes.get(), 1);
         volume.flush().await.expect("flush clean volume");
         assert_eq!(mirror.peers[1].flushes.get(), 1);
         write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;

@@ -33,10 +33,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Starts or stops the tracking to match the in-sync set.
     pub(crate) fn update_tracking(self: &Rc<Self>) {
-        if self.needed_tracking() == self.tracking.requested.get() || self.tracking.is_changing.replace(true)
-        {
+        if self.needed_tracking() == self.tracking.requested.get() || self.tracking.is_changing.get() {
             return;
         }
+        self.tracking.is_changing.set(true);
         let shard = Rc::clone(self);
         self.world.spawn(async move {
             let state = &shard.tracking;

@@ -123,8 +123,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         // Data is copied even if its checksum matches, because CRCs can collide (PROTOCOL S13).
         let difference = |block: u32| {
             let content = self.content(extent, wanted[block as usize]);
-            (content == Content::Data || content != self.content(extent, found[block as usize]))
-                .then_some(content)
+            let needs_copy =
+                content == Content::Data || content != self.content(extent, found[block as usize]);
+            needs_copy.then_some(content)
         };
         for (run, content) in group_runs(lock.blocks(), max_read_blocks::<W>(), difference) {
             let Some(content) = content else { continue };

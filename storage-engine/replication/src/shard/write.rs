@@ -97,7 +97,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> ShardError {
         let _rolled_back = self.lock(extent, blocks, LockMode::Shared).await;
         // A demoted primary cannot roll back, so the outcome is unknown.
-        self.check_primary().err().unwrap_or(error)
+        match self.check_primary() {
+            Ok(()) => error,
+            Err(demoted) => demoted,
+        }
     }
 
     /// Applies `kind` to all replicas under the next version. `lock` must be exclusive.
@@ -355,7 +358,8 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let shard = &self.0;
         let data = &data;
         let is_zero = |block: u32| {
-            is_filled_with(&data[(block - blocks.first()) as usize * BLOCK_BYTES..][..BLOCK_BYTES], 0)
+            let start = (block - blocks.first()) as usize * BLOCK_BYTES;
+            is_filled_with(&data[start..start + BLOCK_BYTES], 0)
         };
         let updates = group_runs(blocks, EXTENT_BLOCKS, is_zero).into_iter().map(|(run, is_zero)| {
             // Request all locks before the first await, or a newer write could get ahead of a run (PROTOCOL R9).

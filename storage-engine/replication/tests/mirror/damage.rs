@@ -22,19 +22,13 @@ async fn write(fixture: &Fixture, open: &OpenVolume, extent: u32, value: u8) {
 async fn contents(open: &OpenVolume) -> Vec<Option<u8>> {
     let mut contents = Vec::new();
     for extent in 0..EXTENTS {
-        contents.push(
-            match open
-                .volume
-                .shard(0, ShardIndex(extent % 2))
-                .expect("shard is open")
-                .read(ExtentIndex(extent), FIRST)
-                .await
-            {
-                Ok(data) => Some(fill_byte(data)),
-                Err(ShardError::Unrecovered { .. }) => None,
-                Err(error) => panic!("unexpected error: {error}"),
-            },
-        );
+        let shard = open.volume.shard(0, ShardIndex(extent % 2)).expect("shard is open");
+        let content = match shard.read(ExtentIndex(extent), FIRST).await {
+            Ok(data) => Some(fill_byte(data)),
+            Err(ShardError::Unrecovered { .. }) => None,
+            Err(error) => panic!("unexpected error: {error}"),
+        };
+        contents.push(content);
     }
     contents
 }
@@ -75,7 +69,8 @@ fn damaged_replica_is_repaired_in_place() {
         let open = fixture.open(&[0, 1]).await;
         assert_eq!(damaged_shards(&open), 1);
         open.volume.verify_suspects().await;
-        assert_eq!((damaged_shards(&open), fixture.members().len()), (0, 2));
+        assert_eq!(damaged_shards(&open), 0);
+        assert_eq!(fixture.members().len(), 2);
         crash(&fixture, open);
         assert_eq!(contents(&fixture.open(&[0]).await).await, EXPECTED);
     });
@@ -151,6 +146,7 @@ fn accepted_blocks_take_no_space_and_end_the_damage() {
         let range = LostRange { layer: Layer::BASE, first_block: 0, blocks: 16 * 1024 };
         assert_eq!(open.volume.accept(range, None).await, Ok(7 * 1024));
         assert_eq!(contents(&open).await, [Some(0), Some(2), Some(3), Some(4)]);
-        assert_eq!((damaged_shards(&open), open.peers[0].2.extent_count()), (0, 1));
+        assert_eq!(damaged_shards(&open), 0);
+        assert_eq!(open.peers[0].2.extent_count(), 1);
     });
 }

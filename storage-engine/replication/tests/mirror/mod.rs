@@ -64,8 +64,8 @@ fn reopened_replica_reports_current_watermark() {
         // A peer reopened on a running lane must report the current watermark, not the one from lane recovery.
         for (shard, index, before) in &open.peers {
             let after = fixture.peer(&lanes[*index].1, *shard).await;
-            let [before, after] = [before.report().await, after.report().await];
-            let [before, after] = [before, after].map(|report| report.expect("get replica report").committed);
+            let before = before.report().await.expect("get replica report").committed;
+            let after = after.report().await.expect("get replica report").committed;
             assert!(before.sequence > 0 && after == before, "{before:?}, {after:?}");
         }
         let reopened = fixture.open_on(&lanes).await;

@@ -113,9 +113,10 @@ pub(crate) fn simulate(
         records: RefCell::new(vec![record]),
         epoch: Cell::new(PrimaryEpoch::ZERO),
     });
-    let result = simulation.run(async move { test(cluster).await });
-    let result =
-        result.map_err(|stop| stop.to_string()).and_then(|ran| ran.map_err(|error| error.to_string()));
+    let result = match simulation.run(async move { test(cluster).await }) {
+        Ok(outcome) => outcome.map_err(|error| error.to_string()),
+        Err(stop) => Err(stop.to_string()),
+    };
     let result =
         result.map_err(|error| format!("{}seed {seed}, {setup:?}: {error}", simulation.trace_tail(20)));
     simulation.finish();
@@ -166,7 +167,12 @@ impl Cluster {
             extents.flat_map(|extent| (0..32).map(move |block| layout.extent_block(extent, block)));
         let holds =
             |address: &u64| device.peek(*address).bytes().is_some_and(|bytes| *bytes == [value; BLOCK_BYTES]);
-        addresses.filter(holds).map(|address| change(device, address)).count()
+        let mut changed = 0;
+        for address in addresses.filter(holds) {
+            change(device, address);
+            changed += 1;
+        }
+        changed
     }
 
     pub(crate) fn change_set(

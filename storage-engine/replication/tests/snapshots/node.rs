@@ -345,7 +345,9 @@ impl Node {
     /// Records a pending snapshot.
     pub(crate) fn begin_snapshot(&self, volume: usize) -> Layer {
         let layer = self.cluster.raise_head(volume);
-        self.change_history(volume, |history| _ = history.snapshots.insert(layer));
+        self.change_history(volume, |history| {
+            history.snapshots.insert(layer);
+        });
         layer
     }
 
@@ -364,7 +366,9 @@ impl Node {
     /// Deletes or aborts a snapshot.
     pub(crate) fn delete(&self, volume: usize, layer: Layer) {
         self.cluster.record_mut(volume).ready.remove(&layer);
-        self.change_history(volume, |history| _ = history.snapshots.remove(&layer));
+        self.change_history(volume, |history| {
+            history.snapshots.remove(&layer);
+        });
     }
 
     /// Records a clone that is in sync where its parent is, and returns its index.

@@ -21,7 +21,8 @@ fn read_repairs_each_block_within_its_delta() {
         let node = with_snapshot(&cluster).await?;
         node.write(0, 0, blocks(0, 1), 2).await?;
         let expected = node.read(0, 0).await?;
-        assert_eq!((cluster.corrupt(0, 1), cluster.corrupt(0, 2)), (WINDOW, 1));
+        assert_eq!(cluster.corrupt(0, 1), WINDOW);
+        assert_eq!(cluster.corrupt(0, 2), 1);
         assert_eq!(node.read(0, 0).await?, expected);
         assert_eq!(node.volume(0).counts().repaired, WINDOW as u64 + 1);
         assert_eq!(node.stored_head(0).await?[0], expected);
@@ -91,7 +92,8 @@ fn scrub_repairs_a_volume_without_a_head() {
         node.snapshot(0).await?;
         cluster.record_mut(0).history.head = Head::Deleted;
         node.open_volume(0).await?;
-        assert_eq!((cluster.corrupt(0, 1), cluster.corrupt(1, 2)), (WINDOW, 1));
+        assert_eq!(cluster.corrupt(0, 1), WINDOW);
+        assert_eq!(cluster.corrupt(1, 2), 1);
         node.volume(0).scrub(Default::default(), 1_u64 << 40).await;
         assert_eq!(node.volume(0).status().scrub.bad_blocks, WINDOW as u64 + 1);
         node.check_snapshots().await
@@ -106,7 +108,8 @@ fn clone_reads_around_a_corrupt_ancestor_and_leaves_the_repair_to_it() {
         let clone = node.add_clone(0, node.snapshot(0).await?);
         node.open_volume(clone).await?;
         let expected = node.read(clone, 0).await?;
-        assert_eq!((cluster.corrupt(0, 2), cluster.corrupt(1, 1)), (1, WINDOW));
+        assert_eq!(cluster.corrupt(0, 2), 1);
+        assert_eq!(cluster.corrupt(1, 1), WINDOW);
         assert_eq!(node.read(clone, 0).await?, expected);
         assert!(node.check_snapshots().await.is_err());
         let corrupt = CorruptAncestor { volume: volume_id(0), segment: 0, extent: ExtentIndex(0) };
@@ -130,9 +133,11 @@ fn seal_resolves_suspect_blocks_that_no_host_has_read() {
         assert_eq!(node.shard(0, 0).suspects(), [ExtentIndex(0)]);
         let layer = node.begin_snapshot(0);
         let volume = node.volume(0);
-        volume.hold(layer).and_then(|()| volume.switch(layer))?;
+        volume.hold(layer)?;
+        volume.switch(layer)?;
         volume.seal(layer).await?;
-        assert_eq!((volume.counts().arbitrated, node.shard(0, 0).suspects()), (1, Vec::new()));
+        assert_eq!(volume.counts().arbitrated, 1);
+        assert!(node.shard(0, 0).suspects().is_empty());
         Ok(node.shard(0, 0).read(ExtentIndex(0), blocks(0, 1)).await.map(drop)?)
     });
 }
@@ -148,10 +153,8 @@ fn recovery_without_a_cell_keeps_both_replicas_unless_they_are_volatile() {
             node.sleep_ms(300).await;
             cluster.simulation.kill(node.world.process());
             let found = Node::start(&cluster).await?.stored_head(0).await?[0][0];
-            assert_eq!(
-                (found, cluster.is_in_sync(0, 1)),
-                if is_volatile { ([2; 2], false) } else { ([1; 2], true) }
-            );
+            assert_eq!(found, if is_volatile { [2; 2] } else { [1; 2] });
+            assert_eq!(cluster.is_in_sync(0, 1), !is_volatile);
             Ok(())
         });
     }
@@ -203,7 +206,8 @@ fn flattened_clone_outlives_its_ancestor() {
         node.suspend(clone, 1).await?;
         node.flatten(clone).await?;
         node.resync(clone, 1).await?;
-        assert_eq!((node.read(clone, 0).await?, node.stored_head(clone).await?[0]), (expected, expected));
+        assert_eq!(node.read(clone, 0).await?, expected);
+        assert_eq!(node.stored_head(clone).await?[0], expected);
         node.check_snapshots().await
     });
 }
