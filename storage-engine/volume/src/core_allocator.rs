@@ -20,7 +20,9 @@ impl ConnectionKey {
     const CORE_MASK: u16 = 0xff;
 
     pub(crate) fn new(node: NodeId, core: CoreId) -> Self {
-        Self(node.0.as_u128() as u16 & !Self::CORE_MASK | core.0 & Self::CORE_MASK)
+        let node_bits = node.0.as_u128() as u16 & !Self::CORE_MASK;
+        let core_bits = core.0 & Self::CORE_MASK;
+        Self(node_bits | core_bits)
     }
 }
 
@@ -68,12 +70,8 @@ impl CoreAllocator {
         let mut state = self.0.lock();
         let best = state.cores.iter_mut().min_by_key(|core| {
             let is_remote = numa_node.is_some() && core.numa_node != numa_node;
-            (
-                core.lanes.len(),
-                is_remote,
-                core.lanes.iter().filter(|id| **id == device).count(),
-                core.connections,
-            )
+            let lanes_of_device = core.lanes.iter().filter(|id| **id == device).count();
+            (core.lanes.len(), is_remote, lanes_of_device, core.connections)
         });
         let core = best.expect("a node has at least one core");
         core.lanes.push(device);
@@ -82,7 +80,9 @@ impl CoreAllocator {
 
     /// Removes the assignments of a device's lanes.
     pub(crate) fn release_lanes(&self, device: DeviceId) {
-        self.0.lock().cores.iter_mut().for_each(|core| core.lanes.retain(|id| *id != device));
+        for core in &mut self.0.lock().cores {
+            core.lanes.retain(|id| *id != device);
+        }
     }
 
     /// Returns the number of lanes on each core.
@@ -138,7 +138,8 @@ mod tests {
                 remote_lanes +=
                     attach(&allocator, device, node).iter().filter(|core| **core / 8 != node).count();
             }
-            assert_eq!((remote_lanes, allocator.lane_counts()), (expected, vec![1; 32]));
+            assert_eq!(remote_lanes, expected);
+            assert_eq!(allocator.lane_counts(), vec![1; 32]);
         }
     }
 

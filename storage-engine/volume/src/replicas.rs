@@ -70,13 +70,17 @@ impl<P: Platform> Replicas<P> {
             parents.clear();
         }
         if self.platform.bug(Bug::RecreateNeededAncestor) {
-            clones.values_mut().for_each(|clones| clones.in_sync = None);
+            for clones in clones.values_mut() {
+                clones.in_sync = None;
+            }
         }
         let mut map = self.placement.lock().await;
         map.set_excluded(excluded_devices.clone());
         let attached = map.usable_devices();
         let mut usable = attached.clone();
-        usable.values_mut().for_each(|devices| devices.retain(|device| !excluded_devices.contains(device)));
+        for devices in usable.values_mut() {
+            devices.retain(|device| !excluded_devices.contains(device));
+        }
         let stored = self.metadata.update(move |state| {
             state.record_links(volume, &segments, &parents, &attached);
             state.record_replicas(volume, &segments, &usable)
@@ -175,7 +179,12 @@ impl<P: Platform> Replicas<P> {
         if !segments.is_empty() {
             // A family must not change while its move commits.
             let _map = self.placement.lock().await;
-            self.metadata.update(|state| segments.into_iter().for_each(|id| state.unlink(id))).await?;
+            let update = self.metadata.update(move |state| {
+                for segment in segments {
+                    state.unlink(segment);
+                }
+            });
+            update.await?;
         }
         Ok(())
     }
@@ -196,11 +205,12 @@ impl<P: Platform> Replicas<P> {
         for (segment, replica) in unwritten {
             by_volume.entry(segment.volume).or_default().insert(replica.id);
         }
-        self.metadata
-            .update(move |state| {
-                by_volume.iter().for_each(|(volume, ids)| state.remove_replicas(*volume, ids))
-            })
-            .await?;
+        let update = self.metadata.update(move |state| {
+            for (volume, ids) in &by_volume {
+                state.remove_replicas(*volume, ids);
+            }
+        });
+        update.await?;
         Ok(replicas)
     }
 
@@ -238,10 +248,18 @@ impl<P: Platform> Replicas<P> {
         // The lock keeps `create_shards` and shard moves from using a replica before its record is removed.
         let _map = self.placement.lock().await;
         let ids = volumes.clone();
-        self.platform
-            .on_all_cores(|core| async move { ids.into_iter().for_each(|id| core.close_replicas(id)) })
-            .await?;
-        Ok(self.metadata.update(|state| volumes.into_iter().for_each(|id| state.delete_volume(id))).await?)
+        let close = self.platform.on_all_cores(|core| async move {
+            for id in ids {
+                core.close_replicas(id);
+            }
+        });
+        close.await?;
+        let update = self.metadata.update(move |state| {
+            for id in volumes {
+                state.delete_volume(id);
+            }
+        });
+        Ok(update.await?)
     }
 
     /// Frees the space of deleted volumes on all attached devices.

@@ -105,12 +105,9 @@ impl<P: Platform> Scrubber<P> {
         let candidates = state.scrubs.iter().filter(|(id, _)| open.contains_key(id));
         let passes =
             candidates.filter_map(|(id, scrub)| Some((scrub.started_s, *id, due(scrub, now_s, interval)?)));
-        match (passes.min(), self.permits.try_acquire_many(REQUESTED_PASSES_MAX)) {
-            (Some((_, volume, from)), Ok(permit)) => {
-                self.scrub_periodically(&ScrubPermit { _permit: permit }, volume, from).await
-            }
-            _ => Ok(()),
-        }
+        let Some((_, volume, from)) = passes.min() else { return Ok(()) };
+        let Ok(permit) = self.permits.try_acquire_many(REQUESTED_PASSES_MAX) else { return Ok(()) };
+        self.scrub_periodically(&ScrubPermit { _permit: permit }, volume, from).await
     }
 
     /// Makes a volume's next periodic pass due, if those are enabled.
@@ -126,7 +123,12 @@ impl<P: Platform> Scrubber<P> {
         volume: Uuid,
         change: impl FnOnce(&mut ScrubState) + Send + 'static,
     ) -> Result<(), StateError> {
-        self.metadata.update(move |state| state.scrubs.get_mut(&volume).map_or((), change)).await
+        let update = self.metadata.update(move |state| {
+            if let Some(scrub) = state.scrubs.get_mut(&volume) {
+                change(scrub);
+            }
+        });
+        update.await
     }
 
     async fn scrub_periodically(
@@ -187,11 +189,12 @@ impl<P: Platform> Scrubber<P> {
                 break cores?;
             }
             if must_stop() {
-                self.platform
-                    .on_all_cores(
-                        move |core| async move { core.volume(id).map(|open| open.shards.stop_scrub()) },
-                    )
-                    .await?;
+                let stop = self.platform.on_all_cores(move |core| async move {
+                    if let Some(open) = core.volume(id) {
+                        open.shards.stop_scrub();
+                    }
+                });
+                stop.await?;
             } else if self.platform.now().since(saved_at) >= CHECKPOINT_INTERVAL {
                 if let Some(position) = self.scrub_position(id).await? {
                     checkpoint(position).await;
@@ -225,11 +228,14 @@ impl<P: Platform> Scrubber<P> {
     /// Returns the position of the slowest core, or `None` unless the volume is working and a pass is running.
     async fn scrub_position(&self, id: Uuid) -> Result<Option<Position>, CoreStopped> {
         let cores = self.platform.on_all_cores(move |core| async move {
-            core.volume(id)
-                .filter(|open| !open.needs_takeover())
-                .map(|open| open.shards.status().scrub.position)
+            let open = core.volume(id)?;
+            if open.needs_takeover() {
+                return None;
+            }
+            Some(open.shards.status().scrub.position)
         });
-        Ok(Option::<Vec<_>>::from_iter(cores.await?).into_iter().flatten().flatten().min())
+        let Some(positions) = Option::<Vec<_>>::from_iter(cores.await?) else { return Ok(None) };
+        Ok(positions.into_iter().flatten().min())
     }
 }
 

@@ -129,7 +129,8 @@ impl DeviceSpace {
         let slabs = |lane: &LaneSpace| {
             lane.used.slabs.max((lane.used.extents + self.staging).div_ceil(self.slab_extents))
         };
-        self.slabs.saturating_sub(self.lanes.iter().map(slabs).sum()) * 100 <= self.slabs * percent
+        let empty_slabs = self.slabs.saturating_sub(self.lanes.iter().map(slabs).sum());
+        empty_slabs * 100 <= self.slabs * percent
     }
 
     fn demand(&self, lane: &LaneSpace) -> u64 {
@@ -197,7 +198,9 @@ mod tests {
 
     #[test]
     fn pool_reserves_less_than_one_shard_per_additional_device() {
-        assert_eq!([pool_capacity(&[]), pool_capacity(&[251]), pool_capacity(&[251, 251])], [0, 251, 487]);
+        assert_eq!(pool_capacity(&[]), 0);
+        assert_eq!(pool_capacity(&[251]), 251);
+        assert_eq!(pool_capacity(&[251, 251]), 487);
         assert_eq!(pool_capacity(&[1 << 20; 8]), (8 << 20) - 7 * 255);
         assert_eq!(pool_capacity(&[1 << 20, 251]), 1 << 20, "a full shard does not fit the small device");
     }

@@ -325,7 +325,9 @@ impl<P: Platform> StatusReporter<P> {
             status.journal_writes += counters.journal_writes;
             status.metadata_writes += counters.metadata_writes;
             status.index += counters.index;
-            status.failure = failure.or(status.failure.take());
+            if failure.is_some() {
+                status.failure = failure;
+            }
             for counts in operations {
                 match status.operations.iter_mut().find(|sum| sum.operation == counts.operation) {
                     Some(sum) => {
@@ -364,8 +366,9 @@ impl VolumeSpec {
                 .entry(&replica.pool)
                 .or_insert_with(|| ReplicaStatus { pool: replica.pool.clone(), ..Default::default() });
             let segments = statuses.iter().filter_map(|core| {
-                core.segments
-                    .get(core.segments.binary_search_by_key(&replica.segment, |segment| segment.index).ok()?)
+                let position =
+                    core.segments.binary_search_by_key(&replica.segment, |segment| segment.index).ok()?;
+                core.segments.get(position)
             });
             let states: Vec<_> = segments.filter_map(|segment| segment.replicas.get(&replica.id)).collect();
             let is_leaving = states.iter().any(|state| matches!(state, ReplicaState::RemovalPending(_)));
@@ -410,13 +413,13 @@ fn scrub(volume: &VolumeSpec, saved: ScrubState, statuses: &[&CoreStatus]) -> Sc
         (None, Some(position)) => (ScrubStage::Interrupted, Some(position)),
         (None, None) => (ScrubStage::Waiting, None),
     };
-    let offset = volume
-        .layout
-        .zip(position)
-        .map(|(layout, position)| layout.offset(position.segment, position.extent));
+    let done_bytes = match (volume.layout, position) {
+        (Some(layout), Some(position)) => layout.offset(position.segment, position.extent),
+        _ => 0,
+    };
     ScrubProgress {
         stage,
-        done_bytes: offset.unwrap_or(0),
+        done_bytes,
         verified_bytes: sum(|scrub| scrub.verified_bytes),
         bad_blocks: sum(|scrub| scrub.bad_blocks),
         divergent_blocks: sum(|scrub| scrub.divergent_blocks),

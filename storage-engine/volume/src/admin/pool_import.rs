@@ -44,7 +44,9 @@ impl ImportedPool {
             let path = PathBuf::new();
             let presence = Presence::Missing { since_s: now_s };
             state.devices.insert(*id, DeviceState { pool, path, is_volatile, presence });
-            state.stale_segments.extend(previous.stale_segments.get(id).map(|stale| (*id, stale.clone())));
+            if let Some(stale) = previous.stale_segments.get(id) {
+                state.stale_segments.insert(*id, stale.clone());
+            }
             for (volume, _) in previous.deleted.iter().filter(|(_, unfreed)| unfreed.contains(id)) {
                 state.deleted.entry(*volume).or_default().insert(*id);
             }
@@ -149,7 +151,9 @@ impl<P: Platform> PoolImports<P> {
         let successor = self.pools.is_configured(&name).then(|| (name, PoolId(self.platform.new_id())));
         let forget = move |state: &mut State| {
             let devices = state.forget_pool(pool);
-            state.pools.extend(successor);
+            if let Some((name, id)) = successor {
+                state.pools.insert(name, id);
+            }
             devices
         };
         let devices = self.metadata.update(forget).await?;

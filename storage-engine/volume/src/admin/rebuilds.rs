@@ -51,14 +51,9 @@ impl<P: Platform> Rebuilds<P> {
                 && self.platform.now().since(self.started) >= delay;
             has_expired || self.devices.device_at(&device.path).is_some()
         };
-        Ok(self
-            .metadata
-            .state()?
-            .devices
-            .iter()
-            .filter(|(_, device)| is_overdue(device))
-            .map(|(id, _)| *id)
-            .collect())
+        let state = self.metadata.state()?;
+        let overdue = state.devices.iter().filter(|(_, device)| is_overdue(device));
+        Ok(overdue.map(|(id, _)| *id).collect())
     }
 
     /// Returns whether a device is missing, and will be rebuilt unless it returns within the rebuild delay.

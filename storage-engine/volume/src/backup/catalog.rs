@@ -50,7 +50,10 @@ pub(super) async fn write_update<P: Platform>(
                 Err(CatalogError::Disk(_)) => {
                     (write_catalog(world, &disk, &superblock, 0, &backup).await?.generation, backup)
                 }
-                found => (found?.0, backup),
+                found => {
+                    let (generation, _) = found?;
+                    (generation, backup)
+                }
             },
             (Update::Mark(revision), _) => {
                 let (generation, previous) = read().await?;

@@ -106,7 +106,11 @@ pub(crate) async fn read_all<P: Platform>(
                 outdated_by,
             })
         });
-        found.extend(read.await.ok().flatten().filter(|backup| !backup.node.0.is_nil()));
+        if let Ok(Some(backup)) = read.await
+            && !backup.node.0.is_nil()
+        {
+            found.push(backup);
+        }
     }
     found
 }
@@ -162,17 +166,20 @@ async fn recover<P: Platform>(
     // The backup knows the paths of further devices, which may have a newer backup.
     let added = Vec::from_iter(newest(&found, node).into_iter().flat_map(|state| state.added_devices.keys()));
     let others = read_all(platform, &EngineSettings::default(), &added).await;
-    found.extend(others.into_iter().filter(|backup| backup.node == node && present.insert(backup.device)));
+    for backup in others {
+        if backup.node == node && present.insert(backup.device) {
+            found.push(backup);
+        }
+    }
     let mut state = newest(&found, node).cloned().ok_or(RecoverError::NoBackup(node))?;
     record_paths(&mut state, settings, &found);
-    let missing = state
-        .devices
-        .iter()
-        .filter(|(id, device)| device.presence == Presence::Present && !present.contains(id));
-    let abandoned: Vec<DeviceId> = missing.clone().map(|(id, _)| *id).collect();
-    let missing: Vec<String> =
-        missing.map(|(id, device)| format!("{id} ({})", device.path.display())).collect();
-    state.abandoned_devices.extend(abandoned);
+    let mut missing = Vec::new();
+    for (id, device) in &state.devices {
+        if device.presence == Presence::Present && !present.contains(id) {
+            state.abandoned_devices.insert(*id);
+            missing.push(format!("{id} ({})", device.path.display()));
+        }
+    }
     let is_outdated = found.iter().any(|backup| backup.outdated_by > Some(state.revision));
     match settings.restore.missing_devices {
         _ if missing.is_empty() && !is_outdated => {}

@@ -59,8 +59,12 @@ impl SlotContents {
     fn extension(&self, state: &State, capacity: u64, now: Instant) -> Option<Update> {
         let changes = encode_changes(&self.state, state).ok()?;
         let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
-        (total <= capacity.min(2 * self.rewritten.bytes) && now.since(self.rewritten.at) < EXTEND_FOR)
-            .then_some(Update::Extend(self.header, changes))
+        let fits = total <= capacity.min(2 * self.rewritten.bytes);
+        if fits && now.since(self.rewritten.at) < EXTEND_FOR {
+            Some(Update::Extend(self.header, changes))
+        } else {
+            None
+        }
     }
 }
 
@@ -116,7 +120,10 @@ impl<P: Platform> Backups<P> {
     pub fn check_backup_size(&self) -> Result<(), EngineError> {
         let overflows = self.overflows.borrow();
         let first = overflows.iter().find(|(id, _)| self.devices.is_attached(**id));
-        first.map_or(Ok(()), |(id, cause)| Err(EngineError::BackupTooLarge(*id, *cause)))
+        match first {
+            Some((id, cause)) => Err(EngineError::BackupTooLarge(*id, *cause)),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the current state has been written to the devices, or the attempt has failed.
@@ -194,11 +201,8 @@ impl<P: Platform> Backups<P> {
             let elapsed = platform.now().since(start);
             // A snapshot or takeover that waits (SNAPSHOTS A1) shortens the pause, but leaves time for other work.
             let wanted = join(platform.sleep(elapsed.min(BATCH_DELAY)), self.wanted.notified());
-            until(
-                wanted.map(drop),
-                platform.sleep((elapsed * IDLE_FACTOR).clamp(BATCH_DELAY, WRITE_TIMEOUT)),
-            )
-            .await;
+            let pause = (elapsed * IDLE_FACTOR).clamp(BATCH_DELAY, WRITE_TIMEOUT);
+            until(wanted.map(drop), platform.sleep(pause)).await;
         }
     }
 

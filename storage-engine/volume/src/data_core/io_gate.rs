@@ -136,7 +136,8 @@ impl<C: GateCalls> IoGate<C> {
 
     /// Returns the size of the volume's allocated extents, or `None` if the volume is not open on this node.
     pub fn allocated_bytes(&self) -> Option<u64> {
-        matches!(*self.state.borrow(), GateState::Open(_)).then(|| self.route.borrow().allocation.bytes())
+        let is_open = matches!(*self.state.borrow(), GateState::Open(_));
+        is_open.then(|| self.route.borrow().allocation.bytes())
     }
 
     pub(super) fn volume(&self) -> Option<Rc<OpenVolume<C>>> {
@@ -223,7 +224,12 @@ impl<C: GateCalls> IoGate<C> {
         while !matches!(*self.state.borrow(), GateState::Standby) {
             let now = self.world.now();
             let start = self.limiter.borrow().as_ref().map_or(now, |limiter| limiter.reserve(bytes, now));
-            if start == now || until(self.changed.notified(), self.world.sleep(start - now)).await.is_some() {
+            if start == now {
+                return;
+            }
+            // A change of the limits or of the state ends the wait, and the command is then charged again.
+            let slept = until(self.changed.notified(), self.world.sleep(start - now)).await;
+            if slept.is_some() {
                 return;
             }
         }

@@ -106,13 +106,14 @@ impl<C: CoreCalls> DataCore<C> {
         &self,
         segments: &BTreeMap<DeviceId, Vec<SegmentId>>,
     ) -> Vec<(LaneId, DamageReport)> {
-        let report = |(id, lane): (&LaneId, &Lane<C::World>)| {
+        let mut reports = Vec::new();
+        for (id, lane) in self.lanes.borrow().iter() {
             if let Some(segments) = segments.get(&id.device) {
                 lane.set_incomplete_segments(segments.iter().copied());
             }
-            (*id, lane.damage())
-        };
-        self.lanes.borrow().iter().map(report).collect()
+            reports.push((*id, lane.damage()));
+        }
+        reports
     }
 
     pub(crate) fn size_changes(&self) -> Vec<(LaneId, u64)> {
@@ -140,22 +141,22 @@ impl<C: CoreCalls> DataCore<C> {
 
     /// Sets the devices on which no move will free space (PROTOCOL V6).
     pub(crate) fn set_exhausted(&self, devices: &BTreeSet<DeviceId>) {
-        self.lanes
-            .borrow()
-            .iter()
-            .for_each(|(id, lane)| lane.set_expects_space(!devices.contains(&id.device)));
+        for (id, lane) in self.lanes.borrow().iter() {
+            lane.set_expects_space(!devices.contains(&id.device));
+        }
     }
 
     /// Sets the limit of each device's pool (SNAPSHOTS F9).
     pub(crate) fn set_space_limits(&self, limits: &BTreeMap<DeviceId, SpaceLimit>) {
-        self.lanes
-            .borrow()
-            .iter()
-            .for_each(|(id, lane)| lane.set_space_limit(limits.get(&id.device).cloned()));
+        for (id, lane) in self.lanes.borrow().iter() {
+            lane.set_space_limit(limits.get(&id.device).cloned());
+        }
     }
 
     pub(crate) fn set_background_share(&self, share: BackgroundShare) {
-        self.lanes.borrow().values().for_each(|lane| lane.throttle().set_share(share));
+        for lane in self.lanes.borrow().values() {
+            lane.throttle().set_share(share);
+        }
     }
 
     /// Returns the bytes that each lane's snapshot index would take without a limit.

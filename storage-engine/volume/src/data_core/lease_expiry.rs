@@ -99,9 +99,10 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
         }
         let renewed = until(volume.world.sleep(RENEW_TIMEOUT), peer.renew_lease()).await;
         // Fencing is not a replica failure. The agent notices the demotion.
-        let error = renewed.unwrap_or(Err(PeerError::TimedOut)).err();
-        let error = error.filter(|error| !matches!(error, PeerError::Fenced { .. }))?;
-        Some((Eviction { segment, replica, shards, reason: error.to_string() }, error))
+        match renewed.unwrap_or(Err(PeerError::TimedOut)) {
+            Ok(_) | Err(PeerError::Fenced { .. }) => None,
+            Err(error) => Some((Eviction { segment, replica, shards, reason: error.to_string() }, error)),
+        }
     });
     let mut unreachable = Vec::new();
     let mut restarted = Vec::new();

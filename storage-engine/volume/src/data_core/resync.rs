@@ -62,8 +62,10 @@ impl<C: CoreCalls> DataCore<C> {
                 }
             });
             if !shards.is_empty() {
-                let reason =
-                    result.as_ref().map_or_else(ToString::to_string, |()| "replica stopped".to_owned());
+                let reason = match &result {
+                    Ok(()) => "replica stopped".to_owned(),
+                    Err(error) => error.to_string(),
+                };
                 volume.evict_stopped(vec![Eviction { segment, replica, shards, reason }]).await;
             }
             // Without host I/O, nothing else notices that the source's device was reopened (PROTOCOL R3).

@@ -57,8 +57,11 @@ impl ShardRoute {
         let dirty = self.owners.iter().filter(|(_, flag)| flag.is_set());
         let mut cores: SmallVec<_> = dirty.map(|(owner, _)| *owner).collect();
         if cores.is_empty() {
-            cores
-                .extend(owners().find(|owner| *owner == core).or_else(|| owners().cycle().nth(core.index())));
+            if owners().any(|owner| owner == core) {
+                cores.push(core);
+            } else if let Some(owner) = owners().cycle().nth(core.index()) {
+                cores.push(owner);
+            }
         }
         cores
     }

@@ -240,22 +240,21 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     async fn redirect(&self, ShardMove { shard, replica, from, to, .. }: ShardMove) {
-        if self.server().is_ok_and(|server| server.unregister(replica, shard)) {
-            let registered = self.call(to.core, move |core| async move {
-                let lane = core.lanes.borrow().get(&to.lane).cloned()?;
-                let server = core.server().ok()?;
-                server.register(
-                    replica,
-                    shard,
-                    Rc::new(LocalPeer::moved(core.world().clone(), lane, shard)?),
-                );
-                server.redirect(replica, shard).await.ok()
-            });
-            if registered.await.flatten().is_none() {
-                // Only at shutdown. Some routes may still lead to the retired copy.
-                self.lanes_of(from.lane.device)
-                    .iter()
-                    .for_each(|lane| lane.stop("a shard move was interrupted"));
+        let was_served = self.server().is_ok_and(|server| server.unregister(replica, shard));
+        if !was_served {
+            return;
+        }
+        let registered = self.call(to.core, move |core| async move {
+            let lane = core.lanes.borrow().get(&to.lane).cloned()?;
+            let server = core.server().ok()?;
+            let peer = LocalPeer::moved(core.world().clone(), lane, shard)?;
+            server.register(replica, shard, Rc::new(peer));
+            server.redirect(replica, shard).await.ok()
+        });
+        if registered.await.flatten().is_none() {
+            // Only at shutdown. Some routes may still lead to the retired copy.
+            for lane in &self.lanes_of(from.lane.device) {
+                lane.stop("a shard move was interrupted");
             }
         }
     }

@@ -186,11 +186,19 @@ impl<C: CoreCalls> DataCore<C> {
         let drains = join_all(CoreId::all(self.platform.core_count()).map(|core| self.call(core, drain)));
         until(self.world().sleep(SHUTDOWN_DRAIN_TIMEOUT), drains).await;
         self.stopped.cancel();
-        self.gates.take().into_values().for_each(|gate| drop(gate.set_state(GateState::Standby)));
-        self.sessions.take().into_values().for_each(|session| session.close());
+        for gate in self.gates.take().into_values() {
+            gate.set_state(GateState::Standby);
+        }
+        self.close_sessions();
         self.takeovers.take();
         self.server.take();
         self.close_lanes().await;
+    }
+
+    fn close_sessions(&self) {
+        for session in self.sessions.take().into_values() {
+            session.close();
+        }
     }
 
     /// Sets the identity that this core presents to other nodes. Idempotent.
@@ -199,7 +207,7 @@ impl<C: CoreCalls> DataCore<C> {
             return;
         }
         // Existing sessions carry the identity from the previous cluster.
-        self.sessions.take().into_values().for_each(|session| session.close());
+        self.close_sessions();
         let node = CoreNode { id: self.id, platform: Rc::clone(&self.platform), metadata: Rc::new(metadata) };
         let server = ReplicaServer::new(self.world().clone(), node, identity);
         self.server.replace(Some((identity, server)));
@@ -227,7 +235,9 @@ impl<C: CoreCalls> DataCore<C> {
         let route = ShardRoute::new(layout, Vec::new());
         let new =
             || Rc::new(IoGate::new(Rc::clone(&self.platform), self.id, volume, route.clone(), protection));
-        self.gates.borrow_mut().entry(volume).or_insert_with(new).route.replace(route);
+        let mut gates = self.gates.borrow_mut();
+        let gate = gates.entry(volume).or_insert_with(new);
+        gate.route.replace(route);
     }
 
     /// Removes the gate of a volume that is closed and no longer exported.
@@ -251,7 +261,9 @@ impl<C: CoreCalls> DataCore<C> {
         let gates = Vec::from_iter(self.gates.borrow().iter().map(|(id, gate)| (*id, Rc::clone(gate))));
         let mut results = Vec::new();
         for (index, (id, gate)) in (1..).zip(gates) {
-            results.extend(gate.volume().map(|volume| (id, inspect(&volume))));
+            if let Some(volume) = gate.volume() {
+                results.push((id, inspect(&volume)));
+            }
             if index % VOLUMES_PER_YIELD == 0 {
                 self.world().yield_now().await;
             }

@@ -63,10 +63,12 @@ impl<C: ServerCalls> OpenVolume<C> {
         let now = self.world.now();
         self.last_error.borrow_mut().take_if(|failed| now.since(failed.at) >= ERROR_RETENTION);
         let failed = self.last_error.borrow().as_ref().map(|failed| (failed.segment, failed.cause.clone()));
-        let unopened =
-            self.first_writes.oldest_request().filter(|(since, _)| now.since(*since) >= STALLED_AFTER);
-        let unopened = unopened
-            .map(|(_, segment)| (segment, format!("segment {segment} cannot be opened for its first write")));
+        let unopened = match self.first_writes.oldest_request() {
+            Some((since, segment)) if now.since(since) >= STALLED_AFTER => {
+                Some((segment, format!("segment {segment} cannot be opened for its first write")))
+            }
+            _ => None,
+        };
         let symptoms = Symptoms {
             needs_takeover: self.needs_takeover(),
             replicas: self.shards.symptoms(STALLED_AFTER),

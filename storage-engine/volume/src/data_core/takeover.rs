@@ -267,7 +267,9 @@ impl<C: CoreCalls> DataCore<C> {
         if has_failed {
             return Err(CoreError::DeviceFailed);
         }
-        sets.iter().for_each(|(segment, set)| volume.apply_set(*segment, set.clone()));
+        for (segment, set) in sets {
+            volume.apply_set(*segment, set.clone());
+        }
         volume.shards.set_absent_at_open(absent);
         volume.spawn(async |volume| volume.shards.verify_suspects().await);
         if let Some(flag) = route.dirty_flag(self.id) {
@@ -284,8 +286,9 @@ impl<C: CoreCalls> DataCore<C> {
     /// Abandons any takeover, redirects hosts to other paths and drains in-flight I/O.
     pub async fn close(&self, volume: Uuid) {
         self.takeovers.borrow_mut().remove(&volume);
-        if let Some(volume) = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby)) {
-            volume.drain().await;
+        let was_open = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby));
+        if let Some(open) = was_open {
+            open.drain().await;
         }
         if let Ok(server) = self.server() {
             server.drain(volume..=volume).await;

@@ -52,12 +52,16 @@ impl<C: CoreCalls> DataCore<C> {
             volume.spawn(async move |volume| volume.shards.repair_unwritten(index).await);
         }
         // Detaching a device that has failed since the fence did not see these peers.
-        let stopped = peers.iter().filter_map(|&((segment, replica, shard), ref peer)| {
-            let eviction =
-                || Eviction { segment, replica, shards: vec![shard], reason: "device failed".to_owned() };
-            peer.upgrade()?.local()?.is_stopped().then(eviction)
-        });
-        volume.start_evictions(stopped.collect());
+        let mut evictions = Vec::new();
+        for (key, peer) in &peers {
+            let Some(peer) = peer.upgrade() else { continue };
+            if peer.local().is_some_and(|local| local.is_stopped()) {
+                let (segment, replica, shard) = *key;
+                let reason = "device failed".to_owned();
+                evictions.push(Eviction { segment, replica, shards: vec![shard], reason });
+            }
+        }
+        volume.start_evictions(evictions);
         volume.peers.borrow_mut().extend(peers);
     }
 }

@@ -105,11 +105,15 @@ impl<P: Platform> Discovery<P> {
         };
         let mut found = Vec::new();
         for (path, pool) in self.pools.known_paths()? {
-            found.extend(open(&path, Some(pool)).await);
+            if let Some(device) = open(&path, Some(pool)).await {
+                found.push(device);
+            }
         }
         for (path, id) in self.scan_block_devices(found.iter().map(Device::id).collect()).await? {
             tracing::warn!(device = %id, path = %path.display(), "found device at a different path");
-            found.extend(open(&path, None).await);
+            if let Some(device) = open(&path, None).await {
+                found.push(device);
+            }
         }
         let found = without_duplicates(found);
         for missing in rules.state.devices_with_data().difference(&found.iter().map(Device::id).collect()) {
@@ -204,10 +208,8 @@ impl<P: Platform> Discovery<P> {
         let rules = rules.clone();
         let claimed = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
-            Ok::<_, DeviceError>((
-                claim(core.world(), &disk, pool, &rules).await?,
-                disk.geometry().volatile_cache,
-            ))
+            let superblock = claim(core.world(), &disk, pool, &rules).await?;
+            Ok::<_, DeviceError>((superblock, disk.geometry().volatile_cache))
         });
         let (superblock, is_volatile) = claimed.await??;
         let cache_id =
@@ -225,13 +227,16 @@ impl<P: Platform> Discovery<P> {
 /// Drops all devices whose ID is not unique.
 fn without_duplicates<P: Platform>(mut found: Vec<Device<P>>) -> Vec<Device<P>> {
     found.sort_by_key(Device::id);
-    let unique = found.chunk_by(|a, b| a.id() == b.id()).filter(|same| {
-        let [first, second, ..] = same else { return true };
-        let error = DeviceError::DuplicateId(first.id(), first.path.clone(), second.path.clone());
-        tracing::error!(%error, "skipping devices with duplicate ID");
-        false
-    });
-    unique.flatten().cloned().collect()
+    let mut unique = Vec::new();
+    for same_id in found.chunk_by(|a, b| a.id() == b.id()) {
+        if let [first, second, ..] = same_id {
+            let error = DeviceError::DuplicateId(first.id(), first.path.clone(), second.path.clone());
+            tracing::error!(%error, "skipping devices with duplicate ID");
+        } else {
+            unique.extend_from_slice(same_id);
+        }
+    }
+    unique
 }
 
 /// Validates a device's ownership, and claims it, repairs its superblock or extends its layout as needed.

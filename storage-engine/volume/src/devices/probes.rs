@@ -85,7 +85,10 @@ impl<P: Platform> Prober<P> {
                 }
                 Some(())
             };
-            let read = async |_| disk.read(block, world.spare_buffer(1)).await.0.ok();
+            let read = async |_| {
+                let (result, _) = disk.read(block, world.spare_buffer(1)).await;
+                result.ok()
+            };
             let writes = measure::<P::Core>(world, write).await?;
             let reads = measure::<P::Core>(world, read).await?;
             Some(if reads.rate < writes.rate { reads } else { writes })

@@ -39,7 +39,9 @@ impl<P: Platform> Gates<P> {
         let limiter = new_limiter();
         let configured = self.platform.on_all_cores(move |core| async move {
             let limiter = if core.world().bug(Bug::LimitPerCore) { new_limiter() } else { limiter };
-            core.gate(volume).map(|gate| gate.configure_qos(scope, limiter))
+            if let Some(gate) = core.gate(volume) {
+                gate.configure_qos(scope, limiter);
+            }
         });
         configured.await.map(drop)
     }
@@ -54,9 +56,13 @@ impl<P: Platform> Gates<P> {
             Err(error) => return Ok(Err(error)),
         };
         let calls = CoreId::all(self.platform.core_count()).zip(ciphers).map(|(core, cipher)| {
-            self.platform
-                .run_on(core, move |core| async move { core.gate(volume).map(|gate| gate.unlock(cipher)) })
+            self.platform.run_on(core, move |core| async move {
+                if let Some(gate) = core.gate(volume) {
+                    gate.unlock(cipher);
+                }
+            })
         });
-        try_join_all(calls).await.map(|_| Ok(()))
+        try_join_all(calls).await?;
+        Ok(Ok(()))
     }
 }

@@ -90,7 +90,8 @@ async fn execute<C: CoreCalls>(
             match shard.read_snapshot(layer, piece.extent, piece.range.blocks).await {
                 Ok(ReadData::Zeroes) => ShardResponse::Done,
                 Ok(ReadData::Buffer(mut buffer)) => {
-                    gate.unseal(&piece, &mut buffer).map(|()| ShardResponse::Blocks(buffer))?
+                    gate.unseal(&piece, &mut buffer)?;
+                    ShardResponse::Blocks(buffer)
                 }
                 Err(SnapshotError::Shard(error)) => return Err(VolumeError::from(error).into()),
                 Err(_) => return Err(IoError::NotReady),
@@ -125,7 +126,8 @@ impl<C: CoreCalls> DataCore<C> {
         epoch: PrimaryEpoch,
         work: impl AsyncFnOnce(&IoGate<C>, &OpenVolume<C>) -> Result<T, IoError>,
     ) -> Result<T, IoError> {
-        let (gate, volume) = self.gate(id).zip(self.volume(id)).ok_or(IoError::NotPrimary)?;
+        let gate = self.gate(id).ok_or(IoError::NotPrimary)?;
+        let volume = self.volume(id).ok_or(IoError::NotPrimary)?;
         volume.run_in_epoch(epoch, async |_| work(&gate, &volume).await).await.ok_or(IoError::NotPrimary)?
     }
 
@@ -172,7 +174,7 @@ impl<P: Platform> Transfers<P> {
     ) -> Result<Vec<DataRange>, IoError> {
         let route =
             self.platform.run_on(CoreId::FIRST, move |core| async move { Some(core.gate(volume)?.route()) });
-        let route = route.await.ok().flatten().ok_or(IoError::NotPrimary)?;
+        let Ok(Some(route)) = route.await else { return Err(IoError::NotPrimary) };
         let mut cores = BTreeMap::<CoreId, Vec<Part>>::new();
         for mut rest in ranges {
             let range = rest.range.clone();

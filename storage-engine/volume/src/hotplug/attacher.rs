@@ -89,7 +89,8 @@ impl<P: Platform> Attacher<P> {
             self.devices.attached().iter().map(|(id, device)| (*id, record(device))).collect();
         let state = self.metadata.state()?;
         let now_s = self.platform.unix_time_s();
-        if !state.devices.iter().filter(|(_, device)| device.presence == Presence::Present).eq(&attached) {
+        let recorded = state.devices.iter().filter(|(_, device)| device.presence == Presence::Present);
+        if !recorded.eq(&attached) {
             self.metadata.update(move |state| state.set_attached(attached, now_s)).await?;
             self.devices.notify_changed();
         }

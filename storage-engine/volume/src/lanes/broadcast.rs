@@ -13,7 +13,9 @@ pub(crate) async fn stop_lanes(
     reason: String,
 ) -> Result<(), CoreStopped> {
     let stopped = platform.on_all_cores(move |core| async move {
-        core.lanes_of(device).iter().for_each(|lane| lane.stop(&reason));
+        for lane in &core.lanes_of(device) {
+            lane.stop(&reason);
+        }
     });
     stopped.await.map(drop)
 }

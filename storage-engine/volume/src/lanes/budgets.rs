@@ -28,7 +28,9 @@ fn divide(total: u64, demand: &BTreeMap<LaneId, u64>, headroom: u64) -> BTreeMap
 pub(super) fn divide_cache(bytes: u64, used: &BTreeMap<LaneId, u64>) -> BTreeMap<LaneId, usize> {
     let spare = (bytes / BLOCK_BYTES as u64).saturating_sub(CACHE_PAGES_MIN * used.len() as u64);
     let mut pages = divide(spare, used, HEADROOM_EXTENTS);
-    pages.values_mut().for_each(|pages| *pages += CACHE_PAGES_MIN as usize);
+    for lane_pages in pages.values_mut() {
+        *lane_pages += CACHE_PAGES_MIN as usize;
+    }
     pages
 }
 

@@ -127,10 +127,8 @@ impl<P: Platform> Lanes<P> {
     /// Drops the lanes after [`Self::stop`], and starts evicting their replicas.
     pub(crate) async fn close(&self, device: DeviceId, reason: String) -> Result<(), CoreStopped> {
         self.platform.core_allocator().release_lanes(device);
-        self.platform
-            .on_all_cores(move |core| async move { core.detach_device(device, &reason) })
-            .await
-            .map(drop)
+        self.platform.on_all_cores(move |core| async move { core.detach_device(device, &reason) }).await?;
+        Ok(())
     }
 
     /// Measures the usage of all lanes and resizes their caches. Runs when devices change, and periodically.
@@ -147,8 +145,8 @@ impl<P: Platform> Lanes<P> {
         );
         self.platform
             .on_all_cores(|core| async move { core.resize_caches(&cache_pages, &index_bytes) })
-            .await
-            .map(drop)
+            .await?;
+        Ok(())
     }
 
     /// Sets the share of background I/O on the devices that are attached now.
@@ -156,9 +154,7 @@ impl<P: Platform> Lanes<P> {
     /// # Errors
     /// Fails if the node is shutting down.
     pub async fn set_background_share(&self, share: BackgroundShare) -> Result<(), CoreStopped> {
-        self.platform
-            .on_all_cores(move |core| async move { core.set_background_share(share) })
-            .await
-            .map(drop)
+        self.platform.on_all_cores(move |core| async move { core.set_background_share(share) }).await?;
+        Ok(())
     }
 }

@@ -74,7 +74,9 @@ impl<P: Platform> MoveExecutor<P> {
         let root = members.and_then(|members| members.first().copied()).ok_or(TransferError::Canceled)?;
         let result = self.copy_and_commit(planned, root).await;
         let end = self.platform.run_on(root.from.core, move |core| async move {
-            core.lanes_of(root.from.lane.device).iter().for_each(|lane| lane.end_export());
+            for lane in &core.lanes_of(root.from.lane.device) {
+                lane.end_export();
+            }
         });
         end.await?;
         result

@@ -109,7 +109,10 @@ impl<P: Platform> Families<P> {
         let moves = self.members(map, &state, root, pool).into_iter().map(|(depth, shard)| {
             let replica = complete_replica(map, &state, shard, pool)?;
             let is_redundant = reason == MoveReason::Evacuation && policy.redundant.contains(&replica.id);
-            replica.devices.contains(&to.device).then_some(ShardMove {
+            if !replica.devices.contains(&to.device) {
+                return None;
+            }
+            Some(ShardMove {
                 shard,
                 depth,
                 replica: replica.id,

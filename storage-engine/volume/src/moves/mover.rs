@@ -98,9 +98,12 @@ impl<P: Platform> Mover<P> {
             self.measure_urgency(&mut map).await?;
         }
         self.policy_changed.notify_one();
-        let blocked =
-            self.tracker.move_progress().into_iter().find_map(|(id, progress)| Some((id, progress.blocked?)));
-        blocked.map_or(Ok(()), |(device, cause)| Err(MoveError::Blocked(device, cause)))
+        for (device, progress) in self.tracker.move_progress() {
+            if let Some(cause) = progress.blocked {
+                return Err(MoveError::Blocked(device, cause));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) async fn run(self: Rc<Self>) {
@@ -132,9 +135,8 @@ impl<P: Platform> Mover<P> {
         self.update_replica_devices(&map, &moves).await?;
         drop(map);
         if moves.is_empty() {
-            self.platform
-                .sleep((self.platform.now().since(started) * IDLE_FACTOR).min(PLAN_LIFETIME * 2))
-                .await;
+            let elapsed = self.platform.now().since(started);
+            self.platform.sleep((elapsed * IDLE_FACTOR).min(PLAN_LIFETIME * 2)).await;
         } else {
             // A state restored from the devices must know where to look for the shards (PROTOCOL R4).
             self.backups.wait_for_backup().await;
@@ -148,12 +150,10 @@ impl<P: Platform> Mover<P> {
             if result.as_ref().is_err_and(|error| self.tracker.is_new_damage(&planned.shard, error)) {
                 let state = self.metadata.state()?;
                 let Candidate { id, lane, .. } = planned.shard;
-                let family = state
-                    .devices
-                    .get(&lane.device)
-                    .into_iter()
-                    .flat_map(|device| state.family(id, device.pool));
-                self.tracker.add_due_scrubs(family.map(|(_, shard)| shard.segment.volume));
+                if let Some(device) = state.devices.get(&lane.device) {
+                    let family = state.family(id, device.pool);
+                    self.tracker.add_due_scrubs(family.into_iter().map(|(_, shard)| shard.segment.volume));
+                }
             }
             self.tracker.record_result(&planned.shard, result, self.platform.now());
             delete_remnants(&self.platform, &self.metadata, &self.placement).await?;
@@ -212,22 +212,17 @@ impl<P: Platform> Mover<P> {
                     None if previous.contains_key(&id) && !planned.is_empty() => (previous[&id].reason, 0),
                     None => continue,
                 };
-                let (started, done_bytes, bytes_per_s) = previous
-                    .get(&id)
-                    .map_or((now, 0, 0), |old| (old.started, old.done_bytes, old.bytes_per_s));
-                let blocked =
-                    (planned.is_empty() && map.has_shards_on(id)).then(|| self.tracker.blocked_reason(id));
-                progress.insert(
-                    id,
-                    MoveProgress {
-                        reason,
-                        started,
-                        done_bytes,
-                        bytes_per_s,
-                        remaining_bytes: remaining * EXTENT_BYTES,
-                        blocked,
-                    },
-                );
+                let is_blocked = planned.is_empty() && map.has_shards_on(id);
+                let old = previous.get(&id);
+                let current = MoveProgress {
+                    reason,
+                    started: old.map_or(now, |old| old.started),
+                    done_bytes: old.map_or(0, |old| old.done_bytes),
+                    bytes_per_s: old.map_or(0, |old| old.bytes_per_s),
+                    remaining_bytes: remaining * EXTENT_BYTES,
+                    blocked: is_blocked.then(|| self.tracker.blocked_reason(id)),
+                };
+                progress.insert(id, current);
             }
             moves.extend(planned);
         }
@@ -299,12 +294,13 @@ impl<P: Platform> Mover<P> {
         let mut added = BTreeSet::new();
         for &PlannedMove { shard, to: LaneId { device, .. }, .. } in moves {
             let pool = map.devices()[&device].pool;
-            added.extend(self.families.members(map, &state, shard, pool).into_iter().filter_map(
-                |(_, member)| {
-                    let replica = complete_replica(map, &state, member, pool)?;
-                    (!replica.devices.contains(&device)).then_some((member.segment, replica.id, device))
-                },
-            ));
+            for (_, member) in self.families.members(map, &state, shard, pool) {
+                if let Some(replica) = complete_replica(map, &state, member, pool)
+                    && !replica.devices.contains(&device)
+                {
+                    added.insert((member.segment, replica.id, device));
+                }
+            }
         }
         if added.is_empty() {
             return Ok(());

@@ -72,7 +72,9 @@ impl Planner {
         let is_overcommitted =
             quota > pool_capacity(&Vec::from_iter(devices.values().map(DeviceSpace::writable)));
         if is_overcommitted {
-            devices.values_mut().flat_map(|device| &mut device.lanes).for_each(|lane| lane.quota = 0);
+            for lane in devices.values_mut().flat_map(|device| &mut device.lanes) {
+                lane.quota = 0;
+            }
         }
         Self { devices, evacuating, rebalancing, is_overcommitted }
     }
@@ -122,8 +124,8 @@ impl Planner {
         let is_due = match self.rebalancing {
             Rebalancing::Paused => false,
             Rebalancing::Idle => {
-                highest - lowest > START_SPREAD
-                    || lowest < START_RATIO * highest && fullest.used() >= START_EXTENTS_MIN
+                let has_idle_device = lowest < START_RATIO * highest && fullest.used() >= START_EXTENTS_MIN;
+                highest - lowest > START_SPREAD || has_idle_device
             }
             Rebalancing::Running => true,
         };
@@ -198,19 +200,25 @@ impl Planner {
         // Shards without a quota may grow later, so they are spread by their index.
         let rotation = |index: LaneIndex| (index.0 + shard.id.index.0) % device.lanes.len() as u32;
         let best = lanes.min_by_key(|((index, lane), _)| {
-            (if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) }, rotation(*index))
+            let load = if shard.quota == 0 { 0 } else { lane.quota.max(lane.used.extents) };
+            (load, rotation(*index))
         });
         best.map(|((index, _), _)| LaneId { device: id, index })
     }
 
     /// Moves a shard to the device that is least utilized afterwards or, if the shard is empty, least subscribed.
     fn move_anywhere(&self, shard: Candidate, reason: MoveReason) -> Option<PlannedMove> {
-        let load = |lane: &LaneId| match &self.devices[&lane.device] {
-            device if shard.used > 0 => utilization(device, device.used() + shard.used),
-            device => utilization(device, device.lanes.iter().map(|lane| lane.quota).sum()),
+        let load = |lane: &LaneId| {
+            let device = &self.devices[&lane.device];
+            if shard.used > 0 {
+                utilization(device, device.used() + shard.used)
+            } else {
+                utilization(device, device.lanes.iter().map(|lane| lane.quota).sum())
+            }
         };
         let lanes = self.devices.keys().filter_map(|id| self.lane_for(*id, &shard));
-        Some(PlannedMove { shard, to: lanes.min_by(|a, b| load(a).total_cmp(&load(b)))?, reason })
+        let to = lanes.min_by(|a, b| load(a).total_cmp(&load(b)))?;
+        Some(PlannedMove { shard, to, reason })
     }
 
     /// Moves the shard with the most unwritten space off an oversubscribed device's lanes that need more slabs.
@@ -234,7 +242,8 @@ impl Planner {
         let room = self.headroom()?;
         let movable =
             shards.iter().filter(|shard| self.evacuating.contains(&shard.lane.device) && shard.quota <= room);
-        self.move_anywhere(*movable.max_by_key(|shard| (shard.quota, shard.used))?, MoveReason::Evacuation)
+        let largest = movable.max_by_key(|shard| (shard.quota, shard.used))?;
+        self.move_anywhere(*largest, MoveReason::Evacuation)
     }
 
     /// Moves a shard from a device above the mean utilization to one below. Both end up strictly between their previous

@@ -63,9 +63,11 @@ pub(super) async fn delete_remnants(
             remnants.iter().filter(|other| other.shard == shard && other.pool == pool).count() == 1;
         let is_complete =
             complete_replica(&map, &state, shard, pool).is_some() || platform.bug(Bug::DeleteUndecidedShard);
-        if map.lane_in(shard, pool).is_some() || is_alone && is_complete {
+        if map.lane_in(shard, pool).is_some() || (is_alone && is_complete) {
             assert_ne!(map.lane_in(shard, pool), Some(lane), "the live copy of {shard} is not a remnant");
-            obsolete.extend(map.address_of(lane).map(|address| (shard, address)));
+            if let Some(address) = map.address_of(lane) {
+                obsolete.push((shard, address));
+            }
         }
     }
     drop(map);

@@ -145,12 +145,9 @@ impl PlacementMap {
 
     /// Returns whether any device, attached or not, is known to have a shard of a segment.
     pub(crate) fn has_segment(&self, segment: SegmentId) -> bool {
-        self.lanes
-            .range(
-                ShardId { segment, index: ShardIndex::FIRST }..=ShardId { segment, index: ShardIndex::MAX },
-            )
-            .next()
-            .is_some()
+        let shards =
+            ShardId { segment, index: ShardIndex::FIRST }..=ShardId { segment, index: ShardIndex::MAX };
+        self.lanes.range(shards).next().is_some()
             || self.remnants.keys().any(|(shard, _)| shard.segment == segment)
             || self.incomplete_lanes(segment).next().is_some()
     }
@@ -229,9 +226,13 @@ impl PlacementMap {
             return;
         }
         let placements = self.placements(shards_of(volume));
-        placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
+        for &(shard, lane) in &placements {
+            self.forget(shard, lane);
+        }
         self.layouts.insert(volume, layout);
-        placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
+        for (shard, lane) in placements {
+            self.record(shard, lane);
+        }
     }
 
     /// Replaces the quotas of all shards with snapshots or ancestors.
@@ -239,16 +240,22 @@ impl PlacementMap {
         let old = &self.layered_quotas;
         let changed = old.keys().chain(quotas.keys()).filter(|shard| old.get(shard) != quotas.get(shard));
         let placements = BTreeSet::from_iter(changed.flat_map(|shard| self.placements(*shard..=*shard)));
-        placements.iter().for_each(|(shard, lane)| self.forget(*shard, *lane));
+        for &(shard, lane) in &placements {
+            self.forget(shard, lane);
+        }
         self.layered_quotas = quotas;
-        placements.iter().for_each(|(shard, lane)| self.record(*shard, *lane));
+        for (shard, lane) in placements {
+            self.record(shard, lane);
+        }
         self.debug_assert_totals();
     }
 
     /// Updates the layouts of some volumes, and drops those of the others that have no shards.
     pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<Uuid, Layout>) {
         if self.layouts != *layouts {
-            layouts.iter().for_each(|(volume, layout)| self.set_layout(*volume, *layout));
+            for (volume, layout) in layouts {
+                self.set_layout(*volume, *layout);
+            }
             self.layouts.retain(|id, _| {
                 layouts.contains_key(id) || self.lanes.range(shards_of(*id)).next().is_some()
             });
@@ -283,7 +290,9 @@ impl PlacementMap {
     /// Counts the shards of one volume.
     pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
         let mut counts = ShardCounts::default();
-        self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes).for_each(|lane| counts.add(*lane));
+        for lane in self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes) {
+            counts.add(*lane);
+        }
         counts
     }
 
@@ -322,7 +331,9 @@ impl PlacementMap {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
             let lane = self.required_lane(shard, replica)?;
             let lane = lane.or_else(|| self.select_lane(self.quota(shard), record, volume, &cores));
-            if let Some(lane) = lane.filter(|lane| self.has_ancestors(shard, ancestors, *lane)) {
+            if let Some(lane) = lane
+                && self.has_ancestors(shard, ancestors, lane)
+            {
                 self.record(shard, lane);
                 volume.add(lane);
                 placed.push((record.id, lane));
@@ -349,7 +360,8 @@ impl PlacementMap {
     }
 
     fn is_created_as_damaged(&self, shard: ShardId, replica: &LinkedReplica) -> bool {
-        matches!(self.required_lane(shard, replica), Ok(Some(lane)) if self.incomplete.contains(&(shard.segment, lane)))
+        let Ok(Some(lane)) = self.required_lane(shard, replica) else { return false };
+        self.incomplete.contains(&(shard.segment, lane))
     }
 
     /// Returns the lane of a new shard's ancestors or, if the shard is being rebuilt, of its surviving clones.
@@ -406,10 +418,11 @@ impl PlacementMap {
 
     /// Reverts [`Self::record`].
     fn forget(&mut self, shard: ShardId, lane: LaneId) {
-        if !self.lanes.get_mut(&shard).is_some_and(|lanes| lanes.remove(&lane)) {
+        let Some(lanes) = self.lanes.get_mut(&shard) else { return };
+        if !lanes.remove(&lane) {
             return;
         }
-        if self.lanes[&shard].is_empty() {
+        if lanes.is_empty() {
             self.lanes.remove(&shard);
         }
         self.counts.remove(lane);
@@ -444,7 +457,7 @@ impl PlacementMap {
 
     /// Removes a segment's placements on one device.
     pub(crate) fn remove_segment_from_device(&mut self, device: DeviceId, segment: SegmentId) {
-        self.remove(shards_of(segment.volume), |stored, id| (stored, id) == (segment, device));
+        self.remove(shards_of(segment.volume), |stored, id| stored == segment && id == device);
     }
 
     /// Removes a segment's placements in one pool.
@@ -651,8 +664,9 @@ mod tests {
     #[test]
     fn clone_is_refused_if_the_lane_of_its_family_is_full() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
-        (0..SHARDS_MAX as u32)
-            .for_each(|index| map.record(shard_in(id(7), shard(index)), LaneId::new(device_id(0), 0)));
+        for index in 0..SHARDS_MAX as u32 {
+            map.record(shard_in(id(7), shard(index)), LaneId::new(device_id(0), 0));
+        }
         replicas[0].ancestors = vec![id(7)];
         let placed = map.place(shard(0), &replicas, &mut ShardCounts::default());
         assert!(matches!(placed, Err(EngineError::LaneFull { max: SHARDS_MAX, .. })), "{placed:?}");

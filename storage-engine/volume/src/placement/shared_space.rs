@@ -157,13 +157,15 @@ mod tests {
 
     #[test]
     fn volume_regains_its_guarantee_only_if_the_space_is_still_there() {
-        let [thin, former] = [1, 2].map(uuid::Uuid::from_u128);
+        let thin = Uuid::from_u128(1);
+        let former = Uuid::from_u128(2);
         let set = |volume| VolumeSet { volumes: [volume].into(), provisioned_bytes: 40 };
         let policy = SharingPolicy { limit_bytes: 100, thin: set(thin), formerly_thin: set(former) };
         let resolve = |bytes| {
             let (volumes, usage) = policy.clone().resolve(&[(thin, bytes), (former, 5)].into());
             (volumes.len(), usage.used_bytes, usage.limit_bytes)
         };
-        assert_eq!([resolve(60), resolve(61)], [(1, 60, 60), (2, 66, 100)]);
+        assert_eq!(resolve(60), (1, 60, 60));
+        assert_eq!(resolve(61), (2, 66, 100));
     }
 }

@@ -72,7 +72,9 @@ pub fn decode<T: DeserializeOwned>(mut backup: &[u8]) -> Option<T> {
     // The store pads with zeroes, which JSON never contains.
     for line in backup.split(|byte| matches!(byte, 0 | b'\n')).filter(|line| !line.is_empty()) {
         let rows: Map<String, Value> = serde_json::from_slice(line).ok()?;
-        rows.into_iter().for_each(|(key, value)| set_row(&mut fields, &key, value));
+        for (key, value) in rows {
+            set_row(&mut fields, &key, value);
+        }
     }
     serde_json::from_value(Value::Object(fields)).ok()
 }
@@ -94,7 +96,8 @@ mod tests {
         let catalog = with_mark(&with_mark(&json, 7), 8);
         assert!(catalog.starts_with(b"!\x08\0") && catalog.len() == json.len() + MARK_BYTES);
         let (revision, backup) = split_mark(&catalog);
-        assert_eq!((revision, decode::<State>(backup).as_ref()), (Some(8), Some(&state)));
+        assert_eq!(revision, Some(8));
+        assert_eq!(decode::<State>(backup).as_ref(), Some(&state));
     }
 
     #[test]
@@ -139,9 +142,7 @@ mod tests {
         let compressed = compress(&json);
         assert!((compressed.len()..json.len()).contains(&(capacity as usize)), "{} bytes", compressed.len());
         assert_eq!(decode::<State>(&compressed[..compressed.len() - 1]), None);
-        assert_eq!(
-            [decode::<State>(&json), decode::<State>(&compressed)],
-            [Some(state.clone()), Some(state)]
-        );
+        assert_eq!(decode::<State>(&json), Some(state.clone()));
+        assert_eq!(decode::<State>(&compressed), Some(state));
     }
 }

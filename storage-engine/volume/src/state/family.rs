@@ -88,7 +88,9 @@ impl State {
                 ReplicaState { id, pool, devices: BTreeSet::new(), parent: Some(parent) },
             );
         }
-        if let Some(replica) = self.replica_mut(segment, id).filter(|replica| replica.parent.is_some()) {
+        if let Some(replica) = self.replica_mut(segment, id)
+            && replica.parent.is_some()
+        {
             replica.devices.extend(devices);
         }
     }

@@ -54,7 +54,9 @@ impl MetadataStore {
         let boxed: Change = Box::new(move |state| {
             let value = change(state);
             // The caller may have been canceled.
-            Box::new(move |saved| drop(reply.send(saved.map(|()| value))))
+            Box::new(move |saved| {
+                let _ = reply.send(saved.map(|()| value));
+            })
         });
         self.changes.send(boxed).await.map_err(|_| StateError::Stopped)?;
         response.await.map_err(|_| StateError::Stopped)?
@@ -146,7 +148,9 @@ async fn run(
                 *durable.write() = Arc::new(next);
             }
         }
-        replies.into_iter().for_each(|reply| reply(saved.clone()));
+        for reply in replies {
+            reply(saved.clone());
+        }
     }
 }
 

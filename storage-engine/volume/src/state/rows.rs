@@ -57,11 +57,15 @@ impl ChangedRows {
 
     /// Returns one JSON object with the value of each key, which is `null` for a deleted row.
     pub(super) fn into_json(self) -> serde_json::Result<Vec<u8>> {
-        let parse = |(key, value): (Vec<u8>, Option<Vec<u8>>)| {
-            let value = value.map_or(Ok(Value::Null), |value| serde_json::from_slice(&value))?;
-            Ok((String::from_utf8_lossy(&key).into_owned(), value))
-        };
-        serde_json::to_vec(&self.0.into_iter().map(parse).collect::<serde_json::Result<Map<_, _>>>()?)
+        let mut rows = Map::new();
+        for (key, value) in self.0 {
+            let value: Value = match value {
+                Some(json) => serde_json::from_slice(&json)?,
+                None => Value::Null,
+            };
+            rows.insert(String::from_utf8_lossy(&key).into_owned(), value);
+        }
+        serde_json::to_vec(&rows)
     }
 
     /// Scalars are small and always written, so that the first batch is complete.

@@ -67,9 +67,10 @@ impl State {
     /// Records the node's current cluster. Volumes of the previous cluster become foreign and are kept in case the node
     /// rejoins it.
     pub fn set_cluster(&mut self, cluster: Uuid) {
-        let Some(previous) = self.cluster.replace(cluster).filter(|previous| *previous != cluster) else {
+        let Some(previous) = self.cluster.replace(cluster) else { return };
+        if previous == cluster {
             return;
-        };
+        }
         let mut foreign = std::mem::take(&mut self.foreign_volumes);
         for id in self.replicas.keys().chain(self.volume_records.keys()) {
             foreign.entry(*id).or_insert(previous);
@@ -94,7 +95,8 @@ impl State {
         }
         let stored = self.replicas.entry(volume).or_default();
         stored.resize(stored.len().max(assigned.len()), Vec::new());
-        let record = |(stored, assigned): (&mut Vec<ReplicaState>, &Vec<(ReplicaId, PoolId)>)| {
+        let mut openable = Vec::new();
+        for (stored, assigned) in stored.iter_mut().zip(assigned) {
             for &(id, pool) in assigned {
                 // A replica recorded while its pool had no usable device is treated as new, unless it is a clone.
                 stored.retain(|replica| {
@@ -109,9 +111,10 @@ impl State {
                     });
                 }
             }
-            stored.iter().filter(|replica| assigned.contains(&(replica.id, replica.pool))).cloned().collect()
-        };
-        stored.iter_mut().zip(assigned).map(record).collect()
+            let current = stored.iter().filter(|replica| assigned.contains(&(replica.id, replica.pool)));
+            openable.push(Vec::from_iter(current.cloned()));
+        }
+        openable
     }
 
     /// Adds the record of a replica. Its pool must have no other replica of the segment.
@@ -124,7 +127,9 @@ impl State {
     /// Removes the records of obsolete replicas whose space has been freed.
     pub(crate) fn remove_replicas(&mut self, volume: Uuid, ids: &BTreeSet<ReplicaId>) {
         let Some(segments) = self.replicas.get_mut(&volume) else { return };
-        segments.iter_mut().for_each(|replicas| replicas.retain(|stored| !ids.contains(&stored.id)));
+        for replicas in segments.iter_mut() {
+            replicas.retain(|stored| !ids.contains(&stored.id));
+        }
         if segments.iter().all(Vec::is_empty) {
             self.replicas.remove(&volume);
             // Keep the volume record until the volume is deleted. It may be a restored control plane's only evidence of
@@ -147,9 +152,8 @@ impl State {
         if self.foreign_volumes.remove(&id).is_some() {
             self.forget_volume(id);
         }
-        for device in
-            self.replicas.remove(&id).into_iter().flatten().flatten().flat_map(|replica| replica.devices)
-        {
+        let Some(segments) = self.replicas.remove(&id) else { return };
+        for device in segments.into_iter().flatten().flat_map(|replica| replica.devices) {
             self.deleted.entry(id).or_default().insert(device);
         }
     }
@@ -159,6 +163,14 @@ impl State {
         let Some(devices) = self.deleted.get_mut(&volume) else { return };
         if devices.remove(&device) && devices.is_empty() {
             self.deleted.remove(&volume);
+        }
+    }
+
+    /// Removes a device from the tombstones of all deleted volumes.
+    fn mark_all_freed(&mut self, device: DeviceId) {
+        let deleted = self.deleted.clone();
+        for volume in deleted.keys() {
+            self.mark_freed(*volume, device);
         }
     }
 
@@ -187,7 +199,7 @@ impl State {
         }
         let segments = reassigned.iter().map(|(segment, _)| (segment.volume, segment.index)).collect();
         if kept.is_empty() {
-            self.deleted.clone().keys().for_each(|volume| self.mark_freed(*volume, device));
+            self.mark_all_freed(device);
             self.remove_from_pool(device, Presence::Lost);
         } else {
             self.stale_segments.entry(device).or_default().extend(&segments);
@@ -198,7 +210,9 @@ impl State {
     /// Removes all records of a pool that now belongs to another node, and returns its devices.
     pub(crate) fn forget_pool(&mut self, pool: PoolId) -> Vec<DeviceId> {
         for (volume, mut segments) in self.replicas.clone() {
-            segments.iter_mut().for_each(|replicas| replicas.retain(|replica| replica.pool != pool));
+            for replicas in &mut segments {
+                replicas.retain(|replica| replica.pool != pool);
+            }
             if segments.iter().all(Vec::is_empty) {
                 self.replicas.remove(&volume);
             } else {
@@ -209,7 +223,7 @@ impl State {
             Vec::from_iter(self.devices.extract_if(.., |_, device| device.pool == pool).map(|(id, _)| id));
         for device in &devices {
             self.stale_segments.remove(device);
-            self.deleted.clone().keys().for_each(|volume| self.mark_freed(*volume, *device));
+            self.mark_all_freed(*device);
         }
         let name = self.pool_name(pool);
         self.pools.remove(&name);
@@ -319,7 +333,8 @@ mod tests {
         assert!(!state.devices[&DEVICE].presence.is_removed());
         state.reassign_replicas(DEVICE, &lost(100, &[22]), &only(SPARE));
         assert_eq!(state.devices[&DEVICE].presence, Presence::Lost);
-        assert_eq!((state.devices_with_data(), state.stale_segments.len()), ([SPARE].into(), 0));
+        assert_eq!(state.devices_with_data(), BTreeSet::from([SPARE]));
+        assert!(state.stale_segments.is_empty());
     }
 
     #[test]
@@ -363,7 +378,8 @@ mod tests {
 
     #[test]
     fn revived_volume_gets_no_replica_until_its_old_data_is_freed() {
-        let [old, new] = [12, 13].map(replica);
+        let old = replica(12);
+        let new = replica(13);
         let mut state = State::new(NodeId(Uuid::nil()));
         let usable = [(POOL, [DEVICE].into())].into();
         state.record_replicas(VOLUME, &[vec![(old, POOL)]], &usable);
