@@ -150,10 +150,8 @@ impl<E: Environment> Agent<E> {
             loop {
                 node.platform().tick(MAINTENANCE_INTERVAL).await;
                 save_revision(node).await;
-                failures.record(
-                    Task::StateBackup,
-                    node.engine().backups().check_backup_size().map_err(AgentError::from),
-                );
+                let backup_fits = node.engine().backups().check_backup_size();
+                failures.record(Task::StateBackup, backup_fits.map_err(AgentError::from));
                 failures.record(Task::Keys, keys.reconcile().await);
                 failures.report(node).await;
             }

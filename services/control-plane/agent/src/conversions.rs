@@ -30,11 +30,12 @@ pub(crate) fn ancestry(volume: &Volume) -> Ancestry {
         (0..).zip(&volume.segments).filter(|(_, segment)| segment.parent().is_some() && !is_copied);
     inheriting
         .map(|(index, segment)| {
-            let all = segment.history.ancestors.iter();
-            (
-                index,
-                all.map(|item| Ancestor { volume: item.volume.0, layer: store_layer(item.layer) }).collect(),
-            )
+            let ancestors = segment
+                .history
+                .ancestors
+                .iter()
+                .map(|ancestor| Ancestor { volume: ancestor.volume.0, layer: store_layer(ancestor.layer) });
+            (index, ancestors.collect())
         })
         .collect()
 }

@@ -225,6 +225,8 @@ impl<E: Environment> Dispatcher<E> {
         }
         self.volumes.finish_dispatch();
         save_roster(&self.node, versioned.revision.incarnation, &state, previous.as_deref()).await?;
-        saved.map(|()| self.baseline = Some(Baseline { state, pools }))
+        saved?;
+        self.baseline = Some(Baseline { state, pools });
+        Ok(())
     }
 }

@@ -181,37 +181,44 @@ impl AgentHandle {
     }
 }
 
+fn respond<T>(reply: Reply<T>, result: Result<T, AgentError>) {
+    // The caller may have been canceled.
+    let _ = reply.send(result);
+}
+
 async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
     match request {
         Request::OpenReplicas(volume, scope, reply) => {
-            drop(reply.send(agent.open_replicas(volume, scope).await))
+            respond(reply, agent.open_replicas(volume, scope).await)
         }
-        Request::ServeAgent(request, reply) => drop(reply.send(agent.serve_agent(request).await)),
-        Request::ViewUsage(volume, reply) => drop(reply.send(agent.view_usage(volume).await)),
+        Request::ServeAgent(request, reply) => respond(reply, agent.serve_agent(request).await),
+        Request::ViewUsage(volume, reply) => respond(reply, agent.view_usage(volume).await),
         Request::ChangedRanges(volume, query, reply) => {
-            drop(reply.send(agent.changed_ranges(volume, query).await))
+            respond(reply, agent.changed_ranges(volume, query).await)
         }
         // Boxed, because all requests share the size of this future.
         Request::Transfer(volume, request, reply) => {
-            drop(reply.send(Box::pin(agent.transfer(volume, request)).await))
+            respond(reply, Box::pin(agent.transfer(volume, request)).await)
         }
-        Request::OpenEpoch(volume, reply) => drop(reply.send(Ok(agent.open_epoch(volume)))),
-        Request::BackUpRecord(volume, reply) => drop(reply.send(agent.back_up_record(volume).await)),
-        Request::ReportHostPaths(reply) => drop(reply.send(agent.report_host_paths().await)),
-        Request::VolumeStatuses(reply) => drop(reply.send(agent.volume_statuses().await)),
+        Request::OpenEpoch(volume, reply) => respond(reply, Ok(agent.open_epoch(volume))),
+        Request::BackUpRecord(volume, reply) => respond(reply, agent.back_up_record(volume).await),
+        Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
+        Request::VolumeStatuses(reply) => respond(reply, agent.volume_statuses().await),
         Request::ReplicaUsage(volume, reply) => {
-            drop(reply.send(agent.engine().reporter().replica_usage(volume.0).await.map_err(Into::into)))
+            let usage = agent.engine().reporter().replica_usage(volume.0).await;
+            respond(reply, usage.map_err(AgentError::from));
         }
         Request::DeviceStatuses(reply) => {
-            drop(reply.send(agent.engine().reporter().device_statuses().await.map_err(Into::into)))
+            let statuses = agent.engine().reporter().device_statuses().await;
+            respond(reply, statuses.map_err(AgentError::from));
         }
         Request::AddDevice(path, pool, on_other_pool, reply) => {
-            drop(reply.send(agent.add_device(&path, &pool, on_other_pool).await))
+            respond(reply, agent.add_device(&path, &pool, on_other_pool).await)
         }
         Request::ImportDevices(paths, options, reply) => {
-            drop(reply.send(agent.import_devices(&paths, options).await))
+            respond(reply, agent.import_devices(&paths, options).await)
         }
-        Request::StoredClusters(reply) => drop(reply.send(agent.stored_clusters())),
-        Request::RemoveDevice(device, reply) => drop(reply.send(agent.remove_device(device).await)),
+        Request::StoredClusters(reply) => respond(reply, agent.stored_clusters()),
+        Request::RemoveDevice(device, reply) => respond(reply, agent.remove_device(device).await),
     }
 }

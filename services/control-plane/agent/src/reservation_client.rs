@@ -70,7 +70,9 @@ impl ReservationServer {
         let agent = Rc::clone(agent);
         engine.spawn(async move {
             let serve = async |request| match request {
-                Request::Get(volume, reply) => drop(reply.send(agent.reservations(volume).await)),
+                Request::Get(volume, reply) => {
+                    let _ = reply.send(agent.reservations(volume).await);
+                }
                 Request::Change(volume, host, change, reply) => {
                     let _ = reply.send(agent.change_reservations(volume, host, change).await);
                 }

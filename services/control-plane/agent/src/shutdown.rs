@@ -22,7 +22,7 @@ use crate::primary::slow_replicas::awaits_removal;
 use crate::replicas::locator::ReplicaLocator;
 use crate::state::volume_table::VolumeTable;
 
-/// Timeout for collecting those counters at shutdown.
+/// Timeout for collecting the block error counters at shutdown.
 const FINAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for backing up the node state to the devices at shutdown.
@@ -136,7 +136,9 @@ impl<E: Environment> Shutdown<E> {
         if !self.node.bug(Bug::ShutdownKeepsCaching) {
             let volumes = Arc::clone(&volumes);
             let enabled = self.node.engine().on_all_cores(move |core| async move {
-                volumes.iter().filter_map(|id| core.gate(id.0)).for_each(|gate| gate.enable_write_through());
+                for gate in volumes.iter().filter_map(|id| core.gate(id.0)) {
+                    gate.enable_write_through();
+                }
             });
             enabled.await?;
         }

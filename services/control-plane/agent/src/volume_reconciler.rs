@@ -175,7 +175,8 @@ impl<E: Environment> Reconciler<'_, E> {
         // Neither may hold up the other: a key is stored only once dead replicas are removed.
         let unlocked = self.unlock(volume).await;
         let progress = self.maintain(volume).await?;
-        unlocked.map(|()| progress)
+        unlocked?;
+        Ok(progress)
     }
 
     /// Starts serving an encrypted volume that is open, if the keyring allows it.

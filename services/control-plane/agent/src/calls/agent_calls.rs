@@ -98,11 +98,8 @@ impl<E: Environment> AgentCalls<E> {
                 self.volumes.changed().await;
             }
             let session = Session::find(&self.node, &self.volumes, *id)?;
-            session
-                .history()
-                .until_closed(step_volume(&session, snapshot, step))
-                .await
-                .ok_or(AgentError::NotPrimary)?
+            let result = session.history().until_closed(step_volume(&session, snapshot, step)).await;
+            result.ok_or(AgentError::NotPrimary)?
         });
         join_all(steps).await.into_iter().collect()
     }
@@ -138,9 +135,10 @@ impl<E: Environment> AgentCalls<E> {
         let revision = volume.history.revision;
         let operation = Operation::PersistHistory { volume: id, incarnation, revision };
         nodes.insert(self.node.id());
-        let calls = nodes
-            .into_iter()
-            .map(async |node| Some((node, self.call(&current.state, node, operation.clone()).await.err()?)));
+        let calls = nodes.into_iter().map(async |node| {
+            let result = self.call(&current.state, node, operation.clone()).await;
+            result.err().map(|error| (node, error))
+        });
         join_all(calls).await.into_iter().flatten().collect()
     }
 }
@@ -159,8 +157,14 @@ async fn step_volume<E: Environment>(
     snapshot: SnapshotId,
     step: CutStep,
 ) -> Result<(), AgentError> {
-    let layer =
-        session.history().wait_for(|history| Some(history.applied()?.history.find(snapshot)?.0)).await;
+    let layer = session
+        .history()
+        .wait_for(|history| {
+            let volume = history.applied()?;
+            let (layer, _) = volume.history.find(snapshot)?;
+            Some(layer)
+        })
+        .await;
     session
         .on_cores(async move |shards| {
             match step {

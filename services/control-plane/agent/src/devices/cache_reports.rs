@@ -38,11 +38,10 @@ impl<E: Environment> CacheReporter<E> {
         let pools = self.node.pools()?;
         self.pool_waits.borrow_mut().retain(|pool, _| pools.contains(pool));
         for id in pools {
-            let Some(pool) =
-                state.pools.get(&id).filter(|pool| pool.node == self.node.id() && pool.is_volatile)
-            else {
+            let Some(pool) = state.pools.get(&id) else { continue };
+            if pool.node != self.node.id() || !pool.is_volatile {
                 continue;
-            };
+            }
             let report = self.cache_report(id)?;
             if pool.cache.as_ref().is_none_or(|known| known.report != report) {
                 self.node.commit(Command::ReportCache { pool: id, report }).await?;
@@ -71,15 +70,10 @@ impl<E: Environment> CacheReporter<E> {
         } else {
             self.node.engine().replica_wait()
         };
-        Ok(CacheReport {
-            instance: self.node.instance(),
-            devices: devices.map(|device| (device, cache_id(device))).collect(),
-            wait_s: limit.map(|limit| limit.as_secs()),
-            stage: self.pool_waits.borrow_mut().entry(pool).or_default().stage(
-                attached,
-                limit,
-                self.node.platform().now(),
-            ),
-        })
+        let devices = devices.map(|device| (device, cache_id(device))).collect();
+        let now = self.node.platform().now();
+        let stage = self.pool_waits.borrow_mut().entry(pool).or_default().stage(attached, limit, now);
+        let wait_s = limit.map(|limit| limit.as_secs());
+        Ok(CacheReport { instance: self.node.instance(), devices, wait_s, stage })
     }
 }

@@ -52,7 +52,9 @@ struct Rebuildable {
 /// Checks that the rest of a pool can take the data of a missing device.
 fn check_capacity(state: &State, device: DeviceId, pool: PoolId) -> Result<(), RebuildBlocker> {
     // The pool's remaining capacity is unknown until the device is reported missing.
-    state.devices.get(&device).filter(|device| device.is_missing).ok_or(RebuildBlocker::NotReported)?;
+    if !state.devices.get(&device).is_some_and(|device| device.is_missing) {
+        return Err(RebuildBlocker::NotReported);
+    }
     if state.undersized_pools().contains(&pool) { Err(RebuildBlocker::NoCapacity) } else { Ok(()) }
 }
 
@@ -113,7 +115,8 @@ impl<E: Environment> DeviceAdmin<E> {
         if state.devices.get(&device).is_some_and(|device| device.draining.is_some()) {
             self.node.commit(Command::DrainDevice { device, replicas: None }).await?;
         }
-        self.registration.register().await.map(|()| device)
+        self.registration.register().await?;
+        Ok(device)
     }
 
     /// Implements [`crate::Agent::remove_device`].
@@ -145,11 +148,9 @@ impl<E: Environment> DeviceAdmin<E> {
         if !self.node.engine().devices().is_attached(device) {
             return Ok(Remainder::Unknown);
         }
-        let known = state.devices.get(&device);
-        let Some((id, pool)) = known.and_then(|known| Some((known.pool, state.pools.get(&known.pool)?)))
-        else {
-            return Ok(Remainder::Unknown);
-        };
+        let Some(known) = state.devices.get(&device) else { return Ok(Remainder::Unknown) };
+        let id = known.pool;
+        let Some(pool) = state.pools.get(&id) else { return Ok(Remainder::Unknown) };
         let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
         let capacity =
             self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id).filter(|id| *id != device));
@@ -179,11 +180,11 @@ impl<E: Environment> DeviceAdmin<E> {
     /// Returns a device's pool if that has no other attached device.
     fn dependent_pool(&self, device: DeviceId) -> Result<Option<PoolId>, AgentError> {
         let devices = &self.node.engine().state()?.devices;
-        let others = || {
-            devices.iter().filter(|(id, _)| **id != device && self.node.engine().devices().is_attached(**id))
-        };
-        let pool = devices.get(&device).map(|record| record.pool);
-        Ok(pool.filter(|pool| others().all(|(_, other)| other.pool != *pool)))
+        let Some(record) = devices.get(&device) else { return Ok(None) };
+        let has_other_device = devices.iter().any(|(id, other)| {
+            *id != device && other.pool == record.pool && self.node.engine().devices().is_attached(*id)
+        });
+        Ok(if has_other_device { None } else { Some(record.pool) })
     }
 
     /// Stops placements in a pool that is about to lose its last device. Returns whether the pool can do without the
@@ -260,12 +261,13 @@ impl<E: Environment> DeviceAdmin<E> {
         let mut invalid = Vec::new();
         let mut kept = BTreeMap::new();
         for &(segment, id) in lost.iter() {
-            let Some((volume, replica)) = state.volumes.get(&segment.volume).zip(state.replica(segment, id))
-            else {
-                continue;
-            };
-            let user = replica.in_sync.map(|_| segment.volume);
-            let Some(user) = user.or_else(|| clones.get(&id)?.in_sync.map(VolumeId)) else {
+            let Some(volume) = state.volumes.get(&segment.volume) else { continue };
+            let Some(replica) = state.replica(segment, id) else { continue };
+            let user = if replica.in_sync.is_some() {
+                segment.volume
+            } else if let Some(clone) = clones.get(&id).and_then(|clones| clones.in_sync) {
+                VolumeId(clone)
+            } else {
                 invalid.push((segment, id));
                 continue;
             };
@@ -313,11 +315,8 @@ impl<E: Environment> DeviceAdmin<E> {
                 return Ok(outcome.and(capacity)?);
             }
             for replicas in invalid.chunks(ITEMS_MAX) {
-                let verdict = self
-                    .node
-                    .env()
-                    .propose(Command::InvalidateReplicas { replicas: replicas.to_vec() })
-                    .await?;
+                let command = Command::InvalidateReplicas { replicas: replicas.to_vec() };
+                let verdict = self.node.env().propose(command).await?;
                 // A rejection means that a replica rejoined its in-sync set after the check.
                 verdict.map_err(|_| RebuildBlocker::NotReported)?;
             }
@@ -326,11 +325,8 @@ impl<E: Environment> DeviceAdmin<E> {
             return Err(RebuildBlocker::NoCapacity.into());
         }
         let replicas = lost.into_iter().map(|(_, replica)| replica).collect();
-        self.node
-            .engine()
-            .rebuilds()
-            .rebuild_device(device, LostReplicas { presence: record.presence, replicas })
-            .await?;
+        let lost = LostReplicas { presence: record.presence, replicas };
+        self.node.engine().rebuilds().rebuild_device(device, lost).await?;
         Ok(outcome?)
     }
 
@@ -362,11 +358,8 @@ impl<E: Environment> DeviceAdmin<E> {
         match self.start_drain(device).await {
             Ok(()) => {
                 tracing::warn!(%device, "draining a failing drive");
-                self.node
-                    .engine()
-                    .metadata()
-                    .update(move |state| state.evacuated_devices.insert(device))
-                    .await?;
+                let metadata = self.node.engine().metadata();
+                metadata.update(move |state| state.evacuated_devices.insert(device)).await?;
             }
             // The health condition asks for a replacement.
             Err(error) => tracing::debug!(%device, %error, "cannot drain a failing drive"),
@@ -430,7 +423,8 @@ impl<E: Environment> DeviceAdmin<E> {
         if state.devices.get(&device).is_none_or(|device| device.draining.is_none()) {
             return Ok(());
         }
-        if !remaining.is_subset(reported) || remaining.is_empty() && !reported.is_empty() {
+        let becomes_evacuation = remaining.is_empty() && !reported.is_empty();
+        if !remaining.is_subset(reported) || becomes_evacuation {
             // Report replicas that were placed before this node learned of the drain, or switch to an evacuation.
             return self.node.commit(Command::DrainDevice { device, replicas: Some(remaining) }).await;
         }

@@ -106,19 +106,18 @@ impl ImportRequest<'_> {
             return Err(ImportError::OtherCluster(self.found[0].path.clone()));
         }
         for device in self.found {
-            let presence = newest.devices.get(&device.device).map(|known| known.presence);
+            let known = newest.devices.get(&device.device);
+            let presence = known.map(|known| known.presence);
+            let is_unregistered = self.is_missing(device.device).is_none();
             let is_removed = presence.is_some_and(Presence::is_removed)
-                || self.is_missing(device.device).is_none() && presence != Some(Presence::Present);
-            // After an interrupted import, the superblock and the backup name different nodes. A device that was
-            // absent from an earlier import has no path on record.
+                || (is_unregistered && presence != Some(Presence::Present));
+            // A device that was absent from an earlier import has no path on record.
+            let has_no_path = known.is_some_and(|known| known.path.as_os_str().is_empty());
+            // After an interrupted import, the superblock and the backup name different nodes.
             let is_from_owner = owner.is_none_or(|owner| {
                 device.node == owner
                     || device.state.as_ref().is_some_and(|backup| backup.node == owner)
-                    || newest.node == owner
-                        && newest
-                            .devices
-                            .get(&device.device)
-                            .is_some_and(|known| known.path.as_os_str().is_empty())
+                    || (newest.node == owner && has_no_path)
             });
             if is_removed || !is_from_owner {
                 return Err(ImportError::Stale(device.path.clone()));
@@ -130,9 +129,11 @@ impl ImportRequest<'_> {
     fn check_owner(&self) -> Result<(), ImportError> {
         let state = self.state;
         let owner = self.state.node_of(self.pool);
-        if owner.into_iter().chain([self.local]).any(|node| state.awaits_report(node))
-            || state.adoptions.values().any(|adoption| adoption.newest.volume.pools().contains(&self.pool))
-        {
+        let awaits_report =
+            owner.is_some_and(|owner| state.awaits_report(owner)) || state.awaits_report(self.local);
+        let awaits_adoption =
+            state.adoptions.values().any(|adoption| adoption.newest.volume.pools().contains(&self.pool));
+        if awaits_report || awaits_adoption {
             return Err(ImportError::Recovering(self.name()));
         }
         let is_live = owner.is_some_and(|owner| owner != self.local && self.live_nodes.contains(&owner));
@@ -192,8 +193,8 @@ impl ImportRequest<'_> {
                 }
                 // Shards do not name their replica. If the assigned one has ever been complete, they belong to it,
                 // and freeing its predecessor again would erase them.
-                if let Some((id, _)) =
-                    assigned.filter(|(_, new)| stored.is_none() || new.in_sync.is_some() || !new.is_blank)
+                if let Some((id, new)) = assigned
+                    && (stored.is_none() || new.in_sync.is_some() || !new.is_blank)
                 {
                     let parent = segment.parent().map(|parent| parent.0);
                     replicas.insert(key, ReplicaState { id: *id, pool, devices: devices.clone(), parent });

@@ -71,13 +71,9 @@ impl<E: Environment> PoolImporter<E> {
                 ids.push(id);
                 continue;
             }
-            let found = self
-                .node
-                .engine()
-                .pool_imports()
-                .read_backup(path)
-                .await
-                .ok_or_else(|| ImportError::Unreadable(path.clone()))?;
+            let Some(found) = self.node.engine().pool_imports().read_backup(path).await else {
+                return Err(ImportError::Unreadable(path.clone()).into());
+            };
             if ids.contains(&found.device) || self.node.engine().devices().is_attached(found.device) {
                 return Err(ImportError::Stale(found.path).into());
             }
@@ -107,13 +103,17 @@ impl<E: Environment> PoolImporter<E> {
         }
         self.wait_until_attached(&ids).await?;
         self.node.engine().backups().wait_for_backup().await;
-        self.registration.register().await.map(|()| ids)
+        self.registration.register().await?;
+        Ok(ids)
     }
 
     /// Returns whether this node already has the pool of `found`. Fails if the pool does not include those devices.
     fn has_pool_of(&self, found: &[DeviceBackup]) -> Result<bool, AgentError> {
         let local = self.node.engine().state()?;
         let has_pool = found.iter().any(|device| local.pools.values().any(|pool| *pool == device.pool));
+        if !has_pool {
+            return Ok(false);
+        }
         // A device that was attached here before has this node's backup, unless it is an older copy.
         let is_member = |device: &DeviceBackup| {
             let is_ours = device.node == local.node
@@ -121,9 +121,9 @@ impl<E: Environment> PoolImporter<E> {
             let known = local.devices.get(&device.device).filter(|known| !known.presence.is_removed());
             known.is_some_and(|known| is_ours || known.path.as_os_str().is_empty())
         };
-        match found.iter().find(|device| has_pool && !is_member(device)) {
+        match found.iter().find(|device| !is_member(device)) {
             Some(device) => Err(ImportError::Stale(device.path.clone()).into()),
-            None => Ok(has_pool),
+            None => Ok(true),
         }
     }
 

@@ -64,9 +64,8 @@ impl<E: Environment> Registration<E> {
         debug_assert!(previous.is_none(), "the registration is started once");
         loop {
             let delay = failures.record(Task::Registration, self.register().await).unwrap_or(CHECK_INTERVAL);
-            self.node
-                .timeout(delay, until(self.due.notified(), self.node.engine().devices().devices_changed()))
-                .await;
+            let changed = until(self.due.notified(), self.node.engine().devices().devices_changed());
+            self.node.timeout(delay, changed).await;
         }
     }
 
@@ -98,6 +97,10 @@ impl<E: Environment> Registration<E> {
         let other_owner = |state: &State, pool: PoolId| {
             state.node_of(pool).filter(|node| *node != to && local.cluster == Some(state.cluster))
         };
+        let has_attached_device = |pool: PoolId| {
+            let devices = self.node.engine().devices();
+            local.devices.iter().any(|(id, device)| device.pool == pool && devices.is_attached(*id))
+        };
         let state = self.node.env().read_local().await?.state;
         for (name, &pool) in local.pools.iter().filter(|(_, pool)| other_owner(&state, **pool).is_some()) {
             let state = self.node.env().read().await?.state;
@@ -109,12 +112,7 @@ impl<E: Environment> Registration<E> {
                     "releasing pool imported by another node"
                 );
                 self.node.engine().pool_imports().release_pool(pool).await?;
-            } else if state.nodes.contains_key(&to)
-                && local
-                    .devices
-                    .iter()
-                    .any(|(id, device)| device.pool == pool && self.node.engine().devices().is_attached(*id))
-            {
+            } else if state.nodes.contains_key(&to) && has_attached_device(pool) {
                 self.node.commit(Command::MovePool { pool, from, to, name: name.clone() }).await?;
             }
         }
@@ -157,8 +155,11 @@ impl<E: Environment> Registration<E> {
         let name = self.effective_name(state, info)?;
         let NodeInfo { addresses, topology, .. } = info.clone();
         let is_current = state.nodes.get(&node).is_some_and(|known| {
-            (&known.name, known.instance, known.member) == (&name, instance, member)
-                && (&known.addresses, &known.topology) == (&addresses, &topology)
+            known.name == name
+                && known.instance == instance
+                && known.member == member
+                && known.addresses == addresses
+                && known.topology == topology
         });
         let mut commands = Vec::new();
         if !is_current {
@@ -190,11 +191,13 @@ impl<E: Environment> Registration<E> {
             let imported = if name == imported_name(pool) { state.pools.get(&pool) } else { None };
             let class = self.node.engine().pools().class(&name).or(imported.map(|pool| pool.class.as_str()));
             let class = class.unwrap_or(DEFAULT_CLASS).to_owned();
-            let known = state
-                .pools
-                .get(&pool)
-                .map(|known| (&known.name, &known.class, known.capacity_bytes, known.is_volatile));
-            if known != Some((&name, &class, capacity_bytes, is_volatile)) {
+            let is_current = state.pools.get(&pool).is_some_and(|known| {
+                known.name == name
+                    && known.class == class
+                    && known.capacity_bytes == capacity_bytes
+                    && known.is_volatile == is_volatile
+            });
+            if !is_current {
                 commands.push(Command::SetPool { pool, node, name, class, capacity_bytes, is_volatile });
             }
         }
@@ -210,8 +213,13 @@ impl<E: Environment> Registration<E> {
             } else {
                 last_capacity
             };
-            let known = known.map(|known| (known.pool, &known.path, known.is_missing, known.capacity_bytes));
-            if known != Some((pool, &path, is_missing, capacity_bytes)) {
+            let is_current = known.is_some_and(|known| {
+                known.pool == pool
+                    && known.path == path
+                    && known.is_missing == is_missing
+                    && known.capacity_bytes == capacity_bytes
+            });
+            if !is_current {
                 commands.push(Command::SetDevice { device, pool, path, is_missing, capacity_bytes });
             }
         }

@@ -46,10 +46,10 @@ pub(crate) async fn limit_shared_space<E: Environment>(
     let pools = node.pools()?;
     let mut policies = BTreeMap::<PoolId, SharingPolicy>::new();
     for id in local.replicas.keys() {
-        let volume = state.known_volume(VolumeId(*id));
-        let Some(volume) = volume.filter(|volume| volume.history.uses_shared_space()) else {
+        let Some(volume) = state.known_volume(VolumeId(*id)) else { continue };
+        if !volume.history.uses_shared_space() {
             continue;
-        };
+        }
         for (pool, bytes) in volume.space_by_pool().into_iter().filter(|(pool, _)| pools.contains(pool)) {
             let policy = policies.entry(pool).or_default();
             let set = if volume.history.snapshots.is_empty() {

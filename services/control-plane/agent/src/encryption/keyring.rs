@@ -147,26 +147,19 @@ impl<E: Environment> MasterKeys<E> {
         }
         let reports = self.node.env().reports().await;
         let can_rewrap = |node: &NodeId, old: KeyId| {
-            let report = reports.latest(*node).filter(|(_, age)| *age < STALE_AFTER && !state.is_down(*node));
-            report.is_some_and(|(report, _)| {
-                [old, current.id()].iter().all(|key| report.summary.keyring.has(*key))
-            })
+            let Some((report, age)) = reports.latest(*node) else { return false };
+            let keys = &report.summary.keyring;
+            age < STALE_AFTER && !state.is_down(*node) && keys.has(old) && keys.has(current.id())
         };
         let mut secrets = Vec::new();
         let mut result = Ok(());
         for (old, purpose) in outdated {
-            if state
-                .nodes
-                .keys()
-                .take_while(|node| **node < self.node.id())
-                .any(|node| can_rewrap(node, old.master_key))
-            {
+            let mut earlier_nodes = state.nodes.keys().take_while(|node| **node < self.node.id());
+            if earlier_nodes.any(|node| can_rewrap(node, old.master_key)) {
                 continue;
             }
-            match keyring
-                .unwrap(old, purpose)
-                .and_then(|plain| current.wrap(&plain, purpose, self.node.env().entropy()))
-            {
+            let unwrapped = keyring.unwrap(old, purpose);
+            match unwrapped.and_then(|plain| current.wrap(&plain, purpose, self.node.env().entropy())) {
                 Ok(new) => secrets.push((old.clone(), new)),
                 Err(CipherError::MissingKey(_)) => {}
                 Err(error) => result = Err(error.into()),

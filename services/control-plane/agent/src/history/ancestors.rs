@@ -66,7 +66,8 @@ pub(super) async fn repair_ancestors<E: Environment>(session: &Session<'_, E>, c
     while session.history().committed().segments.iter().any(|segment| segment.parent().is_some()) {
         session.node().platform().sleep(REPAIR_INTERVAL).await;
         let cores = session.on_cores(async |shards| Ok(shards.take_corrupt_ancestors())).await;
-        for extent in cores.into_iter().flatten().flatten() {
+        let Ok(cores) = cores else { continue };
+        for extent in cores.into_iter().flatten() {
             if let Err(error) = request_repair(session, calls, extent).await {
                 tracing::warn!(volume = %extent.volume, %error, "failed to repair blocks that a clone inherits");
             }

@@ -9,11 +9,10 @@
 //! the group.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{Layer, NodeId, SnapshotId, VolumeId};
-use ashlar_control::state::{Cut, SnapshotUsage, Volume};
+use ashlar_control::state::{Cut, SnapshotUsage};
 use ashlar_io::Bug;
 use ashlar_volume::Platform;
 use ashlar_volume::task::until;
@@ -67,16 +66,14 @@ impl<'a, E: Environment> Cuts<'a, E> {
             segments: segments.clone(),
         };
         self.session.commit_snapshots(change).await?;
-        let is_recorded = |volume: Rc<Volume>| {
-            volume.history.cut.as_ref().filter(|cut| cut.layer == layer).map(|cut| cut.is_recorded)
+        let is_settled = |history: &OpenHistory| {
+            let is_persisted = history.applied().is_some_and(|volume| {
+                volume.history.cut.as_ref().is_some_and(|cut| cut.layer == layer && cut.is_recorded)
+            });
+            let is_pending = history.committed().history.cut.as_ref().is_some_and(|cut| cut.layer == layer);
+            is_persisted || !is_pending
         };
-        self.session
-            .history()
-            .wait_until(|history| {
-                history.applied().and_then(is_recorded) == Some(true)
-                    || is_recorded(history.committed()).is_none()
-            })
-            .await;
+        self.session.history().wait_until(is_settled).await;
         Ok(())
     }
 

@@ -51,10 +51,10 @@ pub struct ChangedRanges {
 impl ChangedRanges {
     /// Sorts and merges ranges, which may overlap, and clips them to `window`.
     pub fn new(mut ranges: Vec<Range<u64>>, window: Range<u64>) -> Self {
-        ranges.retain_mut(|range| {
+        for range in &mut ranges {
             *range = range.start.max(window.start)..range.end.min(window.end);
-            range.start < range.end
-        });
+        }
+        ranges.retain(|range| range.start < range.end);
         ranges.sort_unstable_by_key(|range| range.start);
         ranges.dedup_by(|next, kept| {
             let is_contiguous = next.start <= kept.end;

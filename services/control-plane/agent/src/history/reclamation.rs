@@ -44,10 +44,10 @@ impl LastRun {
     fn is_outdated(&self, volume: &Volume) -> bool {
         let deleted = |history: &History| u64::from(history.head.0).abs_diff(history.snapshots.len() as u64);
         let basis = |segment: &Segment| (segment.membership_epoch, segment.parent());
+        let is_scrub_relevant = self.corrupt_blocks > 0 || volume.integrity.running_scrub().is_none();
         deleted(&self.volume.history) != deleted(&volume.history)
             || self.volume.integrity.lost != volume.integrity.lost
-            || self.volume.integrity.scrub != volume.integrity.scrub
-                && (self.corrupt_blocks > 0 || volume.integrity.running_scrub().is_none())
+            || (is_scrub_relevant && self.volume.integrity.scrub != volume.integrity.scrub)
             || self.volume.segments.iter().map(basis).ne(volume.segments.iter().map(basis))
     }
 }
@@ -116,12 +116,12 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
 
     async fn perform(&self, volume: Rc<Volume>) -> Result<(), AgentError> {
         let now = self.session.node().platform().now();
-        if self
+        let is_due = self
             .last_run
             .borrow()
             .as_ref()
-            .is_some_and(|last| last.next_at > now && !last.is_outdated(&volume))
-        {
+            .is_none_or(|last| last.next_at <= now || last.is_outdated(&volume));
+        if !is_due {
             return self.report_usage(&volume).await;
         }
         let results = if self.session.node().bug(Bug::AgentSkipsReclaim) {
@@ -135,9 +135,14 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
             self.session.node().engine().scrubber().request_scrub(self.session.id().0).await?;
         }
         self.report_usage(&volume).await?;
-        let previous =
-            self.last_run.take().filter(|last| !last.is_outdated(&volume)).and_then(|last| last.backoff);
-        let delay = previous.map_or(RETRY_INTERVAL, |delay| delay * 2);
+        let delay = if let Some(last) = self.last_run.take()
+            && !last.is_outdated(&volume)
+            && let Some(previous) = last.backoff
+        {
+            previous * 2
+        } else {
+            RETRY_INTERVAL
+        };
         let backoff = if results.iter().any(|result| result.is_deferred) {
             Some(delay.min(DEFERRED_INTERVAL))
         } else if corrupt_blocks > 0 {
@@ -181,7 +186,9 @@ pub(super) async fn measure<E: Environment>(
 ) -> Result<BTreeMap<u32, SnapshotUsage>, AgentError> {
     let is_thin = session.history().committed().history.is_thin();
     let cores = session.on_cores(async move |shards| {
-        Ok((shards.footprint().await?, if is_thin { shards.allocation().await? } else { BTreeMap::new() }))
+        let held = shards.footprint().await?;
+        let allocated = if is_thin { shards.allocation().await? } else { BTreeMap::new() };
+        Ok((held, allocated))
     });
     let mut segments = BTreeMap::<u32, SegmentFootprint>::new();
     for (held, allocated) in cores.await? {

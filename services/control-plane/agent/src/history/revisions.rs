@@ -30,7 +30,8 @@ impl<E: Environment> Activity for Revisions<'_, E> {
             .history()
             .wait_for(|history| {
                 let committed = history.committed();
-                history.applied().is_none_or(|applied| !Rc::ptr_eq(&applied, &committed)).then_some(committed)
+                let is_applied = history.applied().is_some_and(|applied| Rc::ptr_eq(&applied, &committed));
+                if is_applied { None } else { Some(committed) }
             })
             .await
     }

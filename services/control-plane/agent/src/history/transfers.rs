@@ -64,9 +64,9 @@ pub(crate) async fn transfer<E: Environment>(
     if let DataRequest::Read(epoch, _) | DataRequest::Write(epoch, _) | DataRequest::Flush(epoch) = request {
         // The record of a later epoch may already admit hosts.
         let newest = volumes.get(volume).and_then(|slot| slot.desired());
-        if epoch != history.epoch()
-            || !newest.is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating())
-        {
+        let is_populating =
+            newest.is_some_and(|newest| newest.primary_epoch == epoch && newest.history.is_populating());
+        if epoch != history.epoch() || !is_populating {
             return Err(AgentError::NotPrimary);
         }
     }
@@ -79,13 +79,8 @@ pub(crate) async fn transfer<E: Environment>(
         DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
         DataRequest::Flush(_) => {
             let _permits = history.exclude_writes().await;
-            return Ok(session
-                .node()
-                .engine()
-                .transfers()
-                .flush_transfers(volume.0, history.epoch())
-                .await
-                .map(|()| Vec::new())?);
+            session.node().engine().transfers().flush_transfers(volume.0, history.epoch()).await?;
+            return Ok(Vec::new());
         }
     };
     if !is_valid(&ranges, span_max) {

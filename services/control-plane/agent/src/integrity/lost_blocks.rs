@@ -75,7 +75,8 @@ fn split(
 
 fn batches<T>(mut items: impl Iterator<Item = T>) -> impl Iterator<Item = Vec<T>> {
     std::iter::from_fn(move || {
-        Some(Vec::from_iter(items.by_ref().take(EXTENTS_PER_CALL))).filter(|batch| !batch.is_empty())
+        let batch = Vec::from_iter(items.by_ref().take(EXTENTS_PER_CALL));
+        if batch.is_empty() { None } else { Some(batch) }
     })
 }
 
@@ -170,13 +171,10 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
             }
         }
         // The operator reads the record as soon as the request is complete.
-        for range in self
-            .unverified
-            .ranges()
-            .into_iter()
-            .filter(|outer| ranges.iter().any(|range| outer.contains(range)))
-        {
-            self.recheck(range).await?;
+        for unverified in self.unverified.ranges() {
+            if ranges.iter().any(|accepted| unverified.contains(accepted)) {
+                self.recheck(unverified).await?;
+            }
         }
         self.record().await?;
         tracing::warn!(volume = %self.session.history().committed().name, blocks, "accepted lost blocks as they are");

@@ -46,10 +46,11 @@ impl<'a, E: Environment> RequestedScrub<'a, E> {
                 unread_blocks: status.scrub.unread_blocks,
             }
         });
-        Ok(cores
-            .await?
-            .into_iter()
-            .fold(ScrubCounts::default(), |sum, core| sum.combine(core, u64::saturating_add)))
+        let mut total = ScrubCounts::default();
+        for counts in cores.await? {
+            total = total.combine(counts, u64::saturating_add);
+        }
+        Ok(total)
     }
 }
 
@@ -66,7 +67,8 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
         let has_ended = || self.running_scrub(id).is_none();
         let permit =
             until(self.session.history().wait_until(|_| has_ended()), engine.scrubber().scrub_permit()).await;
-        let Some((permit, scrub)) = permit.zip(self.running_scrub(id)) else { return Ok(()) };
+        let Some(permit) = permit else { return Ok(()) };
+        let Some(scrub) = self.running_scrub(id) else { return Ok(()) };
         let layout = layout(&self.session.history().committed())?;
         let first = layout.pieces(scrub.offset, 1).next();
         let from = first.map_or_else(Position::default, |piece| Position {

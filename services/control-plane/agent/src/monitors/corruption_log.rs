@@ -94,7 +94,9 @@ impl<E: Environment> CorruptionMonitor<E> {
             core.map_volumes(|volume| (volume.counts(), volume.first_lost_byte())).await
         });
         let mut totals = BTreeMap::<_, Findings>::new();
-        for (id, (counts, offset)) in cores.await.into_iter().flatten().flatten() {
+        // Fails only at shutdown.
+        let cores = cores.await.unwrap_or_default();
+        for (id, (counts, offset)) in cores.into_iter().flatten() {
             let total = totals.entry(VolumeId(id)).or_default();
             *total = Findings { counts: total.counts + counts, lost_offset: total.lost_offset.or(offset) };
         }
@@ -123,7 +125,9 @@ mod tests {
             log.record(id, "db", Findings { counts, lost_offset: None }, now);
             log.0.get(&id).map(|(logged, _)| logged.corrupted)
         };
-        assert_eq!([poll(start, 0), poll(start, 3), poll(start, 700)], [None, Some(3), Some(3)]);
+        assert_eq!(poll(start, 0), None);
+        assert_eq!(poll(start, 3), Some(3));
+        assert_eq!(poll(start, 700), Some(3));
         assert_eq!(poll(start + LOG_INTERVAL, 900), Some(900));
         assert_eq!(poll(start + 2 * LOG_INTERVAL, 2), Some(2), "counters reset on reopen");
     }

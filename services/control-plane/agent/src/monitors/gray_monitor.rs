@@ -94,11 +94,16 @@ impl Sample {
             };
             // A stall has no measured duration, so only a probe can compare it with the threshold.
             let is_stalling = session.stalls >= STALLS_MIN && threshold <= PROBE_OPERATION_TIMEOUT;
-            if is_stalling && per_second(session.blocks) < BUSY_NODE_RATE {
-                suspicious.extend(link());
+            if is_stalling
+                && per_second(session.blocks) < BUSY_NODE_RATE
+                && let Some(link) = link()
+            {
+                suspicious.insert(link);
             }
-            if session.has_timed_out {
-                timed_out.extend(link());
+            if session.has_timed_out
+                && let Some(link) = link()
+            {
+                timed_out.insert(link);
             }
         }
         measurements.load = measurements.load.max(device_rates.values().sum());
@@ -128,17 +133,14 @@ impl<E: Environment> GrayMonitor<E> {
         let mut sampled_at = platform.now();
         for round in 1_u64.. {
             platform.sleep((sampled_at + ROUND_INTERVAL).since(platform.now())).await;
-            let mut state_disk_error = self
-                .node
-                .env()
-                .check_state_disk()
-                .await
-                .or_else(|| self.node.engine().metadata().write_error());
+            let shortage = self.node.env().check_state_disk().await;
+            let mut state_disk_error = shortage.or_else(|| self.node.engine().metadata().write_error());
             let Ok(cores) = self.node.engine().on_all_cores(|core| async move { core.take_activity() }).await
             else {
                 return;
             };
-            let elapsed = platform.now().since(std::mem::replace(&mut sampled_at, platform.now()));
+            let elapsed = platform.now().since(sampled_at);
+            sampled_at = platform.now();
             let Some(state) = self.dispatched.get() else { continue };
             let measured =
                 suspects.measure(&self.node, &state, Sample::new(&state, &cores, elapsed, threshold)).await;
@@ -200,7 +202,8 @@ impl Suspects {
         let mut on_record = on_record(state, local, &sample);
         on_record.extend(self.links.watched().map(Subject::Link));
         let timed_out = std::mem::take(&mut sample.timed_out);
-        let mut suspects = &(&self.suspicious & &sample.suspicious) | &self.confirmed;
+        let suspicious_twice = &self.suspicious & &sample.suspicious;
+        let mut suspects = &suspicious_twice | &self.confirmed;
         suspects.extend(on_record.iter().chain(&timed_out));
         self.suspicious = std::mem::take(&mut sample.suspicious);
         let is_due = self.is_comparison_due(&suspects, node.platform().unix_time_s());
@@ -256,13 +259,16 @@ async fn probe<E: Environment>(
     let convert =
         |ProbeResult { latency, rate }, load: u64| Probe { latency_us: micros(latency), rate: rate + load };
     let devices = sample.device_rates.iter().filter(|(id, _)| subjects.contains(&Subject::Device(**id)));
-    let devices = devices
-        .map(async |(id, load)| Some((*id, convert(node.engine().prober().probe_device(*id).await?, *load))));
+    let devices = devices.map(async |(id, load)| {
+        let result = node.engine().prober().probe_device(*id).await?;
+        Some((*id, convert(result, *load)))
+    });
     let peers =
         state.nodes.keys().filter(|id| subjects.contains(&Subject::Link(**id)) && !state.is_down(**id));
     let links = peers.map(async |id| {
         let address = node.timeout(ROUND_INTERVAL, node.env().resolve(&state.address(*id)?)).await??;
-        Some((*id, convert(node.engine().prober().probe_link(address).await?, 0)))
+        let result = node.engine().prober().probe_link(address).await?;
+        Some((*id, convert(result, 0)))
     });
     let (devices, links) = join(join_all(devices), join_all(links)).await;
     Measurements {

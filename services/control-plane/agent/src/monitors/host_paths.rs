@@ -44,12 +44,11 @@ impl Deadlines {
             paths.extend(hosts.iter().map(|host| ((*id, host), None)));
         }
         for (id, recorded) in &state.paths {
-            paths.extend(
-                recorded
-                    .hosts
-                    .iter()
-                    .filter_map(|(host, nodes)| Some(((*id, host), Some(nodes.get(&node)?.state)))),
-            );
+            for (host, nodes) in recorded.hosts.iter() {
+                if let Some(path) = nodes.get(&node) {
+                    paths.insert((*id, host), Some(path.state));
+                }
+            }
         }
         let previous = std::mem::take(&mut self.0);
         let mut changes = Vec::new();

@@ -62,9 +62,9 @@ fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
     };
     let resyncs = cores.iter().flatten().filter_map(|(id, symptoms)| {
         let replicas = &symptoms.as_ref()?.replicas;
-        let counts =
+        let is_repair =
             !replicas.resyncing.is_empty() && state.volumes.get(&VolumeId(*id)).is_some_and(is_degraded);
-        counts.then_some(ResyncReport {
+        is_repair.then_some(ResyncReport {
             remaining_bytes: replicas.resync_remaining_bytes,
             bytes_per_s: replicas.resync_bytes_per_s,
             age_s: replicas.resync_age.as_secs(),
@@ -75,16 +75,16 @@ fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
 
 /// Returns whether a volume's I/O waits for an in-sync replica on another node than `local`, or for its removal.
 fn is_blocked_by_peer(state: &State, id: VolumeId, local: NodeId, cores: &[CoreSymptoms]) -> bool {
-    cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()).any(
-        |Symptoms { replicas: symptoms, .. }| {
-            let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
-            segments.flat_map(|segment| &segment.replicas).any(|(id, replica)| {
-                replica.in_sync.is_some()
-                    && state.node_of(replica.pool) != Some(local)
-                    && (symptoms.blocking.contains(id) || symptoms.failures.contains_key(id))
-            })
-        },
-    )
+    let Some(volume) = state.volumes.get(&id) else { return false };
+    for core in cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()) {
+        for (id, replica) in volume.segments.iter().flat_map(|segment| &segment.replicas) {
+            let is_blocking = core.replicas.blocking.contains(id) || core.replicas.failures.contains_key(id);
+            if is_blocking && replica.in_sync.is_some() && state.node_of(replica.pool) != Some(local) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Reports the symptoms of open volumes. Wakes those that have lost their last in-sync device or have been fenced,

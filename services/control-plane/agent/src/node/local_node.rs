@@ -89,8 +89,13 @@ impl<E: Environment> LocalNode<E> {
     /// Proposes a command and fails if it, or any of its items, is rejected.
     pub(crate) async fn commit(&self, command: Command) -> Result<(), AgentError> {
         match self.env.propose(command).await?? {
-            Outcome::Done => Ok(()),
-            Outcome::Items(items) => Ok(items.into_iter().try_for_each(|item| item.map(drop))?),
+            Outcome::Done => {}
+            Outcome::Items(items) => {
+                for item in items {
+                    item?;
+                }
+            }
         }
+        Ok(())
     }
 }

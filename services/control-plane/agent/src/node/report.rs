@@ -119,9 +119,10 @@ impl<E: Environment> Reporter<E> {
         }
         let local = self.node.engine().state()?;
         let mut missing = BTreeMap::<VolumeId, BTreeSet<_>>::new();
-        for device in
-            local.devices.keys().filter(|device| !self.node.engine().devices().is_attached(**device))
-        {
+        for device in local.devices.keys() {
+            if self.node.engine().devices().is_attached(*device) {
+                continue;
+            }
             for (segment, replica) in local.replicas_on(*device) {
                 missing.entry(VolumeId(segment.volume)).or_default().insert(replica);
             }

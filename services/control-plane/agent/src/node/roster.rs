@@ -65,7 +65,9 @@ pub(crate) async fn save_roster<E: Environment>(
     let store = move |local: &mut NodeState| {
         local.rosters.insert(cluster, String::from_utf8_lossy(&roster).into());
         // This cluster knows the epochs of its own volumes, but not those of other clusters.
-        local.is_restored &= !local.foreign_volumes.is_empty();
+        if local.foreign_volumes.is_empty() {
+            local.is_restored = false;
+        }
         if !local.is_restored {
             local.abandoned_devices.clear();
         }

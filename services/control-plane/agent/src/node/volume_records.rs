@@ -56,8 +56,8 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
         serde_json::from_str(spec).map(|volume| control::VolumeRecord { as_of, volume })
     };
     // A replica that never had a device has no data.
-    let stored =
-        local.replicas.get(&id).into_iter().flatten().flatten().filter(|replica| !replica.devices.is_empty());
+    let segments = local.replicas.get(&id).into_iter().flatten();
+    let stored = segments.flatten().filter(|replica| !replica.devices.is_empty());
     let record = local.volume_records.get(&id).map(decode).transpose()?;
     let mut epoch = local.takeovers.get(&id).map_or(PrimaryEpoch::ZERO, |takeover| takeover.epoch);
     if local.is_restored {
@@ -195,25 +195,22 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
             report.epoch = PrimaryEpoch::ZERO;
             report.record = None;
         }
-        segments += 1 + report
-            .record
-            .as_ref()
-            .map_or(0, |record| record.volume.segments.len() + record.volume.history.snapshots.len());
+        segments += 1;
+        if let Some(record) = &report.record {
+            segments += record.volume.segments.len() + record.volume.history.snapshots.len();
+        }
         volumes.push(report);
         if segments >= SEGMENTS_PER_BATCH {
-            node.commit(Command::ReportVolumes {
-                node: node.id(),
-                volumes: std::mem::take(&mut volumes),
-                is_last: false,
-            })
-            .await?;
+            let batch = std::mem::take(&mut volumes);
+            node.commit(Command::ReportVolumes { node: node.id(), volumes: batch, is_last: false }).await?;
             segments = 0;
         }
     }
     node.commit(Command::ReportVolumes { node: node.id(), volumes, is_last: true }).await?;
     tracing::info!("sent recovery report to control plane");
     // Wait until the local state includes the report, so that it is not sent twice.
-    Ok(node.env().read().await.map(drop)?)
+    node.env().read().await?;
+    Ok(())
 }
 
 /// Waits until the devices have the current node state. A mark does not suffice for a key (SNAPSHOTS F8).

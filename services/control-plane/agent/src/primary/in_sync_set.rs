@@ -81,10 +81,13 @@ impl Ballots {
         let key = (segment, replica);
         let ballot = self.0.entry(key).or_insert_with(|| Ballot { basis, votes: BTreeMap::new() });
         let outdated = Err(unavailable("replica node restarted or in-sync set changed"));
-        if std::mem::replace(&mut ballot.basis, basis) != basis {
+        if ballot.basis != basis {
+            ballot.basis = basis;
             respond(std::mem::take(&mut ballot.votes).into_values(), &outdated);
         }
-        respond(ballot.votes.insert(core, reply), &outdated);
+        if let Some(earlier_vote) = ballot.votes.insert(core, reply) {
+            respond([earlier_vote], &outdated);
+        }
         if ballot.votes.len() < required {
             return None;
         }
@@ -186,7 +189,9 @@ impl<E: Environment> Proposer<E> {
             let id = self.volume.0;
             let set = set.clone();
             let broadcast = self.node.engine().on_all_cores(move |core| async move {
-                core.volume(id).map(|volume| volume.apply_set(segment, set))
+                if let Some(volume) = core.volume(id) {
+                    volume.apply_set(segment, set);
+                }
             });
             // Fails only at shutdown.
             let _ = broadcast.await;
@@ -198,11 +203,8 @@ impl<E: Environment> Proposer<E> {
         let index = change.segment.index;
         let replica = change.replica;
         let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
-        let rejection = match self
-            .node
-            .commit(Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: vec![change] })
-            .await
-        {
+        let command = Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: vec![change] };
+        let rejection = match self.node.commit(command).await {
             Ok(()) => None,
             Err(AgentError::Rejected(rejection)) => Some(rejection),
             Err(error) => return Err(unavailable(error)),
@@ -215,19 +217,18 @@ impl<E: Environment> Proposer<E> {
             // The volume was deleted.
             return Err(MembershipError::NotPrimary { epoch: self.epoch.next() });
         };
-        let set = in_sync_set_of(
-            volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?,
-        );
+        let segment = volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?;
+        let set = in_sync_set_of(segment);
         // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
         save_records(&self.node, &versioned, [self.volume]).await.map_err(unavailable)?;
         // A restore between the commit and the read has undone the change.
         check_incarnation(&self.node, identity.incarnation).map_err(unavailable)?;
+        // The read may already show a successor's sets, which this primary must not adopt.
+        if volume.primary_epoch > self.epoch {
+            return Err(MembershipError::NotPrimary { epoch: volume.primary_epoch });
+        }
         match rejection {
-            // The read may already show a successor's sets, which this primary must not adopt.
-            _ if volume.primary_epoch > self.epoch => {
-                Err(MembershipError::NotPrimary { epoch: volume.primary_epoch })
-            }
             None => Ok(set),
             Some(Rejection::StaleEpoch { .. }) => Err(MembershipError::Stale(set)),
             Some(Rejection::LastInSyncReplica) => Err(MembershipError::LastMember(replica)),
@@ -254,10 +255,8 @@ mod tests {
     ) -> (bool, oneshot::Receiver<ChangeResult>) {
         let (reply, response) = oneshot::channel();
         let basis = Basis { instance: Uuid::from_u128(instance), epoch: MembershipEpoch(epoch) };
-        (
-            ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core: CoreId(core), basis, reply }, 2).is_some(),
-            response,
-        )
+        let replies = ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core: CoreId(core), basis, reply }, 2);
+        (replies.is_some(), response)
     }
 
     #[test]

@@ -100,12 +100,13 @@ pub(super) async fn resignation_cause<E: Environment>(
         }));
     }
     let local = node.engine().state()?;
-    let stored = local.replicas.get(&id.0).into_iter().flatten().flatten();
-    let incomplete = stored
+    let segments = local.replicas.get(&id.0).into_iter().flatten();
+    let incomplete = segments
+        .flatten()
         .filter(|replica| !replica.devices.iter().all(|device| node.engine().devices().is_attached(*device)));
     let incomplete: BTreeSet<_> = incomplete.map(|replica| replica.id).collect();
     let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica));
-    Ok((!volume.segments.iter().any(is_unavailable)).then_some(PrimaryChangeCause::Failed))
+    if volume.segments.iter().any(is_unavailable) { Ok(None) } else { Ok(Some(PrimaryChangeCause::Failed)) }
 }
 
 /// The missing remote devices, as far as one open volume is concerned.

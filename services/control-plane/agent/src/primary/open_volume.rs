@@ -136,10 +136,12 @@ impl<E: Environment> OpenVolume<E> {
         self.proposer.set_route(self.route.clone());
         let id = self.id;
         let route = self.route.clone();
-        self.node
-            .engine()
-            .on_all_cores(move |core| async move { core.gate(id.0).map(|gate| gate.update_route(route)) })
-            .await?;
+        let updated = self.node.engine().on_all_cores(move |core| async move {
+            if let Some(gate) = core.gate(id.0) {
+                gate.update_route(route);
+            }
+        });
+        updated.await?;
         Ok(())
     }
 
@@ -200,12 +202,12 @@ impl<E: Environment> OpenVolume<E> {
     pub(crate) async fn apply_resync_limit(&self) -> Result<(), AgentError> {
         let id = self.id.0;
         let limit = self.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
-        self.node
-            .engine()
-            .on_all_cores(
-                move |core| async move { core.volume(id).map(|volume| volume.set_resync_limit(limit)) },
-            )
-            .await?;
+        let applied = self.node.engine().on_all_cores(move |core| async move {
+            if let Some(volume) = core.volume(id) {
+                volume.set_resync_limit(limit);
+            }
+        });
+        applied.await?;
         Ok(())
     }
 

@@ -58,11 +58,10 @@ pub(crate) async fn start_resyncs<E: Environment>(
     let mut outcome = Ok(());
     let mut newer_pools = BTreeSet::new();
     for (index, segment) in unwritten.others(primary.spec()) {
-        for (&replica, Replica { pool, .. }) in segment
-            .replicas
-            .iter()
-            .filter(|(id, replica)| replica.in_sync.is_none() && !avoided.contains(*id))
-        {
+        for (&replica, Replica { pool, in_sync, .. }) in &segment.replicas {
+            if in_sync.is_some() || avoided.contains(&replica) {
+                continue;
+            }
             let id = SegmentId { volume: primary.id().0, index };
             let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
             let starts = by_core.into_iter().map(|(core, shards)| {
@@ -95,8 +94,6 @@ async fn report_rollback<E: Environment>(
     }
     tracing::error!(volume = %primary.spec().name, "stopping volume: its in-sync replicas were rolled back");
     let proposer = Proposer { volume: primary.id(), primary: node.as_primary(), epoch: primary.epoch() };
-    node.commit(Command::ChangeIntegrity {
-        change: IntegrityChange::ReportRollback { proposer, newer_pools },
-    })
-    .await
+    let change = IntegrityChange::ReportRollback { proposer, newer_pools };
+    node.commit(Command::ChangeIntegrity { change }).await
 }

@@ -33,7 +33,8 @@ const REASON: &str = "the replica's device, node or link is slow, or its node is
 pub(crate) fn awaits_removal(state: &State, node: NodeId) -> bool {
     let mut by_primary = BTreeMap::new();
     state.volumes.values().any(|volume| {
-        let (Some(primary), Some(segment)) = (volume.primary, volume.segments.first()) else { return false };
+        let Some(primary) = volume.primary else { return false };
+        let Some(segment) = volume.segments.first() else { return false };
         let slow = by_primary.entry(primary.node).or_insert_with(|| SlowPools::new(state, primary.node));
         let mut local = segment.replicas.values().filter(|replica| state.node_of(replica.pool) == Some(node));
         local.any(|replica| replica.in_sync.is_some() && slow.contains(replica.pool))

@@ -105,7 +105,9 @@ impl<E: Environment> UnwrittenSegments<E> {
 
     /// Waits until a data core reports a first write. Cancel safe.
     pub(crate) async fn wait_for_write(&mut self) {
-        self.wanted.extend(self.first_writes.recv().await);
+        if let Some(index) = self.first_writes.recv().await {
+            self.wanted.insert(index);
+        }
     }
 
     pub(crate) fn has_waiters(&self) -> bool {
@@ -120,8 +122,9 @@ impl<E: Environment> UnwrittenSegments<E> {
     /// Adopts the in-sync sets in `volume` that are newer than the known ones.
     pub(crate) fn refresh(&mut self, volume: &Volume) {
         for (index, known) in &mut self.segments {
-            let newer = volume.segments.get(*index as usize);
-            if let Some(newer) = newer.filter(|newer| newer.membership_epoch > known.membership_epoch) {
+            if let Some(newer) = volume.segments.get(*index as usize)
+                && newer.membership_epoch > known.membership_epoch
+            {
                 known.clone_from(newer);
             }
         }
@@ -133,8 +136,9 @@ impl<E: Environment> UnwrittenSegments<E> {
             state.devices.values().filter(|device| device.is_missing).map(|device| device.pool).collect();
         let is_outdated = |replica: &Replica| {
             let node = state.node_of(replica.pool).and_then(|node| state.nodes.get(&node));
-            replica.in_sync != node.filter(|node| !node.is_down).map(|node| node.instance)
-                || replica.in_sync.is_some() && degraded.contains(&replica.pool)
+            let running_instance = node.filter(|node| !node.is_down).map(|node| node.instance);
+            let may_lack_device = replica.in_sync.is_some() && degraded.contains(&replica.pool);
+            replica.in_sync != running_instance || may_lack_device
         };
         !self.in_doubt.is_empty()
             || self.segments.values().flat_map(|segment| segment.replicas.values()).any(is_outdated)
@@ -147,9 +151,9 @@ impl<E: Environment> UnwrittenSegments<E> {
             let instance = locations.nodes.get(&node)?.instance;
             // A member has shards if an earlier attempt to open the segment failed.
             let is_empty = locations.unwritten.get(&id) == Some(&node)
-                || replica.in_sync.is_some() && locations.shard_count(index, id) == volume.shards;
-            (is_empty && self.fenced.contains(&instance) && state.nodes.get(&node)?.instance == instance)
-                .then_some(instance)
+                || (replica.in_sync.is_some() && locations.shard_count(index, id) == volume.shards);
+            let is_registered = state.nodes.get(&node)?.instance == instance;
+            (is_empty && is_registered && self.fenced.contains(&instance)).then_some(instance)
         };
         let mut reached = ReachedReplicas::new();
         for (&index, segment) in &self.segments {
@@ -189,7 +193,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         let unfenced =
             Vec::from_iter(first.nodes.values().filter(|node| !self.fenced.contains(&node.instance)));
         // A takeover without unwritten replicas fences the nodes as it looks up their shards.
-        if unfenced.is_empty() || self.fenced.is_empty() && first.unwritten.is_empty() {
+        if unfenced.is_empty() || (self.fenced.is_empty() && first.unwritten.is_empty()) {
             return Ok(first);
         }
         let calls = unfenced.into_iter().map(|&Responder { address, .. }| {
@@ -197,8 +201,10 @@ impl<E: Environment> UnwrittenSegments<E> {
                 .platform()
                 .run_on(CoreId::FIRST, move |core| async move { core.fence_node(id.0, epoch, address).await })
         });
-        for instance in join_all(calls).await {
-            self.fenced.extend(instance?.ok().map(Instance));
+        for result in join_all(calls).await {
+            if let Ok(instance) = result? {
+                self.fenced.insert(Instance(instance));
+            }
         }
         if self.node.bug(Bug::ListUnwrittenBeforeFence) {
             return Ok(first);

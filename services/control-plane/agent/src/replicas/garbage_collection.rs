@@ -112,12 +112,14 @@ impl<E: Environment> GarbageCollector<E> {
         let before = self.node.engine().state()?;
         let pools = self.node.pools()?;
         let has_garbage = |state: &State| {
-            before.cluster == Some(state.cluster)
-                && !state.awaits_report(self.node.id())
-                && pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.node.id()))
-                && (pools.iter().any(|pool| state.tombstones.contains_key(pool))
-                    || !orphans(state, &before).is_empty()
-                    || !stale_records(state, &before).is_empty())
+            let owns_pools =
+                pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.node.id()));
+            if before.cluster != Some(state.cluster) || state.awaits_report(self.node.id()) || !owns_pools {
+                return false;
+            }
+            pools.iter().any(|pool| state.tombstones.contains_key(pool))
+                || !orphans(state, &before).is_empty()
+                || !stale_records(state, &before).is_empty()
         };
         let known = self.node.env().read_local().await?;
         let local = Arc::downgrade(&before);
@@ -163,8 +165,8 @@ impl<E: Environment> GarbageCollector<E> {
         for (segment, replica) in self.node.engine().replicas().free_unwritten(obsolete).await? {
             // Freeing takes time, so the volume may have started to open since the check above.
             if !self.is_stale_primary(state, VolumeId(segment.volume)) {
-                outcome = outcome
-                    .and(self.node.engine().replicas().free_replica(segment, replica.id).await.map(drop));
+                let freed = self.node.engine().replicas().free_replica(segment, replica.id).await;
+                outcome = outcome.and(freed.map(drop));
             }
         }
         deleted.retain(|id| !self.volumes.contains(VolumeId(*id)));
@@ -174,11 +176,12 @@ impl<E: Environment> GarbageCollector<E> {
         } else {
             &forgotten & &deleted
         };
-        self.node
-            .engine()
-            .metadata()
-            .update(|local| forgotten.into_iter().for_each(|id| local.forget_volume(id)))
-            .await?;
+        let forget = move |local: &mut NodeState| {
+            for id in forgotten {
+                local.forget_volume(id);
+            }
+        };
+        self.node.engine().metadata().update(forget).await?;
         for id in deleted.iter().filter(|id| local.replicas.contains_key(*id)) {
             tracing::info!(%id, "released local replicas of deleted volume");
         }

@@ -26,15 +26,17 @@ pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Replica
         return by_replica;
     };
     for (clone, volume) in state.clones() {
-        let pairs = volume.segments.iter().zip(&source.segments);
-        for (own, source) in
-            pairs.filter(|(own, _)| own.history.ancestors.iter().any(|item| item.volume == id))
-        {
+        for (own, source) in volume.segments.iter().zip(&source.segments) {
+            if own.history.ancestors.iter().all(|ancestor| ancestor.volume != id) {
+                continue;
+            }
             for replica in own.replicas.values() {
                 let Some((inherited, _)) = source.replica_in(replica.pool) else { continue };
                 let clones = by_replica.entry(inherited).or_default();
                 clones.volumes.push(clone.0);
-                clones.in_sync = clones.in_sync.or(replica.in_sync.map(|_| clone.0));
+                if clones.in_sync.is_none() && replica.in_sync.is_some() {
+                    clones.in_sync = Some(clone.0);
+                }
             }
         }
     }
@@ -84,20 +86,13 @@ impl<E: Environment> LocalReplicas<E> {
     pub(crate) async fn open(&self, id: VolumeId, scope: OpenScope) -> Result<OpenedReplicas, AgentError> {
         let OpenScope::Listed(replicas) = scope else { return self.open_assigned(id).await };
         // During a control plane recovery, only the volume's task has its description.
-        let current = self
-            .node
-            .env()
-            .read_local()
-            .await
-            .ok()
-            .and_then(|versioned| versioned.state.volumes.get(&id).map(layout));
+        let current = match self.node.env().read_local().await {
+            Ok(versioned) => versioned.state.volumes.get(&id).map(layout),
+            Err(_) => None,
+        };
         let known = current.or_else(|| self.volumes.get(id)?.desired().as_deref().map(layout));
-        let shards = self
-            .node
-            .engine()
-            .replicas()
-            .create_shards(id.0, known.ok_or(AgentError::VolumeNotFound)??, &replicas)
-            .await?;
+        let layout = known.ok_or(AgentError::VolumeNotFound)??;
+        let shards = self.node.engine().replicas().create_shards(id.0, layout, &replicas).await?;
         Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
     }
 
@@ -117,7 +112,8 @@ impl<E: Environment> LocalReplicas<E> {
         if !volume.history.is_plain() {
             self.node.engine().layers().enable_layers().await?;
         }
-        Ok(self.node.engine().replicas().open_replicas(id.0, self.assignment(&state, id, volume)?).await?)
+        let assignment = self.assignment(&state, id, volume)?;
+        Ok(self.node.engine().replicas().open_replicas(id.0, assignment).await?)
     }
 
     fn assignment(&self, state: &State, id: VolumeId, volume: &Volume) -> Result<Assignment, AgentError> {

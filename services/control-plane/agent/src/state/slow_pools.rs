@@ -32,10 +32,11 @@ impl SlowPools {
     /// Returns the in-sync replicas that are not slow and are expected to stay.
     pub(crate) fn good(&self, state: &State, segment: &Segment) -> impl Iterator<Item = ReplicaId> {
         segment.replicas.iter().filter_map(|(id, replica)| {
-            let node = state
-                .node_of(replica.pool)
-                .filter(|node| !state.is_down(*node) && !state.is_draining(*node))?;
-            let node = state.nodes.get(&node).filter(|node| !node.is_stopping)?;
+            let node_id = state.node_of(replica.pool)?;
+            let node = state.nodes.get(&node_id)?;
+            if state.is_down(node_id) || state.is_draining(node_id) || node.is_stopping {
+                return None;
+            }
             let is_in_sync = replica.in_sync == Some(node.instance);
             (is_in_sync && !self.0.contains(&replica.pool)).then_some(*id)
         })
@@ -43,10 +44,10 @@ impl SlowPools {
 
     /// Returns the replicas that must be neither written nor resynced.
     pub(crate) fn avoided(&self, state: &State, volume: &Volume) -> BTreeSet<ReplicaId> {
-        let segments = volume
-            .segments
-            .iter()
-            .filter(|segment| !self.0.is_empty() && self.good(state, segment).next().is_some());
+        if self.0.is_empty() {
+            return BTreeSet::new();
+        }
+        let segments = volume.segments.iter().filter(|segment| self.good(state, segment).next().is_some());
         let replicas = segments.flat_map(|segment| &segment.replicas);
         replicas.filter(|(_, replica)| self.0.contains(&replica.pool)).map(|(id, _)| *id).collect()
     }

@@ -143,7 +143,9 @@ impl VolumeTable {
     }
 
     pub(crate) fn wake_all(&self) {
-        self.slots.borrow().values().for_each(|slot| slot.wake());
+        for slot in self.slots.borrow().values() {
+            slot.wake();
+        }
     }
 
     /// Waits until a dispatch has finished, a volume has changed its phase, or a volume has been removed.
