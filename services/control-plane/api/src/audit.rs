@@ -133,30 +133,42 @@ impl Drop for Record {
 
 /// Returns the name of the method at `path` if its calls are audited.
 fn audited_method(path: &str) -> Option<&'static str> {
-    roles::lookup(path).filter(|(_, roles)| !roles.contains(&CredentialRole::Viewer)).map(|(name, _)| name)
+    let (name, roles) = roles::lookup(path)?;
+    if roles.contains(&CredentialRole::Viewer) { None } else { Some(name) }
+}
+
+/// Returns the first gRPC message of a body without its prefix, or `None` if it is incomplete.
+fn first_message(body: &[u8]) -> Option<&[u8]> {
+    let (prefix, rest) = body.split_first_chunk::<MESSAGE_PREFIX_BYTES>()?;
+    let [_compression, length @ ..] = *prefix;
+    rest.get(..u32::from_be_bytes(length) as usize)
 }
 
 /// Returns the [`FIELDS`] of the first message of a body as a JSON object, which is empty if that is incomplete.
 fn recorded_fields(method: &str, body: &[u8]) -> Value {
-    let message = body.split_first_chunk::<MESSAGE_PREFIX_BYTES>();
-    let message =
-        message.and_then(|(&[_, length @ ..], rest)| rest.get(..u32::from_be_bytes(length) as usize));
-    let request = message.and_then(|message| ashlar_proto::request_json(method, message));
+    let request = first_message(body).and_then(|message| ashlar_proto::request_json(method, message));
     Value::Object(request.map(select_fields).unwrap_or_default())
 }
 
 fn select_fields(message: Value) -> Map<String, Value> {
     let Value::Object(fields) = message else { return Map::new() };
-    let select = |(name, value): (String, Value)| match value {
-        Value::Object(_) => {
-            let nested = select_fields(value);
-            (!nested.is_empty()).then_some((name, Value::Object(nested)))
+    let mut selected = Map::new();
+    for (name, value) in fields {
+        if value.as_array().is_some_and(|items| items.iter().any(Value::is_object)) {
+            continue;
         }
-        Value::Array(ref items) if items.iter().any(Value::is_object) => None,
-        value if HOST_FIELDS.contains(&name.as_str()) => Some((name, redact_hosts(value))),
-        value => FIELDS.contains(&name.as_str()).then_some((name, value)),
-    };
-    fields.into_iter().filter_map(select).collect()
+        if value.is_object() {
+            let nested = select_fields(value);
+            if !nested.is_empty() {
+                selected.insert(name, Value::Object(nested));
+            }
+        } else if HOST_FIELDS.contains(&name.as_str()) {
+            selected.insert(name, redact_hosts(value));
+        } else if FIELDS.contains(&name.as_str()) {
+            selected.insert(name, value);
+        }
+    }
+    selected
 }
 
 fn redact_hosts(value: Value) -> Value {

@@ -147,7 +147,9 @@ const PROBE_METHOD: &str = "/ashlar.control.v1.MemberService/Probe";
 /// Parses the member header, `CLUSTER/MEMBER/DISK`.
 fn claimed_member(request: &Request) -> Option<(u64, DiskId)> {
     let mut parts = request.headers().get(MEMBER_HEADER)?.to_str().ok()?.split('/').skip(1);
-    Some((parts.next()?.parse().ok()?, DiskId(parts.next()?.parse().ok()?)))
+    let member = parts.next()?.parse().ok()?;
+    let disk = DiskId(parts.next()?.parse().ok()?);
+    Some((member, disk))
 }
 
 /// Checks the caller on every call, because it may have been removed since the handshake (CONTROL C28).

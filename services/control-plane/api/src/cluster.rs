@@ -219,10 +219,9 @@ impl ClusterService for Api {
             let live_nodes = self.plane.live_nodes().await?;
             let reports = self.plane.reports().await;
             let checked = self.plane.read(move |state| {
-                membership::check_removal(
-                    ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: now_ms() },
-                    node,
-                )
+                let view =
+                    ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: now_ms() };
+                membership::check_removal(view, node)
             });
             checked.await?.map_err(membership_status)?;
         }
@@ -307,8 +306,8 @@ async fn remove(raft: &RaftHandle, id: MemberId) -> Result<(), Status> {
             None => return Ok(()),
         }
     };
-    match raft.propose(Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } }).await
-    {
+    let entry = Entry { now_ms: now_ms(), request: None, command: Command::RemoveNode { node } };
+    match raft.propose(entry).await {
         Ok(Ok(_)) => {}
         Ok(Err(rejection)) => {
             tracing::info!(%node, %rejection, "removed member, but failed to remove its node")
@@ -456,8 +455,10 @@ async fn run_to_completion<T: Send + 'static>(
         ControlPlaneError::AlreadyInCluster(_) => Reason::AlreadyInCluster.status(error.to_string()),
         ControlPlaneError::InvalidToken => Reason::InvalidField.status(error.to_string()),
         ControlPlaneError::Unreachable { .. } => Reason::NotReady.status(error.to_string()),
-        ControlPlaneError::Rejected { ref status, .. } => Reason::from_status(status)
-            .map_or_else(|| Status::internal(error.to_string()), |reason| reason.status(error.to_string())),
+        ControlPlaneError::Rejected { ref status, .. } => match Reason::from_status(status) {
+            Some(reason) => reason.status(error.to_string()),
+            None => Status::internal(error.to_string()),
+        },
         ControlPlaneError::StillRunning(_) => Reason::ClusterLives.status(error.to_string()),
         ControlPlaneError::OrphanedDatabases(_) | ControlPlaneError::RecoveryInterrupted(_) => {
             Reason::NotReady.status(error.to_string())

@@ -50,7 +50,9 @@ const ABORT_CAUSE_KEY: &str = "ashlar-abort-cause";
 /// Converts the failure of another agent's request for its way back.
 pub(crate) fn call_status(error: &AgentError) -> Status {
     let mut status = Reason::NotReady.status(error.to_string());
-    if let Some(cause) = serde_json::to_string(&error.abort_cause()).ok().and_then(|text| text.parse().ok()) {
+    if let Ok(text) = serde_json::to_string(&error.abort_cause())
+        && let Ok(cause) = text.parse()
+    {
         status.metadata_mut().insert(ABORT_CAUSE_KEY, cause);
     }
     status
@@ -62,7 +64,8 @@ pub fn call_error(status: &Status) -> CallError {
         .metadata()
         .get(ABORT_CAUSE_KEY)
         .and_then(|cause| serde_json::from_slice(cause.as_bytes()).ok());
-    let default = Reason::from_status(status).map_or(AbortCause::Unreachable, |_| AbortCause::Failed);
+    let default =
+        if Reason::from_status(status).is_some() { AbortCause::Failed } else { AbortCause::Unreachable };
     CallError { cause: sent.unwrap_or(default), message: status.message().to_owned() }
 }
 

@@ -23,14 +23,16 @@ pub(crate) fn default_pool(
     if let Some(predecessor) = devices.iter().find(|device| device.path == path) {
         return predecessor.pool.clone();
     }
-    let [first, second] = [1, 2].map(|number| format!("auto-{medium}-{number}"));
+    let first = format!("auto-{medium}-1");
+    let second = format!("auto-{medium}-2");
     // The smaller pool limits the mirrors. Between equal ones, the fuller needs the device more.
     let rank = |pool: &str| {
         let in_pool = || devices.iter().filter(|device| device.pool == pool);
         let attached = || in_pool().filter(|device| device.missing_since_s.is_none());
         let free_bytes: u64 = attached().map(|device| device.free_bytes).sum();
         let is_unneeded = deployment == Deployment::Cluster && in_pool().next().is_none();
-        (is_unneeded, free_bytes + attached().map(|device| device.used_bytes).sum::<u64>(), free_bytes)
+        let used_bytes: u64 = attached().map(|device| device.used_bytes).sum();
+        (is_unneeded, free_bytes + used_bytes, free_bytes)
     };
     if rank(&second) < rank(&first) { second } else { first }
 }

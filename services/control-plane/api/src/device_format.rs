@@ -174,8 +174,6 @@ fn damaged_ashlar_device_is_not_reported_as_foreign_data() {
         PrepareError::Format(FormatError::NotEmpty { found: vec![SignatureMatch { signature, offset: 0 }] })
             .reason()
     };
-    assert_eq!(
-        [Signature::Xfs, Signature::AshlarUnreadable].map(reason),
-        [Reason::DeviceNotEmpty, Reason::DeviceUnusable]
-    );
+    assert_eq!(reason(Signature::Xfs), Reason::DeviceNotEmpty);
+    assert_eq!(reason(Signature::AshlarUnreadable), Reason::DeviceUnusable);
 }

@@ -96,15 +96,15 @@ impl Api {
         let pool = if pool.is_empty() { self.select_pool(&devices, &path).await? } else { pool };
         Name::parse(&pool).map_err(|error| Reason::InvalidField.status(format!("pool: {error}")))?;
         let lanes = (lanes > 0).then_some(lanes);
-        let prepared =
-            match devices.iter().find(|device| device.path == path && device.missing_since_s.is_none()) {
-                Some(attached) => check_lanes(attached.lanes, lanes),
-                None => {
-                    let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
-                    let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Detect };
-                    prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
-                }
-            };
+        let attached = devices.iter().find(|device| device.path == path && device.missing_since_s.is_none());
+        let prepared = match attached {
+            Some(attached) => check_lanes(attached.lanes, lanes),
+            None => {
+                let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
+                let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Detect };
+                prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
+            }
+        };
         prepared.map_err(|error| error.reason().status(error.to_string()))?;
         self.agent.add_device(path.into(), pool, on_other_pool).await.map_err(|error| to_status(&error))
     }
@@ -123,7 +123,11 @@ impl Api {
         let mut revisions = self.plane.revisions()?;
         let is_registered =
             move |state: &State| state.devices.get(&id).is_some_and(|device| !device.is_missing);
-        while !self.plane.read_local(is_registered).await? && revisions.changed().await.is_ok() {}
+        while !self.plane.read_local(is_registered).await? {
+            if revisions.changed().await.is_err() {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -163,10 +167,14 @@ impl DeviceService for Api {
                 state.devices.keys().filter_map(|id| Some((id.to_string(), removal(&state, *id)?)));
             let draining = BTreeMap::from_iter(draining);
             let remote_nodes = remote_nodes(&state, local.node);
-            devices.iter_mut().for_each(|device| device.node.clone_from(&name));
+            for device in &mut devices {
+                device.node.clone_from(&name);
+            }
             let call = remote_nodes.into_iter().map(|remote| self.list_remote(plane, remote));
             devices.extend(join_all(call).await.into_iter().flatten());
-            devices.iter_mut().for_each(|device| device.removal = draining.get(&device.uid).copied());
+            for device in &mut devices {
+                device.removal = draining.get(&device.uid).copied();
+            }
             devices.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
         }
         let mut stored_clusters = Vec::new();
@@ -203,8 +211,8 @@ impl DeviceService for Api {
         }
         let options = ImportOptions { accept_missing_devices, discard_obsolete };
         let imported = self.agent.import_devices(paths.into_iter().map(Into::into).collect(), options).await;
-        let ids =
-            Vec::from_iter(imported.map_err(|error| to_status(&error))?.iter().map(DeviceId::to_string));
+        let imported = imported.map_err(|error| to_status(&error))?;
+        let ids = Vec::from_iter(imported.iter().map(DeviceId::to_string));
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
         let devices = local.into_iter().filter(|device| ids.contains(&device.id)).map(to_proto).collect();
         Ok(Response::new(ImportDevicesResponse { devices }))

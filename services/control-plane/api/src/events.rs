@@ -48,9 +48,12 @@ impl EventService for Api {
         let response = self.plane.read(move |state| {
             let page: Vec<_> = state.events.range(..before).rev().take(size as usize).collect();
             let oldest = state.events.keys().next();
-            let last = page.last().map(|(number, _)| *number).filter(|number| Some(*number) != oldest);
+            let next_page_token = match page.last() {
+                Some(&(number, _)) if Some(number) != oldest => number.to_string(),
+                _ => String::new(),
+            };
             ListEventsResponse {
-                next_page_token: last.map_or_else(String::new, u64::to_string),
+                next_page_token,
                 events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
                 revision: state.revision,
             }

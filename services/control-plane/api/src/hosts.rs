@@ -106,7 +106,8 @@ fn page(state: &State, request: &ListHostsRequest) -> Result<ListHostsResponse, 
         "" => None,
         token => Some(Uuid::parse_str(token).map_err(|_| Reason::InvalidField.status("invalid page_token"))?),
     };
-    let all = state.hosts().map(|host| (Uuid::new_v5(&Uuid::NAMESPACE_OID, host.0.as_bytes()), host));
+    let all =
+        state.hosts().map(|(nqn, host)| (Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_bytes()), (nqn, host)));
     let mut hosts = Vec::from_iter(all.filter(|(key, _)| Some(*key) > after));
     hosts.sort_by_key(|(key, _)| *key);
     let last = truncate_page(&mut hosts, page_size(request.page_size, PAGE_MAX));
@@ -123,7 +124,9 @@ fn host_not_found(nqn: &str) -> Status {
 /// Redacts NQNs for the viewer role, as `VolumeService` does.
 fn redact<'a, T>(request: &Request<T>, nqns: impl Iterator<Item = &'a mut String>) {
     if request.extensions().get() == Some(&CredentialRole::Viewer) {
-        nqns.for_each(|nqn| *nqn = redact_host_nqn(nqn));
+        for nqn in nqns {
+            *nqn = redact_host_nqn(nqn);
+        }
     }
 }
 
@@ -190,7 +193,8 @@ impl HostService for Api {
             read_or_stale(self.plane.read(State::clone), |_| self.plane.read_local(State::clone)).await?;
         let is_csi_node = request.extensions().get() == Some(&CredentialRole::CsiNode);
         let host = state.host(nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
-        let keys = host.ok_or_else(|| host_not_found(nqn))?.keys.current().ok_or_else(|| {
+        let host = host.ok_or_else(|| host_not_found(nqn))?;
+        let keys = host.keys.current().ok_or_else(|| {
             Reason::NoKeys.status(format!(
                 "the keys of host {} are revoked or lost; run `ashlar host rotate`, or on Kubernetes detach \
                  and attach the volume",
@@ -233,9 +237,13 @@ impl HostService for Api {
                 Some(valid) => {
                     generate_keys(valid.keys().copied().filter(|key| *key != KeyType::Controller))?
                 }
-                None => generate_keys(
-                    DEFAULT_KEY_TYPES.into_iter().chain(host.version.uses_tls.then_some(KeyType::Tls)),
-                )?,
+                None => {
+                    let mut types = DEFAULT_KEY_TYPES.to_vec();
+                    if host.version.uses_tls {
+                        types.push(KeyType::Tls);
+                    }
+                    generate_keys(types)?
+                }
             };
         }
         let host = self.change_host(&nqn, HostChange::Rotate(keys)).await?;

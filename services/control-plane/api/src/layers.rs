@@ -121,13 +121,13 @@ impl LayerService for Api {
         let TransferDataRequest { volume, operation, ranges } = request.into_inner();
         let ranges = ranges_from_proto(ranges);
         let offsets = || ranges.iter().map(|part| part.range.clone()).collect();
-        let request =
-            match operation.ok_or_else(|| Reason::InvalidField.status("the operation is missing"))? {
-                Operation::ReadLayer(layer) => DataRequest::ReadSnapshot(Layer(layer), offsets()),
-                Operation::ReadEpoch(epoch) => DataRequest::Read(PrimaryEpoch(epoch), offsets()),
-                Operation::WriteEpoch(epoch) => DataRequest::Write(PrimaryEpoch(epoch), ranges),
-                Operation::FlushEpoch(epoch) => DataRequest::Flush(PrimaryEpoch(epoch)),
-            };
+        let operation = operation.ok_or_else(|| Reason::InvalidField.status("the operation is missing"))?;
+        let request = match operation {
+            Operation::ReadLayer(layer) => DataRequest::ReadSnapshot(Layer(layer), offsets()),
+            Operation::ReadEpoch(epoch) => DataRequest::Read(PrimaryEpoch(epoch), offsets()),
+            Operation::WriteEpoch(epoch) => DataRequest::Write(PrimaryEpoch(epoch), ranges),
+            Operation::FlushEpoch(epoch) => DataRequest::Flush(PrimaryEpoch(epoch)),
+        };
         let ranges = self.agent.transfer(volume_id(&volume)?, request).await;
         let ranges = ranges_to_proto(ranges.map_err(|error| transfer_status(&error))?);
         Ok(Response::new(TransferDataResponse { ranges }))

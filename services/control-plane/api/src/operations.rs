@@ -81,13 +81,16 @@ fn blocked_reason(volume: &Volume) -> String {
 fn flatten_operation(volume: &Volume) -> Option<Operation> {
     let failure = volume.conditions.iter().find(|condition| condition.kind == Kind::ReconcileFailing.name());
     let origin = volume.origin.as_ref()?;
+    if !origin.flattening {
+        return None;
+    }
     // A hidden volume has no subsystem.
     let message = if volume.subsystem_nqn.is_empty() {
         format!("copying snapshot {}@{} for further clones", origin.volume, origin.snapshot)
     } else {
         format!("flattening volume {}", volume.display_name)
     };
-    origin.flattening.then(|| Operation {
+    Some(Operation {
         name: flatten_operation_name(volume_key(volume)),
         r#type: OperationType::FlattenVolume.into(),
         message,
@@ -98,7 +101,10 @@ fn flatten_operation(volume: &Volume) -> Option<Operation> {
 }
 
 fn revert_operation(volume: &Volume) -> Option<Operation> {
-    (!volume.reverting_to.is_empty()).then(|| Operation {
+    if volume.reverting_to.is_empty() {
+        return None;
+    }
+    Some(Operation {
         name: revert_operation_name(&volume.name),
         r#type: OperationType::RevertVolume.into(),
         message: format!("reverting volume {} to snapshot {}", volume.display_name, volume.reverting_to),
@@ -144,14 +150,13 @@ fn scrub_operation(volume: &Volume) -> Option<Operation> {
     let requested = volume.requested_scrub.filter(|scrub| scrub.state() == RequestedScrubState::Running)?;
     let live = volume.scrub.filter(|scrub| scrub.stage() == ScrubStage::Running);
     let action = if live.is_some() { "scrubbing" } else { "waiting to scrub" };
+    let done_bytes = live.map_or(requested.done_bytes, |live| live.done_bytes);
     Some(Operation {
         name: scrub_operation_name(&volume.name),
         r#type: OperationType::ScrubVolume.into(),
         message: format!("{action} volume {}", volume.display_name),
         volume: volume.display_name.clone(),
-        remaining_bytes: volume
-            .size_bytes
-            .saturating_sub(live.map_or(requested.done_bytes, |live| live.done_bytes)),
+        remaining_bytes: volume.size_bytes.saturating_sub(done_bytes),
         total_bytes: Some(volume.size_bytes),
         blocked_reason: blocked_reason(volume),
         ..Operation::default()
@@ -159,7 +164,10 @@ fn scrub_operation(volume: &Volume) -> Option<Operation> {
 }
 
 fn accept_operation(volume: &Volume) -> Option<Operation> {
-    volume.accepting_lost_blocks.then(|| Operation {
+    if !volume.accepting_lost_blocks {
+        return None;
+    }
+    Some(Operation {
         name: accept_operation_name(&volume.name),
         r#type: OperationType::AcceptLostBlocks.into(),
         message: format!("accepting the lost blocks of volume {}", volume.display_name),
@@ -219,6 +227,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
     };
     let progress: Vec<_> = degraded.clone().filter_map(|replica| replica.resync.as_ref()).collect();
     let total_bytes: u64 = progress.iter().map(|resync| resync.total_bytes).sum();
+    let done_bytes: u64 = progress.iter().map(|resync| resync.done_bytes).sum();
     let blocked_reason = match degraded.clone().next() {
         Some(replica) if progress.is_empty() => offline_reason(volume, replica),
         _ => String::new(),
@@ -228,8 +237,7 @@ fn sync_operation(volume: &Volume) -> Option<Operation> {
         r#type: OperationType::SyncReplicas.into(),
         message,
         volume: volume.display_name.clone(),
-        remaining_bytes: total_bytes
-            - progress.iter().map(|resync| resync.done_bytes).sum::<u64>().min(total_bytes),
+        remaining_bytes: total_bytes.saturating_sub(done_bytes),
         total_bytes: (!progress.is_empty()).then_some(total_bytes),
         bytes_per_second: progress.iter().map(|resync| resync.bytes_per_second).sum(),
         remaining: progress

@@ -9,12 +9,15 @@ const HOST_ID_CHARS_SHOWN: usize = 8;
 
 /// Converts a volume's reservations, unless it has no registrant.
 pub(crate) fn to_proto(state: &Reservations) -> Option<Reservation> {
+    if state.registrants().is_empty() {
+        return None;
+    }
     let registrants = state.registrants().iter().map(|(host, key)| Registrant {
         host_id: Uuid::from(*host).to_string(),
         key: *key,
         holder: state.is_holder(*host),
     });
-    (!state.registrants().is_empty()).then(|| Reservation {
+    Some(Reservation {
         reservation_type: state.rtype().map_or(ReservationType::Unspecified, type_to_proto).into(),
         generation: state.generation(),
         registrants: registrants.collect(),

@@ -60,8 +60,8 @@ impl SnapshotService for Api {
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         let ListSnapshotsRequest { volume, snapshot, include_space, .. } = request.get_ref();
         let selector = Selector {
-            volume: (!volume.is_empty()).then(|| resource_id("volumes", volume)).transpose()?,
-            snapshot: (!snapshot.is_empty()).then_some(snapshot.as_str()),
+            volume: if volume.is_empty() { None } else { Some(resource_id("volumes", volume)?) },
+            snapshot: if snapshot.is_empty() { None } else { Some(snapshot.as_str()) },
         };
         let state = self.plane.read(State::clone).await?;
         let mut entries = selector.all(&state);

@@ -184,7 +184,9 @@ mod tests {
             for chunk_bytes in [1, 7, 4096] {
                 let mut bytes = stream("a%2F");
                 let mut position = Position::Skipping { left: PREFACE_BYTES };
-                bytes.chunks_mut(chunk_bytes).for_each(|chunk| position.advance(chunk));
+                for chunk in bytes.chunks_mut(chunk_bytes) {
+                    position.advance(chunk);
+                }
                 assert_eq!(bytes, stream("a-2F"));
             }
         }

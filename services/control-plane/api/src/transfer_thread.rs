@@ -100,7 +100,12 @@ impl TransferThread {
         let (reply, response) = oneshot::channel();
         let span = Span::current();
         let task: Task = Box::new(move |client| {
-            Box::pin(async move { drop(reply.send(work(Workflows(client)).await)) }.instrument(span))
+            let run = async move {
+                let result = work(Workflows(client)).await;
+                // The caller may have been canceled.
+                let _ = reply.send(result);
+            };
+            Box::pin(run.instrument(span))
         });
         self.0.send(task).await.map_err(|_| stopped())?;
         response.await.map_err(|_| stopped())?

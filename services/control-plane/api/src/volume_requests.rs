@@ -61,7 +61,8 @@ impl Api {
 
     pub(crate) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
         let volume = self.plane.read(move |state| find(state, id)).await?;
-        Ok(self.with_live_status(volume.ok_or_else(|| volume_not_found(&id.to_string()))?).await)
+        let volume = volume.ok_or_else(|| volume_not_found(&id.to_string()))?;
+        Ok(self.with_live_status(volume).await)
     }
 
     /// Returns `volume` with the status reported by its primary.
@@ -147,6 +148,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         addresses.extend(exporters.flat_map(|node| node.addresses.clone()));
     }
     let placement = volume.requested_placement();
+    let revert_target =
+        volume.history.reverting.and_then(|revert| volume.history.snapshots.get(&revert.layer));
     Volume {
         name: resource_name(id, volume),
         uid: id.to_string(),
@@ -180,11 +183,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         origin: snapshot_catalog::origin(state, volume),
         snapshot_schedules: snapshot_catalog::schedules(volume),
         thick_snapshots: volume.history.next_provisioning() == state::Provisioning::Thick,
-        reverting_to: volume
-            .history
-            .reverting
-            .and_then(|revert| Some(volume.history.snapshots.get(&revert.layer)?.name.clone()))
-            .unwrap_or_default(),
+        reverting_to: revert_target.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
         population: ashlar_workflows::backup::catalog::population(volume),
         encrypted: volume.encryption.is_some(),
         master_key_id: volume

@@ -54,10 +54,14 @@ impl Api {
         let mut details = BTreeMap::new();
         // The responses are newer than the observation.
         for ((primary, uids), response) in by_primary.iter().zip(responses) {
-            if response.is_none() {
-                observation.live_nodes.remove(&primary.node);
+            match response {
+                Some(reported) => {
+                    details.extend(reported.into_iter().map(|volume| (volume.uid.clone(), volume)))
+                }
+                None => {
+                    observation.live_nodes.remove(&primary.node);
+                }
             }
-            details.extend(response.into_iter().flatten().map(|volume| (volume.uid.clone(), volume)));
             for uid in uids.iter().filter(|uid| !details.contains_key(*uid)) {
                 observation.reports.forget_volume(primary.node, id_of(uid));
             }
@@ -104,22 +108,27 @@ impl Api {
         let segment_bytes = |segment: &state::Segment| {
             let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
             let sizes = in_sync.filter_map(|(id, replica)| {
-                Some(measured.get(&state.node_of(replica.pool)?)?.get(&id.to_string()).copied().unwrap_or(0))
+                let by_replica = measured.get(&state.node_of(replica.pool)?)?;
+                Some(by_replica.get(&id.to_string()).copied().unwrap_or(0))
             });
             sizes.max()
         };
-        stored
-            .segments
-            .iter()
-            .try_fold(0_u64, |sum, segment| Some(sum.saturating_add(segment_bytes(segment)?)))
+        let mut total = 0_u64;
+        for segment in &stored.segments {
+            total = total.saturating_add(segment_bytes(segment)?);
+        }
+        Some(total)
     }
 
     /// Fails if a host is or may be connected to a volume's primary. A host can still connect right after the check.
     pub(crate) async fn check_no_connected_hosts(&self, id: VolumeId) -> Result<(), Status> {
         let state = self.plane.read_local(State::clone).await?;
-        let has_hosts = |volume: &&state::Volume| volume.hosts.len() + volume.revoking_hosts.len() > 0;
-        let primary = state.volumes.get(&id).filter(has_hosts).and_then(|volume| volume.primary);
-        let Some(primary) = primary.filter(|primary| !state.is_down(primary.node)) else { return Ok(()) };
+        let Some(volume) = state.volumes.get(&id) else { return Ok(()) };
+        let Some(primary) = volume.primary else { return Ok(()) };
+        let has_hosts = !volume.hosts.is_empty() || !volume.revoking_hosts.is_empty();
+        if !has_hosts || state.is_down(primary.node) {
+            return Ok(());
+        }
         // The message omits the NQNs, which are enough to gain access.
         let cause = match self.query_primary(&state, primary, vec![id.to_string()]).await {
             Some(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
@@ -143,7 +152,8 @@ impl Api {
         }
         let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(primary.node)?)?);
         let call = client.describe(self.plane.peer_request(DescribeRequest { volumes }));
-        Some(tokio::time::timeout(PRIMARY_TIMEOUT, call).await.ok()?.ok()?.into_inner().volumes)
+        let Ok(Ok(response)) = tokio::time::timeout(PRIMARY_TIMEOUT, call).await else { return None };
+        Some(response.into_inner().volumes)
     }
 
     /// Reports on those of the volumes `ids` that this node is the primary of.

@@ -57,11 +57,15 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
     }
     let size = page_size(request.page_size, PAGE_MAX);
     let mut bytes = 0;
-    let fitting = all.iter().take_while(|volume| {
+    let mut fitting: usize = 0;
+    for volume in &all {
         bytes += volume.encoded_len();
-        bytes <= PAGE_BYTES_MAX
-    });
-    let size = size.min(fitting.count().max(1));
+        if bytes > PAGE_BYTES_MAX {
+            break;
+        }
+        fitting += 1;
+    }
+    let size = size.min(fitting.max(1));
     let last = truncate_page(&mut all, size);
     let next_page_token = last.map_or_else(String::new, |last| format!("{}/{}", last.display_name, last.uid));
     Ok(ListVolumesResponse { volumes: all, next_page_token })
@@ -91,7 +95,9 @@ impl VolumeService for Api {
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
-        response.volumes.iter_mut().for_each(|volume| redact_host_nqns(&request, volume));
+        for volume in &mut response.volumes {
+            redact_host_nqns(&request, volume);
+        }
         Ok(Response::new(response))
     }
 
@@ -411,20 +417,18 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
     if request.extensions().get() != Some(&CredentialRole::Viewer) {
         return;
     }
-    volume.reservation.iter_mut().for_each(crate::reservations::redact_host_ids);
-    let Volume {
-        host_nqns,
-        read_only_host_nqns,
-        revoking_host_nqns,
-        connected_host_nqns,
-        keyed_host_nqns,
-        ..
-    } = volume;
-    for name in [host_nqns, read_only_host_nqns, revoking_host_nqns, connected_host_nqns, keyed_host_nqns]
-        .into_iter()
-        .flatten()
-    {
-        *name = redact_host_nqn(name);
+    if let Some(reservation) = &mut volume.reservation {
+        crate::reservations::redact_host_ids(reservation);
+    }
+    let lists = [
+        &mut volume.host_nqns,
+        &mut volume.read_only_host_nqns,
+        &mut volume.revoking_host_nqns,
+        &mut volume.connected_host_nqns,
+        &mut volume.keyed_host_nqns,
+    ];
+    for nqn in lists.into_iter().flatten() {
+        *nqn = redact_host_nqn(nqn);
     }
 }
 
