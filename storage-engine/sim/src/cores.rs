@@ -19,6 +19,12 @@ type Route = (u16, u16);
 
 type Message = Box<dyn FnOnce()>;
 
+/// The result of a call. It is stored at once, but the caller sees it only after the reply has been delivered.
+struct Reply<T> {
+    result: Cell<Option<T>>,
+    delivered: Event,
+}
+
 /// The queues between the cores of one process.
 pub struct CoreQueues {
     world: SimWorld,
@@ -45,17 +51,20 @@ impl CoreQueues {
     /// is dropped.
     pub fn call<T: 'static, F: Future<Output = T> + 'static>(
         self: &Rc<Self>,
-        (from, to): Route,
+        route: Route,
         task: F,
     ) -> impl Future<Output = T> + Unpin + use<T, F> {
-        self.calls.update(|calls| calls + u64::from(from != to));
-        let reply = Rc::new((Event::new(), Cell::new(None)));
+        let (from, to) = route;
+        if from != to {
+            self.calls.update(|calls| calls + 1);
+        }
+        let reply = Rc::new(Reply { result: Cell::new(None), delivered: Event::new() });
         let queues = Rc::clone(self);
         let sender = Rc::clone(&reply);
         let world = self.world.clone();
         let mut task = Box::pin(async move {
-            sender.1.set(Some(task.await));
-            queues.send((to, from), Box::new(move || sender.0.set()));
+            sender.result.set(Some(task.await));
+            queues.send((to, from), Box::new(move || sender.delivered.set()));
         });
         let start = move || {
             // Spawned tasks start in random order, so the first poll happens here.
@@ -63,10 +72,10 @@ impl CoreQueues {
                 world.spawn(task);
             }
         };
-        self.send((from, to), Box::new(start));
+        self.send(route, Box::new(start));
         Box::pin(async move {
-            reply.0.wait().await;
-            reply.1.take().expect("result is stored before the reply is sent")
+            reply.delivered.wait().await;
+            reply.result.take().expect("result is stored before the reply is sent")
         })
     }
 
@@ -105,7 +114,9 @@ impl CoreQueues {
         while self.paused.borrow().contains(&route) {
             self.resumed.notified().await;
         }
-        let batch = self.queues.borrow_mut().remove(&route);
-        batch.into_iter().flatten().for_each(|message| message());
+        let batch = self.queues.borrow_mut().remove(&route).unwrap_or_default();
+        for message in batch {
+            message();
+        }
     }
 }

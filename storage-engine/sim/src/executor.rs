@@ -421,7 +421,10 @@ impl Simulation {
     #[track_caller]
     pub fn run<T>(&self, main: impl Future<Output = T>) -> Result<T, RunError> {
         let result = RefCell::new(None);
-        let future = pin!(async { drop(result.replace(Some(main.await))) });
+        let future = pin!(async {
+            let value = main.await;
+            result.replace(Some(value));
+        });
         let mut main = Main { task: self.spawn(ProcessId::SCENARIO, Location::caller(), pending()), future };
         log::traced(self, || self.run_until(&mut main, &result))
     }
@@ -468,7 +471,7 @@ impl Simulation {
             waker.wake();
             return true;
         }
-        let next = self.inner.events.borrow().first_key_value().map(|(id, _)| id.0);
+        let next = self.inner.events.borrow().first_key_value().map(|((due_ns, _), _)| *due_ns);
         let Some(at_ns) = next else { return false };
         self.inner.now_ns.set(self.now_ns().max(at_ns));
         true
@@ -496,14 +499,15 @@ impl Simulation {
     }
 
     fn poll(&self, id: TaskId, main: &mut Main<'_>) {
-        let taken = self.inner.tasks.borrow_mut().get_mut(&id).and_then(|task| {
-            task.signal.queued.store(false, Ordering::Relaxed);
-            let future = task.future.take()?;
-            task.polls += 1;
-            Some((task.process, Arc::clone(&task.signal), future))
-        });
-        // The task was dropped after it was woken.
-        let Some((process, signal, mut future)) = taken else { return };
+        let mut tasks = self.inner.tasks.borrow_mut();
+        // The task may have been dropped after it was woken.
+        let Some(task) = tasks.get_mut(&id) else { return };
+        task.signal.queued.store(false, Ordering::Relaxed);
+        let Some(mut future) = task.future.take() else { return };
+        task.polls += 1;
+        let process = task.process;
+        let signal = Arc::clone(&task.signal);
+        drop(tasks);
         let process = self.process(process);
         let waker = Waker::from(signal);
         if let Some(until) = process.suspended(self.now_ns()) {
@@ -516,9 +520,10 @@ impl Simulation {
         self.inner.current.set(process.id());
         process.read_clock(self.now_ns());
         let context = &mut Context::from_waker(&waker);
-        let ended = match main.task == Some(id) {
-            true => main.future.as_mut().poll(context).is_ready(),
-            false => future.as_mut().poll(context).is_ready(),
+        let ended = if main.task == Some(id) {
+            main.future.as_mut().poll(context).is_ready()
+        } else {
+            future.as_mut().poll(context).is_ready()
         };
         if !self.inner.is_ordered.get() {
             self.inner.now_ns.set(self.now_ns() + self.inner.random.borrow_mut().below(POLL_NS_MAX));
@@ -543,11 +548,15 @@ impl Simulation {
     /// Drops all tasks and events to break reference cycles.
     pub fn finish(&self) {
         let processes = self.inner.processes.borrow().clone();
-        processes.iter().for_each(|process| process.end());
+        for process in &processes {
+            process.end();
+        }
         let tasks = self.inner.tasks.take();
         drop(tasks);
         let observers = self.inner.observers.take();
-        observers.iter().for_each(|observer| observer.run_ended());
+        for observer in &observers {
+            observer.run_ended();
+        }
         let events = self.inner.events.take();
         drop(events);
         self.inner.by_step.take();
@@ -559,7 +568,8 @@ impl Simulation {
 fn pop_until<T>(queue: &RefCell<BTreeMap<TimerId, T>>, now: u64) -> Option<T> {
     let mut queue = queue.borrow_mut();
     let first = queue.first_entry()?;
-    (first.key().0 <= now).then(|| first.remove())
+    let (due, _) = *first.key();
+    if due <= now { Some(first.remove()) } else { None }
 }
 
 pub(crate) fn nanos(duration: Duration) -> u64 {

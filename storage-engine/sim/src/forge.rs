@@ -34,23 +34,21 @@ fn flips(checksummer: Checksummer) -> [u32; BITS] {
         checksummer.checksum(0, &block).0
     };
     let unpatched = checksum_with(0);
-    // Pairs of checksum difference and the patch that causes it.
-    let mut changes: Vec<(u32, u32)> =
-        (0..BITS).map(|bit| (checksum_with(1 << bit) ^ unpatched, 1 << bit)).collect();
+    // Row `bit` says that `patches[bit]` changes the checksum by `changes[bit]`.
+    let mut patches: [u32; BITS] = std::array::from_fn(|bit| 1 << bit);
+    let mut changes = patches.map(|patch| checksum_with(patch) ^ unpatched);
     for bit in 0..BITS {
-        let pivot =
-            (bit..BITS).find(|&row| changes[row].0 >> bit & 1 == 1).expect("CRC matrix is invertible");
+        let pivot = (bit..BITS).find(|&row| changes[row] >> bit & 1 == 1).expect("CRC matrix is invertible");
         changes.swap(bit, pivot);
-        let (change, patch) = changes[bit];
+        patches.swap(bit, pivot);
         for other in (0..BITS).filter(|&other| other != bit) {
-            if changes[other].0 >> bit & 1 == 1 {
-                changes[other] = (changes[other].0 ^ change, changes[other].1 ^ patch);
+            if changes[other] >> bit & 1 == 1 {
+                changes[other] ^= changes[bit];
+                patches[other] ^= patches[bit];
             }
         }
     }
-    let mut flips = [0; BITS];
-    flips.iter_mut().zip(changes).for_each(|(flip, (_, patch))| *flip = patch);
-    flips
+    patches
 }
 
 /// Returns the stored form of a checksum, with reserved values remapped (PROTOCOL S4).

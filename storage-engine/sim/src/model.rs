@@ -124,6 +124,13 @@ impl Register {
         self.current.clone_from(&self.after_power_loss);
     }
 
+    /// Returns the start of the newest write of `value` that is a candidate or in flight.
+    fn newest_write_of(&self, value: Value) -> Option<u64> {
+        let current = self.current.iter().filter(|candidate| candidate.value == value);
+        let pending = self.pending.values().filter(|pending| pending.value == value);
+        current.map(|candidate| candidate.invoked).chain(pending.map(|pending| pending.invoked)).max()
+    }
+
     fn possible(&self) -> impl Iterator<Item = Value> + '_ {
         let pending =
             self.pending.values().filter(|pending| pending.seen.is_none()).map(|pending| pending.value);
@@ -343,11 +350,7 @@ impl Model {
         let stays = |candidate: &Candidate| candidate.value == read || candidate.since > invoked;
         // Find in-doubt values that this read rules out. A value written after they became in doubt proves nothing
         // about them, and zeroes may stem from the newest of several writes.
-        let current = register.current.iter().map(|candidate| (candidate.value, candidate.invoked));
-        let sources =
-            current.chain(register.pending.values().map(|pending| (pending.value, pending.invoked)));
-        let started =
-            sources.filter(|(value, _)| *value == read).map(|(_, invoked)| invoked).max().unwrap_or(now);
+        let started = register.newest_write_of(read).unwrap_or(now);
         let refuted = register
             .current
             .iter()
@@ -374,7 +377,9 @@ impl Model {
     pub fn crash(&mut self) {
         self.reads.clear();
         let ids: Vec<_> = self.writes.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.mark_in_doubt(id));
+        for id in ids {
+            self.mark_in_doubt(id);
+        }
     }
 
     /// Records a power loss: a crash that may also discard unflushed writes.
@@ -386,23 +391,29 @@ impl Model {
     /// Records that unflushed writes may have been discarded. Requests that are in flight must not be acknowledged.
     pub fn lose_cache(&mut self) {
         let now = self.tick();
-        self.blocks.values_mut().for_each(|register| register.lose_cache(now));
+        for register in self.blocks.values_mut() {
+            register.lose_cache(now);
+        }
     }
 
     /// Like [`Self::lose_cache`], but only for blocks with a write that is in flight or in doubt. Unjournaled data from
     /// that write may have replaced the last surviving copy of an unflushed one (PROTOCOL R19).
     pub fn lose_overwritten_cache(&mut self) {
         let now = self.tick();
-        let is_overwritten = |register: &&mut Register| {
-            !register.pending.is_empty() || register.current.iter().any(|candidate| !candidate.certain)
-        };
-        self.blocks.values_mut().filter(is_overwritten).for_each(|register| register.lose_cache(now));
+        for register in self.blocks.values_mut() {
+            let is_in_doubt = register.current.iter().any(|candidate| !candidate.certain);
+            if is_in_doubt || !register.pending.is_empty() {
+                register.lose_cache(now);
+            }
+        }
     }
 
     /// Like [`Self::lose_cache`], but only for `blocks`.
     pub fn lose_cache_of(&mut self, blocks: &[u64]) {
         let now = self.tick();
-        blocks.iter().for_each(|block| self.blocks.entry(*block).or_default().lose_cache(now));
+        for &block in blocks {
+            self.blocks.entry(block).or_default().lose_cache(now);
+        }
     }
 
     /// Returns the address of every block that the model tracks.

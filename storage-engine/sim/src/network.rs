@@ -114,7 +114,7 @@ impl Network {
         self.0.simulation.note(format!("unblocked traffic from machine {from} to {to}"));
         self.0.blocked.borrow_mut().remove(&(from, to));
         self.0.changed.notify_all();
-        self.for_each_connection(|_| {});
+        self.wake_all();
     }
 
     /// Makes `percent` of the messages from `from` to `to` wait for a retransmission.
@@ -130,7 +130,7 @@ impl Network {
             self.0.payload_loss.borrow_mut().insert((from, to));
         } else {
             self.0.payload_loss.borrow_mut().remove(&(from, to));
-            self.for_each_connection(|_| {});
+            self.wake_all();
         }
     }
 
@@ -149,7 +149,7 @@ impl Network {
         self.0.simulation.note("network healed");
         self.0.blocked.borrow_mut().clear();
         self.0.changed.notify_all();
-        self.for_each_connection(|_| {});
+        self.wake_all();
     }
 
     /// Resets a random subset of connections, dropping their undelivered messages.
@@ -162,7 +162,9 @@ impl Network {
     pub fn reset_connections(&self, select: impl Fn() -> bool) {
         self.for_each_connection(|connection| {
             if select() {
-                connection.ends.iter().for_each(|end| end.closed.set(true));
+                for end in &connection.ends {
+                    end.closed.set(true);
+                }
             }
         });
     }
@@ -171,9 +173,16 @@ impl Network {
     pub fn process_ended(&self) {
         self.0.listening.borrow_mut().retain(|_, incoming| incoming.world.is_alive());
         self.for_each_connection(|connection| {
-            let ends = connection.ends.iter().filter(|end| !end.world.is_alive());
-            ends.for_each(|end| end.closed.set(true));
+            for end in &connection.ends {
+                if !end.world.is_alive() {
+                    end.closed.set(true);
+                }
+            }
         });
+    }
+
+    fn wake_all(&self) {
+        self.for_each_connection(|_| {});
     }
 
     /// Calls `visit` on each live connection and wakes both endpoints.
@@ -315,6 +324,7 @@ impl Dial for SimDial {
 /// One end of a connection.
 pub struct SimLink {
     connection: Rc<Connection>,
+    /// Index into the connection's `ends`: 0 for the dialer, 1 for the listener.
     side: usize,
 }
 
@@ -382,7 +392,8 @@ impl Link for SimLink {
         let local = self.local();
         let remote = self.remote();
         let Some(network) = self.connection.network.upgrade() else { return Ok(()) };
-        if local.closed.get() || remote.closed.get() && network.is_open(remote.machine, local.machine) {
+        let sees_remote_close = remote.closed.get() && network.is_open(remote.machine, local.machine);
+        if local.closed.get() || sees_remote_close {
             return Err(LinkError::Failed("the connection is closed".to_owned()));
         }
         let mut inbox = remote.inbox.borrow_mut();

@@ -110,7 +110,9 @@ impl Process {
         self.suspended_until.set(self.suspended_until.get().max(at_ns));
     }
 
+    /// Returns the end of the suspension, if the process is suspended at `now_ns`.
     pub(crate) fn suspended(&self, now_ns: u64) -> Option<u64> {
-        Some(self.suspended_until.get()).filter(|until| *until > now_ns)
+        let until = self.suspended_until.get();
+        if until > now_ns { Some(until) } else { None }
     }
 }

@@ -19,10 +19,11 @@ impl Random {
     /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         let mut last = seed;
-        let state = [(); 4].map(|()| {
+        let mut state = [0; 4];
+        for word in &mut state {
             last = mix(last);
-            last
-        });
+            *word = last;
+        }
         Self { state }
     }
 

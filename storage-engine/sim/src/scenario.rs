@@ -24,7 +24,6 @@ pub trait Scenario: Sync {
 /// Result of one run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// The run's seed.
     pub seed: u64,
     /// The failure message, if the run failed.
     pub failure: Option<String>,

@@ -46,7 +46,10 @@ impl Value {
     /// Returns the write that a block names in its header, without verifying the rest.
     pub fn named_in(block: &[u8]) -> Option<Self> {
         let (magic, id) = block.get(..16)?.split_at(8);
-        (magic == MAGIC.to_le_bytes()).then_some(Self::Write(u64::from_le_bytes(id.try_into().ok()?)))
+        if magic != MAGIC.to_le_bytes() {
+            return None;
+        }
+        Some(Self::Write(u64::from_le_bytes(id.try_into().ok()?)))
     }
 
     /// Decodes the block at `address`. Returns `None` if the data is corrupt or belongs to another address.

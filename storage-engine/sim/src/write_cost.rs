@@ -174,8 +174,9 @@ impl Workload {
         let after = counts_after(self.checkpoints).await;
         let writes_to = |zone| (after[&zone].writes - before[&zone].writes) as f64;
         let per_write = |count: fn(&IoCounts) -> u64| {
-            let [before, after] = [&before, &after].map(|zones| zones.values().map(count).sum::<u64>());
-            (after - before) as f64 / writes_to(Zone::Data)
+            let total_before: u64 = before.values().map(count).sum();
+            let total_after: u64 = after.values().map(count).sum();
+            (total_after - total_before) as f64 / writes_to(Zone::Data)
         };
         WriteCost {
             writes: per_write(|counts| counts.writes),

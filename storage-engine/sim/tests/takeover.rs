@@ -173,10 +173,10 @@ impl State {
     }
 
     fn read(&mut self, value: Value) {
-        let bit = 1 << value.write;
+        let bit: u8 = 1 << value.write;
         self.has_stale_read |= (self.readable | self.pending) & bit == 0;
         self.readable = bit;
-        self.pending = self.pending & !bit;
+        self.pending &= !bit;
     }
 
     /// Applies a step. Returns `false` if the step is not enabled.
@@ -184,8 +184,10 @@ impl State {
         match step {
             Step::Promote(node) => {
                 let is_enabled = self.epoch < EPOCHS && self.members.has(node);
-                self.epoch += u8::from(is_enabled);
-                self.primary = if is_enabled { node } else { self.primary };
+                if is_enabled {
+                    self.epoch += 1;
+                    self.primary = node;
+                }
                 is_enabled
             }
             Step::Begin(node) => {
@@ -253,7 +255,9 @@ impl State {
                     if !is_early {
                         self.nodes[node].serving = None;
                     }
-                    self.nodes.iter_mut().for_each(|other| other.granted = other.granted.without(node));
+                    for other in &mut self.nodes {
+                        other.granted = other.granted.without(node);
+                    }
                 }
                 is_enabled
             }
@@ -261,11 +265,9 @@ impl State {
                 // The drift margins ensure that a lease expires on the primary first (R12).
                 let relies = self.nodes[node].serving.is_some_and(|serving| serving.leases.has(replica));
                 let is_enabled = self.nodes[replica].granted.has(node) && !relies;
-                self.nodes[replica].granted = if is_enabled {
-                    self.nodes[replica].granted.without(node)
-                } else {
-                    self.nodes[replica].granted
-                };
+                if is_enabled {
+                    self.nodes[replica].granted = self.nodes[replica].granted.without(node);
+                }
                 is_enabled
             }
             _ => self.serve(step, without),
@@ -317,7 +319,7 @@ impl State {
             Step::Read(_) => {
                 let has_leases = local.leases.contains(local.waits_for.without(node))
                     || without == Without::Lease
-                    || without == Without::RemoteLeases && local.waits_for.has(node);
+                    || (without == Without::RemoteLeases && local.waits_for.has(node));
                 let source = local.waits_for.iter().find(|replica| accepts_epoch(*replica));
                 match source {
                     Some(replica) if local.write.is_none() && has_leases && accepts_epoch(node) => {
@@ -493,7 +495,8 @@ impl Model for Takeovers {
 
     fn next_state(&self, before: &State, step: Step) -> Option<State> {
         let mut state = before.clone();
-        (state.apply(step, self.0) && state != *before).then_some(state)
+        let is_enabled = state.apply(step, self.0);
+        if is_enabled && state != *before { Some(state) } else { None }
     }
 
     fn properties(&self) -> Vec<Property<Self>> {

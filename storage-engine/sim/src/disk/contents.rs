@@ -12,7 +12,7 @@ use crate::random::{Random, mix};
 /// The unit that every device writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// The content of a block.
+/// The content of a block: a shared buffer and the block's offset in it, or `None` for zeroes.
 #[derive(Clone)]
 pub struct Content(Option<(Arc<Vec<u8>>, usize)>);
 
@@ -196,10 +196,11 @@ impl Contents {
     /// Drops the cache, keeping a random version of each unflushed block.
     pub(crate) fn lose_power(&mut self, tearing: Tearing, random: &mut Random) {
         for (block, versions) in std::mem::take(&mut self.cached) {
-            let kept = random.index(versions.len() + 1);
-            let Some((_, content)) = kept.checked_sub(1).and_then(|index| versions.get(index)) else {
+            let kept_writes = random.index(versions.len() + 1);
+            if kept_writes == 0 {
                 continue;
-            };
+            }
+            let (_, content) = &versions[kept_writes - 1];
             let old = self.stable.get(&block).cloned().unwrap_or(Content::ZERO);
             self.set_stable(block, interrupted_write(&old, content, tearing, random));
         }

@@ -246,7 +246,9 @@ impl Device {
         if previous == Health::Hung {
             let now = self.inner.simulation.now_ns();
             let ids: Vec<_> = self.inner.state.borrow().in_flight.keys().copied().collect();
-            ids.into_iter().for_each(|id| self.reschedule(id, now));
+            for id in ids {
+                self.reschedule(id, now);
+            }
         }
     }
 
@@ -316,39 +318,30 @@ impl Device {
             blocks: blocks.end - blocks.start,
         });
         state.count(&request, &self.inner.zones);
-        if let (State { observer: Some(observer), contents, .. }, Request::Write { pieces, .. }) =
-            (&mut *state, &request)
-        {
-            pieces.iter().for_each(|(block, content)| observer(*block, contents.get(*block), content));
-        }
-        let is_change = matches!(request, Request::Write { .. } | Request::Flush { .. });
-        let rejection = if blocks.end > state.geometry.blocks {
-            Some("beyond the end of the device".to_owned())
-        } else if state.health == Health::Dead || is_change && state.changes_left == 0 {
-            Some("device has failed".to_owned())
-        } else {
-            state.changes_left -= u64::from(is_change);
-            None
-        };
-        let (error, faults) = match rejection {
-            Some(rejection) => {
+        state.report_write(&request);
+        let (error, faults) = match state.admit(&request) {
+            Err(rejection) => {
                 // Replace the request with a no-op.
                 request = Request::Discard { blocks: blocks.start..blocks.start };
                 (Some(rejection), Vec::new())
             }
-            None => state.inject_fault(&mut request, &self.inner.zones),
+            Ok(()) => state.inject_fault(&mut request, &self.inner.zones),
         };
         if let Request::Flush { through } = &mut request {
             *through = state.contents.sequence();
         }
         let service = state.service_time(&request, &self.inner.settings);
         let due_ns = state.start(now, service);
-        let early = state.early(&mut request).then(|| now + state.random.below(due_ns - now));
+        state.sample_read_early(&mut request);
+        let lands_early = matches!(request, Request::Write { .. }) && state.random.one_in(4);
+        let early = if lands_early { Some(now + state.random.below(due_ns - now)) } else { None };
         state
             .in_flight
             .insert(id, Operation { process, request, due_ns, error, completion: Rc::clone(&completion) });
         drop(state);
-        faults.into_iter().for_each(|fault| self.trace_fault(format!("#{id} {fault}")));
+        for fault in faults {
+            self.trace_fault(format!("#{id} {fault}"));
+        }
         self.schedule(id, due_ns);
         if let Some(early) = early {
             let this = self.clone();
@@ -365,11 +358,11 @@ impl Device {
     }
 
     fn reschedule(&self, id: u64, due_ns: u64) {
-        let known =
-            self.inner.state.borrow_mut().in_flight.get_mut(&id).map(|operation| operation.due_ns = due_ns);
-        if known.is_some() {
-            self.schedule(id, due_ns);
-        }
+        let mut state = self.inner.state.borrow_mut();
+        let Some(operation) = state.in_flight.get_mut(&id) else { return };
+        operation.due_ns = due_ns;
+        drop(state);
+        self.schedule(id, due_ns);
     }
 
     /// Stores a random subset of a write's blocks before the write completes.
@@ -409,7 +402,9 @@ impl ProcessObserver for Device {
         let mut state = self.inner.state.borrow_mut();
         let now = self.inner.simulation.now_ns();
         let late_max = nanos(self.inner.settings.late_max);
-        state.disruptions += u64::from(state.last_owner == Some(process));
+        if state.last_owner == Some(process) {
+            state.disruptions += 1;
+        }
         let ids: Vec<_> = state
             .in_flight
             .iter()
@@ -428,7 +423,9 @@ impl ProcessObserver for Device {
         let dropped = state.interrupt(|id| interrupted.contains(&id));
         drop(state);
         drop(dropped);
-        late.into_iter().for_each(|(id, due)| self.reschedule(id, due));
+        for (id, due_ns) in late {
+            self.reschedule(id, due_ns);
+        }
     }
 
     fn run_ended(&self) {

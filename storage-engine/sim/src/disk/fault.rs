@@ -57,22 +57,26 @@ impl Faults {
         let planned =
             |(planned_zone, fault): &(Zone, Fault)| *planned_zone == zone && trigger(*fault) == operation;
         if let Some(index) = self.planned.iter().position(planned) {
-            return Some(self.planned.remove(index).1);
+            let (_, fault) = self.planned.remove(index);
+            return Some(fault);
         }
-        let injector = self.injector.filter(|injector| injector.zones.contains(&zone))?;
-        if let Some(cooldown) = self.cooldown.checked_sub(1) {
-            self.cooldown = cooldown;
+        let injector = self.injector?;
+        if !injector.zones.contains(&zone) {
             return None;
         }
-        let drawn = injector.faults.iter().copied().find(|fault| {
-            trigger(*fault) == operation
-                && guarantee(zone, *fault, injector.replicas) <= injector.worst
-                && random.per_million(injector.per_million)
-        });
-        if drawn.is_some() {
-            self.cooldown = injector.min_gap;
+        if self.cooldown > 0 {
+            self.cooldown -= 1;
+            return None;
         }
-        drawn
+        for &fault in injector.faults {
+            let is_applicable =
+                trigger(fault) == operation && guarantee(zone, fault, injector.replicas) <= injector.worst;
+            if is_applicable && random.per_million(injector.per_million) {
+                self.cooldown = injector.min_gap;
+                return Some(fault);
+            }
+        }
+        None
     }
 }
 

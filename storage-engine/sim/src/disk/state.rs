@@ -88,6 +88,30 @@ impl State {
         }
     }
 
+    /// Passes each block of a write to the observer, if there is one.
+    pub(super) fn report_write(&mut self, request: &Request) {
+        let Some(observer) = &mut self.observer else { return };
+        let Request::Write { pieces, .. } = request else { return };
+        for (block, content) in pieces {
+            observer(*block, self.contents.get(*block), content);
+        }
+    }
+
+    /// Counts a request against `changes_left`, or returns the reason why the device rejects it.
+    pub(super) fn admit(&mut self, request: &Request) -> Result<(), String> {
+        if request.blocks().end > self.geometry.blocks {
+            return Err("beyond the end of the device".to_owned());
+        }
+        let is_change = matches!(request, Request::Write { .. } | Request::Flush { .. });
+        if self.health == Health::Dead || (is_change && self.changes_left == 0) {
+            return Err("device has failed".to_owned());
+        }
+        if is_change {
+            self.changes_left -= 1;
+        }
+        Ok(())
+    }
+
     /// Possibly injects a fault into `request`. Returns the error to complete it with and messages for the trace.
     pub(super) fn inject_fault(
         &mut self,
@@ -111,7 +135,9 @@ impl State {
                 let random = &mut self.random;
                 pieces.retain(|_| random.coin());
             }
-            (Some(Fault::ReadErrorUntilWritten), _) => drop(self.unreadable.insert(victim)),
+            (Some(Fault::ReadErrorUntilWritten), _) => {
+                self.unreadable.insert(victim);
+            }
             (Some(Fault::BitRot), _) => self.corrupt(victim),
             (Some(Fault::LostWrite), Request::Write { pieces, .. }) => pieces.clear(),
             (Some(Fault::MisdirectedWrite), Request::Write { pieces, .. }) => {
@@ -149,7 +175,10 @@ impl State {
                 to + length <= self.geometry.blocks && zones(*to) == zone && zones(*to + length - 1) == zone
             };
             if let Some(to) = to.filter(fits) {
-                pieces.iter_mut().for_each(|(block, _)| *block = *block - from.start + to);
+                for (block, _) in pieces.iter_mut() {
+                    let offset = *block - from.start;
+                    *block = to + offset;
+                }
                 return;
             }
         }
@@ -194,19 +223,13 @@ impl State {
         done
     }
 
-    /// Samples some blocks of a read immediately. For a write, returns whether to store some blocks before completion.
-    pub(super) fn early(&mut self, request: &mut Request) -> bool {
-        match request {
-            Request::Read { blocks, early } => {
-                for (block, early) in blocks.clone().zip(early) {
-                    if self.random.one_in(4) {
-                        *early = Some(self.contents.get(block));
-                    }
-                }
-                false
+    /// Samples some blocks of a read at its submission, so that it can miss a concurrent write.
+    pub(super) fn sample_read_early(&mut self, request: &mut Request) {
+        let Request::Read { blocks, early } = request else { return };
+        for (block, early) in blocks.clone().zip(early) {
+            if self.random.one_in(4) {
+                *early = Some(self.contents.get(block));
             }
-            Request::Write { .. } => self.random.one_in(4),
-            Request::Flush { .. } | Request::Discard { .. } => false,
         }
     }
 
@@ -215,10 +238,9 @@ impl State {
         let mut data = Vec::new();
         match operation.request {
             Request::Read { blocks, early } => {
-                let content = |(block, early): (u64, Option<Content>)| {
-                    early.unwrap_or_else(|| self.contents.get(block))
-                };
-                data = blocks.zip(early).map(content).collect();
+                for (block, early) in blocks.zip(early) {
+                    data.push(early.unwrap_or_else(|| self.contents.get(block)));
+                }
             }
             Request::Write { blocks, pieces, is_fua } => {
                 self.land(pieces);
@@ -236,7 +258,10 @@ impl State {
                 }
             }
         }
-        failed.map_or(Ok(data), Err)
+        match failed {
+            Some(error) => Err(error),
+            None => Ok(data),
+        }
     }
 
     pub(super) fn land(&mut self, pieces: Vec<(u64, Content)>) {
