@@ -1,5 +1,6 @@
 //! Address exchanges between members, which gRPC carries in production (CONTROL C7).
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -17,27 +18,33 @@ impl Cluster {
     pub(crate) fn knows_address(&self, from: usize, member: MemberId, to: usize) -> bool {
         let Some(process) = self.machine(from).process() else { return false };
         let raft = &process.environment.raft;
-        let actual = Some(address(&self.network, to).to_string());
-        raft.address_book.borrow().hint(member) == actual
-            || raft.member().and_then(|local| Some(local.state().members.get(&member)?.address.clone()))
-                == actual
+        let actual = address(&self.network, to).to_string();
+        if raft.address_book.borrow().hint(member).as_ref() == Some(&actual) {
+            return true;
+        }
+        let Some(local) = raft.member() else { return false };
+        local.state().members.get(&member).is_some_and(|registered| registered.address == actual)
     }
 
     /// Runs a process's rounds of exchanges. Its only seed is a name of the first machine that is a member.
     pub(crate) async fn discover_peers(self: Rc<Self>, process: Rc<Process>) {
-        let raft = &process.environment.raft;
         loop {
             process.world.sleep(EXCHANGE_INTERVAL).await;
-            let round = raft.member().filter(|member| member.is_missing_peers()).map(|member| {
-                let members =
-                    self.processes().into_iter().filter(|peer| peer.environment.identity().is_some());
-                let seeds =
-                    members.take(1).map(|seed| address(&self.network, seed.environment.machine).to_string());
-                raft.address_book.borrow_mut().next_round(&member, seeds.collect())
-            });
-            let exchanges = round.into_iter().flatten().map(|peer| self.exchange(&process, peer));
+            let exchanges = self.next_peers(&process).into_iter().map(|peer| self.exchange(&process, peer));
             timeout(&process.world, EXCHANGE_INTERVAL, join_all(exchanges)).await;
         }
+    }
+
+    /// Returns the addresses to contact in the next round.
+    fn next_peers(&self, process: &Process) -> BTreeSet<String> {
+        let raft = &process.environment.raft;
+        let Some(member) = raft.member() else { return BTreeSet::new() };
+        if !member.is_missing_peers() {
+            return BTreeSet::new();
+        }
+        let members = self.processes().into_iter().filter(|peer| peer.environment.identity().is_some());
+        let seeds = members.take(1).map(|seed| address(&self.network, seed.environment.machine).to_string());
+        raft.address_book.borrow_mut().next_round(&member, seeds.collect())
     }
 
     async fn exchange(self: &Rc<Self>, process: &Process, peer: String) -> Option<()> {

@@ -69,9 +69,12 @@ impl Associations {
     ) -> ConnectedHosts {
         for host in hosts {
             for (&id, export) in exports {
-                let is_known =
-                    host.controllers.borrow().get(&id).map(|machines| machines.contains(&self.machine));
-                if is_known.is_none_or(|is_known| !is_known && host.has_discovery.get()) {
+                let learns_paths = match host.controllers.borrow().get(&id) {
+                    // The host attaches the volume now.
+                    None => true,
+                    Some(machines) => host.has_discovery.get() && !machines.contains(&self.machine),
+                };
+                if learns_paths {
                     host.controllers.borrow_mut().entry(id).or_default().extend(advertised(id));
                 }
                 // A simulated volume allows either all hosts or none.

@@ -42,7 +42,9 @@ type Shards = BTreeMap<(PoolId, ShardId), StoredShard>;
 pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     for machine in cluster.machines() {
         cluster.kill(&machine);
-        machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
+        for drive in machine.drives.borrow().iter() {
+            drive.device.lose_power();
+        }
     }
     let state = cluster.state();
     let mut shards = stored_shards(cluster).await?;
@@ -101,9 +103,12 @@ async fn check_replica(
             }
         }
     }
-    let stored = (0..volume.shards)
-        .filter_map(|index| shards.remove(&(pool, ShardId { segment, index: ShardIndex(index) })));
-    let allocated: u64 = stored.map(|stored| stored.allocated_extents()).sum();
+    let mut allocated = 0;
+    for index in 0..volume.shards {
+        if let Some(stored) = shards.remove(&(pool, ShardId { segment, index: ShardIndex(index) })) {
+            allocated += stored.allocated_extents();
+        }
+    }
     let provisioned = volume.segment_space(position) / EXTENT_BYTES;
     // Thin snapshots are provisioned only after they have grown (C47).
     let is_guaranteed = !volume.history.has_thin_snapshots();
@@ -142,19 +147,22 @@ pub(crate) fn decode(
     data: &ReadData<SimBuffer>,
     possible: impl Fn(u64) -> Vec<Value>,
 ) -> Result<Vec<(u64, Value)>, String> {
-    let decode = |(address, index): (u64, usize)| match data {
-        ReadData::Zeroes => Ok((address, Value::Zero)),
-        ReadData::Buffer(bytes) => cluster
-            .keys
-            .decode(volume, address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
-            .map(|value| (address, value))
-            .ok_or_else(|| format!("block {address} is garbage (D3)")),
-    };
-    let blocks = (first + u64::from(blocks.first())..).zip(0..blocks.count() as usize);
-    blocks
-        .filter(|(block, _)| !cluster.is_accepted(volume, *block, || possible(*block)))
-        .map(decode)
-        .collect()
+    let mut values = Vec::new();
+    for index in 0..blocks.count() as usize {
+        let address = first + u64::from(blocks.first()) + index as u64;
+        if cluster.is_accepted(volume, address, || possible(address)) {
+            continue;
+        }
+        let value = match data {
+            ReadData::Zeroes => Value::Zero,
+            ReadData::Buffer(bytes) => cluster
+                .keys
+                .decode(volume, address, &bytes[index * BLOCK_BYTES..][..BLOCK_BYTES])
+                .ok_or_else(|| format!("block {address} is garbage (D3)"))?,
+        };
+        values.push((address, value));
+    }
+    Ok(values)
 }
 
 /// Compares blocks of a volume's head with the model.
@@ -194,10 +202,10 @@ async fn stored_shards(cluster: &Cluster) -> Result<Shards, Box<dyn Error>> {
                 let stored = StoredShard { lane: lane.clone(), slot };
                 if stored.allocated_extents() == 0 {
                     shards.entry((pool, shard)).or_insert(stored);
-                } else if shards
-                    .insert((pool, shard), stored)
-                    .is_some_and(|other| other.allocated_extents() > 0)
-                {
+                    continue;
+                }
+                let duplicate = shards.insert((pool, shard), stored);
+                if duplicate.is_some_and(|other| other.allocated_extents() > 0) {
                     return Err(format!("{shard} is stored twice on {}", state.pool_name(pool)).into());
                 }
             }

@@ -79,11 +79,17 @@ struct RaftContents {
     log: Log,
     rows: Rows,
     unsynced: Vec<Changes>,
-    /// The number of writes until the power fails, and whether the interrupted write takes effect.
-    power_failure: Option<(usize, bool)>,
+    power_failure: Option<PowerFailure>,
     /// With `Bug::LogIsNotSynced`, the header and log that a power loss leaves.
     synced: Option<(Option<Vec<u8>>, Log)>,
     disk: Rc<Cell<StateDisk>>,
+}
+
+/// A scheduled power failure.
+struct PowerFailure {
+    writes_left: usize,
+    /// Whether the write that it interrupts takes effect.
+    last_write_lands: bool,
 }
 
 impl RaftDatabase {
@@ -94,7 +100,7 @@ impl RaftDatabase {
 
     /// Fails all writes after the next `writes`, until [`Self::lose_power`].
     pub fn fail_power_after(&self, writes: usize, last_write_lands: bool) {
-        self.0.borrow_mut().power_failure = Some((writes, last_write_lands));
+        self.0.borrow_mut().power_failure = Some(PowerFailure { writes_left: writes, last_write_lands });
     }
 
     /// Discards a random suffix of the unsynced state updates.
@@ -102,8 +108,9 @@ impl RaftDatabase {
         let contents = &mut *self.0.borrow_mut();
         contents.unsynced.truncate(random.index(contents.unsynced.len() + 1));
         contents.power_failure = None;
-        if let Some(synced) = contents.synced.take() {
-            (contents.header, contents.log) = synced;
+        if let Some((header, log)) = contents.synced.take() {
+            contents.header = header;
+            contents.log = log;
         }
     }
 
@@ -125,13 +132,13 @@ impl RaftDatabase {
     fn write(&self, write: impl FnOnce(&mut RaftContents)) -> Result<(), StorageFailure> {
         let contents = &mut *self.0.borrow_mut();
         match &mut contents.power_failure {
-            Some((0, lands)) => {
-                if std::mem::take(lands) {
+            Some(PowerFailure { writes_left: 0, last_write_lands }) => {
+                if std::mem::take(last_write_lands) {
                     write(contents);
                 }
                 return Err(failure("the power has failed"));
             }
-            Some((writes, _)) => *writes -= 1,
+            Some(PowerFailure { writes_left, .. }) => *writes_left -= 1,
             None => {}
         }
         write(contents);
@@ -147,8 +154,12 @@ impl RaftContents {
     fn sync(&mut self) {
         let Self { rows, unsynced, .. } = self;
         for Changes { delete_prefixes, delete, put } in unsynced.drain(..) {
-            delete_prefixes.iter().for_each(|prefix| rows.retain(|key, _| !key.starts_with(prefix)));
-            delete.iter().for_each(|key| drop(rows.remove(key)));
+            for prefix in &delete_prefixes {
+                rows.retain(|key, _| !key.starts_with(prefix));
+            }
+            for key in &delete {
+                rows.remove(key);
+            }
             rows.extend(put.into_iter().map(|row| (row.key, row.value)));
         }
     }

@@ -158,7 +158,8 @@ impl Drive {
     }
 }
 
-fn layout(DriveGeometry { lanes, slabs, journal_blocks }: DriveGeometry) -> Layout {
+fn layout(geometry: DriveGeometry) -> Layout {
+    let DriveGeometry { lanes, slabs, journal_blocks } = geometry;
     let catalog = AreaArray { first: 2, blocks: 16 };
     let roots = AreaArray { first: catalog.first + 2 * catalog.blocks, blocks: 3 };
     let journals =

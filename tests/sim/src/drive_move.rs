@@ -15,7 +15,8 @@ impl Operator {
     /// Powers `from` off and plugs its selected drives into `to`.
     pub(crate) fn move_drives(
         &self,
-        [from, to]: [&Machine; 2],
+        from: &Machine,
+        to: &Machine,
         select: impl Fn(&Drive) -> bool,
     ) -> Vec<Rc<Drive>> {
         self.cluster.cut_power(from);
@@ -54,7 +55,13 @@ impl Operator {
     }
 
     /// Moves the pool of `drive`. Its machine restarts after `delay`, and gets a new drive after the import.
-    pub(crate) async fn move_pool(&self, drive: &Drive, [from, to]: [&Rc<Machine>; 2], delay: Duration) {
+    pub(crate) async fn move_pool(
+        &self,
+        drive: &Drive,
+        from: &Rc<Machine>,
+        to: &Rc<Machine>,
+        delay: Duration,
+    ) {
         let is_backed_up = self.on_agent(from, async |agent| {
             agent.engine().backups().wait_for_backup().await;
             Ok::<_, AgentError>(())
@@ -67,16 +74,13 @@ impl Operator {
         let pool_of = |drive: &Drive| state.devices.get(&drive.id).map(|device| device.pool);
         let Some(pool) = pool_of(drive) else { return };
         // A drive that is leaving the pool may not be importable.
-        if state
-            .devices
-            .values()
-            .any(|device| device.pool == pool && (device.is_missing || device.draining.is_some()))
-        {
+        let mut devices = state.devices.values().filter(|device| device.pool == pool);
+        if devices.any(|device| device.is_missing || device.draining.is_some()) {
             return;
         }
         self.moving_from.set(Some(from.index));
         let originals = from.drives.borrow().clone();
-        let moved = self.move_drives([from, to], |drive| pool_of(drive) == Some(pool));
+        let moved = self.move_drives(from, to, |drive| pool_of(drive) == Some(pool));
         let restart = async {
             self.cluster.world.sleep(delay).await;
             self.cluster.start(from);
@@ -96,7 +100,8 @@ impl Operator {
             }
             true
         };
-        if let ((), false) = join(restart, import).await {
+        let ((), is_imported) = join(restart, import).await;
+        if !is_imported {
             self.cluster.simulation.cover("drives returned for lack of metadata");
             let is_moved = |drive: &Rc<Drive>| moved.iter().any(|other| other.id == drive.id);
             to.drives.borrow_mut().retain(|drive| !is_moved(drive));

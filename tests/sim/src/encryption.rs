@@ -14,7 +14,9 @@ impl Operator {
     /// Gives the cluster its first master key, and makes encryption the default.
     pub(crate) async fn enable_encryption(&self) {
         let key = self.cluster.keys.add();
-        self.cluster.processes().iter().for_each(|process| self.cluster.supply_keys(process));
+        for process in &self.cluster.processes() {
+            self.cluster.supply_keys(process);
+        }
         let change = EncryptionChange::SetDefault { is_default: true };
         while !self.activate(key).await
             || !self.propose(Command::ChangeEncryption { change: change.clone() }).await

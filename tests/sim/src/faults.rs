@@ -41,7 +41,8 @@ const ADDRESS_STEP: usize = 100;
 
 /// Stops two machines and swaps their addresses. If they are the same machine, it gets an unused address.
 pub(crate) fn change_addresses(cluster: &Cluster, machines: &[Rc<Machine>; 2]) {
-    let [first, second] = machines.each_ref().map(|machine| cluster.network.address(machine.index));
+    let first = cluster.network.address(machines[0].index);
+    let second = cluster.network.address(machines[1].index);
     let addresses = if first == second { [first + ADDRESS_STEP; 2] } else { [second, first] };
     for (machine, address) in machines.iter().zip(addresses) {
         cluster.kill(machine);
@@ -71,6 +72,14 @@ pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
     timeout(&cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
 }
 
+/// The traffic of a machine that a partition blocks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Outgoing,
+    Incoming,
+    Both,
+}
+
 pub(crate) struct Faults {
     cluster: Rc<Cluster>,
     media: Rc<Media>,
@@ -93,10 +102,11 @@ impl Faults {
         self.cluster.world.spawn(async move {
             let offset_ms = faults.cluster.simulation.wall_clock_offset_ms();
             let jumps = faults.cluster.settings.faults.has(FaultClass::ClockJump) && random.clone().one_in(5);
-            offset_ms.update(|ms| ms + u64::from(jumps) * CLOCK_JUMP_MS);
+            let jump_ms = if jumps { CLOCK_JUMP_MS } else { 0 };
+            offset_ms.update(|ms| ms + jump_ms);
             let pools = faults.fill_pools(random.clone());
             join(faults.run(&mut random), pools).await;
-            offset_ms.update(|ms| ms - u64::from(jumps) * CLOCK_JUMP_MS);
+            offset_ms.update(|ms| ms - jump_ms);
             faults.active.update(|active| active - 1);
         });
     }
@@ -116,7 +126,9 @@ impl Faults {
         let mut machines = self.cluster.machines();
         for primary in state.volumes.values().filter_map(|volume| volume.primary) {
             let machine = machines.iter().find(|machine| machine.node(&state) == Some(primary.node)).cloned();
-            machines.extend(machine);
+            if let Some(machine) = machine {
+                machines.push(machine);
+            }
         }
         Rc::clone(random.pick(&machines))
     }
@@ -189,27 +201,33 @@ impl Faults {
                 cluster.world.sleep(duration).await;
                 drive.device.set_faults(disk::Faults::NONE);
             }
-            _ => {
-                let drive = Rc::clone(random.pick(&machine.drives.borrow()));
-                if drive.device.is_healthy() {
-                    if random.coin() {
-                        drive.device.hang()
-                    } else {
-                        drive.device.fail()
-                    }
-                    cluster.world.sleep(duration).await;
-                    if !drive.is_broken.get() {
-                        drive.device.recover();
-                    }
-                }
-            }
+            _ => self.stop_drive(&machine, duration, random).await,
+        }
+    }
+
+    /// Hangs or fails a random drive for `duration`.
+    async fn stop_drive(&self, machine: &Machine, duration: Duration, random: &mut Random) {
+        let drive = Rc::clone(random.pick(&machine.drives.borrow()));
+        if !drive.device.is_healthy() {
+            return;
+        }
+        if random.coin() {
+            drive.device.hang();
+        } else {
+            drive.device.fail();
+        }
+        self.cluster.world.sleep(duration).await;
+        if !drive.is_broken.get() {
+            drive.device.recover();
         }
     }
 
     /// Breaks the keyring file of one machine or all. They usually restart, which clears the keys in their memory.
     async fn lose_keys(&self, machine: Rc<Machine>, duration: Duration, random: &mut Random) {
         let machines = if random.coin() { self.cluster.machines() } else { vec![machine] };
-        machines.iter().for_each(|machine| self.cluster.keys.withhold(machine.index));
+        for machine in &machines {
+            self.cluster.keys.withhold(machine.index);
+        }
         if !random.one_in(4) {
             self.crash(&machines, duration / 4, random).await;
         }
@@ -248,12 +266,22 @@ impl Faults {
         if random.one_in(3) {
             peers = vec![Rc::clone(random.pick(&peers))];
         }
-        let directions = random.pick(&[0..1, 1..2, 0..2]).clone();
-        let peers = peers.iter().map(|peer| peer.index).filter(|peer| *peer != machine);
-        let routes: Vec<_> =
-            peers.flat_map(|peer| [(machine, peer), (peer, machine)][directions.clone()].to_vec()).collect();
-        routes.iter().for_each(|(from, to)| self.cluster.network.partition(*from, *to));
+        let direction = *random.pick(&[Direction::Outgoing, Direction::Incoming, Direction::Both]);
+        let mut routes = Vec::new();
+        for peer in peers.iter().map(|peer| peer.index).filter(|peer| *peer != machine) {
+            if direction != Direction::Incoming {
+                routes.push((machine, peer));
+            }
+            if direction != Direction::Outgoing {
+                routes.push((peer, machine));
+            }
+        }
+        for &(from, to) in &routes {
+            self.cluster.network.partition(from, to);
+        }
         self.cluster.world.sleep(duration).await;
-        routes.iter().for_each(|(from, to)| self.cluster.network.reconnect(*from, *to));
+        for (from, to) in routes {
+            self.cluster.network.reconnect(from, to);
+        }
     }
 }

@@ -19,11 +19,10 @@ const INTERVAL: Duration = Duration::from_millis(200);
 async fn set_policies(machine: &Machine, policies: BTreeMap<PoolId, SharingPolicy>) {
     let Some(process) = machine.process() else { return };
     let Some(agent) = process.agent.get().cloned() else { return };
-    run_in(
-        &process.world,
-        async move { _ = agent.engine().shared_space().limit_shared_space(policies).await },
-    )
-    .await;
+    let limit = async move {
+        _ = agent.engine().shared_space().limit_shared_space(policies).await;
+    };
+    run_in(&process.world, limit).await;
 }
 
 /// Keeps the pools of `machines` full for `duration`.

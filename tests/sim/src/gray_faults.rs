@@ -57,7 +57,8 @@ impl GrayFault {
         };
         let set = move |is_active: bool| {
             cluster.simulation.note(format!("{self:?} on {}: {is_active}", machine.name));
-            let (delay, loss) = if is_active { (DRIVE_DELAY, LOSS_PERCENT) } else { (Duration::ZERO, 0) };
+            let delay = if is_active { DRIVE_DELAY } else { Duration::ZERO };
+            let loss = if is_active { LOSS_PERCENT } else { 0 };
             match self {
                 Self::SlowReads => drive.device.set_slowdown(delay, Duration::ZERO),
                 Self::SlowWrites => drive.device.set_slowdown(Duration::ZERO, delay),

@@ -40,7 +40,11 @@ pub(crate) enum Cache {
 
 /// Returns the default settings of a run.
 pub(crate) fn settings(cache: Cache, bugs: Bugs, random: &mut Random) -> ClusterSettings {
-    let is_volatile = cache == Cache::Volatile || cache == Cache::Random && random.one_in(3);
+    let is_volatile = match cache {
+        Cache::Durable => false,
+        Cache::Volatile => true,
+        Cache::Random => random.one_in(3),
+    };
     let drive = if is_volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
     let mut drive = DeviceSettings { late_max: Duration::from_secs(2), ..drive(MIN_DEVICE_BLOCKS) };
     drive.geometry.fua = is_volatile && random.coin();
@@ -87,7 +91,9 @@ impl Harness {
     pub(crate) async fn boot(&self, nodes: &[&[&str]]) -> Result<(), String> {
         let machines: Vec<_> = nodes.iter().map(|pools| self.cluster.add_machine(pools)).collect();
         self.cluster.bootstrap(&machines[0], None);
-        machines.iter().for_each(|machine| self.cluster.start(machine));
+        for machine in &machines {
+            self.cluster.start(machine);
+        }
         self.cluster.world.spawn(health::monitor(Rc::clone(&self.cluster)));
         self.converge(2 * CHECK_INTERVAL).await
     }
@@ -105,10 +111,9 @@ impl Harness {
         }
         // Only I/O reveals a brief outage of an idle drive. The host may then have to retry after a takeover.
         for path in host::optimized_paths(cluster) {
-            timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random()))
-                .await
-                .map(drop)
-                .ok_or("I/O hangs after the last fault")?;
+            if timeout(&cluster.world, STABLE_TIME, path.verify(&mut self.random())).await.is_none() {
+                return Err("I/O hangs after the last fault".to_owned());
+            }
         }
         self.converge(STABLE_TIME).await?;
         for path in host::optimized_paths(cluster) {
@@ -119,7 +124,9 @@ impl Harness {
         }
         let healthy = wait_until(&cluster.world, || health::false_alarm(cluster).is_none());
         timeout(&cluster.world, CONVERGENCE_TIMEOUT, healthy).await;
-        health::false_alarm(cluster).map_or(Ok(()), Err)?;
+        if let Some(alarm) = health::false_alarm(cluster) {
+            return Err(alarm);
+        }
         self.converge(Duration::ZERO).await?;
         audit::check(cluster).await.map_err(|error| error.to_string())
     }
@@ -133,12 +140,10 @@ impl Harness {
             let mut since = start;
             loop {
                 let pending = self.operator.pending.borrow().first().cloned();
-                let result = match (pending, liveness::check(&self.cluster)) {
-                    (Some(operation), result) => {
-                        Err(format!("operation has not ended: {operation}; {result:?}"))
-                    }
-                    (None, result) => result,
-                };
+                let mut result = liveness::check(&self.cluster);
+                if let Some(operation) = pending {
+                    result = Err(format!("operation has not ended: {operation}; {result:?}"));
+                }
                 match result {
                     Ok(()) if world.now().since(since) >= stable_time => return,
                     Ok(()) => {}

@@ -53,13 +53,13 @@ impl Fault {
     fn affects(self, state: &State, volume: &Volume) -> bool {
         let replicas = volume.segments.iter().flat_map(|segment| segment.replicas.values());
         let pools: BTreeSet<_> =
-            replicas.filter_map(|replica| replica.in_sync.map(|_| replica.pool)).collect();
+            replicas.filter(|replica| replica.in_sync.is_some()).map(|replica| replica.pool).collect();
         let is_primary = |node| volume.primary.is_some_and(|primary| primary.node == node);
         let has_replica = |node| pools.iter().any(|pool| state.node_of(*pool) == Some(node));
         match self {
             Self::Down(node) => is_primary(node) || has_replica(node),
             Self::Drive(_, id) => state.devices.get(&id).is_some_and(|device| pools.contains(&device.pool)),
-            Self::Link(a, b) => is_primary(a) && has_replica(b) || is_primary(b) && has_replica(a),
+            Self::Link(a, b) => (is_primary(a) && has_replica(b)) || (is_primary(b) && has_replica(a)),
             Self::Control(_) | Self::Keyring(_) => false,
         }
     }
@@ -71,9 +71,11 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
         machines.iter().filter_map(|machine| Some((machine.node(state)?, machine))).collect();
     let mut faults = Vec::new();
     for &node in state.nodes.keys() {
-        let Some((machine, process)) =
-            nodes.get(&node).and_then(|machine| Some((machine, machine.process()?)))
-        else {
+        let Some(machine) = nodes.get(&node) else {
+            faults.push(Fault::Down(node));
+            continue;
+        };
+        let Some(process) = machine.process() else {
             faults.push(Fault::Down(node));
             continue;
         };
@@ -85,15 +87,16 @@ fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
         if cluster.keys.is_missing_on(machine.index) {
             faults.push(Fault::Keyring(node));
         }
-        let drives = machine.drives.borrow();
-        faults.extend(
-            drives
-                .iter()
-                .filter(|drive| !drive.device.is_healthy())
-                .map(|drive| Fault::Drive(node, drive.id)),
-        );
-        let cut = nodes.iter().filter(|(_, to)| !cluster.network.is_open(machine.index, to.index));
-        faults.extend(cut.map(|(to, _)| Fault::Link(node, *to)));
+        for drive in machine.drives.borrow().iter() {
+            if !drive.device.is_healthy() {
+                faults.push(Fault::Drive(node, drive.id));
+            }
+        }
+        for (&peer, to) in &nodes {
+            if !cluster.network.is_open(machine.index, to.index) {
+                faults.push(Fault::Link(node, peer));
+            }
+        }
     }
     faults
 }
@@ -125,10 +128,11 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
     let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
     let (key, cause) = all.find(|(key, _)| {
-        key.kind != Kind::PoolNearFull.name()
-            && !(key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
-            && !(key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
-            && !(key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object))
+        let is_justified = key.kind == Kind::PoolNearFull.name()
+            || (key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
+            || (key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
+            || (key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object));
+        !is_justified
     })?;
     Some(format!("{} on {} in a healthy cluster (C16): {cause}", key.kind, key.object.describe(&state)))
 }
@@ -149,7 +153,8 @@ struct Monitor {
     /// Members that are running. One that was suspended needs time to notice what it has missed.
     running: BTreeMap<NodeId, Instant>,
     without_path: BTreeMap<VolumeId, Instant>,
-    /// Working paths of hosts that cannot reach the primary. Tracked only while all nodes can report them.
+    /// Working paths of hosts that cannot reach the primary, as (volume, host, machine). Tracked only while all nodes
+    /// can report them.
     stranded: BTreeMap<(VolumeId, usize, usize), Instant>,
     /// The broken links of each host at the last check.
     host_links: Vec<BTreeSet<usize>>,
@@ -208,8 +213,9 @@ impl Monitor {
         }
         track(&mut self.unexplained, unexplained.keys().copied(), now);
         if let Some((key, _)) = self.unexplained.iter().find(|(_, since)| now.since(**since) >= GRACE) {
-            let node = state.node_name(key.0);
-            let volume = describe(&state, key.1);
+            let (node, volume) = *key;
+            let node = state.node_name(node);
+            let volume = describe(&state, volume);
             let (outage, found) = &unexplained[key];
             cluster.simulation.fail(format!(
                 "{node} does not explain {outage} (C16): {volume}; faults: {:?}; {found:?}",
@@ -271,7 +277,7 @@ impl Monitor {
             }
         };
         found.iter().any(|condition| {
-            is_cut_off(condition) || condition.object == Object::Volume(id) && explains(condition)
+            is_cut_off(condition) || (condition.object == Object::Volume(id) && explains(condition))
         })
     }
 }

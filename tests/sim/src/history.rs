@@ -58,7 +58,9 @@ impl History {
         ended: &BTreeMap<Instance, Ending>,
         oracle: Option<&Oracle>,
     ) {
-        self.epochs.extend(volume.primary.map(|primary| (primary.instance, volume.primary_epoch)));
+        if let Some(primary) = volume.primary {
+            self.epochs.insert(primary.instance, volume.primary_epoch);
+        }
         for (index, segment) in volume.segments.iter().enumerate() {
             let members = || segment.replicas.values().filter_map(|replica| replica.in_sync);
             let has_lost_cache = |instance| ended.get(&instance) == Some(&Ending::LostCache);
@@ -68,11 +70,12 @@ impl History {
             } else if members().any(has_lost_cache) && members().all(|instance| ended.contains_key(&instance))
             {
                 self.model.lose_overwritten_cache();
-                let kept = segment
-                    .replicas
-                    .iter()
-                    .filter(|(_, it)| it.in_sync.is_some_and(|it| !has_lost_cache(it)));
-                let kept = Vec::from_iter(kept.map(|(replica, _)| *replica));
+                let mut kept = Vec::new();
+                for (replica_id, replica) in &segment.replicas {
+                    if replica.in_sync.is_some_and(|instance| !has_lost_cache(instance)) {
+                        kept.push(*replica_id);
+                    }
+                }
                 let damaged =
                     oracle.map(|oracle| oracle.damaged_unflushed_blocks(id, index, &kept, &self.model));
                 self.model.lose_cache_of(&damaged.unwrap_or_default());

@@ -53,21 +53,16 @@ pub(crate) struct HostPath {
 pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
     let mut paths = Vec::new();
     let state = cluster.state();
-    // A restored control plane may not know the volume yet.
-    let is_closed = |id: &VolumeId, admits_none: bool| {
-        state
-            .volumes
-            .get(id)
-            .map_or(admits_none, |it| it.history.reverting.is_some() || it.history.population.is_some())
-    };
     for process in cluster.processes() {
-        for (&volume, export) in process
-            .environment
-            .exports
-            .borrow()
-            .iter()
-            .filter(|(id, export)| export.is_primary && !is_closed(id, export.admission.hosts.is_empty()))
-        {
+        for (&volume, export) in process.environment.exports.borrow().iter() {
+            let is_closed = match state.volumes.get(&volume) {
+                Some(record) => record.history.reverting.is_some() || record.history.population.is_some(),
+                // A restored control plane may not know the volume yet.
+                None => export.admission.hosts.is_empty(),
+            };
+            if !export.is_primary || is_closed {
+                continue;
+            }
             let cluster = Rc::clone(cluster);
             let process = Rc::clone(&process);
             let extents = export.bytes / EXTENT_BYTES;
@@ -260,10 +255,9 @@ impl HostPath {
             return ShardRequest::Clear(durability);
         }
         let mut buffer = self.process.world.spare_buffer(blocks.clone().count());
-        blocks
-            .clone()
-            .zip(buffer.chunks_exact_mut(BLOCK_BYTES))
-            .for_each(|(address, bytes)| value.fill(address, bytes));
+        for (address, bytes) in blocks.clone().zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
+            value.fill(address, bytes);
+        }
         ShardRequest::Write(buffer.freeze(), durability)
     }
 
@@ -317,19 +311,22 @@ impl HostPath {
             if let Some(result) = timeout(world, limit, &mut first).await {
                 return result;
             }
-            match select(&mut retry, &mut first).await {
-                Either::Left((result, first)) => {
-                    if retried.insert(result).is_err() {
-                        _ = first.await;
-                    }
+            if let Either::Left((result, first)) = select(&mut retry, &mut first).await {
+                let has_failed = result.is_err();
+                retried = Some(result);
+                if has_failed {
+                    _ = first.await;
                 }
-                Either::Right(_) => {}
             }
             Err(IoError::Canceled)
         };
-        match (self.record_write(&blocks, value, Durability::Cached, attempt).await, retried) {
-            (result @ (Ok(()) | Err(IoError::NoSpace)), _) | (_, Some(result)) => result,
-            (Err(_), None) => retry.await,
+        let result = self.record_write(&blocks, value, Durability::Cached, attempt).await;
+        if matches!(result, Ok(()) | Err(IoError::NoSpace)) {
+            return result;
+        }
+        match retried {
+            Some(result) => result,
+            None => retry.await,
         }
     }
 
@@ -424,10 +421,12 @@ impl HostPath {
         if !snapshots.is_clone(self.volume) {
             return Ok(());
         }
-        blocks.iter().try_for_each(|block| {
-            let value = Value::decode(*block, bytes(block));
-            value.map_or(Ok(()), |value| snapshots.check_inherited(self.volume, *block, value))
-        })
+        for block in blocks {
+            if let Some(value) = Value::decode(*block, bytes(block)) {
+                snapshots.check_inherited(self.volume, *block, value)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) async fn flush(&self) -> Result<(), IoError> {
@@ -456,16 +455,18 @@ impl HostPath {
         controller: Controller,
     ) -> Result<ShardResponse<SimBuffer>, IoError> {
         let gate = self.random_gate()?;
-        let [start, end] = [blocks.start, blocks.end].map(|block| block * BLOCK_BYTES as u64);
+        let start = blocks.start * BLOCK_BYTES as u64;
+        let end = blocks.end * BLOCK_BYTES as u64;
         let controller = controller.on_queue(self.process.world.random() % QUEUES);
-        let world = self.cluster.keys.are_used().then(|| self.process.world.clone());
+        let may_encrypt = self.cluster.keys.are_used();
+        let world = self.process.world.clone();
         self.on_node(async move {
-            let request = match (request, world) {
-                (ShardRequest::Write(data, durability), Some(world)) => {
+            let request = match request {
+                ShardRequest::Write(data, durability) if may_encrypt => {
                     let buffer = world.spare_buffer(data.len() / BLOCK_BYTES);
                     ShardRequest::Write(gate.seal(start, Some(&data), buffer)?, durability)
                 }
-                (request, _) => request,
+                other => other,
             };
             gate.admit(if matches!(request, ShardRequest::Clear(_)) { 0 } else { end - start }).await;
             let piece = gate.layout().pieces(start, end - start).next().ok_or(IoError::NotReady)?;
@@ -488,8 +489,8 @@ impl HostPath {
         };
         let pending =
             PendingRequest::start(&self.cluster.host_log, &self.cluster.world, self.volume, agent.local());
-        let response =
-            pending.finish(run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?)?;
+        let result = run_in(&self.process.world, request).await.ok_or(IoError::NotPrimary)?;
+        let response = pending.finish(result)?;
         let history = self.cluster.history(self.volume);
         let epoch = history.epochs.get(&agent.local().instance).copied().unwrap_or(PrimaryEpoch::ZERO);
         if epoch < served_epoch {

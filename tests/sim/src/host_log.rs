@@ -53,11 +53,14 @@ impl<'a> PendingRequest<'a> {
         let now = self.world.now();
         let mut failures = self.log.failures.borrow_mut();
         match &result {
-            Ok(_) => _ = failures.remove(&self.volume),
+            Ok(_) => {
+                failures.remove(&self.volume);
+            }
             // A lost block is no outage. `remedies` checks that a condition names it.
             Err(IoError::Canceled | IoError::Unrecovered) => {}
             Err(_) => {
-                failures.entry(self.volume).or_insert(FailureSeries { first: now, last: now }).last = now
+                let series = failures.entry(self.volume).or_insert(FailureSeries { first: now, last: now });
+                series.last = now;
             }
         }
         result

@@ -131,9 +131,15 @@ impl Inventory {
                 Record::Resolved { extent, block, .. } => {
                     describe(extent, block.into()..u32::from(block) + 1)
                 }
-                Record::Allocate { subject, extent_id } => _ = self.extents.insert(subject.extent, extent_id),
-                Record::Shard(entry) => _ = self.shards.insert((lane, entry.shard)),
-                Record::SlabAcquired { slab, .. } => _ = self.slabs.insert(slab, lane),
+                Record::Allocate { subject, extent_id } => {
+                    self.extents.insert(subject.extent, extent_id);
+                }
+                Record::Shard(entry) => {
+                    self.shards.insert((lane, entry.shard));
+                }
+                Record::SlabAcquired { slab, .. } => {
+                    self.slabs.insert(slab, lane);
+                }
                 _ => {}
             }
         }
@@ -150,7 +156,8 @@ impl Inventory {
 
     fn slab_at(&self, address: u64) -> Option<Slab> {
         let offset = address.checked_sub(self.layout.geometry().slabs_first)?;
-        Some(Slab((offset / self.layout.slab_blocks()) as u32)).filter(|slab| self.layout.has_slab(*slab))
+        let slab = Slab((offset / self.layout.slab_blocks()) as u32);
+        self.layout.has_slab(slab).then_some(slab)
     }
 
     /// Returns the extent that contains `address`, and the block's index in it.
@@ -165,7 +172,9 @@ impl Inventory {
     }
 
     pub(crate) fn mark_damaged(&mut self, address: u64) {
-        self.writes.entry(address).and_modify(|write| write.is_damaged = true);
+        if let Some(write) = self.writes.get_mut(&address) {
+            write.is_damaged = true;
+        }
     }
 
     pub(crate) fn is_damaged(&self, address: u64) -> bool {
@@ -196,14 +205,16 @@ impl Inventory {
             self.headers.iter().filter(|(_, (other, header))| *other == lane && is_reachable(header));
         headers
             .map(|(address, (_, header))| (*header, self.writes[address].order))
-            .max_by_key(|found| found.1)
+            .max_by_key(|(_, order)| *order)
     }
 
     /// Returns the position of the last journal block that was written to a lane.
     pub(crate) fn newest_written(&self, lane: u32) -> JournalPosition {
         let headers = self.headers.values().filter(|(other, _)| *other == lane);
-        let positions =
-            headers.map(|(_, it)| JournalPosition { incarnation: it.incarnation, sequence: it.sequence });
+        let positions = headers.map(|(_, header)| JournalPosition {
+            incarnation: header.incarnation,
+            sequence: header.sequence,
+        });
         positions.max().unwrap_or_default()
     }
 
@@ -253,8 +264,9 @@ impl Inventory {
     pub(crate) fn scope(&self, address: u64) -> Option<Scope> {
         let contents_of = |extent| {
             let id: ExtentId = *self.extents.get(&extent)?;
-            let shard =
-                ShardId { segment: id.segment, index: ShardIndex(id.index.0 << 1 >> 1 >> PACK_SHARD_SHIFT) };
+            // The top bit marks a pack.
+            let pack_index = id.index.0 & (u32::MAX >> 1);
+            let shard = ShardId { segment: id.segment, index: ShardIndex(pack_index >> PACK_SHARD_SHIFT) };
             Some(if id.is_pack() { Scope::Shard(shard) } else { Scope::Extent(id) })
         };
         match self.writes[&address].structure {
@@ -296,7 +308,7 @@ impl Inventory {
         let is_damaged = |lane, slot| self.layout.root(lane, slot).range().any(|at| self.is_damaged(at));
         let is_lost = |lane, slot: Slot| {
             let has_damage = Slot::BOTH.into_iter().any(|slot| is_damaged(lane, slot));
-            is_damaged(lane, slot) || has_damage && decode(lane, slot).is_err()
+            is_damaged(lane, slot) || (has_damage && decode(lane, slot).is_err())
         };
         (0..self.layout.lanes()).any(|lane| Slot::BOTH.into_iter().all(|slot| is_lost(lane, slot)))
     }

@@ -74,7 +74,7 @@ impl Keys {
     }
 
     pub(crate) fn is_missing_on(&self, machine: usize) -> bool {
-        self.faults.borrow().get(&machine) > Some(&0)
+        self.faults.borrow().get(&machine).is_some_and(|faults| *faults > 0)
     }
 
     /// Learns the data key of a new record.

@@ -115,13 +115,14 @@ fn check_node(state: &State, machine: &Machine) -> Result<(), String> {
             agent.open_epoch(id),
             describe(state, id)
         );
-        let expected = volume.filter(|volume| !volume.is_hidden()).and_then(|volume| {
-            state.exporting_nodes(id, volume).contains(&local.node).then_some((
-                volume.bytes,
-                epoch.is_some(),
-                volume.history.access == Access::ReadOnly,
-            ))
-        });
+        let expected = match volume {
+            Some(volume)
+                if !volume.is_hidden() && state.exporting_nodes(id, volume).contains(&local.node) =>
+            {
+                Some((volume.bytes, epoch.is_some(), volume.history.access == Access::ReadOnly))
+            }
+            _ => None,
+        };
         let actual = exports.get(&id).map(|export| (export.bytes, export.is_primary, export.is_read_only));
         ensure!(
             actual == expected,

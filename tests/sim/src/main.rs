@@ -62,7 +62,10 @@ impl Arguments {
             options +=
                 &format!(" --faults {}", Vec::from_iter(classes.iter().map(FaultClass::to_string)).join(","));
         }
-        options + if self.no_swarm { " --no-swarm" } else { "" }
+        if self.no_swarm {
+            options += " --no-swarm";
+        }
+        options
     }
 }
 
@@ -157,5 +160,8 @@ fn report(
         summary.failures.len(),
         summary.steps
     )?;
-    summary.coverage.iter().try_for_each(|(name, count)| writeln!(out, "{count:>10} {name}"))
+    for (name, count) in &summary.coverage {
+        writeln!(out, "{count:>10} {name}")?;
+    }
+    Ok(())
 }

@@ -115,9 +115,9 @@ impl Media {
     fn aim(&self, drive: &Drive, candidates: &[u64], random: &mut Random) -> Option<u64> {
         let inventory = drive.inventory.borrow();
         let mut by_structure = BTreeMap::<_, Vec<_>>::new();
-        candidates
-            .iter()
-            .for_each(|at| by_structure.entry(inventory.get(*at).structure).or_default().push(*at));
+        for &address in candidates {
+            by_structure.entry(inventory.get(address).structure).or_default().push(address);
+        }
         let data = by_structure.remove(&DATA).unwrap_or_default();
         if self.has(FaultClass::Metadata) && !by_structure.is_empty() && random.coin() {
             let journal = match by_structure.get(&Structure::Zone(Zone::Journal)) {
@@ -190,8 +190,10 @@ impl Media {
         let identified = self.version_at(drive, address);
         let version = if structure == DATA { identified } else { None };
         if kind != FaultClass::BitRot
-            && let Some(substitute) = version.zip(content.clone())
+            && let Some(version) = version
+            && let Some(content) = &content
         {
+            let substitute = (version, content.clone());
             if self.substitutes.borrow().contains(&substitute) {
                 return;
             }
@@ -231,7 +233,7 @@ impl Media {
     /// Returns whether [`Self::strike_last_writes`] has anything to inject.
     pub(crate) fn strikes_last_writes(&self) -> bool {
         self.has(FaultClass::Rollback)
-            || self.has(FaultClass::LastWrites) && !self.cluster.settings.faults.media().is_empty()
+            || (self.has(FaultClass::LastWrites) && !self.cluster.settings.faults.media().is_empty())
     }
 
     /// Crashes one or all machines under load, and destroys the last writes of one drive or rolls it back. Only another
@@ -279,7 +281,9 @@ impl Media {
             }
             _ => self.damage_last_writes(drive, random),
         }
-        others.iter().for_each(|machine| cluster.start(machine));
+        for other in &others {
+            cluster.start(other);
+        }
         let has_started =
             |machine: &Rc<Machine>| machine.process().is_some_and(|process| process.agent.get().is_some());
         wait_until(&cluster.world, || others.iter().all(has_started)).await;

@@ -59,9 +59,10 @@ pub(crate) fn check_served(cluster: &Cluster) -> Result<(), String> {
     let state = cluster.state();
     let processes = cluster.processes();
     let hosts = cluster.hosts.borrow();
-    for (&id, volume) in
-        state.volumes.iter().filter(|(_, it)| !it.hosts.is_empty() && it.history.population.is_none())
-    {
+    for (&id, volume) in &state.volumes {
+        if volume.hosts.is_empty() || volume.history.population.is_some() {
+            continue;
+        }
         let hosts_of = |process: &Rc<Process>| -> BTreeSet<&str> {
             let node = &process.environment;
             let reaching = hosts
@@ -91,18 +92,19 @@ pub(crate) async fn check_progress(cluster: &Rc<Cluster>, limit: Duration) -> Re
     let progress = async {
         loop {
             wait_until(&cluster.world, || check_served(cluster).is_ok()).await;
-            let mut result = Ok(());
+            let mut has_failed = false;
             for path in host::optimized_paths(cluster) {
-                result = result.and(path.verify(&mut cluster.simulation.random()).await);
+                has_failed |= path.verify(&mut cluster.simulation.random()).await.is_err();
             }
-            match result {
-                Ok(()) => return,
-                Err(_) => cluster.world.sleep(Duration::from_millis(100)).await,
+            if !has_failed {
+                return;
             }
+            cluster.world.sleep(Duration::from_millis(100)).await;
         }
     };
-    match timeout(&cluster.world, limit, progress).await {
-        Some(()) => Ok(()),
-        None => check_served(cluster).and(Err(format!("no I/O completed within {limit:?} (C18)"))),
+    if timeout(&cluster.world, limit, progress).await.is_some() {
+        return Ok(());
     }
+    check_served(cluster)?;
+    Err(format!("no I/O completed within {limit:?} (C18)"))
 }

@@ -93,7 +93,9 @@ impl Operator {
     }
 
     pub(crate) fn spawn_request(self: &Rc<Self>, request: Request) {
-        self.spawn(format!("{request:?}"), async move |operator| _ = operator.execute(&request).await);
+        self.spawn(format!("{request:?}"), async move |operator| {
+            operator.execute(&request).await;
+        });
     }
 
     fn spawn_removal(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
@@ -128,7 +130,7 @@ impl Operator {
                 self.cluster.start(&self.cluster.add_machine(DRIVE_SETS[random.index(DRIVE_SETS.len())]));
             }
             1 => self.spawn_removal(format!("drain {name}"), async move |operator| {
-                _ = operator.drain(&machine).await
+                operator.drain(&machine).await;
             }),
             2 => self.spawn_removal(format!("drain and remove {name}"), async move |operator| {
                 if operator.drain(&machine).await {
@@ -159,7 +161,7 @@ impl Operator {
             19 => {
                 let update = RebalanceUpdate { is_paused: Some(random.one_in(3)), ..EAGER_REBALANCE };
                 self.spawn(format!("{update:?}"), async move |operator| {
-                    _ = operator.propose(Command::UpdateRebalance { update }).await
+                    operator.propose(Command::UpdateRebalance { update }).await;
                 });
             }
             18 if machines.len() > 1 => {
@@ -167,7 +169,7 @@ impl Operator {
                 let delay = Duration::from_millis(random.below(8_000));
                 self.spawn_removal(
                     format!("move the pool of {path} to {}", to.name),
-                    async move |operator| operator.move_pool(&drive, [&machine, &to], delay).await,
+                    async move |operator| operator.move_pool(&drive, &machine, &to, delay).await,
                 );
             }
             _ => self.change_volumes(random),
@@ -200,7 +202,9 @@ impl Operator {
         cluster.simulation.cover("dead drives and machines");
         let mut random = cluster.simulation.random();
         if random.coin() {
-            cluster.machines().iter().for_each(|machine| cluster.cut_power(machine));
+            for machine in cluster.machines() {
+                cluster.cut_power(&machine);
+            }
             for machine in cluster.machines() {
                 cluster.world.sleep(Duration::from_millis(random.below(1_000))).await;
                 cluster.start(&machine);
@@ -263,10 +267,8 @@ impl Operator {
             1 => update.domain = domain,
             2 | 3 => update.replica_count = Some(replica_count),
             _ => {
-                update.bytes = Some(
-                    (current.bytes / EXTENT_BYTES + random.between(1, 2)).min(VOLUME_EXTENTS_MAX)
-                        * EXTENT_BYTES,
-                )
+                let extents = current.bytes / EXTENT_BYTES + random.between(1, 2);
+                update.bytes = Some(extents.min(VOLUME_EXTENTS_MAX) * EXTENT_BYTES);
             }
         }
         self.spawn_request(Request::UpdateVolume { volume, update });
@@ -289,11 +291,9 @@ impl Operator {
             let founder = Rc::clone(random.pick(&self.cluster.machines()));
             self.note(format!("restore {:?} on {}", backup.revision, founder.name));
             // A volume that was never served may be unknown to every node, and has no data to lose.
-            self.cluster
-                .histories
-                .borrow_mut()
-                .values_mut()
-                .for_each(|history| history.may_be_deleted |= history.served_epoch == PrimaryEpoch::ZERO);
+            for history in self.cluster.histories.borrow_mut().values_mut() {
+                history.may_be_deleted |= history.served_epoch == PrimaryEpoch::ZERO;
+            }
             self.cluster.bootstrap(&founder, Some(backup));
         } else if !self.is_removing.get() && !self.is_recovering() {
             self.backup.replace(Some(self.cluster.versioned_state()));
@@ -345,9 +345,11 @@ impl Operator {
     ) -> bool {
         let Some(process) = machine.process() else { return false };
         let Some(agent) = process.agent.get().cloned() else { return false };
-        let result = run_in(&process.world, call(agent)).await;
-        result
-            .is_some_and(|result| result.inspect_err(|error| self.note(format!("refused: {error}"))).is_ok())
+        let Some(result) = run_in(&process.world, call(agent)).await else { return false };
+        if let Err(error) = &result {
+            self.note(format!("refused: {error}"));
+        }
+        result.is_ok()
     }
 
     /// Drains a node. Returns `false` if the drain is refused or blocked.
@@ -386,10 +388,10 @@ impl Operator {
                 return self.cluster.start(machine);
             }
             let segments = state.volumes.values().flat_map(|volume| &volume.segments);
-            if !segments
+            let is_in_sync = segments
                 .flat_map(|segment| segment.replicas.values())
-                .any(|replica| replica.in_sync.is_some() && is_on_node(replica.pool))
-            {
+                .any(|replica| replica.in_sync.is_some() && is_on_node(replica.pool));
+            if !is_in_sync {
                 return self.remove_node(machine).await;
             }
         }
@@ -397,10 +399,8 @@ impl Operator {
 
     /// Removes a node from the Raft group and the cluster, unless that is refused.
     pub(crate) async fn remove_node(&self, machine: &Machine) {
-        let (Some(identity), Some(node)) = (machine.identity.get(), machine.node(&self.cluster.state()))
-        else {
-            return;
-        };
+        let Some(identity) = machine.identity.get() else { return };
+        let Some(node) = machine.node(&self.cluster.state()) else { return };
         let id = identity.id;
         let mut has_started = machine.is_retired.get();
         if let Err(error) = self.view(|view| check_removal(view, node)).await
@@ -421,7 +421,7 @@ impl Operator {
                         .await;
                 }
                 Ok(Some(RemovalStep::RemoveNode(node))) => {
-                    _ = self.propose(Command::RemoveNode { node }).await
+                    self.propose(Command::RemoveNode { node }).await;
                 }
                 Ok(None) => break,
                 Err(_) if has_started => {}
@@ -440,12 +440,10 @@ impl Operator {
         let drive = self.cluster.insert_drive(machine, pool);
         while !machine.is_retired.get() && !self.has_drive(&drive) {
             let drive = Rc::clone(&drive);
-            if self
-                .on_agent(machine, async move |agent| {
-                    agent.add_device(&drive.path, &drive.pool, OnOtherPool::Keep).await
-                })
-                .await
-            {
+            let added = self.on_agent(machine, async move |agent| {
+                agent.add_device(&drive.path, &drive.pool, OnOtherPool::Keep).await
+            });
+            if added.await {
                 return;
             }
             self.pause().await;

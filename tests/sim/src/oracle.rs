@@ -135,8 +135,10 @@ impl Versions {
         let Some(members) = self.segments.get(self.segment_of(block)) else { return };
         let Some(copies) = self.copies.get_mut(&(block, value)) else { return };
         for id in members.in_pool(pool) {
-            if state != Torn || copies.contains_key(&id) && members.pools.len() > 1 {
-                copies.entry(id).and_modify(|old| *old = state.max(*old)).or_insert(state);
+            let can_tear = copies.contains_key(&id) && members.pools.len() > 1;
+            if state != Torn || can_tear {
+                let worst = copies.entry(id).or_insert(state);
+                *worst = state.max(*worst);
                 self.marked.insert(block);
             }
         }
@@ -158,26 +160,33 @@ impl Versions {
 
     /// Applies a committed configuration of a segment. Returns whether its replicas have changed.
     fn observe(&mut self, index: usize, segment: &Segment, model: &Model) -> bool {
-        let select = |test: fn(bool, bool) -> bool| -> BTreeSet<_> {
-            let replicas = segment.replicas.iter();
-            replicas.filter(|(_, it)| test(it.in_sync.is_some(), it.is_blank)).map(|(id, _)| *id).collect()
-        };
-        let out_of_sync = select(|in_sync, _| !in_sync);
-        let in_sync = select(|in_sync, _| in_sync);
-        let blank = select(|in_sync, is_blank| !in_sync && is_blank);
+        let mut in_sync = BTreeSet::new();
+        let mut out_of_sync = BTreeSet::new();
+        let mut blank = BTreeSet::new();
+        for (&id, replica) in &segment.replicas {
+            if replica.in_sync.is_some() {
+                in_sync.insert(id);
+            } else {
+                out_of_sync.insert(id);
+                if replica.is_blank {
+                    blank.insert(id);
+                }
+            }
+        }
         let old = &mut self.segments[index];
         old.parent = segment.history.ancestors.first().map(|ancestor| ancestor.volume);
-        if (&in_sync, &out_of_sync, &blank) == (&old.in_sync, &old.out_of_sync, &old.blank) {
+        if in_sync == old.in_sync && out_of_sync == old.out_of_sync && blank == old.blank {
             return false;
         }
         let joined = &in_sync - &old.in_sync;
         let left = &old.in_sync - &in_sync;
         let wiped = &blank - &old.blank;
-        let blocks =
-            [index, index + 1].map(|index| (index as u64 * self.segment_extents * EXTENT, Value::Zero));
+        let segment_blocks = self.segment_extents * EXTENT;
+        let first = index as u64 * segment_blocks;
+        let end = first + segment_blocks;
         let is_lost = |block: &u64| !self.is_recoverable(*block, &model.possible(*block), |_| true);
-        let lost = BTreeSet::from_iter(self.marked.range(blocks[0].0..blocks[1].0).copied().filter(is_lost));
-        for ((block, _), copies) in self.copies.range_mut(blocks[0]..blocks[1]) {
+        let lost = BTreeSet::from_iter(self.marked.range(first..end).copied().filter(is_lost));
+        for ((block, _), copies) in self.copies.range_mut((first, Value::Zero)..(end, Value::Zero)) {
             // A replica that leaves during a write may have either value.
             copies.retain(|id, state| match *state {
                 Intact if left.contains(id) && !model.is_settled(*block) => false,
@@ -221,27 +230,56 @@ impl Versions {
             }
             let older = if self.is_plain { Vec::new() } else { self.values(block) };
             let durable = model.possible_after_power_loss(block);
-            for values in
-                older.iter().chain(&durable).map(|value| vec![*value]).chain([model.possible(block)])
-            {
-                if self.is_recoverable(block, &values, |_| true) {
-                    continue;
+            for &value in older.iter().chain(&durable) {
+                self.spread_to_out_of_sync(block, &[value]);
+            }
+            self.spread_to_out_of_sync(block, &model.possible(block));
+        }
+    }
+
+    /// Worsens the out-of-sync replicas' copies of `values`, if a resync has no source for them.
+    fn spread_to_out_of_sync(&mut self, block: u64, values: &[Value]) {
+        if self.is_recoverable(block, values, |_| true) {
+            return;
+        }
+        let members = &self.segments[self.segment_of(block)];
+        let sources = members.in_sync.iter().map(|id| self.state(block, values, *id));
+        let best = sources.clone().min();
+        let worst = sources.max();
+        for value in values {
+            let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
+            for id in &members.out_of_sync {
+                let state = copies.entry(*id).or_insert(Marked);
+                if worst == Some(Unverifiable) {
+                    *state = Unverifiable;
+                } else if *state == Corrupt || best >= Some(Marked) {
+                    *state = Marked.max(*state);
                 }
-                let members = &self.segments[self.segment_of(block)];
-                let sources = members.in_sync.iter().map(|id| self.state(block, &values, *id));
-                let best = sources.clone().min();
-                let worst = sources.max();
-                for (value, id) in
-                    values.iter().flat_map(|at| members.out_of_sync.iter().map(move |id| (at, id)))
-                {
-                    let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
-                    let state = copies.entry(*id).or_insert(Marked);
-                    if worst == Some(Unverifiable) {
-                        *state = Unverifiable;
-                    } else if *state == Corrupt || best >= Some(Marked) {
-                        *state = Marked.max(*state);
-                    }
-                }
+            }
+        }
+    }
+
+    /// Adds the values that the model allows for a block.
+    fn add_possible(&mut self, block: u64, model: &Model) {
+        for value in model.possible(block) {
+            self.add(block, value);
+        }
+    }
+
+    /// Gives a block of a new extent the unverifiable copies of an earlier extent of its shard, because the lost
+    /// metadata may have described any extent of the shard, even one beyond the volume's end.
+    fn inherit_lost_metadata(&mut self, block: u64, extent: u64, used_blocks: u64) {
+        let shard_of = |block| {
+            let (_, shard) = self.locate(block);
+            shard
+        };
+        let mut siblings = (0..extent).map(|other| other * EXTENT + used_blocks - 1);
+        let Some(sibling) = siblings.find(|at| shard_of(*at) == shard_of(block)) else { return };
+        let Some(copies) = self.copies.get(&(sibling, Value::Zero)).cloned() else { return };
+        for (replica, state) in copies {
+            if state == Unverifiable {
+                let pool = self.members(block).pools[&replica];
+                self.mark(block, Value::Zero, pool, Unverifiable);
             }
         }
     }
@@ -298,12 +336,14 @@ impl Oracle {
             let log = self.drives.entry(drive.id).or_default();
             let device = &drive.device;
             log.drive.get_or_insert_with(|| Rc::clone(drive));
-            let is_disrupted =
-                std::mem::replace(&mut log.disruptions, device.disruptions()) != log.disruptions;
-            let is_reopened = std::mem::replace(&mut log.opens, device.opens()) != log.opens;
+            let is_disrupted = log.disruptions != device.disruptions();
+            let is_reopened = log.opens != device.opens();
+            log.disruptions = device.disruptions();
+            log.opens = device.opens();
             let Some(pool) = log.pool else { continue };
             let is_missing = log.is_missing;
-            for (address, scope) in if is_reopened { std::mem::take(&mut log.latent) } else { Vec::new() } {
+            let discovered = if is_reopened { std::mem::take(&mut log.latent) } else { Vec::new() };
+            for (address, scope) in discovered {
                 if drive.inventory.borrow().is_damaged(address) {
                     self.lose_metadata(drive, &scope, histories);
                 }
@@ -398,15 +438,8 @@ impl Oracle {
         for extent in versions.extents..volume.bytes / EXTENT_BYTES {
             let first = extent * EXTENT;
             for block in first..first + self.used_blocks {
-                model.possible(block).into_iter().for_each(|value| versions.add(block, value));
-                // The lost metadata may have described any extent of the shard, even one beyond the volume's end.
-                let siblings = (0..extent).map(|other| other * EXTENT + self.used_blocks - 1);
-                let sibling =
-                    siblings.into_iter().find(|at| versions.locate(*at).1 == versions.locate(block).1);
-                let copies = sibling.and_then(|at| versions.copies.get(&(at, Value::Zero))).cloned();
-                for (replica, _) in copies.into_iter().flatten().filter(|(_, state)| *state == Unverifiable) {
-                    versions.mark(block, Value::Zero, versions.members(block).pools[&replica], Unverifiable);
-                }
+                versions.add_possible(block, model);
+                versions.inherit_lost_metadata(block, extent, self.used_blocks);
             }
             versions.extents = extent + 1;
             has_changed = true;
@@ -415,7 +448,7 @@ impl Oracle {
         if std::mem::replace(&mut versions.is_populating, volume.history.population.is_some()) {
             for first in (0..versions.extents).map(|extent| extent * EXTENT) {
                 for block in first..first + self.used_blocks {
-                    model.possible(block).into_iter().for_each(|value| versions.add(block, value));
+                    versions.add_possible(block, model);
                 }
             }
         }
@@ -478,7 +511,11 @@ impl Oracle {
             }
             let absent = copies.extract_if(.., |id, state| *state == Torn && !members.in_sync.contains(id));
             has_new_absence |= absent.count() > 0;
-            copies.values_mut().filter(|state| **state == Torn).for_each(|state| *state = Intact);
+            for state in copies.values_mut() {
+                if *state == Torn {
+                    *state = Intact;
+                }
+            }
         }
         if has_new_absence {
             versions.spread(model, self.clock);
@@ -561,7 +598,8 @@ impl Oracle {
             // Ciphertext depends on its address.
             let blocks = BTreeSet::from_iter(self.written.values().flat_map(|blocks| blocks.clone()));
             return blocks.into_iter().find_map(|block| {
-                Some((block, keys.decode_any(block, bytes).filter(|value| self.written.contains_key(value))?))
+                let value = keys.decode_any(block, bytes)?;
+                self.written.contains_key(&value).then_some((block, value))
             });
         };
         let mut blocks = self.written.get(&value)?.clone();
@@ -571,7 +609,9 @@ impl Oracle {
     /// Records that a copy of a version was destroyed.
     pub(crate) fn corrupt(&mut self, drive: &Drive, block: u64, value: Value, histories: &Histories) {
         let Some(pool) = self.pool_of(drive) else { return };
-        self.volumes.values_mut().for_each(|versions| versions.mark(block, value, pool, Corrupt));
+        for versions in self.volumes.values_mut() {
+            versions.mark(block, value, pool, Corrupt);
+        }
         self.spread(histories);
     }
 
@@ -606,7 +646,8 @@ impl Oracle {
                     let members = versions.members(*block);
                     inventory.has_shard(*lane, shard)
                         || !written.contains(&versions.segment_of(*block))
-                        || members.in_pool(pool).any(|id| members.in_sync.contains(&id)) && !is_stored(shard)
+                        || (members.in_pool(pool).any(|id| members.in_sync.contains(&id))
+                            && !is_stored(shard))
                 }
             };
             for (block, value) in Vec::from_iter(versions.copies.keys().copied().filter(is_in_scope)) {
@@ -676,9 +717,10 @@ fn inherit(clone: &mut Versions, segment: usize, ancestor: &Versions) {
         for (&(_, value), copies) in ancestor.copies.range(all_values(block)) {
             // A snapshot has no torn blocks unless they are lost (SNAPSHOTS H3).
             let is_lost = !ancestor.is_recoverable(block, &[value], |_| true);
-            for (id, state) in copies.iter().filter(|(_, state)| **state > Torn || is_lost && **state == Torn)
-            {
-                clone.mark(block, value, ancestor.members(block).pools[id], Corrupt.max(*state));
+            for (id, &state) in copies {
+                if state > Torn || (is_lost && state == Torn) {
+                    clone.mark(block, value, ancestor.members(block).pools[id], Corrupt.max(state));
+                }
             }
             if ancestor.accepted.contains(&(block, value)) {
                 clone.accepted.insert((block, value));

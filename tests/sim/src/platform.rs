@@ -25,8 +25,12 @@ use crate::rpc::{new_id, now_ms, run_in};
 /// The drives of a machine. While its process runs, drives are only appended.
 pub(crate) type Drives = Rc<RefCell<Vec<Rc<Drive>>>>;
 
-/// A drive's index and its lock.
-type LockedDrive = (usize, DeviceLock);
+#[derive(Debug, Clone)]
+pub(crate) struct LockedDrive {
+    /// Position in the machine's [`Drives`].
+    index: usize,
+    lock: DeviceLock,
+}
 
 /// What the cores of a process share.
 #[derive(Clone)]
@@ -70,8 +74,8 @@ impl CorePlatform for SimCore {
         self.cores.borrow().len() as u16
     }
 
-    fn open_disk(&self, (index, lock): &LockedDrive) -> io::Result<SimDisk> {
-        Ok(self.node.drives.borrow()[*index].device.open_locked(lock))
+    fn open_disk(&self, locked: &LockedDrive) -> io::Result<SimDisk> {
+        Ok(self.node.drives.borrow()[locked.index].device.open_locked(&locked.lock))
     }
 
     fn disk_counts(&self, disk: &SimDisk) -> Vec<OperationCounts> {
@@ -81,7 +85,8 @@ impl CorePlatform for SimCore {
     }
 
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {
-        CoreDialer(self.node.network.dialer(self.node.machine, &self.node.world, address.port().into()), key)
+        let dialer = self.node.network.dialer(self.node.machine, &self.node.world, address.port().into());
+        CoreDialer { dialer, key }
     }
 }
 
@@ -102,15 +107,18 @@ impl CoreCalls for SimCore {
 }
 
 /// Connects to a machine and sends the connection key in the first message.
-pub(crate) struct CoreDialer(SimDial, ConnectionKey);
+pub(crate) struct CoreDialer {
+    dialer: SimDial,
+    key: ConnectionKey,
+}
 
 impl Dial for CoreDialer {
     type Buffer = SimBuffer;
     type Link = SimLink;
 
     async fn dial(&self) -> Result<SimLink, LinkError> {
-        let link = self.0.dial().await?;
-        link.send(&self.1.0.to_le_bytes(), None).await?;
+        let link = self.dialer.dial().await?;
+        link.send(&self.key.0.to_le_bytes(), None).await?;
         Ok(link)
     }
 }
@@ -206,28 +214,28 @@ impl Platform for SimPlatform {
     }
 
     async fn peek_superblock(&self, path: &Path) -> Option<Superblock> {
-        self.find(path)?.1.superblock()
+        let (_, drive) = self.find(path)?;
+        drive.superblock()
     }
 
     async fn lock_device(&self, path: &Path) -> io::Result<LockedDrive> {
         let (index, drive) = self.find(path).ok_or(io::ErrorKind::NotFound)?;
-        Ok((index, drive.device.lock(&self.node.world).map_err(|_| io::ErrorKind::ResourceBusy)?))
+        let lock = drive.device.lock(&self.node.world).map_err(|_| io::ErrorKind::ResourceBusy)?;
+        Ok(LockedDrive { index, lock })
     }
 
-    async fn device_bytes(&self, (index, _): &LockedDrive) -> io::Result<u64> {
-        Ok(self.node.drives.borrow()[*index].layout.device_blocks() * BLOCK_BYTES as u64)
+    async fn device_bytes(&self, locked: &LockedDrive) -> io::Result<u64> {
+        Ok(self.node.drives.borrow()[locked.index].layout.device_blocks() * BLOCK_BYTES as u64)
     }
 
-    async fn cache_id(&self, (index, _): &LockedDrive) -> Option<String> {
-        let drive = &self.node.drives.borrow()[*index];
+    async fn cache_id(&self, locked: &LockedDrive) -> Option<String> {
+        let drive = &self.node.drives.borrow()[locked.index];
         drive.has_cache_id.get().then(|| drive.device.power_losses().to_string())
     }
 
-    async fn drive_info(&self, (index, _): &LockedDrive) -> Option<DriveInfo> {
-        Some(DriveInfo {
-            smart: Some(self.node.drives.borrow()[*index].smart.get()?),
-            ..DriveInfo::default()
-        })
+    async fn drive_info(&self, locked: &LockedDrive) -> Option<DriveInfo> {
+        let smart = self.node.drives.borrow()[locked.index].smart.get()?;
+        Some(DriveInfo { smart: Some(smart), ..DriveInfo::default() })
     }
 
     async fn load_journal_positions(&self) -> io::Result<Vec<u8>> {

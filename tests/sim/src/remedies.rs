@@ -126,7 +126,8 @@ impl Operator {
     /// may cost unflushed writes only.
     async fn end_unlimited_wait(&self, state: &State, volume: VolumeId) {
         let source = self.conditions_of(volume).into_iter().find_map(|condition| {
-            state.find_node(condition.remedy.split_once(" --from ")?.1.split(' ').next()?)
+            let (_, arguments) = condition.remedy.split_once(" --from ")?;
+            state.find_node(arguments.split(' ').next()?)
         });
         if let Some(from) = source
             && self.cluster.settings.replica_wait.get().is_none()
@@ -224,8 +225,12 @@ impl Harness {
         self.converge(Duration::ZERO).await?;
         // The store reads most metadata only when it opens a drive.
         if cluster.settings.faults.has(FaultClass::Metadata) {
-            cluster.machines().iter().for_each(|machine| cluster.cut_power(machine));
-            cluster.machines().iter().for_each(|machine| cluster.start(machine));
+            for machine in cluster.machines() {
+                cluster.cut_power(&machine);
+            }
+            for machine in cluster.machines() {
+                cluster.start(&machine);
+            }
         }
         let mut problem = String::new();
         for _ in 0..ROUNDS_MAX {
@@ -255,22 +260,22 @@ impl Harness {
         let operator = &self.operator;
         let mut problem = None;
         let epochs = |state: State| {
-            let segments =
-                |volume: &Volume| Vec::from_iter(volume.segments.iter().map(|it| it.membership_epoch));
+            let segments = |volume: &Volume| {
+                Vec::from_iter(volume.segments.iter().map(|segment| segment.membership_epoch))
+            };
             Vec::from_iter(state.volumes.values().map(segments))
         };
         let before = epochs(cluster.state());
         for &volume in cluster.state().volumes.keys() {
-            if !operator
-                .propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } })
-                .await
-            {
+            let change = IntegrityChange::StartScrub { volume };
+            if !operator.propose(Command::ChangeIntegrity { change }).await {
                 problem = Some(format!("failed to start a scrub of {volume}"));
             }
         }
         // An earlier acceptance would change the blocks between their reads and the check of their condition.
-        let is_idle =
-            |it: &Volume| it.integrity.running_scrub().is_none() && it.integrity.acceptance.is_none();
+        let is_idle = |volume: &Volume| {
+            volume.integrity.running_scrub().is_none() && volume.integrity.acceptance.is_none()
+        };
         let are_scrubbed = |state: &State| state.volumes.values().all(is_idle);
         self.wait_for("the scrubs (C46)", are_scrubbed).await?;
         // Only I/O reveals a brief outage of an idle drive, and the scrub has then missed its replicas.
@@ -280,7 +285,7 @@ impl Harness {
         // Blocks that a returning replica may still confirm are counted by the scrub, but listed only after that wait.
         let is_unlisted = |volume: &Volume| {
             volume.integrity.lost.is_empty()
-                && volume.integrity.scrub.is_some_and(|it| it.counts.lost_blocks > 0)
+                && volume.integrity.scrub.is_some_and(|scrub| scrub.counts.lost_blocks > 0)
         };
         if let Err(error) =
             self.wait_for("a list of lost blocks", |state| !state.volumes.values().any(is_unlisted)).await
@@ -303,8 +308,10 @@ impl Harness {
                 operator.accept_lost_blocks(id).await;
             }
         }
-        let are_accepted = |state: &State| state.volumes.values().all(|it| it.integrity.acceptance.is_none());
-        self.wait_for("the acceptance of lost blocks (C45)", are_accepted).await.map(|()| problem)
+        let are_accepted =
+            |state: &State| state.volumes.values().all(|volume| volume.integrity.acceptance.is_none());
+        self.wait_for("the acceptance of lost blocks (C45)", are_accepted).await?;
+        Ok(problem)
     }
 
     /// Checks that a condition names the unreadable blocks, and overwrites them in half of the runs.
@@ -317,7 +324,8 @@ impl Harness {
         let id = path.volume;
         let are_listed = |state: &State| {
             let listed = state.lost_data(id, &state.volumes[&id]);
-            lost.iter().all(|block| listed.iter().any(|it| (it.range.start..it.range.end).contains(block)))
+            lost.iter()
+                .all(|block| listed.iter().any(|entry| (entry.range.start..entry.range.end).contains(block)))
                 && self.operator.reports_lost_blocks(id)
         };
         self.wait_for(&format!("a condition that names blocks {lost:?} of {id} (C44)"), are_listed).await?;

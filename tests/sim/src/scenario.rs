@@ -24,8 +24,11 @@ use crate::rpc::{timeout, wait_until};
 /// Time for a host to resume I/O after losing links. It includes the hold-down time of an earlier switchover.
 const REROUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Blocks per extent in dense runs. The larger number nearly fills an extent, which is too slow with snapshots.
-const DENSE_BLOCKS: [u64; 2] = [130, 1_000];
+/// Blocks per extent in most dense runs.
+const DENSE_BLOCKS: u64 = 130;
+
+/// Blocks per extent in the other dense runs. Too slow with snapshots.
+const NEARLY_FULL_BLOCKS: u64 = 1_000;
 
 /// The mix of events in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +102,8 @@ impl Scenario for ClusterScenario {
             settings.faults = settings.faults.without_damage();
         }
         if settings.faults.has(FaultClass::Dense) {
-            settings.blocks = DENSE_BLOCKS[usize::from(!has_snapshots && random.one_in(4))];
+            let fills_extents = !has_snapshots && random.one_in(4);
+            settings.blocks = if fills_extents { NEARLY_FULL_BLOCKS } else { DENSE_BLOCKS };
         }
         // Most runs are scrubbed only at the end, so that damage accumulates.
         let interval = random.one_in(4).then_some(Duration::from_secs(20));
@@ -242,9 +246,9 @@ impl Run {
             let delay = Duration::from_millis(random.below(max_ms));
             // Takeovers and resyncs take only milliseconds, so aim half of the events at the next configuration change.
             if random.coin() {
-                cluster.world.sleep(delay).await
+                cluster.world.sleep(delay).await;
             } else {
-                _ = timeout(&cluster.world, delay, cluster.changed.notified()).await
+                timeout(&cluster.world, delay, cluster.changed.notified()).await;
             }
             host::submit(cluster, random.below(12), random);
             // These come on top of the other events, so that a fault often strikes while one is in progress.

@@ -41,8 +41,13 @@ impl LayeredShard<'_> {
         let volume = VolumeId(self.id.segment.volume);
         let history = &self.volume.history;
         let ancestors = self.ancestors();
-        let snapshots = history.snapshots.iter().map(|(layer, snapshot)| (*layer, Some(snapshot.id)));
-        for (layer, snapshot) in snapshots.chain((!self.volume.is_hidden()).then_some((history.head, None))) {
+        let mut layers =
+            Vec::from_iter(history.snapshots.iter().map(|(layer, snapshot)| (*layer, Some(snapshot.id))));
+        if !self.volume.is_hidden() {
+            // The head is the only view without a snapshot.
+            layers.push((history.head, None));
+        }
+        for (layer, snapshot) in layers {
             let view = View { shard: self.id, delta: Delta::through(Layer(layer.0)), ancestors: &ancestors };
             let data = match self.stored {
                 Some(StoredShard { lane, .. }) => {

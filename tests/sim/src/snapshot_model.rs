@@ -140,7 +140,9 @@ impl SnapshotModel {
                 self.inherit(source, head, revert.stage);
             }
             Some(_) => {}
-            None => _ = self.reverting.remove(&id),
+            None => {
+                self.reverting.remove(&id);
+            }
         }
         if history.flatten.is_some() {
             self.flattening.insert(id);
@@ -360,5 +362,6 @@ impl SnapshotModel {
 
 /// Returns whether a snapshot is pending or ready, if it is either.
 pub(crate) fn state_of(state: &State, key: SnapshotRef) -> Option<SnapshotState> {
-    Some(state.volumes.get(&key.volume)?.history.find(key.snapshot)?.1.state)
+    let (_, snapshot) = state.volumes.get(&key.volume)?.history.find(key.snapshot)?;
+    Some(snapshot.state)
 }

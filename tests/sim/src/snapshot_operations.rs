@@ -61,7 +61,9 @@ impl Operator {
         match random.below(16) {
             0..3 if !clones.is_empty() => {
                 let change = SnapshotChange::Flatten { volume: *random.pick(&clones) };
-                self.spawn(format!("{change:?}"), async move |operator| _ = operator.change(change).await);
+                self.spawn(format!("{change:?}"), async move |operator| {
+                    operator.change(change).await;
+                });
             }
             0..5 if may_clone => {
                 let parent = &state.volumes[&source.volume];
@@ -90,11 +92,11 @@ impl Operator {
             }
             7..9 if !state.volumes[&source.volume].is_hidden() => {
                 self.spawn(format!("revert to {source:?}"), async move |operator| {
-                    _ = operator.revert(source).await
+                    operator.revert(source).await;
                 });
             }
             9 => self.spawn(format!("delete the volume of {source:?}"), async move |operator| {
-                _ = operator.delete_volume(source.volume).await
+                operator.delete_volume(source.volume).await;
             }),
             12 if may_clone => {
                 let leaving = random.below(2) as usize;
@@ -110,7 +112,9 @@ impl Operator {
                 let only = random.coin().then_some(source.volume);
                 self.spawn(
                     format!("delete snapshot {} of {only:?}", source.snapshot),
-                    async move |operator| _ = operator.delete_snapshot(source.snapshot, only).await,
+                    async move |operator| {
+                        operator.delete_snapshot(source.snapshot, only).await;
+                    },
                 );
             }
         }
@@ -126,7 +130,7 @@ impl Operator {
         let group = BTreeSet::from_iter((0..random.between(1, 3)).map(|_| *random.pick(&writable)));
         let writes = if random.coin() { RACING_WRITES } else { 0 };
         self.spawn(format!("snapshot {group:?}"), async move |operator| {
-            _ = operator.snapshot(&Vec::from_iter(group), writes).await
+            operator.snapshot(&Vec::from_iter(group), writes).await;
         });
     }
 
@@ -135,7 +139,7 @@ impl Operator {
         let bases = Vec::from_iter(older.filter(|other| other.volume == to.volume).map(Some).chain([None]));
         let from = *random.pick(&bases);
         self.spawn(format!("list the changes from {from:?} to {to:?}"), async move |operator| {
-            _ = operator.list_changes(from, to).await
+            operator.list_changes(from, to).await;
         });
     }
 
@@ -145,7 +149,7 @@ impl Operator {
         for key in listed(&self.cluster.state()) {
             if is_deleting {
                 self.spawn(format!("delete {key:?}"), async move |operator| {
-                    _ = operator.delete_snapshot(key.snapshot, Some(key.volume)).await
+                    operator.delete_snapshot(key.snapshot, Some(key.volume)).await;
                 });
             } else {
                 self.list_random_changes(key, random);
@@ -203,7 +207,8 @@ impl Operator {
             self.wait_for_primaries().await;
             host::write_in_order(cluster, group, writes, &is_pending).await;
         };
-        self.outcome(join(Workflows(self).create_snapshot(&name, &volumes), race).await.0);
+        let (created, ()) = join(Workflows(self).create_snapshot(&name, &volumes), race).await;
+        self.outcome(created);
         while is_pending() {
             self.wait_for_volume_change().await;
         }
@@ -223,7 +228,8 @@ impl Operator {
         self.execute(&Request::DeleteVolume { volume }).await
     }
 
-    pub(crate) fn resource_name(&self, SnapshotRef { volume, snapshot }: SnapshotRef) -> String {
+    pub(crate) fn resource_name(&self, source: SnapshotRef) -> String {
+        let SnapshotRef { volume, snapshot } = source;
         format!("volumes/{volume}/snapshots/{snapshot}")
     }
 
@@ -273,8 +279,9 @@ impl Operator {
         self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
         let result = Workflows(self).revert(&volume.to_string(), &source.snapshot.to_string()).await;
         let has_started = self.outcome(result).is_some();
-        let is_reverting =
-            |state: State| state.volumes.get(&volume).is_some_and(|it| it.history.reverting.is_some());
+        let is_reverting = |state: State| {
+            state.volumes.get(&volume).is_some_and(|record| record.history.reverting.is_some())
+        };
         while is_reverting(self.cluster.state()) {
             self.wait_for_volume_change().await;
         }

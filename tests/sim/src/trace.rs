@@ -27,8 +27,12 @@ pub(crate) fn describe(state: &State, id: VolumeId) -> String {
         for ancestor in volume.ancestors() {
             text += &format!(", inherits {:.8}@{}", ancestor.volume.to_string(), ancestor.layer);
         }
-        text.extend(volume.history.flatten.map(|stage| format!(", {stage:?}")));
-        text.extend(volume.history.reverting.map(|revert| format!(", {revert:?}")));
+        if let Some(stage) = volume.history.flatten {
+            text += &format!(", {stage:?}");
+        }
+        if let Some(revert) = volume.history.reverting {
+            text += &format!(", {revert:?}");
+        }
     }
     text
 }

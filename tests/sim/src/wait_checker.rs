@@ -29,14 +29,24 @@ pub(crate) struct WaitChecker {
 
 /// Returns the node and the recorded instance of each in-sync replica.
 fn members(state: &State, segment: &Segment) -> Vec<(NodeId, Instance)> {
-    segment.replicas.values().filter_map(|replica| state.node_of(replica.pool).zip(replica.in_sync)).collect()
+    let mut members = Vec::new();
+    for replica in segment.replicas.values() {
+        if let Some(node) = state.node_of(replica.pool)
+            && let Some(instance) = replica.in_sync
+        {
+            members.push((node, instance));
+        }
+    }
+    members
 }
 
 impl WaitChecker {
     pub(crate) fn note_proposal(&self, command: &Command) {
         let mut excused = self.excused.borrow_mut();
         match command {
-            Command::AcceptDataLoss { volume, .. } => _ = excused.insert(*volume),
+            Command::AcceptDataLoss { volume, .. } => {
+                excused.insert(*volume);
+            }
             Command::ChangeInSyncSets { changes, .. } => excused.extend(
                 changes.iter().filter(|change| change.is_incomplete).map(|change| change.segment.volume),
             ),
@@ -59,21 +69,24 @@ impl WaitChecker {
     ) {
         let now = world.now();
         let mut registered = self.registered.borrow_mut();
-        after.nodes.values().for_each(|node| _ = registered.entry(node.instance).or_insert(now));
+        for node in after.nodes.values() {
+            registered.entry(node.instance).or_insert(now);
+        }
         let has_lost_cache = |(node, instance): &(NodeId, Instance)| {
             let power_losses = self.power_losses.borrow();
             let affected = power_losses.iter().find(|affected| affected.contains(instance));
-            affected
-                .zip(before.nodes.get(node))
-                .is_some_and(|(affected, node)| !affected.contains(&node.instance))
+            let Some(node) = before.nodes.get(node) else { return false };
+            affected.is_some_and(|affected| !affected.contains(&node.instance))
         };
         // A node's clock may run up to 1% fast.
         let has_waited = |(node, _): &(NodeId, Instance)| {
             let since = before.nodes.get(node).and_then(|node| registered.get(&node.instance));
-            since.zip(replica_wait).is_some_and(|(since, wait)| now.since(*since) >= wait * 99 / 100)
+            let Some(wait) = replica_wait else { return false };
+            since.is_some_and(|since| now.since(*since) >= wait * 99 / 100)
         };
         for id in after.changed_volumes(before) {
-            let Some((old, new)) = before.volumes.get(&id).zip(after.volumes.get(&id)) else { continue };
+            let Some(old) = before.volumes.get(&id) else { continue };
+            let Some(new) = after.volumes.get(&id) else { continue };
             let mut events = after.events.values().rev().take_while(|event| event.revision > before.revision);
             let has_event = events.any(|event| {
                 let EventKind::Volume { volume, change } = &event.kind else { return false };

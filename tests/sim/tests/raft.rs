@@ -64,14 +64,28 @@ impl Fixture {
         (output.messages.into_iter().map(|message| message.envelope).collect(), output.completions)
     }
 
+    /// Processes a member's pending work and returns its messages.
+    fn outgoing(&mut self, id: u64) -> Vec<Envelope> {
+        let (messages, _) = self.process(id);
+        messages
+    }
+
+    fn tick(&mut self, ids: &[u64]) {
+        for &id in ids {
+            self.member(id).tick();
+        }
+    }
+
     /// Delivers messages among the given members until none is left.
     fn exchange(&mut self, among: &[u64]) {
         loop {
-            let sent: Vec<Envelope> = among.iter().flat_map(|id| self.process(*id).0).collect();
-            let delivered = sent.into_iter().filter(|envelope| among.contains(&envelope.to.0));
-            let delivered = delivered.map(|envelope| self.member(envelope.to.0).receive(envelope)).count();
-            if delivered == 0 {
+            let mut sent: Vec<Envelope> = among.iter().flat_map(|id| self.outgoing(*id)).collect();
+            sent.retain(|envelope| among.contains(&envelope.to.0));
+            if sent.is_empty() {
                 return;
+            }
+            for envelope in sent {
+                _ = self.member(envelope.to.0).receive(envelope);
             }
         }
     }
@@ -80,7 +94,7 @@ impl Fixture {
     fn elect(&mut self, id: u64, among: &[u64]) {
         for _ in 0..200 {
             // Tick all members: they do not vote until the old leader has timed out.
-            among.iter().for_each(|other| self.member(*other).tick());
+            self.tick(among);
             self.exchange(among);
             if self.member(id).status().role == Role::Leader {
                 return;
@@ -103,7 +117,7 @@ fn leader_removed_by_predecessor_steps_down() {
     let removal = MemberChange::Remove([MemberId(2)].into());
     fixture.member(1).change_members(&removal).expect("propose membership change");
     // All followers receive the entry, but member 1 is cut off before it gets their responses.
-    for envelope in fixture.process(1).0 {
+    for envelope in fixture.outgoing(1) {
         fixture.member(envelope.to.0).receive(envelope).expect("deliver message");
     }
     fixture.process(2);
@@ -119,9 +133,10 @@ fn leader_removed_by_predecessor_steps_down() {
             // Reconnect member 1, which is needed for further commits.
             is_elected |= fixture.member(2).propose(&entry).is_ok();
             let connected: &[u64] = if is_elected { &[1, 2, 3] } else { &[2, 3] };
-            let sent: Vec<Envelope> = connected.iter().flat_map(|id| fixture.process(*id).0).collect();
-            let delivered = sent.into_iter().filter(|envelope| connected.contains(&envelope.to.0));
-            delivered.for_each(|envelope| drop(fixture.member(envelope.to.0).receive(envelope)));
+            let sent: Vec<Envelope> = connected.iter().flat_map(|id| fixture.outgoing(*id)).collect();
+            for envelope in sent.into_iter().filter(|envelope| connected.contains(&envelope.to.0)) {
+                _ = fixture.member(envelope.to.0).receive(envelope);
+            }
         }
     }
     assert!(is_elected);
@@ -153,7 +168,7 @@ fn leader_without_a_quorum_marks_no_node_down() {
         }
         let run = |fixture: &mut Fixture, among: &[u64], ticks| {
             for _ in 0..ticks {
-                among.iter().for_each(|id| fixture.member(*id).tick());
+                fixture.tick(among);
                 fixture.exchange(among);
             }
         };
@@ -180,7 +195,7 @@ fn member_without_state_notices_a_silent_leader() {
     fixture.start(4);
     while fixture.member(4).status().leader.is_none() {
         fixture.member(1).tick();
-        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to == MemberId(4)) {
+        for envelope in fixture.outgoing(1).into_iter().filter(|envelope| envelope.to == MemberId(4)) {
             fixture.member(4).receive(envelope).expect("deliver message");
         }
     }
@@ -212,7 +227,7 @@ fn diverged_member_is_detected() {
         };
         fixture.member(1).propose(&entry).expect("member is the leader");
         fixture.exchange(&[1, 2, 3]);
-        (1..=3).for_each(|id| fixture.member(id).tick());
+        fixture.tick(&[1, 2, 3]);
         fixture.exchange(&[1, 2, 3]);
         let followers = fixture.member(1).followers();
         followers
@@ -238,11 +253,11 @@ fn member_with_wiped_disk_is_rejected() {
     let mut sent = Vec::new();
     for _ in 0..4 {
         fixture.member(1).tick();
-        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to.0 == 3) {
+        for envelope in fixture.outgoing(1).into_iter().filter(|envelope| envelope.to.0 == 3) {
             // A blank member knows no peers yet and accepts any sender.
             let _ = fixture.member(3).receive(envelope);
         }
-        sent.extend(fixture.process(3).0);
+        sent.extend(fixture.outgoing(3));
     }
     for envelope in sent {
         assert_eq!(fixture.member(1).receive(envelope), Err(MessageError::DiskMismatch(MemberId(3))));
@@ -253,7 +268,7 @@ fn member_with_wiped_disk_is_rejected() {
     let mut detected = false;
     for _ in 0..4 {
         fixture.member(1).tick();
-        for envelope in fixture.process(1).0.into_iter().filter(|envelope| envelope.to.0 == 3) {
+        for envelope in fixture.outgoing(1).into_iter().filter(|envelope| envelope.to.0 == 3) {
             detected |= matches!(fixture.member(3).receive(envelope), Err(MessageError::LogRegressed { .. }));
         }
     }
@@ -290,9 +305,9 @@ fn one_way_partition_counts_as_unreachable() {
     assert_eq!(reachable(&mut fixture), [true, true]);
     // Member 3 receives nothing, but its vote requests are delivered.
     for _ in 0..100 {
-        (1..=3).for_each(|id| fixture.member(id).tick());
+        fixture.tick(&[1, 2, 3]);
         for _ in 0..4 {
-            let sent: Vec<Envelope> = (1..=3).flat_map(|id| fixture.process(id).0).collect();
+            let sent: Vec<Envelope> = (1..=3).flat_map(|id| fixture.outgoing(id)).collect();
             for envelope in sent.into_iter().filter(|envelope| envelope.to.0 != 3) {
                 fixture.member(envelope.to.0).receive(envelope).expect("deliver message");
             }
@@ -344,7 +359,7 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
         }
         fixture.disks[&MemberId(3)].fail_power_after(writes, last_write_lands);
         for _ in 0..100 {
-            (1..=3).for_each(|id| fixture.member(id).tick());
+            fixture.tick(&[1, 2, 3]);
             fixture.exchange(&[1, 2, 3]);
         }
         let expected = fixture.member(1).state().clone();

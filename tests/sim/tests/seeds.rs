@@ -61,13 +61,17 @@ fn encrypted_volumes_survive_missing_keys_and_rotations() {
 /// `ops/scripts/check-bugs` relies on these runs.
 #[test]
 fn every_script_passes() {
-    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 1));
+    for script in SCRIPTS {
+        assert_passes(script, 1);
+    }
 }
 
 #[test]
 #[ignore = "make test-long: takes several minutes"]
 fn every_script_passes_with_more_seeds() {
-    SCRIPTS.iter().for_each(|script| _ = assert_passes(script, 4));
+    for script in SCRIPTS {
+        assert_passes(script, 4);
+    }
 }
 
 #[test]
@@ -75,7 +79,9 @@ fn every_script_passes_with_more_seeds() {
 fn reservation_scripts_pass_with_many_seeds() {
     let names = ["preempt", "reservation"];
     let scripts = SCRIPTS.iter().filter(|script| names.iter().any(|name| script.name().contains(name)));
-    scripts.for_each(|script| _ = assert_passes(script, 25));
+    for script in scripts {
+        assert_passes(script, 25);
+    }
 }
 
 fn named(name: &str) -> &'static dyn Scenario {
@@ -106,7 +112,9 @@ fn assert_is_deterministic(scenario: &dyn Scenario) {
 
 #[test]
 fn runs_are_deterministic() {
-    ["lane", "raft", "failover"].map(named).into_iter().for_each(assert_is_deterministic);
+    for name in ["lane", "raft", "failover"] {
+        assert_is_deterministic(named(name));
+    }
 }
 
 #[test]

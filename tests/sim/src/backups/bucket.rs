@@ -32,7 +32,7 @@ impl Cluster {
         self.world.sleep(LATENCY_MAX).await;
     }
 
-    /// Stores or deletes an object.
+    /// Stores an object, or deletes it if `bytes` is `None`.
     fn change_object(&self, name: &str, bytes: Option<Vec<u8>>) {
         self.simulation.note(format!("bucket: {} {name}", if bytes.is_some() { "put" } else { "delete" }));
         let mut objects = self.backups.store.objects.borrow_mut();
@@ -42,8 +42,10 @@ impl Cluster {
             self.simulation
                 .fail(format!("object {name} of backup {backup} was deleted or replaced (B2, B4)"));
         }
-        objects.remove(name);
-        objects.extend(bytes.map(|bytes| (name.to_owned(), bytes)));
+        match bytes {
+            Some(bytes) => objects.insert(name.to_owned(), bytes),
+            None => objects.remove(name),
+        };
     }
 }
 
@@ -54,10 +56,17 @@ pub(crate) struct SimBucket {
     pub(super) reads: Option<Rc<RefCell<BTreeSet<String>>>>,
 }
 
+/// A full store refuses only puts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    Put,
+    Other,
+}
+
 impl SimBucket {
     async fn request<T: 'static>(
         &self,
-        is_put: bool,
+        kind: RequestKind,
         effect: impl FnOnce(&Cluster) -> T + 'static,
     ) -> Result<T, BackupError> {
         let cluster = Rc::clone(&self.cluster);
@@ -67,53 +76,53 @@ impl SimBucket {
             return Ok(effect(&cluster));
         }
         store.requests.update(|requests| requests + 1);
-        let fault = store.fault.get().filter(|(_, end)| world.now() < *end).map(|(fault, _)| fault);
+        let fault = match store.fault.get() {
+            Some((fault, end)) if world.now() < end => Some(fault),
+            _ => None,
+        };
         let mut random = cluster.simulation.random();
         let cause = || "injected fault".to_owned();
         let error = match fault {
             Some(Fault::Unreachable) => Some(BackupError::Unreachable(cause())),
             Some(Fault::Denied) => Some(BackupError::Denied(cause())),
-            Some(Fault::Full) if is_put => Some(BackupError::Full(cause())),
+            Some(Fault::Full) if kind == RequestKind::Put => Some(BackupError::Full(cause())),
             Some(Fault::Flaky) if random.one_in(4) => Some(BackupError::Unreachable(cause())),
             _ => None,
         };
         let is_late = fault == Some(Fault::Flaky) && error.is_some();
-        let is_slow = is_late || fault == Some(Fault::Slow) && random.one_in(3);
-        let latency = Duration::from_micros(random.below(if is_slow {
-            LATENCY_MAX.as_micros() as u64
-        } else {
-            20_000
-        }));
-        let applied = (error.is_none() || is_late).then(|| {
-            run_in(world, async move {
-                cluster.world.sleep(latency).await;
-                effect(&cluster)
-            })
-        });
-        match (error, applied) {
-            (None, Some(applied)) => applied.await.ok_or_else(|| BackupError::Unreachable(cause())),
-            (error, _) => {
-                self.cluster.simulation.cover("failed requests to a backup target");
-                world.sleep(Duration::from_millis(1)).await;
-                Err(error.unwrap_or_else(|| BackupError::Unreachable(cause())))
-            }
-        }
+        let is_slow = is_late || (fault == Some(Fault::Slow) && random.one_in(3));
+        let max_us = if is_slow { LATENCY_MAX.as_micros() as u64 } else { 20_000 };
+        let latency = Duration::from_micros(random.below(max_us));
+        let apply = async move {
+            cluster.world.sleep(latency).await;
+            effect(&cluster)
+        };
+        let Some(error) = error else {
+            return run_in(world, apply).await.ok_or_else(|| BackupError::Unreachable(cause()));
+        };
+        // The request takes effect although its sender gets an error.
+        let _late = if is_late { Some(run_in(world, apply)) } else { None };
+        self.cluster.simulation.cover("failed requests to a backup target");
+        world.sleep(Duration::from_millis(1)).await;
+        Err(error)
     }
 }
 
 impl Bucket for SimBucket {
     async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         let name = name.to_owned();
-        self.request(true, move |cluster| cluster.change_object(&name, Some(bytes))).await
+        self.request(RequestKind::Put, move |cluster| cluster.change_object(&name, Some(bytes))).await
     }
 
     async fn get(&self, name: &str) -> Result<Vec<u8>, BackupError> {
         let name = name.to_owned();
-        self.reads.iter().for_each(|reads| _ = reads.borrow_mut().insert(name.clone()));
+        if let Some(reads) = &self.reads {
+            reads.borrow_mut().insert(name.clone());
+        }
         let get = move |cluster: &Cluster| {
             cluster.backups.store.objects.borrow().get(&name).cloned().ok_or(BackupError::Missing(name))
         };
-        self.request(false, get).await?
+        self.request(RequestKind::Other, get).await?
     }
 
     async fn list(&self, directory: &str) -> Result<Vec<String>, BackupError> {
@@ -124,17 +133,19 @@ impl Bucket for SimBucket {
                 names.filter_map(|name| Some(name[directory.len() + 1..].split('/').next()?.to_owned()));
             BTreeSet::from_iter(entries).into_iter().rev().collect()
         };
-        self.request(false, list).await
+        self.request(RequestKind::Other, list).await
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupError> {
         let name = name.to_owned();
-        self.request(false, move |cluster| cluster.change_object(&name, None)).await
+        self.request(RequestKind::Other, move |cluster| cluster.change_object(&name, None)).await
     }
 
     async fn delete_directory(&self, directory: &str) -> Result<(), BackupError> {
         let directory = directory.to_owned();
-        for name in self.request(false, move |cluster| cluster.backups.store.below(&directory)).await? {
+        for name in
+            self.request(RequestKind::Other, move |cluster| cluster.backups.store.below(&directory)).await?
+        {
             self.delete(&name).await?;
         }
         Ok(())

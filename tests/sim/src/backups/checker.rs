@@ -60,7 +60,10 @@ impl Cluster {
                 return set_contents(&contents, &snapshots, head);
             }
         };
-        if history.snapshots.values().any(|snapshot| model.checkpoints.insert(snapshot.id)) {
+        if let Some(new) =
+            history.snapshots.values().find(|snapshot| !model.checkpoints.contains(&snapshot.id))
+        {
+            model.checkpoints.insert(new.id);
             self.simulation.cover("backups applied by standbys");
             set_contents(&contents, &snapshots, head);
         }
@@ -75,18 +78,19 @@ impl Cluster {
         let incarnation = versioned.revision.incarnation;
         let mut current = BTreeSet::new();
         for series in backups.series.values() {
-            model
-                .sources
-                .extend(backups.all_of(series).map(|(number, it)| ((series.id.0, number), it.snapshot)));
+            for (number, backup) in backups.all_of(series) {
+                model.sources.insert((series.id.0, number), backup.snapshot);
+            }
             for (number, backup) in backups.of(series.id) {
                 let series =
                     SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: None };
                 let name = BackupName { series, number, name: backup.name.clone() };
                 model.completed.entry(name.clone()).or_insert_with(|| {
-                    let checked = self.check_backup(&name, backup.snapshot);
-                    let objects =
-                        checked.inspect_err(|error| self.simulation.fail(format!("backup {name}: {error}")));
-                    Completed { objects: objects.unwrap_or_default(), incarnation, is_deleted: false }
+                    let objects = self.check_backup(&name, backup.snapshot).unwrap_or_else(|error| {
+                        self.simulation.fail(format!("backup {name}: {error}"));
+                        BTreeSet::new()
+                    });
+                    Completed { objects, incarnation, is_deleted: false }
                 });
                 current.insert(name);
             }
@@ -112,20 +116,21 @@ impl Cluster {
             let mut restore = pin!(async {
                 let manifest = repository.manifest(name).await?;
                 for pass in repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await? {
-                    for step in repository
-                        .replay(&name.series, &pass, 0, Destination::Written)
-                        .try_collect::<Vec<_>>()
-                        .await?
-                    {
-                        step.chunk.into_ranges().for_each(|(range, data)| image.apply(range, &data));
+                    let replay = repository.replay(&name.series, &pass, 0, Destination::Written);
+                    for step in replay.try_collect::<Vec<_>>().await? {
+                        for (range, data) in step.chunk.into_ranges() {
+                            image.apply(range, &data);
+                        }
                     }
                 }
                 Ok::<_, BackupError>(manifest)
             });
-            std::iter::repeat_with(|| restore.as_mut().now_or_never())
-                .flatten()
-                .next()
-                .expect("endless iterator")
+            // A checker's requests never wait, so polling alone finishes the restore.
+            loop {
+                if let Some(result) = restore.as_mut().now_or_never() {
+                    break result;
+                }
+            }
         };
         let manifest = manifest.map_err(|error| error.to_string())?;
         self.simulation.cover(if manifest.full { "full backups" } else { "incremental backups" });
@@ -135,7 +140,8 @@ impl Cluster {
         if self.snapshots.borrow().was_reverted(source.volume) {
             self.simulation.cover("backups of reverted volumes");
         }
-        self.check_image(source, manifest.size_bytes, &image).map(|()| reads.take())
+        self.check_image(source, manifest.size_bytes, &image)?;
+        Ok(reads.take())
     }
 
     /// Compares an image of `bytes` with a snapshot.

@@ -55,7 +55,7 @@ impl BackupModel {
     pub(super) fn user_of(&self, object: &str) -> Option<&BackupName> {
         self.completed
             .iter()
-            .find(|(_, it)| !it.is_deleted && it.objects.contains(object))
+            .find(|(_, backup)| !backup.is_deleted && backup.objects.contains(object))
             .map(|(name, _)| name)
     }
 }

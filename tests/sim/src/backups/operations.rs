@@ -86,7 +86,9 @@ impl Operator {
         description: String,
         request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
     ) {
-        self.spawn(description, async move |operator| _ = operator.on_node(request).await);
+        self.spawn(description, async move |operator| {
+            operator.on_node(request).await;
+        });
     }
 
     pub(crate) async fn add_backup_target(&self) -> Result<(), String> {
@@ -95,7 +97,7 @@ impl Operator {
         let encryption_key = self.cluster.backups.key.borrow().clone();
         let secrets = Some(BackupSecrets { encryption_key, ..Default::default() });
         let request = SetBackupTargetRequest { target, secrets, replace: false };
-        let added = self.on_node(async |it| it.set_target(request).await).await;
+        let added = self.on_node(async |workflows| workflows.set_target(request).await).await;
         added.map(drop).ok_or_else(|| "failed to add the backup target".to_owned())
     }
 
@@ -117,31 +119,33 @@ impl Operator {
         match random.below(24) {
             0..3 if !own.is_empty() => {
                 let name = resource_name(&own[random.index(own.len())]);
-                self.spawn_on_node(format!("delete {name}"), async move |it| it.delete_backup(&name).await);
+                self.spawn_on_node(format!("delete {name}"), async move |workflows| {
+                    workflows.delete_backup(&name).await
+                });
             }
             3..7 if may_add && !existing.is_empty() => {
                 let source = resource_name(&random.pick(&existing).uid());
                 let volume = Some(new_volume(random));
                 let poll_seconds = u32::from(!random.one_in(3));
                 let request = RestoreBackupRequest { source, volume, poll_seconds };
-                self.spawn_on_node(format!("restore {}", request.source), async |it| {
-                    it.restore_backup(request).await
+                self.spawn_on_node(format!("restore {}", request.source), async |workflows| {
+                    workflows.restore_backup(request).await
                 });
             }
             7 if !existing.is_empty() => {
                 let name = resource_name(&random.pick(&existing).uid());
                 let request = VerifyBackupRequest { name, page_token: String::new() };
-                self.spawn_on_node(format!("verify {}", request.name), async move |it| {
-                    it.verify_backup(&request).await
+                self.spawn_on_node(format!("verify {}", request.name), async move |workflows| {
+                    workflows.verify_backup(&request).await
                 });
             }
-            8 => self.spawn_on_node(format!("promote {volume}"), async move |it| {
-                it.promote_standby(&volume).await
+            8 => self.spawn_on_node(format!("promote {volume}"), async move |workflows| {
+                workflows.promote_standby(&volume).await
             }),
             9 => {
                 let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
-                self.spawn_on_node(format!("schedule backups of {volume}"), async move |it| {
-                    it.set_backup_schedule(&volume, &target, "minutely".to_owned(), policy).await
+                self.spawn_on_node(format!("schedule backups of {volume}"), async move |workflows| {
+                    workflows.set_backup_schedule(&volume, &target, "minutely".to_owned(), policy).await
                 });
             }
             10 if may_add => self.import_image(random),
@@ -161,7 +165,9 @@ impl Operator {
                             Vec::from_iter(BTreeSet::from([volume, random.pick(&volumes).clone()]))
                     }
                 }
-                self.spawn_on_node(format!("{request:?}"), async move |it| it.create_backup(&request).await);
+                self.spawn_on_node(format!("{request:?}"), async move |workflows| {
+                    workflows.create_backup(&request).await
+                });
             }
         }
     }
@@ -190,25 +196,29 @@ impl Operator {
         let replica_count = random.between(1, 2) as u32;
         let request = CreateVolumeRequest { size_bytes, replica_count, ..new_volume(random) };
         self.cluster.backups.model.borrow_mut().imports.insert(request.display_name.clone(), image);
-        self.spawn_on_node(format!("import {}", request.display_name), async |it| {
-            it.import(request, stream::iter(batches)).await
+        self.spawn_on_node(format!("import {}", request.display_name), async |workflows| {
+            workflows.import(request, stream::iter(batches)).await
         });
     }
 
     fn export_image(self: &Rc<Self>, source: SnapshotRef) {
         let name = self.resource_name(source);
-        self.spawn_on_node(format!("export {name}"), async move |it| {
+        self.spawn_on_node(format!("export {name}"), async move |workflows| {
             let mut image = Image::default();
             let mut bytes = 0;
-            let cluster = &it.0.cluster;
+            let cluster = &workflows.0.cluster;
             let receive = async |size, batch: Batch| {
-                batch.ranges.into_iter().for_each(|part| image.apply(part.range, &part.data));
+                for part in batch.ranges {
+                    image.apply(part.range, &part.data);
+                }
                 bytes = size;
                 Ok(())
             };
-            it.export(&name, receive).await?;
+            workflows.export(&name, receive).await?;
             cluster.simulation.cover("exports");
-            cluster.check_image(source, bytes, &image).unwrap_or_else(|error| cluster.simulation.fail(error));
+            if let Err(error) = cluster.check_image(source, bytes, &image) {
+                cluster.simulation.fail(error);
+            }
             Ok(())
         });
     }
@@ -217,10 +227,10 @@ impl Operator {
         self.outcome(Workflows(self).change_backups(change).await);
     }
 
-    /// Ends one thing that would otherwise last, or names one that must end by itself.
+    /// Ends one standby, schedule or unwanted backup. Returns a description of the first unfinished job, if any.
     async fn end_next_job(&self, state: &State, deletes_all: bool) -> Option<String> {
         let mut populations =
-            state.volumes.iter().filter_map(|(id, it)| Some((*id, it.history.population.as_ref()?)));
+            state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.population.as_ref()?)));
         if let Some((id, population)) = populations.next() {
             self.end_population(id, population).await;
             return Some(format!("volume {id} is incomplete: {population:?}"));
@@ -262,7 +272,7 @@ impl Operator {
         };
         let is_goal = |name: &BackupName| {
             SeriesId(name.series.id) == restore.series
-                && restore.goal.as_ref().is_some_and(|it| it.number == name.number)
+                && restore.goal.as_ref().is_some_and(|goal| goal.number == name.number)
         };
         if restore.reached.is_some() {
             self.change_backups(BackupChange::Promote { volume }).await;
@@ -305,7 +315,8 @@ impl Harness {
         let foreign = if is_recovered { &stored - &own } else { BTreeSet::new() };
         for id in foreign {
             let name = format!("backupTargets/{TARGET}/series/{id}");
-            let deleted = self.operator.on_node(async move |it| it.delete_series(&name).await).await;
+            let deleted =
+                self.operator.on_node(async move |workflows| workflows.delete_series(&name).await).await;
             deleted.ok_or_else(|| format!("failed to delete the foreign series {id}"))?;
         }
         let requests = backups.store.requests.get();
@@ -313,7 +324,10 @@ impl Harness {
         if backups.store.requests.get() != requests {
             return Err("an idle cluster has contacted its backup target".to_owned());
         }
-        self.find_leak().map_or(Ok(()), |object| Err(format!("leaked {object} (B4)")))
+        match self.find_leak() {
+            Some(object) => Err(format!("leaked {object} (B4)")),
+            None => Ok(()),
+        }
     }
 
     fn find_leak(&self) -> Option<String> {
@@ -329,7 +343,7 @@ impl Harness {
             .filter(|series| series.parent.is_some())
             .filter_map(|series| model.completed.iter().rfind(|(name, _)| name.series.id == series.id.0));
         let kept = BTreeSet::from_iter(
-            parents.flat_map(|(_, it)| &it.objects).filter(|name| name.contains("/runs/")),
+            parents.flat_map(|(_, backup)| &backup.objects).filter(|name| name.contains("/runs/")),
         );
         objects
             .keys()

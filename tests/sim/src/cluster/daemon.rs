@@ -1,6 +1,7 @@
 //! What `ashlard` does from its start until it is killed: the engine, the agent and the Raft member.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -51,12 +52,11 @@ impl Cluster {
         let journal_positions = Rc::clone(&machine.journal_positions);
         let node =
             SimNode { world: world.clone(), machine: machine.index, network, drives, journal_positions };
+        // Drawn even if the number is fixed.
+        let random_cores = random.between(1, 4) as u16;
         let process = Rc::new(Process {
             world: world.clone(),
-            platform: SimPlatform::start(
-                node,
-                self.settings.cores.get().unwrap_or(random.between(1, 4) as u16),
-            ),
+            platform: SimPlatform::start(node, self.settings.cores.get().unwrap_or(random_cores)),
             environment: SimEnvironment {
                 cluster: Rc::downgrade(self),
                 world: world.clone(),
@@ -88,15 +88,20 @@ impl Cluster {
             Engine::start(process.platform.clone(), store, settings, || panic!("metadata was rolled back"));
         let agent = match engine.await {
             Err(EngineError::Recover(RecoverError::Outdated(_))) => {
-                return machine.has_refused_restore.set(true);
+                machine.has_refused_restore.set(true);
+                return;
             }
             engine => Agent::start(engine.expect("start engine"), process.environment.clone()),
         };
-        let zone = ("zone".to_owned(), (machine.index.saturating_sub(1) % 3).to_string());
+        let mut topology = BTreeMap::new();
+        if self.settings.faults.has(FaultClass::Zones) {
+            let zone = machine.index.saturating_sub(1) % 3;
+            topology.insert("zone".to_owned(), zone.to_string());
+        }
         agent.start_registration(NodeInfo {
             name: machine.name.clone(),
             addresses: Vec::new(),
-            topology: self.settings.faults.has(FaultClass::Zones).then_some(zone).into_iter().collect(),
+            topology,
             slow_threshold: Duration::from_millis(10),
         });
         machine.instances.borrow_mut().push(agent.local().instance);
@@ -105,10 +110,16 @@ impl Cluster {
         backups::run_jobs(&self, &process, node);
         world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
         world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
+        self.run_member(&machine, &process, node).await;
+    }
+
+    /// Joins the Raft group and runs the member. Starts it again after a storage failure or a change of identity.
+    async fn run_member(self: &Rc<Self>, machine: &Machine, process: &Process, node: NodeId) {
+        let world = &process.world;
         loop {
             let Some(identity) = machine.identity.get() else {
                 world.sleep(RETRY_DELAY).await;
-                self.join(&machine, node).await;
+                self.join(machine, node).await;
                 continue;
             };
             if machine.state_disk.get() == StateDisk::Exhausted {
@@ -157,12 +168,10 @@ impl Cluster {
             let environment = &leader.environment;
             let now_ms = now_ms(&leader.world);
             let identity = environment.identity()?;
-            environment
-                .propose(Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS })
-                .await
-                .ok()?
-                .ok()?;
-            let command = plan_join(&environment.read().await.ok()?.state, request, now_ms).ok()?;
+            let add_token = Command::AddToken { hash, expires_at_ms: now_ms + TOKEN_TTL_MS };
+            environment.propose(add_token).await.ok()?.ok()?;
+            let current = environment.read().await.ok()?;
+            let command = plan_join(&current.state, request, now_ms).ok()?;
             environment.propose(command).await.ok()?.ok()?;
             // A request from before a restore would add an orphaned member, which only an operator removes.
             if cluster.machine(index).disk.get() != disk {
@@ -176,7 +185,11 @@ impl Cluster {
         let leader = self.leader()?.environment.machine;
         let identity = self.call(machine.index, leader, handler).await?;
         // A restore may have replaced the control directory meanwhile.
-        (machine.disk.get() == disk).then(|| machine.identity.set(Some(identity)))
+        if machine.disk.get() != disk {
+            return None;
+        }
+        machine.identity.set(Some(identity));
+        Some(())
     }
 
     /// Keeps a member's registered address up to date.

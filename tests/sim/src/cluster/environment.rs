@@ -68,9 +68,8 @@ impl SimEnvironment {
             let known = leader().ok_or(ControlError::NotInCluster)?;
             if let Some(machine) = known.and_then(|id| cluster.machine_of(id)) {
                 let changed = wait_until(&self.world, || leader() != Some(known));
-                if let Some(Some(response)) =
-                    until(changed, cluster.call(self.machine, machine.index, handler.clone())).await
-                {
+                let call = cluster.call(self.machine, machine.index, handler.clone());
+                if let Some(Some(response)) = until(changed, call).await {
                     return Ok(response);
                 }
             }
@@ -121,7 +120,9 @@ impl Environment for SimEnvironment {
             matches!(command, Command::ChangeInSyncSets { .. }) && self.world.random().is_multiple_of(2);
         let handler = async move |leader: Rc<Process>| {
             // A restored control plane does not know the members of its predecessor.
-            leader.environment.identity().filter(|leader| leader.incarnation == incarnation)?;
+            if leader.environment.identity()?.incarnation != incarnation {
+                return None;
+            }
             let entry = Entry { now_ms: now_ms(&leader.world), request, command };
             match leader.environment.raft.submit(|member| member.propose(&entry).ok()).await? {
                 Completion::Applied(verdict) => Some(verdict),

@@ -276,13 +276,8 @@ impl Cluster {
         });
         for pool in pools {
             let drive = self.insert_drive(&machine, pool);
-            machine
-                .pools
-                .borrow_mut()
-                .entry(drive.pool.clone())
-                .or_default()
-                .devices
-                .push(drive.path.clone());
+            let mut configured = machine.pools.borrow_mut();
+            configured.entry(drive.pool.clone()).or_default().devices.push(drive.path.clone());
         }
         self.machines.borrow_mut().push(Rc::clone(&machine));
         machine
@@ -311,7 +306,9 @@ impl Cluster {
     /// Discards every member and makes `founder` the only member of a new or restored control plane. All other machines
     /// join it by themselves.
     pub(crate) fn bootstrap(&self, founder: &Machine, backup: Option<VersionedState>) {
-        self.processes().iter().for_each(|process| process.environment.raft.stop());
+        for process in &self.processes() {
+            process.environment.raft.stop();
+        }
         for machine in self.machines.borrow().iter() {
             machine.identity.take();
             machine.raft.take();
@@ -365,7 +362,9 @@ impl Cluster {
 
     pub(crate) fn cut_power(&self, machine: &Machine) {
         self.kill(machine);
-        machine.drives.borrow().iter().for_each(|drive| drive.device.lose_power());
+        for drive in machine.drives.borrow().iter() {
+            drive.device.lose_power();
+        }
         machine.raft.borrow().lose_power(&mut self.simulation.random());
         if self.is_volatile() {
             self.wait_checker.note_power_loss(machine.instances.borrow().clone());
@@ -410,7 +409,8 @@ impl Cluster {
 
     fn is_open(&self, from: usize, to: usize) -> bool {
         let blocked = self.control_blocked.borrow();
-        from == to || self.network.is_open(from, to) && !blocked.contains(&from) && !blocked.contains(&to)
+        let is_blocked = blocked.contains(&from) || blocked.contains(&to);
+        from == to || (self.network.is_open(from, to) && !is_blocked)
     }
 
     fn latency(&self) -> Duration {
@@ -425,15 +425,15 @@ impl Cluster {
     }
 
     fn send(&self, from: usize, envelope: Envelope) {
-        let to = self
-            .machine_of(envelope.to)
-            .filter(|to| self.is_open(from, to.index) && self.knows_address(from, envelope.to, to.index));
-        if let Some(process) = to.and_then(|to| to.process()) {
-            let raft = Rc::clone(&process.environment.raft);
-            raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
-            let delay = self.latency() + self.network.retransmission_delay(from, process.environment.machine);
-            self.simulation.after(delay, move || raft.receive(envelope));
+        let Some(to) = self.machine_of(envelope.to) else { return };
+        if !self.is_open(from, to.index) || !self.knows_address(from, envelope.to, to.index) {
+            return;
         }
+        let Some(process) = to.process() else { return };
+        let raft = Rc::clone(&process.environment.raft);
+        raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
+        let delay = self.latency() + self.network.retransmission_delay(from, process.environment.machine);
+        self.simulation.after(delay, move || raft.receive(envelope));
     }
 
     /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given
@@ -449,16 +449,13 @@ impl Cluster {
         let exchange = async move {
             let transmit = async |from, to| {
                 cluster.world.sleep(cluster.latency() + cluster.network.retransmission_delay(from, to)).await;
-                timeout(
-                    &cluster.world,
-                    CALL_TIMEOUT,
-                    wait_until(&cluster.world, || cluster.is_open(from, to)),
-                )
-                .await
+                let opened = wait_until(&cluster.world, || cluster.is_open(from, to));
+                timeout(&cluster.world, CALL_TIMEOUT, opened).await
             };
             transmit(from, to).await?;
             let response = run_in(&process.world.clone(), handler(process)).await?;
-            transmit(to, from).await.and(response)
+            transmit(to, from).await?;
+            response
         };
         run_in(&self.world, exchange).await?
     }

@@ -43,7 +43,9 @@ impl Damage {
             Self::Root => device.corrupt(site.layout.root(site.lane, slot).first),
             Self::TablePage => {
                 let slab = site.layout.slab(Slab(random.below(site.layout.slabs().into()) as u32));
-                Slot::BOTH.into_iter().for_each(|slot| device.corrupt(slab.table_page(0, slot)));
+                for slot in Slot::BOTH {
+                    device.corrupt(slab.table_page(0, slot));
+                }
             }
             Self::Data => {
                 let extent = PhysicalExtent(random.below(u64::from(site.layout.extents())) as u32);

@@ -198,7 +198,9 @@ impl Engine {
             state.model.crash();
         }
         let cache_lost = power && self.volatile;
-        state.shards.iter_mut().for_each(|shard| shard.crash(cache_lost));
+        for shard in &mut state.shards {
+            shard.crash(cache_lost);
+        }
     }
 
     /// Fails the run if an operation has exceeded its timeout.

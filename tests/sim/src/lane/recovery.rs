@@ -23,7 +23,9 @@ impl Engine {
             };
             let report = lane.report(id);
             let checked = check(&self.state.borrow().shards[index], report, self.medium);
-            if let (Err(violation), false) = (checked, self.state.borrow().has_lost_records) {
+            if let Err(violation) = checked
+                && !self.state.borrow().has_lost_records
+            {
                 self.simulation.fail(format!("shard {}: {violation}", id.index));
             }
             lane.set_incomplete_segments([id.segment]);
@@ -57,8 +59,8 @@ fn check(shard: &Shard, report: Option<&ShardReport>, medium: Medium) -> Result<
     // Some media faults legitimately lose data.
     let may_lose_data =
         medium.may_lose_data() || matches!(medium, Medium::Damaged(Damage::Root | Damage::TablePage));
-    let empty = Vec::new();
-    let (committed, tail) = report.map_or((Version::ZERO, &empty), |report| (report.committed, &report.tail));
+    let committed = report.map_or(Version::ZERO, |report| report.committed);
+    let tail = report.map(|report| report.tail.as_slice()).unwrap_or_default();
     if committed > shard.committed {
         return Err(format!("recovered watermark {committed} was never committed (S1)"));
     }

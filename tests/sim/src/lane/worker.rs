@@ -133,7 +133,8 @@ impl Worker {
         let mut buffer = self.world.buffer(blocks.count() as usize).await;
         let (change, order) = self.start(extent, blocks).await;
         let forges = addresses(extent, blocks).all(|address| self.state().should_forge(address));
-        let value = if forges { Value::forged } else { Value::new }(&mut self.random.borrow_mut());
+        let new_value = if forges { Value::forged } else { Value::new };
+        let value = new_value(&mut self.random.borrow_mut());
         let checksummer = Checksummer::new(change.extent);
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             value.fill(address(extent, block), bytes);

@@ -18,7 +18,9 @@ pub(crate) fn corrupt(envelope: &mut Envelope, random: &mut Random) {
         _ => {
             let mut message = Message::default();
             message.merge_from_bytes(bytes).expect("decode original message");
-            (0..=random.below(3)).for_each(|_| mutate_field(&mut message, random));
+            for _ in 0..=random.below(3) {
+                mutate_field(&mut message, random);
+            }
             *bytes = message.write_to_bytes().expect("serialize value");
         }
     }
@@ -51,7 +53,9 @@ fn mutate_field(message: &mut Message, random: &mut Random) {
         (11, Some(entry)) => entry.term = number,
         (12, Some(entry)) => entry.entry_type = small % 4,
         (13, Some(entry)) => entry.data.truncate(2),
-        (14, Some(_)) => drop(message.entries.remove(0)),
+        (14, Some(_)) => {
+            message.entries.remove(0);
+        }
         _ => {
             let mut snapshot = message.take_snapshot();
             let metadata = snapshot.mut_metadata();

@@ -84,7 +84,9 @@ impl RaftDriver {
 
     pub(crate) fn transfer_leadership(&self, to: MemberId) {
         self.wakeup.notify_one();
-        self.member.borrow_mut().iter_mut().for_each(|member| member.transfer_leadership(to));
+        if let Some(member) = self.member.borrow_mut().as_mut() {
+            member.transfer_leadership(to);
+        }
     }
 
     /// Transfers the leadership and the only vote before a shutdown.
@@ -126,7 +128,9 @@ impl RaftDriver {
             let mut slot = self.member.borrow_mut();
             let Some(member) = slot.as_mut() else { break };
             // Production also drops invalid messages, such as those of removed members.
-            self.inbox.take().into_iter().for_each(|envelope| drop(member.receive(envelope)));
+            for envelope in self.inbox.take() {
+                _ = member.receive(envelope);
+            }
             if world.now() >= next_tick {
                 next_tick = world.now() + TICK;
                 member.tick();
@@ -145,7 +149,9 @@ impl RaftDriver {
             }
             drop(slot);
             let Some(member) = &self.member() else { break };
-            output.messages.into_iter().for_each(|message| send(message.envelope));
+            for message in output.messages {
+                send(message.envelope);
+            }
             for (ticket, completion) in output.completions {
                 reconcilers.on_completion(ticket, &completion);
                 if let Some(waiter) = self.waiters.borrow_mut().remove(&ticket) {

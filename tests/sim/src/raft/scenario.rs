@@ -108,7 +108,10 @@ impl Group {
             }
             self.is_faulty.set(false);
             self.blocked.take();
-            self.machines().iter().for_each(|machine| machine.database.fail_power_after(usize::MAX, true));
+            // Cancel the power failures that are still scheduled.
+            for machine in self.machines() {
+                machine.database.fail_power_after(usize::MAX, true);
+            }
             world.sleep(RECOVERY_TIMEOUT).await;
         };
         let progress = async {
@@ -123,11 +126,14 @@ impl Group {
             wait_until(&world, || acknowledged() > before).await;
         };
         let has_recovered = until(self.run_client(), until(faults, progress)).await.flatten().is_some();
-        match (has_recovered, self.corrupt_one_in) {
-            (true, _) => self.check_convergence().await,
-            (false, Some(_)) => Ok(()),
-            (false, None) if loses_quorum => self.check_salvage(random),
-            (false, None) => Err("no command or membership change completes without faults".to_owned()),
+        if has_recovered {
+            self.check_convergence().await
+        } else if self.corrupt_one_in.is_some() {
+            Ok(())
+        } else if loses_quorum {
+            self.check_salvage(random)
+        } else {
+            Err("no command or membership change completes without faults".to_owned())
         }
     }
 
@@ -145,7 +151,8 @@ impl Group {
     }
 
     fn driver(&self, id: MemberId) -> Option<Rc<RaftDriver>> {
-        Some(self.members.borrow().get(&id)?.process.borrow().clone()?.1)
+        let (_, driver) = self.members.borrow().get(&id)?.process.borrow().clone()?;
+        Some(driver)
     }
 
     fn drivers(&self) -> Vec<Rc<RaftDriver>> {
@@ -157,12 +164,15 @@ impl Group {
         let leaders = self
             .drivers()
             .into_iter()
-            .filter(|driver| status(driver).is_some_and(|it| it.role == Role::Leader));
+            .filter(|driver| status(driver).is_some_and(|status| status.role == Role::Leader));
         leaders.max_by_key(|driver| status(driver).map(|status| status.term))
     }
 
+    /// Fails the run on an error, unless messages are being corrupted.
     fn require(&self, result: Result<(), impl ToString>) {
-        if let (Err(violation), None) = (result, self.corrupt_one_in) {
+        if let Err(violation) = result
+            && self.corrupt_one_in.is_none()
+        {
             self.simulation.fail(violation.to_string());
         }
     }
@@ -212,7 +222,9 @@ impl Group {
             0..3 => self.cut_power(machine, random),
             3..6 => machine.database.fail_power_after(random.index(6), random.coin()),
             6..9 => blocked.extend(ids.flat_map(|other| [(id, other), (other, id)])),
-            9..14 => _ = blocked.insert((id, random.pick(&machines).identity.id)),
+            9..14 => {
+                blocked.insert((id, random.pick(&machines).identity.id));
+            }
             14..20 => blocked.clear(),
             _ => {}
         }
@@ -225,13 +237,15 @@ impl Group {
             self.simulation.cover("Raft snapshots");
         }
         let Some(driver) = self.driver(envelope.to) else { return };
-        if self.blocked.borrow().contains(&(envelope.from, envelope.to)) || is_faulty && random.one_in(20) {
+        let is_blocked = self.blocked.borrow().contains(&(envelope.from, envelope.to));
+        if is_blocked || (is_faulty && random.one_in(20)) {
             return;
         }
         if self.corrupt_one_in.is_some_and(|times| random.one_in(times)) {
             corrupt(&mut envelope, &mut random);
         }
-        for _ in 0..1 + u32::from(is_faulty && random.one_in(50)) {
+        let deliveries = if is_faulty && random.one_in(50) { 2 } else { 1 };
+        for _ in 0..deliveries {
             let driver = Rc::clone(&driver);
             let envelope = envelope.clone();
             let delay_ms =
@@ -316,28 +330,34 @@ impl Group {
         loop {
             world.sleep(TICK).await;
             let Some(driver) = self.leader() else { continue };
-            let Some((state, voters)) = driver.member().map(|it| (it.state().clone(), it.voters())) else {
+            let Some((state, voters)) =
+                driver.member().map(|leader| (leader.state().clone(), leader.voters()))
+            else {
                 continue;
             };
-            let id_of = |number| state.members.iter().find(|(_, it)| it.disk == control_member(number).disk);
-            for (id, number) in (2..=4).filter_map(|number| Some((*id_of(number)?.0, number))) {
+            let mut missing = Vec::new();
+            for number in 2..=4 {
+                let wanted = control_member(number);
+                let Some((&id, _)) = state.members.iter().find(|(_, member)| member.disk == wanted.disk)
+                else {
+                    missing.push(wanted);
+                    continue;
+                };
                 if !self.members.borrow().contains_key(&id) {
                     self.add_machine(id, number);
                 }
             }
-            let missing =
-                Vec::from_iter((2..=4).filter(|number| id_of(*number).is_none()).map(control_member));
-            let step = driver.member().and_then(|leader| next_removal_step(&leader, MemberId(1)).ok());
+            let step = driver.member().map(|leader| next_removal_step(&leader, MemberId(1)));
             let change = match step {
                 _ if !missing.is_empty() => MemberChange::Add(missing),
                 _ if voters.len() < 3 => continue,
-                Some(Some(RemovalStep::TransferLeadership(next))) => {
+                Some(Ok(Some(RemovalStep::TransferLeadership(next)))) => {
                     driver.transfer_leadership(next);
                     continue;
                 }
-                Some(Some(RemovalStep::RemoveMember)) => MemberChange::Remove([MemberId(1)].into()),
-                Some(Some(RemovalStep::RemoveNode(_)) | None) => break,
-                None => continue,
+                Some(Ok(Some(RemovalStep::RemoveMember))) => MemberChange::Remove([MemberId(1)].into()),
+                Some(Ok(Some(RemovalStep::RemoveNode(_)) | None)) => break,
+                Some(Err(_)) | None => continue,
             };
             driver.submit(|leader| leader.change_members(&change).ok()).await;
         }

@@ -22,8 +22,11 @@ const WRITE_ERRORS: usize = 4_000;
 const OVERSIZED_IDS: usize = 3_600;
 
 pub(super) fn fail_backups(h: &Harness, drive: usize) {
-    let add = |faults: Faults, _| faults.then(Zone::Catalog, Fault::WriteErrorOnce);
-    h.drive(0, drive).device.set_faults((0..WRITE_ERRORS).fold(Faults::default(), add));
+    let mut faults = Faults::default();
+    for _ in 0..WRITE_ERRORS {
+        faults = faults.then(Zone::Catalog, Fault::WriteErrorOnce);
+    }
+    h.drive(0, drive).device.set_faults(faults);
 }
 
 /// Pads the node state with `count` random IDs, and returns how long it took to back that up.
@@ -63,7 +66,9 @@ pub(super) async fn backup_writes_fail(h: &Harness) {
     h.sleep_ms(9_000).await;
     h.overwrite().await;
     h.cut_power(0);
-    (0..2).for_each(|drive| h.drive(0, drive).device.set_faults(Faults::default()));
+    for drive in 0..2 {
+        h.drive(0, drive).device.set_faults(Faults::default());
+    }
     verify_recovery(h).await;
 }
 
@@ -72,7 +77,9 @@ pub(super) async fn unreadable_catalog_is_rewritten(h: &Harness) {
     h.overwrite().await;
     h.kill(0);
     for drive in (0..2).map(|index| h.drive(0, index)) {
-        Slot::BOTH.iter().for_each(|slot| drive.device.make_unreadable(drive.layout.catalog(*slot).first));
+        for slot in Slot::BOTH {
+            drive.device.make_unreadable(drive.layout.catalog(slot).first);
+        }
     }
     h.start(0);
     h.primary().await;

@@ -120,7 +120,9 @@ pub(super) async fn drives_recover_in_parallel(h: &Harness) {
     while recovering().count() == 0 {
         h.cluster.simulation.after_steps(1).await;
     }
-    recovering().for_each(|index| h.drive(0, index).device.hang());
+    for index in recovering() {
+        h.drive(0, index).device.hang();
+    }
     h.wait("recovery on all drives", || recovering().count() == 4).await;
 }
 
@@ -144,12 +146,9 @@ pub(super) async fn power_fails_after_resync(h: &Harness) {
 
 /// Holds the requests that a node forwards from its connections to its only lane, which is on core 0.
 fn pause_forwarding(process: &Process) {
-    process
-        .platform
-        .connection_cores
-        .borrow()
-        .iter()
-        .for_each(|core| process.platform.queues.pause((core.0, 0)));
+    for core in process.platform.connection_cores.borrow().iter() {
+        process.platform.queues.pause((core.0, 0));
+    }
 }
 
 /// A write is resent on a new connection and overwritten, while its first attempt is still on its way to the lane.

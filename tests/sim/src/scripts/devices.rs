@@ -30,7 +30,9 @@ async fn corrupt_lane(h: &Harness, node: usize) -> [(u64, Content); 3] {
     let [even, odd] = Slot::BOTH.map(|slot| drive.layout.root(lane, slot).first);
     let first = drive.layout.journal_block(lane, Root::empty(lane).tail);
     let originals = [even, odd, first].map(|block| (block, drive.device.peek(block)));
-    originals.iter().for_each(|(block, _)| drive.device.corrupt(*block));
+    for (block, _) in &originals {
+        drive.device.corrupt(*block);
+    }
     h.start(node);
     wait_until_missing(h, &drive).await;
     originals

@@ -59,13 +59,17 @@ pub(super) async fn locked_volume_resyncs_and_follows_its_key(h: &Harness) {
     h.cluster.keys.provide(third);
     h.wait("the switchover to the key (E10)", || h.serving() == Some(third) && is_served(h)).await;
     h.verify().await;
-    [primary, second].into_iter().for_each(|node| h.cluster.keys.provide(node));
+    for node in [primary, second] {
+        h.cluster.keys.provide(node);
+    }
 }
 
 /// Nodes keep a key that has vanished from their files, and warn.
 pub(super) async fn failover_uses_a_vanished_key(h: &Harness) {
     set_up(h, 3).await;
-    (0..3).for_each(|node| h.cluster.keys.withhold(node));
+    for node in 0..3 {
+        h.cluster.keys.withhold(node);
+    }
     h.wait("the warning", || has_condition(h, Kind::MasterKeyMissing)).await;
     h.sleep_ms(3_000).await;
     let old = h.primary().await;
@@ -73,7 +77,9 @@ pub(super) async fn failover_uses_a_vanished_key(h: &Harness) {
     h.wait_for_failover(old).await;
     h.wait("I/O with the key in memory (E11)", || is_served(h)).await;
     h.verify().await;
-    (0..3).for_each(|node| h.cluster.keys.provide(node));
+    for node in 0..3 {
+        h.cluster.keys.provide(node);
+    }
 }
 
 /// Neither a new key nor a rewrapped one counts until the drives have it.
@@ -122,7 +128,9 @@ pub(super) async fn drives_recover_during_a_rotation(h: &Harness) {
     h.settle().await;
     h.retry("finish the rotation", async || h.operator.needs_only(key).await.then_some(())).await;
     h.cluster.keys.keep_only(key);
-    (0..3).for_each(|node| h.kill(node));
+    for node in 0..3 {
+        h.kill(node);
+    }
     h.settle().await;
     for volume in [old, new] {
         h.select(volume);

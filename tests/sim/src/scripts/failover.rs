@@ -48,7 +48,9 @@ pub(super) async fn repeated_power_loss(h: &Harness) {
     for _ in 0..4 {
         h.burst(300).await;
         let epoch = h.volume().primary_epoch;
-        (0..3).for_each(|node| h.crash(node));
+        for node in 0..3 {
+            h.crash(node);
+        }
         h.heal();
         h.wait("a promotion", || h.volume().primary_epoch > epoch).await;
         if h.random().coin() {

@@ -81,7 +81,8 @@ async fn wait_for_arrival(h: &Harness, family: &[VolumeId], drive: &Drive) {
 }
 
 /// Starts replacing the first node's drive, and returns at one of the [`STEPS`] of the first shard's move.
-async fn move_until(h: &Harness, family: &[VolumeId], Step { member, side, stage }: Step) -> [Rc<Drive>; 2] {
+async fn move_until(h: &Harness, family: &[VolumeId], step: Step) -> [Rc<Drive>; 2] {
+    let Step { member, side, stage } = step;
     set_paused(h, true).await;
     let drives = add_drive(h, 0).await;
     start_removal(h, 0, &drives[SOURCE]).await;
@@ -93,7 +94,8 @@ async fn move_until(h: &Harness, family: &[VolumeId], Step { member, side, stage
 }
 
 /// Requests the removal of a failed drive, which is refused while an in-sync replica needs it, and waits briefly.
-async fn request_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
+async fn request_removal(h: &Harness, node: usize, drive: &Drive) {
+    let id = drive.id;
     let _ = on_agent(h, node, async move |agent| agent.remove_device(id).await).await;
     h.sleep_ms(1_000).await;
 }

@@ -24,7 +24,9 @@ impl Harness {
         let ends =
             Vec::from_iter(nodes.iter().map(|node| fault.start(&self.cluster, self.cluster.machine(*node))));
         body.await;
-        ends.into_iter().for_each(|end| end());
+        for end in ends {
+            end();
+        }
     }
 
     /// Checks that `condition` holds within the deadline, and that I/O is fast from then on.
@@ -112,7 +114,7 @@ pub(super) async fn all_drives_slow(h: &Harness) {
 pub(super) async fn last_good_drive_slows_down(h: &Harness) {
     let [first, last] = h.roles().await;
     let both_slow = async {
-        h.wait("both replicas", || h.has_slow_drive(last) && h.is_in_sync(first) || !h.is_in_sync(last))
+        h.wait("both replicas", || (h.has_slow_drive(last) && h.is_in_sync(first)) || !h.is_in_sync(last))
             .await;
         h.sleep_ms(5_000).await;
         h.ensure(h.is_in_sync(first) && h.is_in_sync(last), "a replica was evicted without a good one").await;

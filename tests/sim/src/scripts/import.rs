@@ -29,7 +29,7 @@ async fn wait_until_unreachable(h: &Harness, node: usize) {
 }
 
 pub(super) async fn move_drives(h: &Harness, from: usize, to: usize) -> Vec<Rc<Drive>> {
-    let drives = h.operator.move_drives([&h.cluster.machine(from), &h.cluster.machine(to)], |_| true);
+    let drives = h.operator.move_drives(&h.cluster.machine(from), &h.cluster.machine(to), |_| true);
     wait_until_unreachable(h, from).await;
     drives
 }
@@ -94,7 +94,9 @@ pub(super) async fn import_with_outdated_backup(h: &Harness) {
         schedule(node, SchedulingState::Ready).await;
     }
     let drives = move_drives(h, from, to).await;
-    catalog.into_iter().for_each(|(block, content)| drive.device.poke(block, content));
+    for (block, content) in catalog {
+        drive.device.poke(block, content);
+    }
     import(h, to, &drives).await;
     h.read(h.primary().await, 0).await;
 }
@@ -140,9 +142,8 @@ pub(super) async fn deleted_volume_is_freed_after_restore(h: &Harness) {
 pub(super) async fn pool_moves_away_and_back(h: &Harness) {
     let [first, _, second] = h.roles().await;
     for (from, index, to) in [(first, 0, second), (second, 1, first)] {
-        let machines = [from, to].map(|node| h.cluster.machine(node));
         let drive = h.drive(from, index);
-        h.operator.move_pool(&drive, machines.each_ref(), Duration::ZERO).await;
+        h.operator.move_pool(&drive, &h.cluster.machine(from), &h.cluster.machine(to), Duration::ZERO).await;
         h.settle().await;
         h.ensure(
             drive.superblock().is_some_and(|found| found.node == h.node_id(to).0),

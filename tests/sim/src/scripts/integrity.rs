@@ -60,8 +60,10 @@ fn lost_blocks(h: &Harness) -> Vec<u64> {
 /// Returns the cause of the volume's `VolumeDataLost` condition on a node.
 fn loss_reported_by(h: &Harness, node: usize) -> Option<String> {
     let conditions = health::conditions(&*h.cluster.machine(node).process()?)?;
-    let key = (Kind::VolumeDataLost, Object::Volume(h.volume_id()));
-    conditions.into_iter().find(|found| (found.kind, found.object.clone()) == key).map(|found| found.cause)
+    let volume = Object::Volume(h.volume_id());
+    let loss =
+        conditions.into_iter().find(|found| found.kind == Kind::VolumeDataLost && found.object == volume)?;
+    Some(loss.cause)
 }
 
 /// Three blocks are lost. They stay on record without further reads while the primary changes and restarts. One is
@@ -77,7 +79,9 @@ pub(super) async fn lost_blocks_outlive_primaries(h: &Harness) {
     let drive = h.drive(second, 0);
     let address = drive.locate(blocks[2], values[2]);
     let intact = drive.device.peek(address);
-    blocks.into_iter().zip(values).for_each(|(block, value)| corrupt(h, [first, second], block, value));
+    for (block, value) in blocks.into_iter().zip(values) {
+        corrupt(h, [first, second], block, value);
+    }
     ensure_scrub_finds(h, 3).await;
     let is_named = || loss_reported_by(h, observer).is_some_and(|cause| cause.contains("0-4095, 8192-12287"));
     h.wait("the condition", is_named).await;

@@ -14,14 +14,16 @@ async fn enter(h: &Harness, index: usize) {
     loop {
         h.ensure(h.cluster.state().nodes_in_maintenance().len() < 2, "two maintenances conflict (C51)").await;
         let observation = h.cluster.leader().and_then(|leader| observe(&leader));
-        match observation.map(|it| it.plan_maintenance(node, "reboot".to_owned())) {
-            Some(Ok(Some(command))) => _ = h.operator.propose(command).await,
+        match observation.map(|observed| observed.plan_maintenance(node, "reboot".to_owned())) {
+            Some(Ok(Some(command))) => {
+                h.operator.propose(command).await;
+            }
             Some(Ok(None)) => break,
             Some(Err(_)) | None => {}
         }
         h.sleep_ms(RETRY_INTERVAL_MS).await;
     }
-    h.ensure(h.serving().is_some_and(|it| it != index), "no other node serves (C51)").await;
+    h.ensure(h.serving().is_some_and(|primary| primary != index), "no other node serves (C51)").await;
 }
 
 /// Both replica nodes request maintenance at once, in a cluster whose quorum would allow that. Each crashes when it is

@@ -77,7 +77,8 @@ async fn add_custom_drive(h: &Harness, slabs: u64, settings: DeviceSettings) -> 
     drive
 }
 
-pub(super) async fn start_removal(h: &Harness, node: usize, &Drive { id, .. }: &Drive) {
+pub(super) async fn start_removal(h: &Harness, node: usize, drive: &Drive) {
+    let id = drive.id;
     on_agent(h, node, async move |agent| agent.remove_device(id).await).await.expect("start removal");
 }
 
@@ -106,19 +107,18 @@ pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(DeviceI
 }
 
 /// Starts replacing a node's drive, and returns at one of the [`STEPS`] of the first shard's move.
-async fn move_until(h: &Harness, node: usize, Step { side, stage, polls }: Step) -> [Rc<Drive>; 2] {
+async fn move_until(h: &Harness, node: usize, step: Step) -> [Rc<Drive>; 2] {
+    let Step { side, stage, polls } = step;
     let drives = add_drive(h, node).await;
     fill(h).await;
     start_removal(h, node, &drives[SOURCE]).await;
     let mut has_started = false;
     loop {
         let copies = copies(h, node, h.volume_id());
-        h.ensure(
-            copies.iter().filter(|copy| copy.1 == ShardStage::Live).count() < 2,
-            "two copies are live (V4)",
-        )
-        .await;
-        if copies.len() == 2 && !std::mem::replace(&mut has_started, true) {
+        let live = copies.iter().filter(|(_, stage)| *stage == ShardStage::Live).count();
+        h.ensure(live < 2, "two copies are live (V4)").await;
+        if copies.len() == 2 && !has_started {
+            has_started = true;
             crate::host::submit(&h.cluster, 12, &mut h.random());
         }
         if copies.contains(&(drives[side].id, stage)) {

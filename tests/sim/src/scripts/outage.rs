@@ -64,16 +64,22 @@ async fn wait_for_explanation(h: &Harness, duration: &str, absent: usize) {
 async fn lose_power_and_drive(h: &Harness) -> usize {
     let nodes: [_; 3] = h.roles().await;
     let dead = *h.random().pick(&nodes);
-    nodes.into_iter().for_each(|node| h.cut_power(node));
+    for node in nodes {
+        h.cut_power(node);
+    }
     h.drive(dead, 0).device.fail();
-    nodes.into_iter().for_each(|node| h.start(node));
+    for node in nodes {
+        h.start(node);
+    }
     dead
 }
 
 /// Two nodes lose power, and the one that has kept its cache stays down. Two of the three segments are unwritten.
 pub(super) async fn node_stays_down(h: &Harness) {
     h.cluster.settings.replica_wait.set(Some(WAIT));
-    (0..3).for_each(|node| h.drive(node, 0).has_cache_id.set(true));
+    for node in 0..3 {
+        h.drive(node, 0).has_cache_id.set(true);
+    }
     fill(h).await;
     let absent = h.random().index(3);
     h.kill(absent);
@@ -131,8 +137,12 @@ pub(super) async fn full_pools_lose_their_caches(h: &Harness) {
         h.write(kept, block).await;
     }
     h.kill(kept);
-    others.into_iter().for_each(|node| h.cut_power(node));
-    nodes.into_iter().for_each(|node| h.start(node));
+    for node in others {
+        h.cut_power(node);
+    }
+    for node in nodes {
+        h.start(node);
+    }
     let read = async {
         for block in blocks {
             h.read(h.primary().await, block).await;
@@ -145,9 +155,13 @@ pub(super) async fn full_pools_lose_their_caches(h: &Harness) {
 pub(super) async fn durable_replicas_are_served_at_once(h: &Harness) {
     h.cluster.settings.replica_wait.set(None);
     fill(h).await;
-    (0..3).for_each(|node| h.cut_power(node));
+    for node in 0..3 {
+        h.cut_power(node);
+    }
     let absent = h.random().index(3);
-    (0..3).filter(|node| *node != absent).for_each(|node| h.start(node));
+    for node in (0..3).filter(|node| *node != absent) {
+        h.start(node);
+    }
     verify(h).await;
     h.ensure(!has_reported_loss(h), "an event reports a loss that is impossible").await;
 }

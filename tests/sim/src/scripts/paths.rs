@@ -71,11 +71,17 @@ pub(super) async fn host_loses_link(h: &Harness) {
 /// A primary that only hosts can reach withdraws its path, whichever direction of its links has failed (CONTROL C20).
 pub(super) async fn isolated_primary_withdraws_its_path(h: &Harness) {
     let [old, others @ ..] = h.roles::<3>().await;
-    let directions = h.random().below(3);
+    // The links fail inbound, outbound, or both ways.
+    let direction = h.random().below(3);
+    let blocks_outgoing = direction != 0;
+    let blocks_incoming = direction != 1;
     for other in others {
-        let links = [(old, other), (other, old)].into_iter().zip(0..);
-        let failed = links.filter(|(_, direction)| *direction != directions);
-        failed.for_each(|((from, to), _)| h.cluster.network.partition(from, to));
+        if blocks_outgoing {
+            h.cluster.network.partition(old, other);
+        }
+        if blocks_incoming {
+            h.cluster.network.partition(other, old);
+        }
     }
     h.sleep_ms(WITHDRAWAL_LIMIT_MS).await;
     h.ensure(!is_optimized(h, old), "the isolated primary still attracts host I/O (C20)").await;
@@ -84,7 +90,9 @@ pub(super) async fn isolated_primary_withdraws_its_path(h: &Harness) {
 /// A primary that has lost the quorum keeps its path while its replicas respond.
 pub(super) async fn primary_without_quorum_keeps_its_path(h: &Harness) {
     let [primary, _, others @ ..] = h.roles::<5>().await;
-    others.into_iter().for_each(|node| h.kill(node));
+    for node in others {
+        h.kill(node);
+    }
     for _ in 0..WITHDRAWAL_LIMIT_MS / 100 {
         h.sleep_ms(100).await;
         h.ensure(is_optimized(h, primary), "the primary withdrew a working path (C20)").await;
@@ -205,7 +213,9 @@ pub(super) async fn path_survives_restore(h: &Harness) {
         update.await.expect("update node state");
     })
     .await;
-    [primary, spare].into_iter().for_each(|node| h.kill(node));
+    for node in [primary, spare] {
+        h.kill(node);
+    }
     h.cluster.bootstrap(&h.cluster.machine(drained), Some(backup));
     h.wait("the first report", || h.cluster.state().unreported_nodes().len() == 2).await;
     h.sleep_ms(3_000).await;

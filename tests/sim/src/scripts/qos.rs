@@ -117,7 +117,9 @@ async fn create_volume(h: &Harness, replicas: u32, extents: u32) -> VolumeId {
 
 /// Returns the IOPS of each load over the next second.
 async fn measure(h: &Harness, loads: &[Latencies]) -> Vec<f64> {
-    loads.iter().for_each(|load| load.borrow_mut().clear());
+    for load in loads {
+        load.borrow_mut().clear();
+    }
     h.sleep_ms(1000).await;
     loads.iter().map(|load| load.borrow().len() as f64).collect()
 }

@@ -212,10 +212,16 @@ pub(super) async fn recover_from_drives(h: &Harness) {
 
 /// Erases all state directories, and recreates the control plane from the drives of `founder`.
 pub(super) async fn reinstall_and_recover(h: &Harness, founder: usize) {
-    h.cluster.machines().iter().for_each(|machine| h.cluster.reinstall(machine));
+    for machine in &h.cluster.machines() {
+        h.cluster.reinstall(machine);
+    }
     h.heal();
     let founder = h.cluster.machine(founder);
-    let roster = || founder.process()?.agent.get()?.stored_clusters().ok()?.pop_first()?.1.roster;
+    let roster = || {
+        let process = founder.process()?;
+        let (_, stored) = process.agent.get()?.stored_clusters().ok()?.pop_first()?;
+        stored.roster
+    };
     h.wait("the roster", || roster().is_some()).await;
     let Backup { incarnation, state } =
         Backup::decode(roster().unwrap_or_default().as_bytes()).expect("decode roster");
@@ -231,7 +237,9 @@ pub(super) async fn new_name_survives_a_restore(h: &Harness) {
     h.operator.propose(Command::RenameVolume { volume: h.volume_id(), name: name.clone() }).await;
     // Nodes store their records in the background.
     h.sleep_ms(2_000).await;
-    (0..3).for_each(|node| h.cut_power(node));
+    for node in 0..3 {
+        h.cut_power(node);
+    }
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
     h.settle().await;
     h.ensure(h.volume().name == name, "the volume has its old name again").await;

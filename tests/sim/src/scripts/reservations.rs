@@ -98,6 +98,12 @@ async fn acquire(h: &Harness, host: HostId) {
     change(h, host, Change::Acquire { key: key(host), rtype: RTYPE }).await;
 }
 
+/// Awaits I/O that [`run_in`] has started. Returns `None` if it times out, its process dies, or it fails.
+async fn within_io_timeout<T>(h: &Harness, io: impl Future<Output = Option<Option<T>>>) -> Option<T> {
+    let finished = timeout(&h.cluster.world, IO_TIMEOUT, io).await?;
+    finished.flatten()
+}
+
 /// Writes a new value on a random core, whatever the ANA state, like a command whose data arrives late. Returns whether
 /// the write succeeded.
 async fn write(h: &Harness, node: usize, host: HostId) -> bool {
@@ -109,14 +115,10 @@ async fn write(h: &Harness, node: usize, host: HostId) -> bool {
     let request = ShardRequest::Write(buffer.freeze(), Durability::Cached);
     let written = run_in(&process.world.clone(), async move {
         let piece = gate.layout().single_piece(OFFSET, BLOCK_BYTES as u64)?;
-        process
-            .environment
-            .fences
-            .write(&process.world, id, host, gate.submit(&piece, &request, None))
-            .await?
-            .ok()
+        let submitted = gate.submit(&piece, &request, None);
+        process.environment.fences.write(&process.world, id, host, submitted).await?.ok()
     });
-    timeout(&h.cluster.world, IO_TIMEOUT, written).await.flatten().flatten().is_some()
+    within_io_timeout(h, written).await.is_some()
 }
 
 /// Checks that `host` can write, if necessary after a switchover.
@@ -142,7 +144,7 @@ async fn read(h: &Harness) -> Vec<u8> {
                 _ => Some(Vec::new()),
             }
         });
-        match timeout(&h.cluster.world, IO_TIMEOUT, read).await.flatten().flatten() {
+        match within_io_timeout(h, read).await {
             Some(bytes) => return bytes,
             None => h.sleep_ms(100).await,
         }
@@ -195,7 +197,8 @@ pub(super) async fn preempt_fences_writes(h: &Harness) {
                 _ = send_with_retry(h, host, preempt(host, victim)).await;
                 h.ensure(h.volume().reservations.state.is_holder(host), "the preempt was lost (R23)").await;
                 let fenced = ensure_fenced(h, victim, "a host wrote after it was preempted (R25)");
-                join(read(h), fenced).await.0
+                let (contents, ()) = join(read(h), fenced).await;
+                contents
             };
             let (contents, ()) = join(fence, disrupt(h)).await;
             h.settle().await;
@@ -256,7 +259,9 @@ pub(super) async fn reservation_survives_outages(h: &Harness) {
     let backup = h.cluster.versioned_state();
     acquire(h, A).await;
     for restored in [None, Some(backup)] {
-        h.cluster.machines().iter().for_each(|machine| h.cluster.cut_power(machine));
+        for machine in &h.cluster.machines() {
+            h.cluster.cut_power(machine);
+        }
         if restored.is_some() {
             h.cluster.bootstrap(&h.cluster.machine(0), restored);
         }

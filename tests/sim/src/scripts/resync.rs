@@ -40,7 +40,9 @@ pub(super) async fn crash_during_resync(h: &Harness) {
         h.burst(300).await;
         restart(h, destination).await;
         h.burst(600).await;
-        nodes[victims].iter().for_each(|node| h.crash(*node));
+        for &node in &nodes[victims] {
+            h.crash(node);
+        }
         h.primary().await;
         h.settle().await;
     }

@@ -24,7 +24,7 @@ enum Restored {
 async fn write_durably(h: &Harness) {
     let selected = h.volume_id();
     for (&volume, _) in
-        h.cluster.state().volumes.iter().filter(|(_, it)| it.history.access == Access::ReadWrite)
+        h.cluster.state().volumes.iter().filter(|(_, record)| record.history.access == Access::ReadWrite)
     {
         h.select(volume);
         let primary = h.primary().await;
@@ -138,8 +138,8 @@ pub(super) async fn late_rollback_stops_the_volume(h: &Harness) {
     h.ensure_unavailable("a volume is served despite a known rollback (R33)").await;
     let remedy = || {
         let mut found = health::conditions(&*h.cluster.leader()?)?.into_iter();
-        let key = (Kind::VolumeUnavailable, Object::Volume(h.volume_id()));
-        Some(found.find(|found| (found.kind, found.object.clone()) == key)?.remedy)
+        let volume = Object::Volume(h.volume_id());
+        Some(found.find(|found| found.kind == Kind::VolumeUnavailable && found.object == volume)?.remedy)
     };
     let source = format!("n{newer} ");
     let names_newer =

@@ -64,7 +64,8 @@ impl Harness {
         self.retry("list changed ranges", async || self.operator.list_changes(from, to).await).await;
     }
 
-    pub(super) async fn delete_snapshot(&self, SnapshotRef { volume, snapshot }: SnapshotRef) {
+    pub(super) async fn delete_snapshot(&self, target: SnapshotRef) {
+        let SnapshotRef { volume, snapshot } = target;
         let delete = async || self.operator.delete_snapshot(snapshot, Some(volume)).await.then_some(());
         self.retry("delete a snapshot", delete).await;
     }
@@ -99,7 +100,8 @@ impl Harness {
         self.retry("write", async || {
             let path = host::path_to(&self.cluster, self.volume_id())?;
             let value = self.value();
-            path.write(block..block + 1, value).await.ok().map(|()| value)
+            path.write(block..block + 1, value).await.ok()?;
+            Some(value)
         })
         .await
     }

@@ -44,7 +44,9 @@ pub(super) async fn power_loss_after_snapshot(h: &Harness) {
     let (snapshot, ()) = join(h.snapshot(), write).await;
     // The model does not know that the cut had to wait for the write.
     h.cluster.snapshots.borrow_mut().check_block(snapshot, 0, value).expect("the value is possible");
-    h.cluster.machines().iter().for_each(|machine| h.cluster.cut_power(machine));
+    for machine in &h.cluster.machines() {
+        h.cluster.cut_power(machine);
+    }
 }
 
 /// The primary dies between the cut and its report. The snapshot is aborted, and the next one works (CONTROL C32).
@@ -137,7 +139,8 @@ pub(super) async fn clone_read_repairs_ancestor(h: &Harness) {
     for block in [0, u64::from(EXTENT_BLOCKS)] {
         written.push((block, h.write_block(block).await, h.snapshot().await));
     }
-    let clone = h.clone_snapshot(written[1].2, Access::ReadWrite).await;
+    let (_, _, newest) = written[1];
+    let clone = h.clone_snapshot(newest, Access::ReadWrite).await;
     if h.random().coin() {
         h.delete_volume().await
     } else {
@@ -271,7 +274,9 @@ pub(super) async fn restore_keeps_ready_snapshot(h: &Harness) {
     if h.random().coin() {
         reinstall_and_recover(h, 0).await;
     } else {
-        (0..3).for_each(|node| h.cut_power(node));
+        for node in 0..3 {
+            h.cut_power(node);
+        }
         h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
         h.heal();
     }
