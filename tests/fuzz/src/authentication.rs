@@ -50,20 +50,39 @@ const AUTHENTICATION_RECEIVE: u8 = 6;
 struct Fixture {
     server: Server,
     parties: Parties,
-    /// The host's key, the controller's key, and an unrelated one.
-    keys: [DhchapKey; 3],
+    host_key: DhchapKey,
+    controller_key: DhchapKey,
+    /// A key that the target does not know.
+    wrong_key: DhchapKey,
     recorded_reply: Vec<u8>,
 }
 
+/// The result of running a script on one connection.
+struct Conversation {
+    /// Whether a command other than an authentication command succeeded.
+    has_succeeded: bool,
+    /// The host's last Reply message.
+    reply: Vec<u8>,
+}
+
 static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| {
-    let [host, subsystem] = [HOST, SUBSYSTEM].map(|nqn| Nqn::parse(nqn).expect("parse NQN"));
-    let keys = [(); 3].map(|()| DhchapKey::generate().expect("generate key"));
-    let dhchap = vec![DhchapKeys { host: keys[0].clone(), controller: Some(keys[1].clone()) }];
+    let host = Nqn::parse(HOST).expect("parse NQN");
+    let subsystem = Nqn::parse(SUBSYSTEM).expect("parse NQN");
+    let host_key = DhchapKey::generate().expect("generate key");
+    let controller_key = DhchapKey::generate().expect("generate key");
+    let wrong_key = DhchapKey::generate().expect("generate key");
+    let dhchap = vec![DhchapKeys { host: host_key.clone(), controller: Some(controller_key.clone()) }];
     let hosts = [(host.clone(), Arc::new(HostKeys { dhchap, ..HostKeys::default() }))].into();
     let server = Server::start(SecurityPolicy { hosts, ..SecurityPolicy::default() });
-    let mut fixture =
-        Fixture { server, parties: Parties { host, subsystem }, keys, recorded_reply: Vec::new() };
-    fixture.recorded_reply = fixture.converse(&script(0, &[NEGOTIATE, RECEIVE, SEND, RECEIVE])).1;
+    let mut fixture = Fixture {
+        server,
+        parties: Parties { host, subsystem },
+        host_key,
+        controller_key,
+        wrong_key,
+        recorded_reply: Vec::new(),
+    };
+    fixture.recorded_reply = fixture.converse(&script(0, &[NEGOTIATE, RECEIVE, SEND, RECEIVE])).reply;
     fixture
 });
 
@@ -81,13 +100,23 @@ fn transfer(fctype: u8, sgl: Sgl) -> [u8; 64] {
 }
 
 impl Fixture {
-    /// Returns whether a command other than an authentication command succeeded, and the host's last Reply.
-    fn converse(&self, input: &[u8]) -> (bool, Vec<u8>) {
+    /// Returns the keys that the host uses with these options.
+    fn keys(&self, options: u8) -> DhchapKeys {
+        let host = if options & WRONG_HOST_KEY == 0 { &self.host_key } else { &self.wrong_key };
+        let controller = if options & BIDIRECTIONAL == 0 {
+            None
+        } else if options & WRONG_CONTROLLER_KEY == 0 {
+            Some(self.controller_key.clone())
+        } else {
+            Some(self.wrong_key.clone())
+        };
+        DhchapKeys { host: host.clone(), controller }
+    }
+
+    fn converse(&self, input: &[u8]) -> Conversation {
         let mut input = Input(input);
         let options = input.u8();
-        let key = |index: usize, wrong: u8| self.keys[if options & wrong == 0 { index } else { 2 }].clone();
-        let controller = (options & BIDIRECTIONAL != 0).then(|| key(1, WRONG_CONTROLLER_KEY));
-        let keys = DhchapKeys { host: key(0, WRONG_HOST_KEY), controller };
+        let keys = self.keys(options);
         let host = HostTransaction::new(&self.parties, &keys, TRANSACTION.into());
         let mut connection = Connection::open(&self.server, 0).expect("connect");
         connection.connect(SUBSYSTEM, 0xFFFF, 0, 0).expect("connect admin queue");
@@ -107,7 +136,9 @@ impl Fixture {
             let offset = usize::from(offset);
             let patch = |mut message: Vec<u8>| {
                 if step & PATCH_COMMAND == 0 {
-                    message.resize(if step & REPLACE == 0 { message.len() } else { offset + bytes.len() }, 0);
+                    if step & REPLACE != 0 {
+                        message.resize(offset + bytes.len(), 0);
+                    }
                     overwrite(&mut message, offset, bytes);
                 }
                 message
@@ -123,7 +154,9 @@ impl Fixture {
                 COMMAND => command(FABRICS, PROPERTY_GET, Sgl::Transport(0), &[0, 0, 0, 0, 0x1C]),
                 _ => transfer(AUTHENTICATION_SEND, Sgl::Capsule(data.len() as u32)),
             };
-            overwrite(&mut sqe, offset % 64, if step & PATCH_COMMAND == 0 { &[] } else { bytes });
+            if step & PATCH_COMMAND != 0 {
+                overwrite(&mut sqe, offset % 64, bytes);
+            }
             if sqe[0] == ASYNC_EVENT_REQUEST {
                 continue;
             }
@@ -151,12 +184,12 @@ impl Fixture {
         }
         drop(connection);
         self.server.wait_until_idle();
-        (has_succeeded, reply)
+        Conversation { has_succeeded, reply }
     }
 }
 
 pub(crate) fn run(input: &[u8]) -> Outcome {
-    Outcome::accepted_if(FIXTURE.converse(input).0)
+    Outcome::accepted_if(FIXTURE.converse(input).has_succeeded)
 }
 
 fn script(options: u8, steps: &[u8]) -> Vec<u8> {

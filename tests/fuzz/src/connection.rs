@@ -64,8 +64,12 @@ impl Host {
         let attributes = self.options >> 5 & 4;
         match index {
             ADMIN => self.cntlid = connection.connect(SUBSYSTEM, 0xFFFF, 0, attributes)?,
-            IO => drop(connection.connect(SUBSYSTEM, self.cntlid, 1, attributes)?),
-            DISCOVERY => drop(connection.connect(Nqn::discovery().as_str(), 0xFFFF, 0, attributes)?),
+            IO => {
+                connection.connect(SUBSYSTEM, self.cntlid, 1, attributes)?;
+            }
+            DISCOVERY => {
+                connection.connect(Nqn::discovery().as_str(), 0xFFFF, 0, attributes)?;
+            }
             _ => {}
         }
         if matches!(index, ADMIN | DISCOVERY) {
@@ -109,7 +113,8 @@ impl Host {
         while expects_reply || connection.is_readable() {
             let pdu = connection.receive()?;
             if let Some((_, has_succeeded)) = pdu.completion() {
-                self.is_idle |= std::mem::take(&mut expects_reply);
+                self.is_idle |= expects_reply;
+                expects_reply = false;
                 self.successes += usize::from(has_succeeded);
             } else if pdu.kind() == R2T {
                 queue.transfers.push_back(pdu);
@@ -133,7 +138,10 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
         let Some(mut queue) = host.queues[usize::from(index)].take().or_else(|| host.connect(index)) else {
             break;
         };
-        host.queues[usize::from(index)] = host.step(step & KIND_MASK, &mut queue, &mut input).map(|()| queue);
+        let stays_open = host.step(step & KIND_MASK, &mut queue, &mut input).is_some();
+        if stays_open {
+            host.queues[usize::from(index)] = Some(queue);
+        }
     }
     let outcome = Outcome::accepted_if(host.successes > 0);
     drop(host);

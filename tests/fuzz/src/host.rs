@@ -235,7 +235,10 @@ impl Connection {
         self.send(&self.frame(CAPSULE, 0, sqe, data))?;
         let mut data = Vec::new();
         loop {
-            let mut pdu = self.receive().filter(|pdu| pdu.kind() != R2T)?;
+            let mut pdu = self.receive()?;
+            if pdu.kind() == R2T {
+                return None;
+            }
             data.append(&mut pdu.data);
             if pdu.completion().is_some() {
                 return Some(Pdu { data, ..pdu });
@@ -252,13 +255,16 @@ impl Connection {
         overwrite(&mut data, 512, HOST.as_bytes());
         let sqe = command(0x7F, 1, Sgl::Capsule(1024), &[0, 0, qid, 0, 31, 0, attributes]);
         let response = self.execute(&sqe, &data)?;
-        response.completion()?.1.then(|| response.u16_at(8))
+        let (_, has_succeeded) = response.completion()?;
+        if has_succeeded { Some(response.u16_at(8)) } else { None }
     }
 
     /// Sets CC.EN. Returns whether the command succeeded.
     pub(crate) fn enable(&mut self) -> Option<bool> {
         let sqe = command(0x7F, 0, Sgl::Transport(0), &[0, 0, 0, 0, 0x14, 0, 0, 0, 1, 0, 0x46]);
-        Some(self.execute(&sqe, &[])?.completion()?.1)
+        let response = self.execute(&sqe, &[])?;
+        let (_, has_succeeded) = response.completion()?;
+        Some(has_succeeded)
     }
 }
 

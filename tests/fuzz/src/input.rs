@@ -43,5 +43,7 @@ pub(crate) fn string(bytes: &[u8]) -> Vec<u8> {
 
 /// Copies as much of `bytes` as fits to `offset` of `target`.
 pub(crate) fn overwrite(target: &mut [u8], offset: usize, bytes: &[u8]) {
-    target.iter_mut().skip(offset).zip(bytes).for_each(|(target, byte)| *target = *byte);
+    for (slot, byte) in target.iter_mut().skip(offset).zip(bytes) {
+        *slot = *byte;
+    }
 }

@@ -30,7 +30,9 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
             byte => text.push(byte.into()),
         }
     }
-    Outcome::accepted_if(parses(&text, DhchapKey::expose_text) | parses(&text, TlsKey::expose_text))
+    let is_dhchap_key = parses(&text, DhchapKey::expose_text);
+    let is_tls_key = parses(&text, TlsKey::expose_text);
+    Outcome::accepted_if(is_dhchap_key || is_tls_key)
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

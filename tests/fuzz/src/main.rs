@@ -10,7 +10,9 @@ use ashlar_fuzz::{TARGETS, Target};
 /// Without `FUZZ_TARGET`, the program lists the targets and exits.
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let Ok(name) = env::var("FUZZ_TARGET") else {
-        TARGETS.iter().for_each(|target| println!("{}", target.name));
+        for target in TARGETS {
+            println!("{}", target.name);
+        }
         process::exit(0);
     };
     Target::named(&name).unwrap_or_else(|| {

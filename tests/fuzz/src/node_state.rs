@@ -59,8 +59,8 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
     assert_eq!(load(&rows).expect("load saved state").as_ref(), Some(&state));
     let backup = serde_json::to_vec(&state).expect("encode backup");
     assert_eq!(serde_json::from_slice::<State>(&backup).expect("decode backup"), state);
-    for (segment, _) in state.devices.keys().flat_map(|device| state.replicas_on(*device)).collect::<Vec<_>>()
-    {
+    let replicas: Vec<_> = state.devices.keys().flat_map(|device| state.replicas_on(*device)).collect();
+    for (segment, _) in replicas {
         state.forget_volume(segment.volume);
     }
     state.set_cluster(state.node.0);

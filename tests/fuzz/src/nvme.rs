@@ -172,7 +172,8 @@ fn completion(cqe: &Cqe) {
     let _ = (ConnectResponse(cqe.dw0.get()).cntlid(), InvalidParameter::from_dw0(cqe.dw0.get()));
 }
 
-/// Checks the invariants of a submission entry whose capsule carries `capsule_data` bytes.
+/// Checks the invariants of a submission entry whose capsule carries `capsule_data` bytes. Decoders whose results are
+/// discarded only have to return without a panic.
 fn command(sqe: &Sqe, capsule_data: u32) {
     match DataPointer::parse(sqe, capsule_data) {
         Ok(DataPointer::InCapsule { offset, len }) => {

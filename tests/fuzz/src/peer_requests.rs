@@ -71,13 +71,17 @@ async fn converse(
     while !input.is_empty() {
         let kind = input.u8();
         let blocks = usize::from(input.u8()) % (SimWorld::MAX_BUFFER_BLOCKS + 1);
-        let payload = (blocks > 0).then(|| {
+        let payload = if blocks > 0 {
             let mut buffer = world.spare_buffer(blocks);
             buffer.fill(1);
-            buffer.freeze()
-        });
+            Some(buffer.freeze())
+        } else {
+            None
+        };
         link.send(&header(kind, input.string()), payload).await.ok()?;
-        outstanding += usize::from(matches!(kind & KIND_MASK, REQUEST | SHARD_REQUEST));
+        if matches!(kind & KIND_MASK, REQUEST | SHARD_REQUEST) {
+            outstanding += 1;
+        }
         while outstanding > 0 && (kind & PIPELINED == 0 || input.is_empty()) {
             link.receive(&mut response).await.ok()?;
             outstanding -= 1;
@@ -140,16 +144,16 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         read(20),
         vec![21, 0, 16, 0, 0],
     ];
-    let mut seeds =
-        Vec::from_iter(requests.iter().zip([0, CROSS_CORE].into_iter().cycle()).map(|(request, core)| {
-            let kind = SHARD_REQUEST | core;
-            [
-                message(kind, 1, &apply(1, &write)),
-                message(WATERMARK | core, 0, &version(1)),
-                message(kind, 0, request),
-            ]
-            .concat()
-        }));
+    let mut seeds = Vec::new();
+    for (request, core) in requests.iter().zip([0, CROSS_CORE].into_iter().cycle()) {
+        let kind = SHARD_REQUEST | core;
+        let messages = [
+            message(kind, 1, &apply(1, &write)),
+            message(WATERMARK | core, 0, &version(1)),
+            message(kind, 0, request),
+        ];
+        seeds.push(messages.concat());
+    }
     let release = [&[2], &SEGMENT.volume.as_bytes()[..], &EPOCH].concat();
     let others = [&[0], &[4], &take_over()[..], &release];
     seeds.push(others.map(|request| message(REQUEST | PIPELINED, 0, request)).concat());

@@ -74,7 +74,9 @@ impl Link for Patched<SimLink> {
                     header.resize(offset + bytes.len(), 0);
                 }
                 overwrite(header, offset, bytes);
-                payload.take_if(|_| flags & NO_PAYLOAD != 0);
+                if flags & NO_PAYLOAD != 0 {
+                    payload = None;
+                }
             }
         }
         Ok(payload)
@@ -134,7 +136,7 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     let set = InSyncSet { epoch: MembershipEpoch(1), members: REPLICAS.to_vec(), has_out_of_sync: false };
     let control_plane = Rc::new(ControlPlane(RefCell::new(set.clone())));
     let layout = Layout::new(16 << 20, 16 << 20, 1)?;
-    let second = Rc::clone(&peers[1].1);
+    let (_, second) = peers[1].clone();
     let segments = vec![OpenSegment { index: 0, set, shards: vec![(ShardIndex(0), peers)] }];
     let spec = VolumeSpec::plain(SEGMENT.volume, layout, epoch);
     let volume = Volume::open(world.clone(), Rc::default(), spec, &control_plane, segments).await?;

@@ -34,7 +34,10 @@ pub(crate) struct Core {
 
 impl TakeoverLedger for Core {
     fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
-        self.takeover.get().filter(|(recorded, _)| *recorded == volume).map(|(_, takeover)| takeover)
+        match self.takeover.get() {
+            Some((recorded, takeover)) if recorded == volume => Some(takeover),
+            _ => None,
+        }
     }
 
     async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {

@@ -33,8 +33,15 @@ const PAGE_GENERATIONS: u64 = 4;
 /// The blocks that are not zero, by address.
 type Image = BTreeMap<u64, Vec<u8>>;
 
-/// The device after the crash, and the addresses of its metadata blocks. Each comes before those that store its CRC.
-static ORIGINAL: LazyLock<(Image, Vec<u64>)> = LazyLock::new(|| {
+/// The device after the crash, before any patch.
+#[derive(Clone)]
+struct Original {
+    image: Image,
+    /// The addresses of the metadata blocks. Each comes before those that store its CRC.
+    metadata: Vec<u64>,
+}
+
+static ORIGINAL: LazyLock<Original> = LazyLock::new(|| {
     let image = simulate(crash);
     let layout = superblock().layout;
     let mut metadata = Vec::from_iter(image.keys().copied());
@@ -46,7 +53,7 @@ static ORIGINAL: LazyLock<(Image, Vec<u64>)> = LazyLock::new(|| {
         _ if !has_header(&image[address]) => 2,
         _ => 3,
     });
-    (image, metadata)
+    Original { image, metadata }
 });
 
 fn has_header(block: &[u8]) -> bool {
@@ -124,10 +131,10 @@ fn seal(image: &mut Image, address: u64) -> Vec<u32> {
 
 fn patched(mut input: Input<'_>) -> Image {
     static ORIGINAL_CRCS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
-        let (mut image, metadata) = ORIGINAL.clone();
+        let Original { mut image, metadata } = ORIGINAL.clone();
         metadata.into_iter().map(|address| seal(&mut image, address)).collect()
     });
-    let (original, metadata) = &*ORIGINAL;
+    let Original { image: original, metadata } = &*ORIGINAL;
     let mut image = original.clone();
     let mut torn = Vec::new();
     while !input.is_empty() {
@@ -147,7 +154,9 @@ fn patched(mut input: Input<'_>) -> Image {
         // All stored CRCs of this image are aligned, and within the first 512 bytes.
         let words = image.entry(address).or_default()[..512].as_chunks_mut().0;
         for (old, new) in &changed_crcs {
-            words.iter_mut().filter(|word| *word == old).for_each(|word| *word = *new);
+            for word in words.iter_mut().filter(|word| *word == old) {
+                *word = *new;
+            }
         }
         let crcs = before.iter().zip(seal(&mut image, address)).filter(|(old, new)| *old != new);
         changed_crcs.extend(crcs.map(|(old, new)| (old.to_le_bytes(), new.to_le_bytes())));
@@ -169,7 +178,9 @@ async fn exercise(world: &SimWorld, device: &Device) -> Result<(), Box<dyn Error
     let peer = open_shard(world, &disk, &superblock).await?;
     let mut result = Ok(());
     for extent in peer.report().await?.extents {
-        result = result.and(peer.read_internal(Scope::Plain, extent.index, blocks(0, 4)).await.map(drop));
+        let read = peer.read_internal(Scope::Plain, extent.index, blocks(0, 4)).await;
+        // Keeps the first error.
+        result = result.and(read.map(drop));
     }
     apply(&peer, 11, 2, write(world, 2, blocks(1, 1), 6)).await?;
     apply(&peer, 12, 5, write(world, 5, blocks(0, 1), 7)).await?;
@@ -186,7 +197,9 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
     let image = patched(Input(input));
     simulate(async |simulation| {
         let device = blank(&simulation);
-        image.into_iter().for_each(|(address, block)| device.poke(address, Content::new(block)));
+        for (address, block) in image {
+            device.poke(address, Content::new(block));
+        }
         let world = simulation.start(ProcessSettings::named("store"));
         Outcome::accepted_if(exercise(&world, &device).await.is_ok())
     })
@@ -194,5 +207,7 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
 
 /// Each seed changes an unused byte of one block, so it is accepted only if the CRCs are repaired correctly.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    (0..ORIGINAL.1.len() as u8).map(|block| [&[block, 0x7F, 0xFC], &string(&[1])[..]].concat()).collect()
+    (0..ORIGINAL.metadata.len() as u8)
+        .map(|block| [&[block, 0x7F, 0xFC], &string(&[1])[..]].concat())
+        .collect()
 }

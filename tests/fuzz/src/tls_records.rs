@@ -37,7 +37,9 @@ impl Sender {
         let key =
             LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &self.expand("key", 16)).expect("create key"));
         let mut nonce: [u8; 12] = Input(&self.expand("iv", 12)).array();
-        nonce[4..].iter_mut().zip(self.sequence.to_be_bytes()).for_each(|(byte, mask)| *byte ^= mask);
+        for (byte, mask) in nonce[4..].iter_mut().zip(self.sequence.to_be_bytes()) {
+            *byte ^= mask;
+        }
         self.sequence += 1;
         let [high, low] = ((inner.len() + AES_128_GCM.tag_len()) as u16).to_be_bytes();
         let header = [APPLICATION_DATA, 3, 3, high, low];
@@ -63,9 +65,12 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
             continue;
         }
         let inner = [&vec![1; if flags & LARGE != 0 { 16_380 } else { 0 }], bytes].concat();
-        let unpadded = inner.iter().rposition(|byte| *byte != 0).map(|end| (&inner[..end], inner[end]));
-        if let (Some((content, APPLICATION_DATA)), false) = (unpadded, is_forged) {
-            expected.extend(content);
+        // The content type is the last byte before the padding of zeroes.
+        if !is_forged
+            && let Some(type_at) = inner.iter().rposition(|byte| *byte != 0)
+            && inner[type_at] == APPLICATION_DATA
+        {
+            expected.extend(&inner[..type_at]);
         }
         stream.extend(sender.encrypt(inner));
         if flags & UPDATE_KEY != 0 {
@@ -74,7 +79,8 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
     }
 
     let role = if options & 1 == 0 { Role::Server } else { Role::Client };
-    let [client, server] = [(); 2].map(|()| TrafficSecret::new(&SECRET, 0));
+    let client = TrafficSecret::new(&SECRET, 0);
+    let server = TrafficSecret::new(&SECRET, 0);
     let session =
         Session { role, suite: CipherSuite::Aes128GcmSha256, client, server, key_limit: KeyLimit::STANDARD };
     let (mut encryptor, mut decryptor) = session.into_halves().expect("derive keys");
