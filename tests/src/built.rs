@@ -88,8 +88,11 @@ fn executables(
     let mut found = Vec::new();
     if let Some(stdout) = cargo.stdout.take() {
         for line in BufReader::new(stdout).lines() {
-            let artifact = Artifact::from_message(&line.map_err(run_error)?);
-            found.extend(artifact.filter(|artifact| filter(artifact)).map(|artifact| artifact.executable));
+            if let Some(artifact) = Artifact::from_message(&line.map_err(run_error)?)
+                && filter(&artifact)
+            {
+                found.push(artifact.executable);
+            }
         }
     }
     if !cargo.wait().map_err(run_error)?.success() {

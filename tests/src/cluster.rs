@@ -146,7 +146,9 @@ impl Cluster {
         cluster.run(&["cluster", "init"]);
         // Replicas and primaries stay where a test puts them, however long it takes.
         cluster.run(&["rebalance", "set", "--delay", "1d"]);
-        (1..cluster.nodes.len()).for_each(|index| cluster.join(index, &[]));
+        for index in 1..cluster.nodes.len() {
+            cluster.join(index, &[]);
+        }
         cluster.wait_for_pools();
         cluster.wait_for_voters();
         cluster
@@ -186,6 +188,7 @@ impl Cluster {
 
     /// Waits for learners to be promoted. Until then the first node is the only voter and cannot be lost.
     fn wait_for_voters(&self) {
+        // The largest odd number of nodes, up to five.
         let expected = (self.nodes.len().min(5) - 1) | 1;
         wait_until("learners are promoted to voters", || {
             let response: Value =

@@ -86,11 +86,13 @@ fn write_at_least(volume: &Endpoint, minimum: f64, mut before_run: impl FnMut())
     const RATE: f64 = 3000.0;
     const ATTEMPTS_MAX: u32 = 6;
     let shortest_s = (1.25 * minimum / RATE).ceil() as u64;
-    let mut runs = (0..ATTEMPTS_MAX).map(|attempt| {
+    for attempt in 0..ATTEMPTS_MAX {
         before_run();
-        volume
-            .try_perf(&format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt))
-            .map_or(0.0, |report| report.operations())
-    });
-    runs.find(|&writes| writes >= minimum).expect("complete enough writes")
+        let load = format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt);
+        let writes = volume.try_perf(&load).map_or(0.0, |report| report.operations());
+        if writes >= minimum {
+            return writes;
+        }
+    }
+    panic!("complete enough writes")
 }

@@ -82,6 +82,7 @@ impl LoopDevice {
     pub fn transferred_bytes(&self) -> [f64; 2] {
         const SECTOR_BYTES: f64 = 512.0;
         let text = fs::read_to_string(self.attribute("stat")).expect("read device statistics");
+        // Fields 2 and 6 count the sectors that were read and written.
         let sectors = |field| text.split_whitespace().nth(field)?.parse::<f64>().ok();
         [2, 6].map(|field| SECTOR_BYTES * sectors(field).expect("parse device statistics"))
     }
@@ -108,12 +109,13 @@ impl Drop for LoopDevice {
 }
 
 fn set_up(file: &Path, direct: bool) -> io::Result<PathBuf> {
-    let output = Command::new("losetup")
-        // 4 KiB sectors make block writes atomic.
-        .args(["--find", "--show", "--sector-size=4096"])
-        .args(direct.then_some("--direct-io=on"))
-        .arg(file)
-        .output()?;
+    let mut command = Command::new("losetup");
+    // 4 KiB sectors make block writes atomic.
+    command.args(["--find", "--show", "--sector-size=4096"]);
+    if direct {
+        command.arg("--direct-io=on");
+    }
+    let output = command.arg(file).output()?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         return Err(io::Error::other(format!("losetup: {stderr}")));

@@ -258,6 +258,7 @@ impl Node {
         }
     }
 
+    /// Returns `None` on timeout.
     fn wait_for_exit(&mut self) -> Result<Option<ExitStatus>, NodeError> {
         let started = Instant::now();
         while started.elapsed() < TIMEOUT {

@@ -51,7 +51,8 @@ impl Relay {
     #[must_use]
     pub fn has_recorded(&self, bytes: &[u8]) -> bool {
         let path = self.path.lock();
-        path.recorded.iter().any(|recorded| recorded.windows(bytes.len()).any(|part| part == bytes))
+        let Some(recorded) = &path.recorded else { return false };
+        recorded.windows(bytes.len()).any(|part| part == bytes)
     }
 
     fn start(to: SocketAddr, recorded: Option<Vec<u8>>) -> io::Result<Self> {
@@ -119,11 +120,12 @@ impl Path {
         self.sockets.push(server.try_clone()?);
         let back = (server.try_clone()?, client.try_clone()?);
         for (from, to) in [(client, server), back] {
-            let recorder = self.recorded.is_some().then(|| Arc::clone(shared));
-            thread::spawn(move || match recorder {
-                Some(path) => pump(RecordingReader { from, path }, to),
-                None => pump(from, to),
-            });
+            if self.recorded.is_some() {
+                let reader = RecordingReader { from, path: Arc::clone(shared) };
+                thread::spawn(move || pump(reader, to));
+            } else {
+                thread::spawn(move || pump(from, to));
+            }
         }
         Ok(())
     }

@@ -30,9 +30,8 @@ pub fn assert_intact_and_identical(devices: &[PathBuf], volume: &str, extents: u
         for device in others {
             let actual = extent(device, volume, index);
             assert_eq!(expected.is_some(), actual.is_some(), "extent {index} is missing from a replica");
-            let blocks = [&expected, &actual]
-                .map(|replica| replica.iter().flat_map(|bytes| bytes.chunks(ashlar_io::BLOCK_BYTES)));
-            let [ours, theirs] = blocks;
+            let ours = expected.as_deref().unwrap_or_default().chunks(ashlar_io::BLOCK_BYTES);
+            let theirs = actual.as_deref().unwrap_or_default().chunks(ashlar_io::BLOCK_BYTES);
             if let Some(block) = ours.zip(theirs).position(|(ours, theirs)| ours != theirs) {
                 let block = index * EXTENT_BYTES / BLOCK_BYTES + block as u64;
                 let details = [first, device].map(|device| inspect(device, volume, block));

@@ -17,6 +17,11 @@ fn shell_blocks(document: &str) -> Vec<String> {
     blocks.map(str::to_owned).collect()
 }
 
+/// Returns the blocks of the tutorial that start a cluster without volumes.
+fn tutorial_setup() -> impl Iterator<Item = String> {
+    shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"))
+}
+
 /// Timeout in seconds for a documentation script.
 const SCRIPT_TIMEOUT_S: &str = "400";
 
@@ -73,7 +78,7 @@ fn operations_guide_runs_on_the_tutorial_cluster() {
 
 #[test]
 fn maintenance_guide_runs_on_the_tutorial_cluster() {
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let setup = tutorial_setup();
     let (stdout, _) =
         run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/maintenance.md"))).join("\n"));
     for expected in ["node b is in maintenance", "c has to wait", "maintenance of node b ended"] {
@@ -83,7 +88,7 @@ fn maintenance_guide_runs_on_the_tutorial_cluster() {
 
 #[test]
 fn snapshot_guide_runs_on_the_tutorial_cluster() {
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let setup = tutorial_setup();
     let (stdout, _) =
         run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/snapshots.md"))).join("\n"));
     for expected in ["\nverified", "total: 64 KiB of 64 MiB", "staging flattened", "shop reverted"] {
@@ -93,7 +98,7 @@ fn snapshot_guide_runs_on_the_tutorial_cluster() {
 
 #[test]
 fn image_and_backup_guides_run_on_the_tutorial_cluster() {
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let setup = tutorial_setup();
     let guides = ["how-to/images.md", "how-to/backups.md"].into_iter().flat_map(shell_blocks);
     let (stdout, _) = run_script(&Vec::from_iter(setup.chain(guides)).join("\n"));
     for expected in
@@ -105,7 +110,7 @@ fn image_and_backup_guides_run_on_the_tutorial_cluster() {
 
 #[test]
 fn encryption_guide_runs_on_the_tutorial_cluster() {
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let setup = tutorial_setup();
     let (stdout, _) =
         run_script(&Vec::from_iter(setup.chain(shell_blocks("how-to/encrypt-volumes.md"))).join("\n"));
     for expected in ["vault created: 64 MiB, encrypted", " unused", "\nverified", "legacy deleted"] {
@@ -120,7 +125,7 @@ fn api_guide_runs_on_the_tutorial_cluster() {
     let tools = succeed(&mut Command::new(format!("{repository}/ops/scripts/grpc-tools")));
     let variables =
         format!("export PATH={0}/bin:$PATH PYTHONPATH={0}/python SOURCE={repository}", tools.trim());
-    let setup = shell_blocks("tutorial.md").into_iter().take_while(|block| !block.contains("volume create"));
+    let setup = tutorial_setup();
     let script = [variables].into_iter().chain(setup).chain(shell_blocks("how-to/api-clients.md"));
     let (stdout, _) = run_script(&Vec::from_iter(script).join("\n"));
     for expected in ["ashlar.v1.VolumeService", "\"displayName\": \"from-grpcurl\"", "\"displayName\": \"c\""]
@@ -170,10 +175,14 @@ fn add_help(path: &Path, words: &[&str], text: &mut String) {
     let help = succeed(Command::new(path).args(&words[1..]).arg("-h").env_clear());
     let title = words.join(" ");
     write!(text, "\n## {title}\n\n```text\n{}\n```\n", help.trim_end()).expect("write to string");
-    let commands = help.split("\nCommands:\n").nth(1).and_then(|rest| rest.split("\n\n").next());
-    let names = commands.into_iter().flat_map(str::lines).filter_map(|line| line.strip_prefix("  "));
-    for name in names.filter_map(|line| line.split(' ').next()).filter(|name| !["", "help"].contains(name)) {
-        add_help(path, &[words, &[name]].concat(), text);
+    let Some(rest) = help.split("\nCommands:\n").nth(1) else { return };
+    let commands = rest.split("\n\n").next().unwrap_or_default();
+    for entry in commands.lines().filter_map(|line| line.strip_prefix("  ")) {
+        // The name is empty on a line that continues a description.
+        let name = entry.split(' ').next().unwrap_or_default();
+        if !name.is_empty() && name != "help" {
+            add_help(path, &[words, &[name]].concat(), text);
+        }
     }
 }
 
@@ -259,9 +268,9 @@ fn every_key_of_the_configuration_is_documented() {
         let cells = cells.filter(|cell| !cell.starts_with('['));
         let documented = cells.flat_map(|cell| cell.split(['`', ',', ' '])).filter(|key| !key.is_empty());
         assert_eq!(documented.map(str::to_owned).collect::<BTreeSet<_>>(), known, "{title}");
-        named.iter().for_each(|name| {
+        for name in named {
             tables.remove(name.trim_matches(['[', ']']));
-        });
+        }
     }
     assert_eq!(tables, BTreeSet::new(), "tables that are not documented");
 }
@@ -276,8 +285,9 @@ fn upgrade_guide_uses_existing_commands() {
         // The first two words are the subcommand; the rest are arguments.
         let command: Vec<&str> = line.split(' ').take(2).collect();
         let help = succeed(ashlar().args(&command).arg("--help"));
-        let options = line.split(' ').filter(|word| word.starts_with("--"));
-        options.for_each(|option| assert!(help.contains(option), "{line}"));
+        for option in line.split(' ').filter(|word| word.starts_with("--")) {
+            assert!(help.contains(option), "{line}");
+        }
         count += 1;
     }
     assert!(count >= 4, "{count}");

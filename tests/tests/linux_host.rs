@@ -74,7 +74,9 @@ impl Fixture {
     /// Handles a guest request.
     fn handle_request(&mut self, words: &[&str]) -> String {
         match words {
-            ["resize", bytes] => drop(succeed(&mut self.node.cli(&["volume", "resize", "db", bytes]))),
+            ["resize", bytes] => {
+                succeed(&mut self.node.cli(&["volume", "resize", "db", bytes]));
+            }
             ["cut"] => self.second_path.cut(),
             ["restore"] => self.second_path.restore(),
             ["restart"] => self.node.crash_and_restart().expect("restart node"),

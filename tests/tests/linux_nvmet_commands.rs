@@ -191,7 +191,8 @@ async fn check_admin_commands(controller: &Controller) -> Result<(), HostError> 
     );
     assert_eq!(controller.active_namespaces().await?, [NSID, Nsid(2)]);
     let namespace = controller.namespace(NSID).await?;
-    assert_eq!((namespace.blocks, namespace.block_bytes), (BLOCKS, BLOCK as u32));
+    assert_eq!(namespace.blocks, BLOCKS);
+    assert_eq!(namespace.block_bytes, BLOCK as u32);
     let missing = controller.namespace(Nsid(3)).await;
     assert!(matches!(missing, Err(HostError::NoNamespace(_)) | Err(HostError::Command(_))));
     let smart = GetLogPageCommand::new(LogId::Smart, 0, SmartLog::SIZE as u32);

@@ -117,7 +117,11 @@ impl Fixture {
             self.handle_request(words).unwrap_or_else(|error| error.to_string().replace('\n', " | "))
         });
         let log = self.node.log();
-        assert!(report.inspect_err(|_| eprintln!("{log}"))?.passed("script is complete"));
+        if report.is_err() {
+            eprintln!("{log}");
+        }
+        let report = report?;
+        assert!(report.passed("script is complete"));
         assert!(log.contains("host authentication failed") && !log.contains("NVMeTLSkey-1"), "{log}");
         assert!(self.relay.has_recorded(self.subsystem.as_bytes()), "traffic bypassed the relay");
         assert!(!self.relay.has_recorded(b"confidential"), "data was sent in plaintext");

@@ -25,7 +25,8 @@ struct Version {
 
 impl Version {
     fn current() -> Self {
-        let [daemon, cli] = ["ashlard", "ashlar"].map(|name| built::binary(name).expect("build binary"));
+        let daemon = built::binary("ashlard").expect("build binary");
+        let cli = built::binary("ashlar").expect("build binary");
         Self { daemon, cli }
     }
 

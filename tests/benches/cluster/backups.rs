@@ -38,6 +38,12 @@ struct BackupBytes {
     uploaded: f64,
 }
 
+/// The time that each program takes to transfer the whole volume.
+struct Transfer {
+    ashlar_s: f64,
+    rclone_s: f64,
+}
+
 impl Bench {
     fn command(&self, line: &str) -> Command {
         let mut command = self.cluster.command(&Vec::from_iter(line.split(' ')));
@@ -46,7 +52,7 @@ impl Bench {
     }
 
     fn seconds(&self, line: &str) -> f64 {
-        timed(|| _ = succeed(&mut self.command(line))).as_secs_f64()
+        timed(|| succeed(&mut self.command(line))).as_secs_f64()
     }
 
     fn rclone_seconds(&self, from: &str, to: &str) -> f64 {
@@ -60,7 +66,7 @@ impl Bench {
             "--s3-endpoint",
         ]);
         command.arg(self.minio.endpoint()).args([from, to]).envs(CREDENTIALS);
-        timed(|| _ = succeed(command.current_dir(self.cluster.nodes[0].directory()))).as_secs_f64()
+        timed(|| succeed(command.current_dir(self.cluster.nodes[0].directory()))).as_secs_f64()
     }
 
     fn restore_seconds(&self, backup: &str) -> f64 {
@@ -84,7 +90,7 @@ impl Bench {
     }
 
     /// Returns by how many MiB the memory of all nodes grows at most during `operation`.
-    fn memory_growth(&self, operation: impl FnOnce()) -> f64 {
+    fn memory_growth<T>(&self, operation: impl FnOnce() -> T) -> f64 {
         let read = |field: &str| -> f64 {
             let kib = self.cluster.nodes.iter().map(|node| {
                 let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("read status");
@@ -104,7 +110,8 @@ impl Bench {
     /// Prints the throughput of full backups and restores, and leaves the backup `full`.
     fn compare_with_rclone(&self, rounds: usize) {
         let object = format!(":s3:{}-rclone/image", URL.trim_start_matches("s3://"));
-        let mut points = Vec::new();
+        let mut backups = Vec::new();
+        let mut restores = Vec::new();
         for round in 0..rounds {
             if round > 0 {
                 self.seconds("backup delete db@full --yes");
@@ -115,13 +122,15 @@ impl Bench {
             // A restore is durable when it ends.
             let copy = File::open(self.cluster.nodes[0].directory().join("download")).expect("open download");
             let download = download + timed(|| copy.sync_all().expect("flush download")).as_secs_f64();
-            points.push([[backup, upload], [self.restore_seconds("full"), download]]);
+            backups.push(Transfer { ashlar_s: backup, rclone_s: upload });
+            restores.push(Transfer { ashlar_s: self.restore_seconds("full"), rclone_s: download });
         }
-        for (index, name) in ["full backup", "restore"].into_iter().enumerate() {
-            let rate =
-                |which: usize| (VOLUME_BYTES >> 20) as f64 / median(&points, |point| point[index][which]);
-            let ratio = median(&points, |point| point[index][1] / point[index][0]);
-            println!("| {name}; rclone; ratio | {:.0} MiB/s; {:.0} MiB/s; {ratio:.2} |", rate(0), rate(1));
+        let mib = (VOLUME_BYTES >> 20) as f64;
+        for (name, transfers) in [("full backup", backups), ("restore", restores)] {
+            let rate = mib / median(&transfers, |transfer| transfer.ashlar_s);
+            let rclone_rate = mib / median(&transfers, |transfer| transfer.rclone_s);
+            let ratio = median(&transfers, |transfer| transfer.rclone_s / transfer.ashlar_s);
+            println!("| {name}; rclone; ratio | {rate:.0} MiB/s; {rclone_rate:.0} MiB/s; {ratio:.2} |");
         }
     }
 }
@@ -142,8 +151,8 @@ pub(crate) fn run(settings: Settings) {
         "| measurement | result |\n|---|---|\n| import | {:.0} MiB/s |",
         (VOLUME_BYTES >> 20) as f64 / import
     );
-    let backup = bench.memory_growth(|| _ = bench.seconds("backup create full db"));
-    let restore = bench.memory_growth(|| _ = bench.restore_seconds("full"));
+    let backup = bench.memory_growth(|| bench.seconds("backup create full db"));
+    let restore = bench.memory_growth(|| bench.restore_seconds("full"));
     println!(
         "| added memory of all nodes: first backup; restore after it | {backup:.0} MiB; {restore:.0} MiB |"
     );
@@ -155,7 +164,7 @@ pub(crate) fn run(settings: Settings) {
     let ratios = Vec::from_iter(
         (0..settings.rounds).map(|_| bench.restore_seconds(&newest) / bench.restore_seconds("full")),
     );
-    let merged = bench.memory_growth(|| _ = bench.restore_seconds(&newest));
+    let merged = bench.memory_growth(|| bench.restore_seconds(&newest));
     println!("| added memory of all nodes: restore after {INCREMENTALS} backups | {merged:.0} MiB |");
     let percent = sizes.iter().map(|size| size.changed).sum::<f64>() * 100.0 / VOLUME_BYTES as f64;
     let ratio = median(&ratios, |ratio| *ratio);
@@ -174,7 +183,8 @@ pub(crate) fn run(settings: Settings) {
     let changed: f64 = sizes.iter().map(|size| size.changed).sum();
     let uploaded: f64 = sizes.iter().map(|size| size.uploaded).sum();
     println!("| the same, up to and including the next full backup | {:.2} |", uploaded / changed);
-    let [longest, full] = [2, 1].map(|back| format!("b{}", bench.backups + 1 - back));
+    let longest = format!("b{}", bench.backups - 1);
+    let full = format!("b{}", bench.backups);
     let ratios = Vec::from_iter(
         (0..settings.rounds).map(|_| bench.restore_seconds(&longest) / bench.restore_seconds(&full)),
     );

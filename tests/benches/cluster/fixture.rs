@@ -21,24 +21,20 @@ pub(crate) fn form(insecure: &str, device: impl Fn(&Path) -> String) -> Deployme
     let ports = free_ports(9).expect("reserve ports");
     let (portals, rest) = ports.split_at(3);
     let (peers, metrics) = rest.split_at(3);
-    let nodes =
-        portals.iter().zip(peers).zip(metrics).zip(NAMES).map(|(((&portal, &peer), metrics), name)| {
-            let configure = |directory: &Path| {
-                let text = configuration_with(directory, name, portal, peer, &device(directory));
-                let metrics = format!("[metrics]\nlisten = \"{metrics}\"");
-                with_insecure(&text, insecure).replace("[metrics]\nenabled = false", &metrics)
-            };
-            Node::start(&[portal], configure).expect("start process")
-        });
-    Deployment {
-        cluster: Cluster::form(nodes.collect()),
-        portals: portals.to_vec(),
-        metrics: metrics.to_vec(),
+    let mut nodes = Vec::new();
+    for (index, &portal) in portals.iter().enumerate() {
+        let configure = |directory: &Path| {
+            let text = configuration_with(directory, NAMES[index], portal, peers[index], &device(directory));
+            let metrics = format!("[metrics]\nlisten = \"{}\"", metrics[index]);
+            with_insecure(&text, insecure).replace("[metrics]\nenabled = false", &metrics)
+        };
+        nodes.push(Node::start(&[portal], configure).expect("start process"));
     }
+    Deployment { cluster: Cluster::form(nodes), portals: portals.to_vec(), metrics: metrics.to_vec() }
 }
 
 /// Returns the time taken by `operation`.
-pub(crate) fn timed(operation: impl FnOnce()) -> Duration {
+pub(crate) fn timed<T>(operation: impl FnOnce() -> T) -> Duration {
     let start_time = Instant::now();
     operation();
     start_time.elapsed()

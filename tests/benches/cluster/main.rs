@@ -21,31 +21,35 @@ struct Settings {
     volumes: usize,
 }
 
+fn reject(argument: &str) -> ExitCode {
+    eprintln!(
+        "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups]... [--rounds N] \
+         [--seconds N] [--volumes N]"
+    );
+    ExitCode::FAILURE
+}
+
 fn main() -> ExitCode {
     let mut settings = Settings { rounds: 5, seconds: 3, volumes: 1_000 };
     let mut benchmarks = Vec::new();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let mut rest = arguments.iter().map(String::as_str);
     while let Some(argument) = rest.next() {
-        let mut number = || rest.next().and_then(|text| text.parse().ok()).filter(|number| *number > 0_u64);
-        let known = match argument {
-            "--rounds" => number().map(|number| settings.rounds = number as usize),
-            "--seconds" => number().map(|number| settings.seconds = number),
-            "--volumes" => number().map(|number| settings.volumes = number as usize),
-            // Cargo passes this to every bench.
-            "--bench" => Some(()),
-            "scale" | "replicas" | "backups" => {
-                benchmarks.push(argument);
-                Some(())
+        match argument {
+            "--rounds" | "--seconds" | "--volumes" => {
+                let Some(Ok(number @ 1..)) = rest.next().map(str::parse::<u64>) else {
+                    return reject(argument);
+                };
+                match argument {
+                    "--rounds" => settings.rounds = number as usize,
+                    "--seconds" => settings.seconds = number,
+                    _ => settings.volumes = number as usize,
+                }
             }
-            _ => None,
-        };
-        if known.is_none() {
-            eprintln!(
-                "bench: invalid argument {argument}; usage: cluster [scale|replicas|backups]... [--rounds N] \
-                 [--seconds N] [--volumes N]"
-            );
-            return ExitCode::FAILURE;
+            // Cargo passes this to every bench.
+            "--bench" => {}
+            "scale" | "replicas" | "backups" => benchmarks.push(argument),
+            _ => return reject(argument),
         }
     }
     if benchmarks.is_empty() {

@@ -81,6 +81,13 @@ struct WriteResult {
     median_us: f64,
 }
 
+/// Median latencies of one round at depth 1, in microseconds.
+struct Latencies {
+    one_node: f64,
+    round_trip: f64,
+    two_nodes: f64,
+}
+
 /// Starts a one-node cluster with two local replicas.
 fn local() -> (Node, Endpoint) {
     let address = free_ports(1).expect("bind port")[0];
@@ -129,8 +136,8 @@ fn round_trip() -> f64 {
 pub(crate) fn run(settings: Settings) {
     let (_node, local) = local();
     let Deployment { cluster, portals, .. } = form("\"data\"", |_| "memory:2 GiB".to_owned());
-    let [two, three] = [("two", "2"), ("three", "3")]
-        .map(|(name, replicas)| Endpoint::create(&cluster, &portals, name, replicas));
+    let two = Endpoint::create(&cluster, &portals, "two", "2");
+    let three = Endpoint::create(&cluster, &portals, "three", "3");
     let Deployment { cluster: encrypting, portals: encrypted_portals, .. } =
         form("false", |_| "memory:2 GiB".to_owned());
     let encrypted = Endpoint::create(&encrypting, &encrypted_portals, "two", "2");
@@ -138,26 +145,26 @@ pub(crate) fn run(settings: Settings) {
     let mut depth_128 = Vec::new();
     let mut encryption_ratios = Vec::new();
     for _ in 0..settings.rounds {
-        depth_1.push((
-            local.write(settings, 4, 1).median_us,
-            round_trip(),
-            two.write(settings, 4, 1).median_us,
-        ));
+        depth_1.push(Latencies {
+            one_node: local.write(settings, 4, 1).median_us,
+            round_trip: round_trip(),
+            two_nodes: two.write(settings, 4, 1).median_us,
+        });
         depth_128.push((two.write(settings, 4, 128).iops, three.write(settings, 4, 128).iops));
         encryption_ratios.push(ENCRYPTED.map(|(kib, depth)| {
-            let [clear, encrypted] =
-                [&two, &encrypted].map(|endpoint| endpoint.write(settings, kib, depth).iops);
-            encrypted / clear
+            let plaintext_iops = two.write(settings, kib, depth).iops;
+            let encrypted_iops = encrypted.write(settings, kib, depth).iops;
+            encrypted_iops / plaintext_iops
         }));
     }
-    let median_of = |pick: fn(&(f64, f64, f64)) -> f64| median(&depth_1, pick);
+    let median_of = |pick: fn(&Latencies) -> f64| median(&depth_1, pick);
     println!("| 4 KiB write, depth 1, median of {} rounds | time |\n|---|---|", settings.rounds);
-    println!("| two replicas on one node | {:.0} µs |", median_of(|(local, ..)| *local));
-    println!("| loopback round trip | {:.0} µs |", median_of(|(_, trip, _)| *trip));
-    println!("| two replicas on two nodes | {:.0} µs |", median_of(|(.., two)| *two));
+    println!("| two replicas on one node | {:.0} µs |", median_of(|round| round.one_node));
+    println!("| loopback round trip | {:.0} µs |", median_of(|round| round.round_trip));
+    println!("| two replicas on two nodes | {:.0} µs |", median_of(|round| round.two_nodes));
     println!(
         "| two nodes / (one node + round trip) | {:.2} |\n",
-        median_of(|(local, trip, two)| two / (local + trip))
+        median_of(|round| round.two_nodes / (round.one_node + round.round_trip))
     );
     let median_of = |pick: fn(&(f64, f64)) -> f64| median(&depth_128, pick);
     println!("| 4 KiB writes, depth 128 | IOPS |\n|---|---|");

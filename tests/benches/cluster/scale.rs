@@ -60,7 +60,7 @@ fn create_all(cluster: &Cluster, settings: Settings) {
     let create = |number| {
         let name = name(number);
         let args = ["volume", "create", &name, "--size", "64m", "--replicas", "3", "--allow-any-host"];
-        timed(|| drop(cluster.run(&args)))
+        timed(|| cluster.run(&args))
     };
     let times: Vec<Duration> = (0..settings.volumes).map(create).collect();
     println!("| {} volumes with 3 replicas on 3 nodes | p50 | p99 |\n|---|---|---|", settings.volumes);
@@ -74,7 +74,7 @@ fn create_all(cluster: &Cluster, settings: Settings) {
         volumes.len() == settings.volumes
             && volumes.iter().all(|volume| volume["health"] == "VOLUME_HEALTH_HEALTHY")
     });
-    let list: Vec<_> = (0..20).map(|_| timed(|| drop(cluster.run(&["volume", "list"])))).collect();
+    let list: Vec<_> = (0..20).map(|_| timed(|| cluster.run(&["volume", "list"]))).collect();
     row("list all", &list);
     for (label, first) in [("attach one of the first", 0), ("attach one of the last", settings.volumes - 20)]
     {
@@ -157,7 +157,7 @@ fn scrape(cluster: &Cluster, portal: SocketAddr, address: SocketAddr, settings: 
             ratios.push(write_while_scraping(every) / quiet);
         }
     }
-    let times: Vec<_> = (0..SCRAPES).map(|_| timed(|| drop(get(address).expect("scrape metrics")))).collect();
+    let times: Vec<_> = (0..SCRAPES).map(|_| timed(|| get(address).expect("scrape metrics"))).collect();
     let bytes = metrics::scrape(address).expect("scrape metrics").len();
     println!("| metrics of a node that serves {} volumes | |\n|---|---|", settings.volumes);
     println!(

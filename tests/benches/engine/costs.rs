@@ -9,11 +9,25 @@ use ashlar_tests::statistics::median;
 use crate::Settings;
 use crate::fio::{self, Job};
 use crate::fixture::{self, Fixture, FixtureConfig, Span, Workload};
-use crate::load::{self, Until};
+use crate::load::{self, Point, Until};
 use crate::slow_disk::{LATENCY, SlowWorld};
 
 /// Number of extents written in the latency benchmark.
 const EXTENTS: u64 = 500;
+
+/// One round of the CPU benchmark.
+struct CpuRound {
+    fio: fio::Outcome,
+    raw: Point,
+    mirrored: Point,
+}
+
+/// Mean write latencies in one round of the latency benchmark, in microseconds.
+struct Latencies {
+    raw: f64,
+    open: f64,
+    cold: f64,
+}
 
 /// Compares CPU time with that of two raw writes issued by fio.
 pub(crate) async fn cpu(settings: Settings) -> Result<(), String> {
@@ -28,7 +42,8 @@ pub(crate) async fn cpu(settings: Settings) -> Result<(), String> {
         let fio = fio::run(&devices, Job { rw: "randwrite", kib: 4, queues: 1, depth: 128, seconds }).await?;
         let until = Until::Seconds(seconds);
         let raw = load::run(&fixture, Workload::RawWrites, 128, until).await?;
-        points.push((fio, raw, load::run(&fixture, Workload::MirroredWrites, 128, until).await?));
+        let mirrored = load::run(&fixture, Workload::MirroredWrites, 128, until).await?;
+        points.push(CpuRound { fio, raw, mirrored });
     }
     println!("CPU time at depth 128 on unthrottled memory-backed loop devices:\n");
     println!(
@@ -37,10 +52,10 @@ pub(crate) async fn cpu(settings: Settings) -> Result<(), String> {
     println!("|---|---|---|---|");
     println!(
         "| {:.2} µs | {:.2} µs | {:.2} µs | {:.2} |\n",
-        median(&points, |(fio, ..)| fio.cpu_us * 2.0),
-        median(&points, |(_, raw, _)| raw.cpu_us()),
-        median(&points, |(.., mirrored)| mirrored.cpu_us()),
-        median(&points, |(fio, _, mirrored)| mirrored.cpu_us() / (fio.cpu_us * 2.0)),
+        median(&points, |point| point.fio.cpu_us * 2.0),
+        median(&points, |point| point.raw.cpu_us()),
+        median(&points, |point| point.mirrored.cpu_us()),
+        median(&points, |point| point.mirrored.cpu_us() / (point.fio.cpu_us * 2.0)),
     );
     fixture.close().await
 }
@@ -70,7 +85,7 @@ pub(crate) async fn latency(settings: Settings) -> Result<(), String> {
         let raw = latency_us(&fixture, Workload::RawWrites).await?;
         let cold = latency_us(&fixture, Workload::MirroredWrites).await?;
         let open = latency_us(&fixture, Workload::MirroredWrites).await?;
-        points.push((raw, open, cold));
+        points.push(Latencies { raw, open, cold });
         fixture.close().await?;
     }
     let latency_micros = LATENCY.as_micros();
@@ -79,16 +94,16 @@ pub(crate) async fn latency(settings: Settings) -> Result<(), String> {
     );
     println!("| write | latency | ratio |");
     println!("|---|---|---|");
-    println!("| raw, to both devices | {:.1} µs | |", median(&points, |(raw, ..)| *raw));
-    let row = |name, value: fn(&(f64, f64, f64)) -> f64| {
+    println!("| raw, to both devices | {:.1} µs | |", median(&points, |point| point.raw));
+    let row = |name, value: fn(&Latencies) -> f64| {
         println!(
             "| mirrored, {name} | {:.1} µs | {:.2} |",
             median(&points, value),
-            median(&points, |point| value(point) / point.0)
+            median(&points, |point| value(point) / point.raw)
         );
     };
-    row("open extents", |(_, open, _)| *open);
-    row("cold extents", |(.., cold)| *cold);
+    row("open extents", |point| point.open);
+    row("cold extents", |point| point.cold);
     println!();
     Ok(())
 }

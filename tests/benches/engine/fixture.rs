@@ -108,13 +108,20 @@ impl OpenDevice for ReactorWorld {
     }
 }
 
+/// One replica of one shard.
+pub(crate) struct ShardReplica<W: World> {
+    pub(crate) shard: ShardIndex,
+    pub(crate) replica: ReplicaId,
+    pub(crate) peer: Rc<LocalPeer<W>>,
+}
+
 /// An open volume with its devices and lanes.
 pub(crate) struct Fixture<W: World = ReactorWorld> {
     disks: Vec<W::Disk>,
     pub(crate) lanes: Vec<Lane<W>>,
     pub(crate) volume: Volume<W, LocalPeer<W>, FakeMembership>,
-    /// By segment, shard and replica.
-    pub(crate) peers: Vec<(u32, ShardIndex, ReplicaId, Rc<LocalPeer<W>>)>,
+    /// Ordered by segment, shard and replica.
+    pub(crate) peers: Vec<ShardReplica<W>>,
     pub(crate) span: Span,
     replicas: usize,
 }
@@ -188,7 +195,7 @@ impl<W: OpenDevice> Fixture<W> {
                         .await
                         .map_err(error_context("open a replica"))?;
                     let peer = Rc::new(peer);
-                    peers.push((index, shard, *replica, Rc::clone(&peer)));
+                    peers.push(ShardReplica { shard, replica: *replica, peer: Rc::clone(&peer) });
                     shard_peers.push((*replica, peer));
                 }
                 shards.push((shard, shard_peers));
@@ -238,7 +245,8 @@ impl<W: OpenDevice> Fixture<W> {
             Workload::RawReads => {
                 let disk = &self.disks[number as usize % self.disks.len()];
                 let buffer = ReactorWorld.buffer(1).await;
-                disk.read(raw(disk), buffer).await.0.map_err(error_context("a raw read"))
+                let (result, _) = disk.read(raw(disk), buffer).await;
+                result.map_err(error_context("a raw read"))
             }
             Workload::VerifiedReads => {
                 self.volume.read(&piece()?).await.map(drop).map_err(error_context("a read"))
@@ -248,10 +256,12 @@ impl<W: OpenDevice> Fixture<W> {
 
     /// Returns the number of journal writes and other metadata writes per replica.
     pub(crate) fn metadata_writes(&self) -> (f64, f64) {
-        let counters = self.lanes.iter().map(Lane::counters);
-        let (journal, tables) = counters.fold((0, 0), |(journal, tables), lane| {
-            (journal + lane.journal_writes, tables + lane.metadata_writes)
-        });
+        let mut journal = 0;
+        let mut tables = 0;
+        for counters in self.lanes.iter().map(Lane::counters) {
+            journal += counters.journal_writes;
+            tables += counters.metadata_writes;
+        }
         (journal as f64 / self.replicas as f64, tables as f64 / self.replicas as f64)
     }
 

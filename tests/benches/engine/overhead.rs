@@ -11,8 +11,9 @@ use crate::load::{self, Point, Until};
 
 /// Runs the benchmark and prints its table.
 pub(crate) async fn run(settings: Settings) -> Result<(), String> {
-    let devices = (0..2).map(|at| {
-        settings.devices.get(at).map_or_else(|| Ok(fixture::memory(4)), |path| fixture::file(path))
+    let devices = (0..2).map(|index| match settings.devices.get(index) {
+        Some(path) => fixture::file(path),
+        None => Ok(fixture::memory(4)),
     });
     let shape = FixtureConfig::mirror(devices.collect::<Result<_, _>>()?, settings.lanes, settings.span);
     let fixture: Rc<Fixture> = Rc::new(Fixture::open(&shape, PrimaryEpoch(1)).await?);

@@ -21,10 +21,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
     let disks = devices.iter().map(|device| fixture::file(device.path())).collect::<Result<_, _>>()?;
     let fixture: Fixture = Fixture::open(&FixtureConfig::mirror(disks, 4, MIB), PrimaryEpoch(1)).await?;
     fixture.fill().await?;
-    let replica =
-        fixture.peers.iter().map(|(_, _, replica, _)| *replica).max().ok_or("volume has no replicas")?;
-    let peers = fixture.peers.iter().filter(|(_, _, id, _)| *id == replica);
-    let peers: Vec<_> = peers.map(|(_, shard, _, peer)| (*shard, Rc::clone(peer))).collect();
+    let replica = fixture.peers.iter().map(|entry| entry.replica).max().ok_or("volume has no replicas")?;
+    let peers = fixture.peers.iter().filter(|entry| entry.replica == replica);
+    let peers: Vec<_> = peers.map(|entry| (entry.shard, Rc::clone(&entry.peer))).collect();
     let shards: Vec<ShardIndex> = peers.iter().map(|(shard, _)| *shard).collect();
     let mut points = Vec::new();
     for _ in 0..settings.rounds {
@@ -38,7 +37,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         let start_time = now();
         let resynced = fixture.volume.resync(0, replica, peers.clone()).await;
         resynced.map_err(|error| format!("resync replica: {error}"))?;
-        points.push((fio.iops / 8.0, MIB as f64 / (now() - start_time).as_secs_f64()));
+        let resync_mib_per_s = MIB as f64 / (now() - start_time).as_secs_f64();
+        let fio_mib_per_s = fio.iops / 8.0;
+        points.push((fio_mib_per_s, resync_mib_per_s));
         drop(throttle);
     }
     println!("A replica that missed {MIB} MiB, on a device capped to {} MiB/s:\n", settings.mib_per_s);

@@ -40,7 +40,8 @@ impl SlowDisk {
         busy[0] = end;
         busy.sort_unstable();
         self.busy.set(busy);
-        join(work, ReactorWorld.sleep(end - now)).await.0
+        let (output, ()) = join(work, ReactorWorld.sleep(end - now)).await;
+        output
     }
 }
 

@@ -60,8 +60,8 @@ pub(crate) async fn throttled(settings: Settings) -> Result<(), String> {
                 let job = Job { rw: "randwrite", kib: 4, queues, depth: DEPTH, seconds };
                 let raw = fio::run(&devices, job).await?.iops;
                 let until = Until::Seconds(seconds);
-                points
-                    .push((raw, load::run(&fixture, Workload::MirroredWrites, queues * DEPTH, until).await?));
+                let mirrored = load::run(&fixture, Workload::MirroredWrites, queues * DEPTH, until).await?;
+                points.push((raw, mirrored));
             }
             row(lanes, queues, &points);
         }

@@ -80,8 +80,8 @@ impl Fixture {
         match job {
             Job::Scrub => self.server.series("ashlar_volume_scrub_verified_bytes_total", "").iter().sum(),
             // The source's writes only zero what has moved.
-            Job::Move => self.devices[1].transferred_bytes()[1],
-            _ => self.devices.iter().map(|device| device.transferred_bytes()[1]).sum(),
+            Job::Move => written_bytes(&self.devices[1]),
+            _ => self.devices.iter().map(written_bytes).sum(),
         }
     }
 
@@ -90,8 +90,14 @@ impl Fixture {
         let before = self.progress(job);
         let started = Instant::now();
         let result = load();
-        ((self.progress(job) - before) / started.elapsed().as_secs_f64() / f64::from(1 << 20), result)
+        let bytes_per_s = (self.progress(job) - before) / started.elapsed().as_secs_f64();
+        (bytes_per_s / f64::from(1 << 20), result)
     }
+}
+
+fn written_bytes(device: &LoopDevice) -> f64 {
+    let [_, written] = device.transferred_bytes();
+    written
 }
 
 /// A job's rate beside a load, and that load before and during the job.
@@ -100,6 +106,7 @@ struct Outcome {
     hosts: [PerfReport; 2],
 }
 
+/// Measures `job` on an idle node and beside `load`. Returns its MiB/s when idle, and the outcomes under load.
 fn compare(
     settings: &Settings,
     throttle: &Throttle,
@@ -113,7 +120,8 @@ fn compare(
         let fixture = Fixture::new(job, seconds * MIB_PER_SECOND, throttle, cap).expect("set up devices");
         if index == 0 {
             fixture.start(job);
-            return fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2))).0;
+            let (mib_per_s, ()) = fixture.measure(job, || thread::sleep(Duration::from_secs(seconds / 2)));
+            return mib_per_s;
         }
         let before = fixture.volume.perf(&format!("{load} --warmup 500ms --time 2s"));
         let (mib_per_s, during) = thread::scope(|scope| {
@@ -150,10 +158,13 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
         let name = format!("{job:?}").to_lowercase();
         let (idle, outcomes) = compare(settings, &throttle, BANDWIDTH_CAP, job, LIGHT);
         rate_row(&format!("{name} beside a 10% load ÷ idle"), &idle, &outcomes, 0.6);
-        let [p50, p99] = ["p50", "p99"]
-            .map(|name| medians(&outcomes, &format!("/total/all/latency_ns/{name}")).map(|ns| ns / 1e3));
-        let details = format!("{:.0} ÷ {:.0} µs; p99 {:.0} ÷ {:.0} µs", p50[1], p50[0], p99[1], p99[0]);
-        row("that load's median latency ÷ before", p50[1] / p50[0], Goal::AtMost(2.0), &details);
+        let latencies_us = |percentile: &str| {
+            medians(&outcomes, &format!("/total/all/latency_ns/{percentile}")).map(|ns| ns / 1e3)
+        };
+        let [p50_before, p50] = latencies_us("p50");
+        let [p99_before, p99] = latencies_us("p99");
+        let details = format!("{p50:.0} ÷ {p50_before:.0} µs; p99 {p99:.0} ÷ {p99_before:.0} µs");
+        row("that load's median latency ÷ before", p50 / p50_before, Goal::AtMost(2.0), &details);
     }
     for (limit, cap) in [("bandwidth", BANDWIDTH_CAP), ("IOPS", IOPS_CAP)] {
         let (idle, outcomes) = compare(settings, &throttle, cap, Job::Rebuild, SATURATING);

@@ -41,7 +41,9 @@ fn bare_cipher_us(block_size: usize, is_write: bool) -> f64 {
 fn cpu_us(server: &Server) -> f64 {
     let threads = fs::read_dir(format!("/proc/{}/task", server.node.pid())).expect("list threads").flatten();
     let times = threads.filter_map(|thread| {
-        fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<f64>().ok()
+        let schedstat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        let runtime_ns = schedstat.split(' ').next()?;
+        runtime_ns.parse::<f64>().ok()
     });
     times.sum::<f64>() / 1e3
 }
@@ -63,8 +65,9 @@ fn compare(settings: &Settings, server: &Server, block_size: usize) {
             (cpu_us(server) - before) / report.operations()
         };
         let [plain, encrypted, bare]: [Samples; 3] =
-            interleave(settings.rounds * BURSTS_PER_ROUND, |index| {
-                volumes.get(index).map_or_else(|| bare_cipher_us(block_size, rw == "write"), per_request)
+            interleave(settings.rounds * BURSTS_PER_ROUND, |index| match volumes.get(index) {
+                Some(volume) => per_request(volume),
+                None => bare_cipher_us(block_size, rw == "write"),
             });
         let name = format!("4 KiB {rw}, {block_size}-byte blocks");
         time_ratio(
@@ -85,13 +88,16 @@ pub(crate) fn run(settings: &Settings) {
     let server = Server::start_cluster(&Build::current(), &format!("{ONE_CORE}\nspin_us = 0"), &tables);
     let key = succeed(server.cli("key generate").arg(&keyring));
     succeed(&mut server.cli(&format!("key activate {key}")));
-    [4096, 512].into_iter().for_each(|block_size| compare(settings, &server, block_size));
+    for block_size in [4096, 512] {
+        compare(settings, &server, block_size);
+    }
     drop(server);
 
-    let [old, new] = settings.builds().map(|build| memory_mirror(&build));
-    [&old, &new].into_iter().for_each(|(_, volume)| warm_up(volume));
+    let [(_old_server, old), (_new_server, new)] = settings.builds().map(|build| memory_mirror(&build));
+    warm_up(&old);
+    warm_up(&new);
     for rw in ["read", "write"] {
-        let [before, now] = settings.iops([&old.1, &new.1], &format!("--rw {rw} --depth 128"));
+        let [before, now] = settings.iops([&old, &new], &format!("--rw {rw} --depth 128"));
         iops_ratio(&format!("unencrypted {rw}s ÷ baseline"), &now, &before, Goal::AtLeast(0.98));
     }
 }

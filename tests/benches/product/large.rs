@@ -29,8 +29,8 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     let mut server = Server::start_cluster(&build, ONE_CORE, &pools(2, &paths));
     let volumes = [server.create_mirror("small", "1g"), server.create_mirror("large", "4t")];
     let [small, large] = settings.interleave(|index| {
-        settings.perf(&volumes[index], "--rw commit -d 1 --length 64m").number("/total/all/latency_ns/p50")
-            / 1e3
+        let report = settings.perf(&volumes[index], "--rw commit -d 1 --length 64m");
+        report.number("/total/all/latency_ns/p50") / 1e3
     });
     time_ratio("write + flush latency: 4 TiB ÷ 1 GiB volume", &large, &small, Goal::AtMost(1.1));
 

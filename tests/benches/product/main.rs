@@ -103,7 +103,9 @@ fn main() -> ExitCode {
     }
     report::header();
     let mut status = ExitCode::SUCCESS;
-    for suite in if settings.suites.is_empty() { Suite::value_variants() } else { &settings.suites } {
+    let suites =
+        if settings.suites.is_empty() { Suite::value_variants() } else { settings.suites.as_slice() };
+    for suite in suites {
         let run = || match suite {
             Suite::Spread => spread::run(),
             Suite::Mirror => cpu_cost::mirror(&settings),

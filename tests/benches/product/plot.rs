@@ -14,13 +14,15 @@ const FONT: (&str, u32) = ("sans-serif", 16);
 #[derive(Debug)]
 pub(crate) struct Plot {
     title: &'static str,
-    axes: [&'static str; 2],
+    x_axis: &'static str,
+    y_axis: &'static str,
+    /// The name and the points of each line.
     series: Vec<(String, Vec<(f64, f64)>)>,
 }
 
 impl Plot {
     pub(crate) fn new(title: &'static str, x_axis: &'static str, y_axis: &'static str) -> Self {
-        Self { title, axes: [x_axis, y_axis], series: Vec::new() }
+        Self { title, x_axis, y_axis, series: Vec::new() }
     }
 
     /// Appends a point to a series, creating the series if necessary.
@@ -41,8 +43,12 @@ impl Plot {
     }
 
     fn draw(&self, path: &Path) -> Result<(), Box<dyn Error>> {
-        let points = self.series.iter().flat_map(|(_, points)| points);
-        let (x_max, y_max) = points.fold((1.0, 1.0), |(x, y), point| (point.0.max(x), point.1.max(y)));
+        let mut x_max = 1.0_f64;
+        let mut y_max = 1.0_f64;
+        for &(x, y) in self.series.iter().flat_map(|(_, points)| points) {
+            x_max = x_max.max(x);
+            y_max = y_max.max(y);
+        }
         let area = SVGBackend::new(path, (720, 400)).into_drawing_area();
         area.fill(&WHITE)?;
         // The space above the highest point is for the legend.
@@ -52,8 +58,13 @@ impl Plot {
             .x_label_area_size(44)
             .y_label_area_size(60)
             .build_cartesian_2d(0..x_max as i32, 0.0..y_max * 1.6)?;
-        let [x_axis, y_axis] = self.axes;
-        chart.configure_mesh().max_light_lines(1).label_style(FONT).x_desc(x_axis).y_desc(y_axis).draw()?;
+        chart
+            .configure_mesh()
+            .max_light_lines(1)
+            .label_style(FONT)
+            .x_desc(self.x_axis)
+            .y_desc(self.y_axis)
+            .draw()?;
         for ((name, points), color) in self.series.iter().zip(COLORS.iter().cycle()) {
             let style = color.filled().stroke_width(2);
             chart

@@ -41,9 +41,13 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     resync(&mut pair, &devices, "a crash", Goal::None);
 
     let report = thread::scope(|scope| {
-        let before = devices[1].transferred_bytes()[1];
+        let written_bytes = || {
+            let [_, written] = devices[1].transferred_bytes();
+            written
+        };
+        let before = written_bytes();
         let load = scope.spawn(|| pair.volume.perf("--rw write --depth 1 --warmup 0s --time 3s"));
-        wait_until("the host is writing", || devices[1].transferred_bytes()[1] > before + 1e6);
+        wait_until("the host is writing", || written_bytes() > before + 1e6);
         pair.secondary.node.crash().expect("kill the secondary");
         load.join().expect("measure the pause")
     });
@@ -63,8 +67,8 @@ fn resync(pair: &mut Pair, devices: &[LoopDevice], cause: &str, goal: Goal) {
     let started = Instant::now();
     pair.primary.wait_until_healthy("db");
     let [source, destination] = read_bytes();
-    let [source, destination] =
-        [source - source_before, destination - destination_before].map(|bytes| bytes / missed_bytes);
+    let source = (source - source_before) / missed_bytes;
+    let destination = (destination - destination_before) / missed_bytes;
     let details =
         format!("source {source:.1}, destination {destination:.1}; {:.1} s", started.elapsed().as_secs_f64());
     row(&format!("resync after {cause}: bytes read ÷ missed"), source.max(destination), goal, &details);

@@ -1,8 +1,7 @@
 //! The Markdown table of results and goals.
 
-use std::ops::RangeInclusive;
-
 use std::io;
+use std::ops::RangeInclusive;
 
 use crate::measure::Samples;
 

@@ -23,7 +23,9 @@ pub(crate) fn run(settings: &Settings) {
     // A generated key yields the same records as a configured one.
     let hosts = [format!("--host-nqn {PLAIN_HOST}"), keyed.clone(), format!("{keyed} --concat")];
     let endpoints = hosts.map(|options| volume.with_options(options));
-    endpoints.iter().for_each(|endpoint| endpoint.wait_until_readable());
+    for endpoint in &endpoints {
+        endpoint.wait_until_readable();
+    }
     for rw in ["write", "read"] {
         let [plain, authenticated, encrypted] =
             settings.iops(endpoints.each_ref(), &format!("--rw {rw} --depth 128"));

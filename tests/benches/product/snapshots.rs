@@ -1,7 +1,6 @@
 //! The cost of snapshots in I/O performance, space, time and rebuild traffic.
 
 use std::collections::BTreeSet;
-use std::iter::repeat_with;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -56,7 +55,14 @@ fn snapshot(server: &Server, volume: &str, number: u64) {
 fn random_blocks(seed: u64, end: u64, count: u64) -> Vec<u64> {
     let mut random = Random::new(seed);
     let mut seen = BTreeSet::new();
-    repeat_with(|| random.below(end)).filter(|block| seen.insert(*block)).take(count as usize).collect()
+    let mut blocks = Vec::new();
+    while blocks.len() < count as usize {
+        let block = random.below(end);
+        if seen.insert(block) {
+            blocks.push(block);
+        }
+    }
+    blocks
 }
 
 fn first_writes() {
@@ -70,7 +76,9 @@ fn first_writes() {
         let pool = pool["pool"]["uid"].as_str().expect("pool has an ID");
         succeed(&mut server.cli(&format!("pool set {pool} --overcommit 200")));
     }
-    volumes.iter().for_each(|volume| volume.fill(MIB));
+    for volume in &volumes {
+        volume.fill(MIB);
+    }
     warm_up(&volumes[0]);
     let mut snapshots = 0;
     let mut measure = |depth: u32, figure: fn(&PerfReport) -> f64| {
@@ -79,10 +87,8 @@ fn first_writes() {
                 snapshots += 1;
                 snapshot(&server, "db", snapshots);
             }
-            figure(
-                &volumes[index]
-                    .perf(&format!("--cpus 1 --warmup 20ms --time 100ms --rw write --depth {depth}")),
-            )
+            let load = format!("--cpus 1 --warmup 20ms --time 100ms --rw write --depth {depth}");
+            figure(&volumes[index].perf(&load))
         })
     };
     let figure = |name| format!("first write after a snapshot ÷ plain overwrite: {name}");
@@ -96,12 +102,12 @@ fn reads_and_rebuild(settings: &Settings) {
     const BLOCKS: u64 = VOLUME_MIB * MIB_BLOCKS;
     let server = start_server(&preallocated(&pools(3, &["memory:3 GiB"; 3])));
     let changed = random_blocks(0, BLOCKS, BLOCKS / 4);
-    let volumes = [("none", 0), ("one", 1), ("many", 256)].map(|(name, snapshots)| {
+    let volumes = [("none", 0_u64), ("one", 1), ("many", 256)].map(|(name, snapshots)| {
         let volume = server.create_mirror(name, &format!("{VOLUME_MIB}m"));
         volume.fill(VOLUME_MIB);
         let writer = Writer::new(describe(&server, name));
-        for (number, blocks) in (0..snapshots).zip(changed.chunks(changed.len() / snapshots.max(1) as usize))
-        {
+        let blocks_per_snapshot = changed.len() / snapshots.max(1) as usize;
+        for (number, blocks) in (0..snapshots).zip(changed.chunks(blocks_per_snapshot)) {
             snapshot(&server, name, number);
             writer.write(blocks.to_vec());
         }
@@ -208,11 +214,17 @@ fn write_pause() {
     const ROUNDS: u64 = 200;
     let cluster = &start_cluster("memory:1 GiB", preallocated);
     let writers = [("db", "a"), ("log", "b")].map(|(name, node)| create_volume(cluster, name, "128m", node));
-    writers.iter().for_each(|writer| writer.write(vec![0]));
+    for writer in &writers {
+        writer.write(vec![0]);
+    }
     let all_cpus = sched_getaffinity(None).expect("read CPU affinity");
-    cluster.nodes.iter().map(Node::pid).chain([std::process::id()]).for_each(isolate_cores);
+    for node in &cluster.nodes {
+        isolate_cores(node.pid());
+    }
+    isolate_cores(std::process::id());
     let mut sequence = Vec::new();
     let mut duration = Duration::ZERO;
+    // The candidates are a snapshot of one volume, a group snapshot, and a sleep as long as the previous request.
     let slowest: [Samples; 3] = interleave(ROUNDS, |index| {
         // The members of a group pause for different times, so the host alternates between them every round.
         let writer = &writers[if index == 1 { sequence.len() / 2 % 2 } else { 0 }];

@@ -16,8 +16,8 @@ fn cpu_us(server: &Server) -> Vec<f64> {
         .filter_map(|task| Some(task.ok()?.path()))
         .filter(|task| fs::read_to_string(task.join("comm")).is_ok_and(|name| name.starts_with("core-")))
         .map(|task| {
-            Schedstat::from_file(task.join("schedstat")).expect("read schedstat").sum_exec_runtime as f64
-                / 1e3
+            let schedstat = Schedstat::from_file(task.join("schedstat")).expect("read schedstat");
+            schedstat.sum_exec_runtime as f64 / 1e3
         })
         .collect()
 }

@@ -41,7 +41,8 @@ impl Writer {
         let portals: Vec<_> =
             serde_json::from_value(self.volume["addresses"].clone()).expect("parse addresses");
         let subsystem = self.volume["subsystem_nqn"].as_str().expect("volume has an NQN");
-        let [subsystem, host] = [subsystem, HOST].map(|nqn| Nqn::parse(nqn).expect("parse NQN"));
+        let subsystem = Nqn::parse(subsystem).expect("parse NQN");
+        let host = Nqn::parse(HOST).expect("parse NQN");
         self.cores.handle().run_on(CoreId(0), move || async move {
             let config = HostConfig::new(host, HostId([1; 16]));
             let session =

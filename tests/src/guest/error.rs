@@ -25,7 +25,6 @@ pub enum GuestError {
     /// An external command failed.
     #[error("{program} failed: {message}")]
     Program {
-        /// The command.
         program: String,
         /// The command's error output.
         message: String,

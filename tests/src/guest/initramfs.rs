@@ -259,11 +259,11 @@ fn run(command: &mut Command) -> Result<String, GuestError> {
 fn remove_stale(cache: &Path, prefix: &str) {
     let Ok(entries) = fs::read_dir(cache) else { return };
     for entry in entries.flatten() {
-        let stale = entry.file_name().to_string_lossy().starts_with(prefix)
-            && entry.metadata().and_then(|metadata| metadata.modified()).is_ok_and(|modified| {
-                SystemTime::now().duration_since(modified).is_ok_and(|age| age > CACHE_RETENTION)
-            });
-        if stale {
+        if entry.file_name().to_string_lossy().starts_with(prefix)
+            && let Ok(modified) = entry.metadata().and_then(|metadata| metadata.modified())
+            && let Ok(age) = SystemTime::now().duration_since(modified)
+            && age > CACHE_RETENTION
+        {
             // Best effort: a leftover only costs disk space.
             let _ = fs::remove_file(entry.path());
         }

@@ -452,7 +452,10 @@ fn kernel_command_line() -> String {
     let options =
         "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable cryptomgr.notests no_timer_check";
     // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
-    host_tsc_khz().map_or_else(|| options.to_owned(), |khz| format!("{options} tsc_early_khz={khz:.0}"))
+    match host_tsc_khz() {
+        Some(khz) => format!("{options} tsc_early_khz={khz:.0}"),
+        None => options.to_owned(),
+    }
 }
 
 /// Returns the TSC frequency of an x86 host, where BogoMIPS is twice that frequency in MHz.
@@ -461,7 +464,8 @@ fn host_tsc_khz() -> Option<f64> {
         return None;
     }
     let cpus = CpuInfo::from_file("/proc/cpuinfo").ok()?;
-    Some(cpus.get_field(0, "bogomips")?.parse::<f64>().ok()? * 500.0)
+    let bogomips = cpus.get_field(0, "bogomips")?.parse::<f64>().ok()?;
+    Some(bogomips * 500.0)
 }
 
 fn kernel_log_path(log_path: &Path) -> PathBuf {

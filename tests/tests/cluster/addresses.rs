@@ -113,7 +113,9 @@ fn returning_member_learns_new_leader_address_and_cluster_grows() {
     let ports = free_ports(7).expect("reserve ports");
     let mut cluster =
         Cluster::form((0..2).map(|index| node(index, ports[index], ports[3 + index])).collect());
-    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
+    for node in &mut cluster.nodes {
+        node.crash().expect("kill node");
+    }
     start_at(&mut cluster.nodes[0], ports[3], ports[6]);
     wait_until("the new address is registered", || member_address(&cluster, 0) == ports[6].to_string());
     cluster.nodes[1].restart().expect("start process");
@@ -131,7 +133,9 @@ fn quorum_forms_through_one_seed_after_all_addresses_change() {
     let ports = free_ports(9).expect("reserve ports");
     let mut cluster =
         Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
-    cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
+    for node in &mut cluster.nodes {
+        node.crash().expect("kill node");
+    }
     let seeded = format!("[cluster]\nseeds = [\"localhost:{}\"]", ports[8].port());
     for (index, node) in cluster.nodes.iter_mut().enumerate() {
         let file = node.directory().join("ashlar.toml");
@@ -151,7 +155,9 @@ fn moved_member_finds_a_leader_that_moved_in_its_absence() {
     let ports = free_ports(8).expect("reserve ports");
     let mut cluster =
         Cluster::form((0..3).map(|index| node(index, ports[index], ports[3 + index])).collect());
-    cluster.nodes[1..].iter_mut().for_each(|node| node.crash().expect("kill node"));
+    for node in &mut cluster.nodes[1..] {
+        node.crash().expect("kill node");
+    }
     start_at(&mut cluster.nodes[1], ports[4], ports[6]);
     wait_until("node 1 has moved", || member_address(&cluster, 1) == ports[6].to_string());
     wait_until("node 1 is the leader", || {
@@ -188,7 +194,10 @@ fn outdated_clone_does_not_replace_a_node_that_is_down() {
     copy(original.directory(), kept.path());
     let copied = start_token(original);
     original.restart().expect("start process");
-    wait_until("the second start is registered", || ![&None, &copied].contains(&&start_token(original)));
+    wait_until("the second start is registered", || {
+        let token = start_token(original);
+        token.is_some() && token != copied
+    });
     original.stop().expect("stop node");
     let clone = Node::start(&[ports[4]], |directory| {
         copy(kept.path(), directory);

@@ -104,6 +104,7 @@ fn check_last_replica_protection(fixture: &Fixture) {
     let run_json = |args: &[&str]| -> Value { serde_json::from_str(&fixture.run(args)).expect("parse JSON") };
     let volume = run_json(&["volume", "show", "single", "-o", "json"]);
     let cluster = run_json(&["cluster", "status", "-o", "json"]);
+    // Returns the member ID and the node name of the first member whose name matches.
     let member = |predicate: &dyn Fn(&Value) -> bool| {
         let members = cluster["members"].as_array().into_iter().flatten();
         let found = members.into_iter().find(|member| predicate(&member["node"])).expect("find member");
@@ -138,13 +139,17 @@ fn check_credential_roles(fixture: &Fixture) {
         let output = ashlar().args(args).args(["--api", file]).output().expect("run command");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    assert_eq!(run_as(&viewer, &["volume", "show", "db"]).0, Some(0));
+    let exit_code = |file: &str, args: &[&str]| {
+        let (code, _) = run_as(file, args);
+        code
+    };
+    assert_eq!(exit_code(&viewer, &["volume", "show", "db"]), Some(0));
     cli_checks::check_contexts(&viewer);
     let resize = ["volume", "resize", "db", "600m"];
     let (code, stderr) = run_as(&viewer, &resize);
     assert!(code == Some(5) && stderr.contains("role viewer"), "{stderr}");
-    assert_eq!(run_as(&admin, &resize).0, Some(0));
-    assert_eq!(run_as(&admin, &["credential", "delete", "viewer"]).0, Some(0));
+    assert_eq!(exit_code(&admin, &resize), Some(0));
+    assert_eq!(exit_code(&admin, &["credential", "delete", "viewer"]), Some(0));
     let (code, stderr) = run_as(&viewer, &["volume", "list"]);
     assert!(code == Some(5) && stderr.contains("deleted"), "{stderr}");
 }

@@ -54,9 +54,11 @@ fn export(directory: &Path, options: &str) -> Command {
     command
 }
 
+/// Lists the files below `directory`, skipping whatever cannot be read.
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
 #[test]
@@ -106,13 +108,15 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
     expect_error(&mut remote.command("backup delete db@second --yes"), 5, "foreign");
     let log = main.cluster.nodes[0].log();
     let audited = "BackupService/SetBackupTarget";
-    assert!(log.contains(audited) && !log.contains(&key) && !log.contains(CREDENTIALS[1].1), "{log}");
+    let [_, (_, secret_access_key)] = CREDENTIALS;
+    assert!(log.contains(audited), "{log}");
+    assert!(!log.contains(&key) && !log.contains(secret_access_key), "{log}");
     main.run("cluster backup state");
     // Only an earlier backup is replaced.
     main.run("cluster backup state");
     main.cluster.expect_failure(&["cluster", "backup", &main.directory.join("input").to_string_lossy()], 4);
     let state = fs::read(directory.path().join("state")).expect("read file");
-    assert!(!String::from_utf8_lossy(&state).contains(CREDENTIALS[1].1));
+    assert!(!String::from_utf8_lossy(&state).contains(secret_access_key));
     drop((main, remote));
     let options = format!("db@second db.raw --from {URL} --endpoint {} --key-file key", minio.endpoint());
     succeed(&mut export(directory.path(), &options));
@@ -159,9 +163,9 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     fs::write(&chunk, bytes).expect("repair chunk");
     site.run("backup verify db@first");
     assert_eq!(site.run("backup list").matches("damaged").count(), 1);
-    ["second", "third", "first"]
-        .iter()
-        .for_each(|name| _ = site.run(&format!("backup delete db@{name} --yes")));
+    for name in ["second", "third", "first"] {
+        site.run(&format!("backup delete db@{name} --yes"));
+    }
     wait_until("only the marker is left", || files(&target) == [target.join("ashlar.json")]);
     assert!(!site.run("snapshot list").contains("backup:"));
 }
@@ -171,7 +175,8 @@ fn cluster_restores_its_backup_from_a_copy_of_a_lost_target() {
     let directory = tempfile::tempdir().expect("create directory");
     let site = Site::start(directory.path());
     let mut contents = vec![0; 16 * MIB];
-    let [original, copy] = ["original", "copy"].map(|name| directory.path().join(name));
+    let original = directory.path().join("original");
+    let copy = directory.path().join("copy");
     fs::create_dir(&original).expect("create directory");
     site.run(&format!("backup target add original {}", original.display()));
     site.run("volume create db --size 16M --replicas 1 --allow-any-host");

@@ -92,7 +92,8 @@ impl Intruder {
         let mut stream = self.connect("ashlar-link/2").await?;
         stream.write_all(b"ashlar link, core 000000").await?;
         stream.read_u8().await?;
-        Ok(stream.into_inner().0)
+        let (socket, _) = stream.into_inner();
+        Ok(socket)
     }
 
     /// Opens one connection for member calls. It goes through a relay, because tonic cannot select the ALPN protocol.
@@ -100,9 +101,10 @@ impl Intruder {
         let relay = TcpListener::bind("127.0.0.1:0").await.expect("bind relay");
         let address = relay.local_addr().expect("get relay address");
         let mut node = self.connect("ashlar-member/1").await.expect("connect to node");
-        tokio::spawn(
-            async move { tokio::io::copy_bidirectional(&mut relay.accept().await?.0, &mut node).await },
-        );
+        tokio::spawn(async move {
+            let (mut client, _) = relay.accept().await?;
+            tokio::io::copy_bidirectional(&mut client, &mut node).await
+        });
         MemberServiceClient::connect(format!("http://{address}")).await.expect("connect to relay")
     }
 
@@ -141,7 +143,9 @@ fn start() -> (Cluster, SocketAddr) {
     };
     let mut cluster = Cluster::form((0..3).map(node).collect());
     cluster.add(node(3));
-    ["c", "d"].iter().for_each(|name| drop(cluster.run(&["node", "cordon", name])));
+    for name in ["c", "d"] {
+        cluster.run(&["node", "cordon", name]);
+    }
     cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"]);
     cluster.wait_until_healthy("db");
     (cluster, ports[4])
@@ -157,8 +161,9 @@ fn rotate_while_the_learner_is_down(cluster: &mut Cluster, runtime: &Runtime, ad
     assert_eq!(Reason::from_status(&fetched.expect_err("d is a learner")), Some(Reason::NotAllowed));
     cluster.nodes[3].crash().expect("kill node");
     let forger = Intruder::with_ca_key(address, &keyring(&cluster.nodes[0]));
-    forger
-        .assert_locked_out_by(runtime, Reason::OtherCluster, || drop(cluster.run(&["cluster", "rotate-ca"])));
+    forger.assert_locked_out_by(runtime, Reason::OtherCluster, || {
+        cluster.run(&["cluster", "rotate-ca"]);
+    });
     cluster.nodes[3].restart().expect("start process");
     wait_until("d has a new certificate", || keyring(&cluster.nodes[3])["certificate"]["generation"] == 2);
 }
@@ -167,7 +172,7 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
     let removed = Intruder::with_node_key(address, &keyring(&cluster.nodes[2]));
     let token = cluster.run(&["cluster", "token"]);
     removed.assert_locked_out_by(runtime, Reason::MemberRemoved, || {
-        drop(cluster.run(&["cluster", "remove", "3"]))
+        cluster.run(&["cluster", "remove", "3"]);
     });
     wait_until("the removal has rotated the CA", || {
         let status = query(cluster, ["cluster", "status"]);

@@ -89,7 +89,8 @@ pub(crate) fn check_capacity_queries(fixture: &Fixture) {
         let args = ["volume", "create", "plan", "--size", &size, "--replicas", "3", "--dry-run"];
         fixture.command(&args).output().expect("run command").status.success()
     };
-    assert_eq!((fits(largest), fits(largest + (4 << 20))), (true, false), "{largest}");
+    assert!(fits(largest), "{largest}");
+    assert!(!fits(largest + (4 << 20)), "{largest}");
     assert!(fixture.expect_failure(&["pool", "query-size", "--failure-domain", "rack"], 5).contains("racks"));
 }
 
@@ -127,7 +128,8 @@ pub(crate) fn check_support_bundle(fixture: &Fixture) {
     let file = temp_dir.path().join("bundle");
     let bundle = fixture.run(&["support-bundle", file.to_str().expect("valid UTF-8"), "-o", "json"]);
     let parts = ["cluster", "versions", "nodes", "volumes", "devices", "operations", "events"];
-    assert_bundle_contains(&bundle, &parts.map(|part| format!("{part}.json")).each_ref().map(String::as_str));
+    let files = parts.map(|part| format!("{part}.json"));
+    assert_bundle_contains(&bundle, &files.each_ref().map(String::as_str));
 }
 
 /// Checks named CLI contexts.

@@ -10,7 +10,8 @@ use ashlar_tests::command::{ashlar, succeed};
 fn disk(cluster: &Cluster, name: &str, offset: u64, data: &[u8]) -> (File, String) {
     let path = cluster.nodes[0].directory().join(name);
     let file = File::create_new(&path).expect("create file");
-    file.set_len(1 << 30).and_then(|()| file.write_all_at(data, offset)).expect("write file");
+    file.set_len(1 << 30).expect("write file");
+    file.write_all_at(data, offset).expect("write file");
     (file, path.display().to_string())
 }
 
@@ -42,7 +43,8 @@ fn device_with_data_is_formatted_only_if_forced() {
 #[test]
 fn blank_devices_can_mirror_each_other_and_are_never_reformatted_while_in_use() {
     let mut cluster = Cluster::start(1);
-    let [one, two] = ["one", "two"].map(|name| disk(&cluster, name, 0, &[]).1);
+    let (_, one) = disk(&cluster, "one", 0, &[]);
+    let (_, two) = disk(&cluster, "two", 0, &[]);
     let added = cluster.run(&["device", "add", &one, &two]);
     assert!(added.contains("pool auto-file-1\n") && added.contains("pool auto-file-2\n"), "{added}");
     cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "3", "--allow-any-host"]);
@@ -54,7 +56,8 @@ fn blank_devices_can_mirror_each_other_and_are_never_reformatted_while_in_use() 
     std::os::unix::fs::symlink(&one, &alias).expect("create symlink");
     assert!(cluster.expect_failure(&["device", "add", &alias, "--force"], 5).contains("in use"));
 
-    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.nodes[0].stop().expect("stop node");
+    cluster.nodes[0].restart().expect("restart node");
     cluster.run(&["volume", "wait", "db"]);
     cluster.run(&verify("check"));
 }

@@ -73,8 +73,10 @@ impl Site {
 
     /// Replaces the keyring of a node.
     fn install(&self, node: usize, name: &str) {
-        let [new, keyring] = ["new", "keyring"].map(|name| self.cluster.nodes[node].directory().join(name));
-        fs::copy(self.path(name), &new).and_then(|_| fs::rename(new, keyring)).expect("install keyring");
+        let directory = self.cluster.nodes[node].directory();
+        let new = directory.join("new");
+        fs::copy(self.path(name), &new).expect("install keyring");
+        fs::rename(new, directory.join("keyring")).expect("install keyring");
     }
 
     /// Returns a command that needs no cluster.
@@ -92,7 +94,9 @@ impl Site {
     /// Adds a key to all keyrings, and returns its ID.
     fn add_key(&self) -> String {
         let id = self.generate("keyring");
-        (0..self.cluster.nodes.len()).for_each(|node| self.install(node, "keyring"));
+        for node in 0..self.cluster.nodes.len() {
+            self.install(node, "keyring");
+        }
         id
     }
 
@@ -128,12 +132,16 @@ impl Site {
         let backup = format!("{volume}.backup");
         self.run(&format!("cluster backup {backup}"));
         let rows = fs::read_to_string(self.path(&backup)).expect("read backup");
-        let mut records =
-            rows.lines().filter_map(|row| serde_json::from_str::<Value>(row.split_once('\t')?.1).ok());
-        let record =
-            records.find(|it| it["name"] == volume && it["encryption"].is_object()).expect("find volume");
-        let [id, wrapped] = ["master_key", "ciphertext"]
-            .map(|field| record["encryption"]["data_key"][field].as_str().expect(field));
+        let mut records = rows.lines().filter_map(|row| {
+            let (_, value) = row.split_once('\t')?;
+            serde_json::from_str::<Value>(value).ok()
+        });
+        let record = records
+            .find(|record| record["name"] == volume && record["encryption"].is_object())
+            .expect("find volume");
+        let data_key = &record["encryption"]["data_key"];
+        let id = data_key["master_key"].as_str().expect("master_key");
+        let wrapped = data_key["ciphertext"].as_str().expect("ciphertext");
         let id_of =
             |key: &Vec<u8>| hex(&digest(&SHA256, &[b"ashlar-key-1", &key[..]].concat()).as_ref()[..8]);
         let master = self.master_keys().into_iter().find(|key| id_of(key) == id).expect("find master key");
@@ -191,9 +199,8 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
     let mut site = Site::start(3);
     site.rotate();
     let backup_key = "5e0f".repeat(16);
-    fs::create_dir(site.path("backups"))
-        .and_then(|()| fs::write(site.path("input"), &backup_key))
-        .expect("set up target");
+    fs::create_dir(site.path("backups")).expect("set up target");
+    fs::write(site.path("input"), &backup_key).expect("set up target");
     site.run(&format!("backup target add local {} --key-file input", site.path("backups").display()));
     site.run("key set --encrypt-by-default true");
     site.run("volume create db --size 8m --allow-any-host");
@@ -208,28 +215,37 @@ fn nothing_at_rest_has_a_written_marker_or_a_key() {
     site.run("backup restore db@monday restored --allow-any-host");
     site.run("volume set db --replicas 3");
     site.rotate();
-    site.cluster.nodes.iter_mut().for_each(|node| node.crash().expect("kill node"));
-    site.cluster.nodes.iter_mut().for_each(|node| node.restart().expect("start node"));
+    for node in &mut site.cluster.nodes {
+        node.crash().expect("kill node");
+    }
+    for node in &mut site.cluster.nodes {
+        node.restart().expect("start node");
+    }
     wait_until("the volume is rebuilt", || site.cluster.replica_nodes("db").len() == 3);
     let contents = [SECRET.repeat(2048 + 256), vec![0; 8 * MIB - (72 << 10)]].concat();
-    assert!(site.cluster.read("db") == contents && site.cluster.read("restored") == contents);
+    assert!(site.cluster.read("db") == contents);
+    assert!(site.cluster.read("restored") == contents);
     site.run("backup verify db@monday");
     site.run("support-bundle bundle.tar.gz");
     succeed(Command::new("tar").args(["-xzf", "bundle.tar.gz"]).current_dir(site.directory.path()));
 
     let data_keys = ["db", "restored"].map(|volume| site.data_key(volume, 4096));
-    assert!(data_keys[0] != data_keys[1] && data_keys[0] == site.data_key("copy", 4096));
+    assert!(data_keys[0] != data_keys[1]);
+    assert!(data_keys[0] == site.data_key("copy", 4096));
     let keys = site.master_keys().into_iter().chain(data_keys);
     let secrets =
         Vec::from_iter(keys.flat_map(|key| encodings(&key)).chain([SECRET.to_vec(), backup_key.into()]));
-    site.cluster.nodes.iter_mut().for_each(|node| node.stop().expect("stop node"));
+    for node in &mut site.cluster.nodes {
+        node.stop().expect("stop node");
+    }
     // Searching the holes would take minutes.
     for device in site.cluster.nodes.iter().map(|node| device(node.directory())) {
         fs::write(&device, allocated(&device)).expect("compact device");
     }
     let directories = site.cluster.nodes.iter().map(Node::directory).chain([site.directory.path()]);
-    let found =
-        |patterns: &[Vec<u8>]| Vec::from_iter(directories.clone().flat_map(|it| search(it, patterns)));
+    let found = |patterns: &[Vec<u8>]| {
+        Vec::from_iter(directories.clone().flat_map(|directory| search(directory, patterns)))
+    };
     assert_eq!(found(&secrets), [""; 0]);
     let public = found(&[PUBLIC.to_vec()]);
     assert!(public.len() == 2 && public.iter().all(|path| path.ends_with("/device")), "{public:?}");
@@ -253,8 +269,8 @@ fn independent_implementation_decrypts_blocks_of_both_sizes() {
     let device = device(site.cluster.nodes[0].directory());
     let stored = allocated(&device);
     for (size, offset, contents, key) in volumes {
-        let [first, second] =
-            [&key[..32], &key[32..]].map(|half| Aes256::new_from_slice(half).expect("key has 64 bytes"));
+        let first = Aes256::new_from_slice(&key[..32]).expect("key has 64 bytes");
+        let second = Aes256::new_from_slice(&key[32..]).expect("key has 64 bytes");
         let xts = Xts128::new(first, second);
         for block in (offset / size..).take(9) {
             let tweak = get_tweak_default(block as u128);
@@ -309,10 +325,8 @@ fn wrong_key_locks_a_volume_whose_backup_restores_without_it() {
     site.run(&format!("key activate {other} --no-wait"));
     site.run(&format!("{safe} --replace"));
     site.run("backup restore db@monday restored --allow-any-host");
-    assert!(
-        site.cluster.read("restored") == contents
-            && site.cluster.volume("restored")["master_key_id"] == other
-    );
+    assert!(site.cluster.read("restored") == contents);
+    assert!(site.cluster.volume("restored")["master_key_id"] == other);
     expect_error(&mut site.offline("key generate backup.key"), 2, "line 1");
 
     let both = ["keyring", "other"].map(|name| fs::read(site.path(name)).expect("read keyring")).concat();

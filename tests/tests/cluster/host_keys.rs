@@ -60,17 +60,13 @@ fn assert_no_leak(fixture: &mut Fixture, keys: &[&str]) {
             ashlar().args(["host", "keys", HOST, "--api", &credential]).output().expect("run command");
         assert_eq!(refused.status.code(), Some(code), "{role}: {refused:?}");
     }
-    let mut texts = Vec::from_iter(
-        [
-            "host list",
-            "host connections",
-            &format!("host show {HOST}"),
-            "volume show",
-            "volume connect db",
-            "events",
-        ]
-        .map(|command| json(fixture, &Vec::from_iter(command.split(' '))).to_string()),
-    );
+    let show_host = format!("host show {HOST}");
+    let mut texts = Vec::new();
+    for command in
+        ["host list", "host connections", show_host.as_str(), "volume show", "volume connect db", "events"]
+    {
+        texts.push(json(fixture, &Vec::from_iter(command.split(' '))).to_string());
+    }
     fixture.run(&["cluster", "backup", &backup]);
     texts.push(fs::read_to_string(backup).expect("read backup"));
     fixture.run(&["support-bundle", &bundle, "--config", &config]);
@@ -89,7 +85,8 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
         Fixture::start_with("3", &["--host", HOST, "--host", KEYLESS, "--require", "authentication"], node);
     assert_eq!(fixture.volume()["conditions"][0]["kind"], "HostKeysMissing");
     let subsystem = fixture.subsystem();
-    let [key_file, state] = ["key", "written"].map(|name| path(&mut fixture, name));
+    let key_file = path(&mut fixture, "key");
+    let state = path(&mut fixture, "written");
     fs::write(&key_file, FIRST_KEY).expect("write key");
     fixture.run(&["host", "create", HOST, "--host-key-file", &key_file, "--generate", "controller"]);
     assert!(fixture.run(&["volume", "connect", "db", "--host", HOST]).contains(FIRST_KEY));
@@ -111,11 +108,8 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     let writer = fixture.command(&write).stdout(Stdio::piped()).spawn().expect("start process");
     wait_for_writes(state.as_ref());
     let connections = json(&fixture, &["host", "connections"])["connections"].take();
-    assert_eq!(
-        [&connections[0]["authenticated"], &connections[0]["encrypted"]],
-        [true, false],
-        "{connections}"
-    );
+    assert_eq!(connections[0]["authenticated"], true, "{connections}");
+    assert_eq!(connections[0]["encrypted"], false, "{connections}");
     fixture.run(&["host", "rotate", HOST]);
     let primary = fixture.primary();
     fixture.node(primary).crash_and_restart().expect("restart node");
@@ -126,8 +120,8 @@ fn keyed_host_survives_rotation_and_failover_until_it_is_revoked() {
     assert!(report["write"]["reconnects"].as_u64() >= Some(1), "{report}");
 
     let keys = json(&fixture, &["host", "keys", HOST]);
-    let [second, controller] =
-        ["host_key", "controller_key"].map(|name| keys[name].as_str().expect("key is set"));
+    let second = keys["host_key"].as_str().expect("key is set");
+    let controller = keys["controller_key"].as_str().expect("key is set");
     wait_until("all nodes have the new key", || admitted_by(&fixture, &subsystem, HOST, Some(second)) == 3);
     assert_eq!(admitted_by(&fixture, &subsystem, HOST, Some(FIRST_KEY)), 3);
     assert_eq!(admitted_by(&fixture, &subsystem, HOST, Some(controller)), 0, "a wrong key is refused");

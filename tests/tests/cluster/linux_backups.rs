@@ -79,8 +79,7 @@ fn sqlite_recovers_from_every_backup_in_a_new_cluster() -> Result<(), Box<dyn Er
         match args {
             ["export", volume] => return export(&cluster, volume),
             ["schedule"] => {
-                _ = cluster
-                    .run(&["backup", "schedule", "set", "db", "often", "--every", "1m", "--keep", "20"])
+                cluster.run(&["backup", "schedule", "set", "db", "often", "--every", "1m", "--keep", "20"]);
             }
             ["kill", fault, ..] => disturb_next_backup(&mut cluster, &mut minio, fault),
             ["replace", ..] => {
@@ -88,7 +87,9 @@ fn sqlite_recovers_from_every_backup_in_a_new_cluster() -> Result<(), Box<dyn Er
                 cluster = start_cluster(&minio);
                 return completed.join(" ");
             }
-            ["ashlar", command @ ..] => _ = cluster.run(&[command, &["--timeout", "2m"]].concat()),
+            ["ashlar", command @ ..] => {
+                cluster.run(&[command, &["--timeout", "2m"]].concat());
+            }
             other => panic!("unexpected {other:?}"),
         }
         "done".to_owned()

@@ -27,7 +27,9 @@ fn inject_fault(fixture: &mut Fixture, args: &[&str]) -> Result<(), NodeError> {
         }
         ["suspend", "primary"] => fixture.node(primary).suspend_for(Duration::from_secs(5))?,
         ["replace", "primary"] => fixture.replace(primary),
-        ["move"] => _ = fixture.run(&["volume", "move", "db", NAMES[3]]),
+        ["move"] => {
+            fixture.run(&["volume", "move", "db", NAMES[3]]);
+        }
         ["restart", "all"] => fixture.restart()?,
         other => panic!("unexpected {other:?}"),
     }

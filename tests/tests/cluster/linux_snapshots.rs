@@ -58,9 +58,12 @@ fn sqlite_recovers_from_every_snapshot() -> Result<(), Box<dyn Error>> {
             ["snapshot", name] => cluster.snapshot(name, &["db"]),
             ["kill", "during", name] => killed = Some(kill_primary_during_snapshot(&mut cluster, name)),
             ["restart"] => {
-                cluster.nodes[killed.take().expect("a node is down")].restart().expect("start node")
+                let node: usize = killed.take().expect("a node is down");
+                cluster.nodes[node].restart().expect("start node");
             }
-            ["ashlar", command @ ..] => _ = cluster.run(&[command, &["--timeout", "2m"]].concat()),
+            ["ashlar", command @ ..] => {
+                cluster.run(&[command, &["--timeout", "2m"]].concat());
+            }
             other => panic!("unexpected {other:?}"),
         }
         "done".to_owned()

@@ -65,8 +65,9 @@ fn any_node_reports_all_paths_even_without_a_leader() {
         ports.len() == 3 && ids.len() == 3,
         "port IDs must be unique and consistent across nodes: {ports:?}"
     );
-    let victims: Vec<usize> = (0..3).filter(|index| *index != other).collect();
-    victims.iter().for_each(|index| fixture.node(*index).crash().expect("kill node"));
+    for index in (0..3).filter(|index| *index != other) {
+        fixture.node(index).crash().expect("kill node");
+    }
     fixture.node(other).crash_and_restart().expect("restart node");
     wait_until("the only surviving node reports both paths", || discovers_all_paths(other, HOST));
 }

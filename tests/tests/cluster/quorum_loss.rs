@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use ashlar_tests::cluster::{Cluster, NAMES};
 use ashlar_tests::command::{succeed, wait_until};
-use ashlar_tests::node::Node;
 use serde_json::Value;
 
 #[test]
@@ -33,7 +32,9 @@ fn verify_io_without_quorum(outage: Duration) {
     wait_until("there are three voters", || voters().len() == 3);
     // Cordon two of the three voters, so that killing them breaks quorum but loses no replica.
     let killed = &voters()[..2];
-    killed.iter().for_each(|index| drop(cluster.run(&["node", "cordon", NAMES[*index]])));
+    for &index in killed {
+        cluster.run(&["node", "cordon", NAMES[index]]);
+    }
     cluster.run(&["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"]);
     cluster.wait_until_healthy("db");
     let directory = tempfile::tempdir().expect("create temp directory");
@@ -47,13 +48,16 @@ fn verify_io_without_quorum(outage: Duration) {
     let survivor = (0..4).find(|index| !killed.contains(index)).expect("find a surviving node");
     let writer = cluster.command_on(survivor, &write).stdout(Stdio::piped()).spawn().expect("start process");
     wait_until("the host has started writing", || fs::metadata(&state).is_ok_and(|state| state.len() > 4096));
-    killed.iter().for_each(|index| cluster.nodes[*index].crash().expect("kill node"));
+    for &index in killed {
+        cluster.nodes[index].crash().expect("kill node");
+    }
     thread::sleep(outage);
     // Operators rely on this status when deciding which nodes to mark as lost.
     wait_until("all survivors report no leader", || {
-        let status = |index: usize| cluster.command_on(index, &["cluster", "status"]).output();
-        let status =
-            |index| String::from_utf8(status(index).expect("run command").stdout).expect("valid UTF-8");
+        let status = |index: usize| {
+            let output = cluster.command_on(index, &["cluster", "status"]).output().expect("run command");
+            String::from_utf8(output.stdout).expect("valid UTF-8")
+        };
         (0..4).filter(|index| !killed.contains(index)).all(|index| status(index).contains("no leader"))
     });
     for contacted in (0..4).filter(|index| !killed.contains(index)) {
@@ -82,7 +86,9 @@ fn verify_io_without_quorum(outage: Duration) {
     let pause = report["longest_pause_seconds"].as_f64().expect("value is a number");
     assert!(pause < outage.as_secs_f64(), "I/O stalled for the whole outage: {report}");
     println!("longest pause of a host in {:?} without a quorum: {pause} s", outage);
-    killed.iter().try_for_each(|index| Node::restart(&mut cluster.nodes[*index])).expect("restart nodes");
+    for &index in killed {
+        cluster.nodes[index].restart().expect("restart nodes");
+    }
     wait_until("changes are accepted again", || {
         cluster
             .command(&["volume", "resize", "db", "128m"])

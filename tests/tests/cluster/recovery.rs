@@ -92,9 +92,13 @@ fn cluster_recovers_from_one_of_three_members() {
     let verify =
         ["io", "verify", "--volume", "db", "--state", state.to_str().expect("valid UTF-8"), "--phase"];
     fixture.run(&[&verify[..], &["write", "--order", "random", "--length", "16m"]].concat());
-    [1, 2].iter().for_each(|lost| fixture.node(*lost).crash().expect("kill node"));
-    let [bundle, config] = ["bundle", "ashlar.toml"].map(|file| fixture.node(0).directory().join(file));
-    let [bundle, config] = [&bundle, &config].map(|path| path.to_str().expect("valid UTF-8"));
+    for lost in [1, 2] {
+        fixture.node(lost).crash().expect("kill node");
+    }
+    let bundle = fixture.node(0).directory().join("bundle");
+    let bundle = bundle.to_str().expect("valid UTF-8");
+    let config = fixture.node(0).directory().join("ashlar.toml");
+    let config = config.to_str().expect("valid UTF-8");
     let args = ["support-bundle", bundle, "--config", config, "--timeout", "3s", "-o", "json"];
     assert_bundle_contains(
         &fixture.run(&args),
@@ -146,7 +150,9 @@ fn cluster_recovers_from_one_of_three_members() {
         Some(1),
         "old members must not rejoin automatically"
     );
-    [1, 2].iter().for_each(|index| fixture.rejoin(*index));
+    for index in [1, 2] {
+        fixture.rejoin(index);
+    }
     fixture.wait_until_healthy();
     fixture.run(&[&verify[..], &["check", "--length", "16m"]].concat());
 }
@@ -156,7 +162,8 @@ fn cluster_recovers_from_one_of_three_members() {
 fn a_backup_is_restored_under_live_io() {
     let fixture = Fixture::start("2", &["--allow-any-host"]);
     let directory = tempfile::tempdir().expect("create temp directory");
-    let [backup, state] = ["backup", "state"].map(|name| directory.path().join(name).display().to_string());
+    let backup = directory.path().join("backup").display().to_string();
+    let state = directory.path().join("state").display().to_string();
     let unrelated = directory.path().join("backup.new");
     std::fs::write(&unrelated, "unrelated").expect("write file");
     fixture.run(&["cluster", "backup", &backup]);
@@ -184,7 +191,9 @@ fn a_backup_is_restored_under_live_io() {
     assert!(restored.contains("credentials deleted after the backup are valid again"), "{restored}");
     // A running node cannot be marked lost: it may serve volumes that are missing from the backup.
     assert!(fixture.expect_failure(&["node", "mark-lost", "b"], 5).contains("still accepts connections"));
-    [1, 2].iter().for_each(|index| fixture.rejoin(*index));
+    for index in [1, 2] {
+        fixture.rejoin(index);
+    }
     wait_until("all nodes have reported their state", || status(&fixture)["pending_volumes"] == 0);
     let output = writer.wait_with_output().expect("wait for process");
     let report: Value = serde_json::from_slice(&output.stdout).expect("parse JSON");

@@ -43,11 +43,15 @@ fn cluster_is_recovered_from_its_devices() {
     create_volume(&cluster, "3");
     let epoch = cluster.volume("db")["primary_epoch"].as_u64().expect("epoch is a number");
     reinstall(&mut cluster);
-    cluster.nodes.iter_mut().for_each(|node| node.restart().expect("start node"));
+    for node in &mut cluster.nodes {
+        node.restart().expect("start node");
+    }
     cluster.run(&["cluster", "recover"]);
     let second = cluster.command_on(1, &["cluster", "recover"]).output().expect("run command");
     assert_eq!(second.status.code(), Some(5), "a second recovery would cause split brain: {second:?}");
-    (1..3).for_each(|index| cluster.join(index, &[]));
+    for index in 1..3 {
+        cluster.join(index, &[]);
+    }
     assert_recovered(&cluster);
     cluster.wait_until_healthy("db");
     let recovered = cluster.volume("db")["primary_epoch"].as_u64();
@@ -105,7 +109,8 @@ fn devices_added_through_the_api_are_recovered_at_new_paths() {
     let ports = free_ports(2).expect("reserve ports");
     let node = Node::start(&ports[..1], |directory| {
         let text = configuration_with(directory, "a", ports[0], ports[1], "");
-        text.split_once("[[pool]]").expect("find the pool section").0.to_owned()
+        let (without_pools, _) = text.split_once("[[pool]]").expect("find the pool section");
+        without_pools.to_owned()
     });
     let mut cluster = Cluster { nodes: vec![node.expect("start node")] };
     let [first, second, renamed] = ["first", "second", "renamed"]
@@ -123,7 +128,8 @@ fn devices_added_through_the_api_are_recovered_at_new_paths() {
     assert!(node.log().contains("--accept-missing-devices"), "{}", node.log());
     // The first device is found at its recorded path.
     node.restart_with(&["--restore-from", &renamed]).expect("start node");
-    node.stop().and_then(|()| node.restart()).expect("restart without the option");
+    node.stop().expect("stop node");
+    node.restart().expect("restart without the option");
     cluster.run(&["cluster", "recover"]);
     assert_recovered(&cluster);
     cluster.wait_until_healthy("db");
@@ -136,7 +142,8 @@ fn revocation_survives_an_immediate_crash() {
     create_volume(&cluster, "1");
     cluster.run(&["volume", "grant", "db", OTHER]);
     // A clean shutdown writes the grant to the device.
-    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.nodes[0].stop().expect("stop node");
+    cluster.nodes[0].restart().expect("restart node");
     cluster.run(&["volume", "wait", "db"]);
     cluster.run(&["volume", "revoke", "db", OTHER]);
     let node = &mut cluster.nodes[0];

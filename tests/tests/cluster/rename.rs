@@ -48,7 +48,8 @@ fn renamed_volume_keeps_its_identity_snapshots_and_backups() {
         listed.contains("shop@first") && listed.contains("db@second")
     });
     run("volume delete shop --yes --force");
-    assert!(run("backup list shop").contains("shop@first") && run("backup show shop@first").contains("shop"));
+    assert!(run("backup list shop").contains("shop@first"));
+    assert!(run("backup show shop@first").contains("shop"));
     run("backup restore shop restored --allow-any-host");
     assert!(["restored", "copy"].iter().all(|volume| cluster.read(volume) == contents));
 

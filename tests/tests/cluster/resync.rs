@@ -7,6 +7,10 @@ const BLOCK_BYTES: u64 = 4096;
 /// Bytes overwritten while the node is down.
 const CHANGED_BYTES: u64 = 16 << 20;
 
+/// Indices into [`RANGES`].
+const OVERWRITTEN: usize = 0;
+const UNCHANGED: usize = 1;
+
 /// CLI options for the overwritten range and for the rest of the volume.
 const RANGES: [[&str; 4]; 2] = [["--offset", "0", "--length", "16m"], ["--offset", "16m", "--length", "48m"]];
 
@@ -29,7 +33,8 @@ fn resync_copies_only_changed_blocks() {
             ["io", "verify", "--volume", "db", "--state", &state, "--order", "random", "--size", "16k"];
         fixture.run_on(primary, &[&args[..], &RANGES[range], &["--phase", phase]].concat());
     };
-    [0, 1].iter().for_each(|range| verify(&fixture, *range, "write"));
+    verify(&fixture, OVERWRITTEN, "write");
+    verify(&fixture, UNCHANGED, "write");
     let secondary = fixture
         .replica_nodes()
         .into_iter()
@@ -37,7 +42,7 @@ fn resync_copies_only_changed_blocks() {
         .expect("find the other replica node");
     let before = copied_bytes(&fixture, primary);
     fixture.node(secondary).crash().expect("kill node");
-    verify(&fixture, 0, "write");
+    verify(&fixture, OVERWRITTEN, "write");
     fixture.node(secondary).restart().expect("start process");
     fixture.wait_until_healthy();
     assert_eq!(fixture.primary(), primary, "the counter is only valid on the same primary");
@@ -46,5 +51,6 @@ fn resync_copies_only_changed_blocks() {
     assert!(copied >= CHANGED_BYTES, "resync copied too little: {copied}");
     // Allow 10% for writes that were in doubt at the time of the kill.
     assert!(copied * 10 <= CHANGED_BYTES * 11, "resync copied too much: {copied}");
-    [0, 1].iter().for_each(|range| verify(&fixture, *range, "check"));
+    verify(&fixture, OVERWRITTEN, "check");
+    verify(&fixture, UNCHANGED, "check");
 }

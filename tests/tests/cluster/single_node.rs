@@ -23,7 +23,8 @@ fn mirror(gib: [u64; 2]) -> (Cluster, [String; 2]) {
     let ports = free_ports(2).expect("reserve ports");
     let node = Node::start(&ports[..1], |directory| {
         let text = configuration_with(directory, "a", ports[0], ports[1], "");
-        text.split_once("[[pool]]").expect("find the pool section").0.to_owned()
+        let (without_pools, _) = text.split_once("[[pool]]").expect("find the pool section");
+        without_pools.to_owned()
     });
     let cluster = Cluster { nodes: vec![node.expect("start node")] };
     let paths = [disk(&cluster, "first", gib[0]), disk(&cluster, "second", gib[1])];
@@ -112,7 +113,8 @@ fn retargeted_link_selects_no_device() {
     let link = format!("{first}-by-id");
     std::os::unix::fs::symlink(disk(&cluster, "third", 1), &link).expect("create link");
     cluster.run(&["device", "add", &link]);
-    fs::remove_file(&link).and_then(|()| std::os::unix::fs::symlink(&first, &link)).expect("retarget link");
+    fs::remove_file(&link).expect("retarget link");
+    std::os::unix::fs::symlink(&first, &link).expect("retarget link");
     let error = cluster.expect_failure(&["device", "remove", &link], 2);
     assert!(error.contains("several devices have had this path"), "{error}");
     assert_eq!(query(&cluster, &["device", "show", &first])["path"], *first);
@@ -152,10 +154,11 @@ fn corrupt(device: &str, byte: u8) -> usize {
     let mut found = 0;
     for start in (0..file.metadata().expect("get device size").len()).step_by(piece.len()) {
         file.read_exact_at(&mut piece, start).expect("read device");
-        for (at, _) in (start..).step_by(4096).zip(piece.chunks(4096)).filter(|(_, block)| *block == content)
-        {
-            file.write_all_at(device.as_bytes(), at).expect("write device");
-            found += 1;
+        for (at, block) in (start..).step_by(4096).zip(piece.chunks(4096)) {
+            if block == content {
+                file.write_all_at(device.as_bytes(), at).expect("write device");
+                found += 1;
+            }
         }
     }
     file.sync_all().expect("flush device");
@@ -173,10 +176,13 @@ fn scrub_lists_lost_blocks_until_they_are_accepted() {
         .write_all(&[[b'a'; 4096], [b'b'; 4096]].concat())
         .expect("write");
     assert!(host.wait().expect("wait for host").success());
-    assert_eq!([corrupt(&first, b'a'), corrupt(&first, b'b'), corrupt(&second, b'b')], [1, 1, 1]);
+    assert_eq!(corrupt(&first, b'a'), 1);
+    assert_eq!(corrupt(&first, b'b'), 1);
+    assert_eq!(corrupt(&second, b'b'), 1);
     let error = cluster.expect_failure(&["volume", "scrub", "db"], 1);
     assert!(error.contains("lost blocks"), "{error}");
-    cluster.nodes[0].stop().and_then(|()| cluster.nodes[0].restart()).expect("restart node");
+    cluster.nodes[0].stop().expect("stop node");
+    cluster.nodes[0].restart().expect("restart node");
     cluster.run(&["volume", "wait", "db", "--for", "available"]);
     let text = cluster.run(&["volume", "show", "db"]).split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in ["VolumeDataLost", "bytes 4096-8191", "accept-lost-blocks db", "1 repaired", "1 lost"] {

@@ -15,16 +15,18 @@ use serde_json::{Value, json};
 const MIB: u64 = 1 << 20;
 
 /// Runs commands whose arguments are separated by spaces.
-struct Cli(Cluster);
+struct Cli {
+    cluster: Cluster,
+}
 
 impl Cli {
     fn run(&self, command: &str) -> String {
-        self.0.run(&Vec::from_iter(command.split(' ')))
+        self.cluster.run(&Vec::from_iter(command.split(' ')))
     }
 
     /// Repeats a command that fails until a grant has reached the nodes, or during a failover.
     fn retry(&self, command: &str) {
-        let mut process = self.0.command(&Vec::from_iter(command.split(' ')));
+        let mut process = self.cluster.command(&Vec::from_iter(command.split(' ')));
         wait_until(command, || process.output().expect("run command").status.success());
     }
 
@@ -33,17 +35,17 @@ impl Cli {
     }
 
     fn refuses(&self, command: &str, code: i32, expected: &str) {
-        let error = self.0.expect_failure(&Vec::from_iter(command.split(' ')), code);
+        let error = self.cluster.expect_failure(&Vec::from_iter(command.split(' ')), code);
         assert!(error.contains(expected), "{command}: {error}");
     }
 
     /// Writes 1 MiB at an offset in MiB, then takes a snapshot.
     fn change(&self, volume: &str, offset: u64, snapshot: &str) {
-        self.0.wait_until_healthy(volume);
+        self.cluster.wait_until_healthy(volume);
         self.retry(&format!(
             "io verify --volume {volume} --offset {offset}m --length 1m --seed 1 --phase write"
         ));
-        self.0.snapshot(snapshot, &[volume]);
+        self.cluster.snapshot(snapshot, &[volume]);
     }
 
     /// Asserts that the ranges are 1 MiB at each of these offsets in MiB.
@@ -53,7 +55,8 @@ impl Cli {
         let command = format!("snapshot diff {args} -o json");
         let mut stdout = Vec::new();
         wait_until("all primaries respond", || {
-            let output = self.0.command(&Vec::from_iter(command.split(' '))).output().expect("run command");
+            let output =
+                self.cluster.command(&Vec::from_iter(command.split(' '))).output().expect("run command");
             stdout = output.stdout;
             output.status.code() != Some(6)
         });
@@ -78,7 +81,7 @@ impl Cli {
 #[test]
 #[ignore = "make test-long: make test has snapshots_and_clones_keep_their_data"]
 fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
-    let cli = Cli(Cluster::start(2));
+    let cli = Cli { cluster: Cluster::start(2) };
     cli.run("volume create db --size 16m --allow-any-host");
     cli.change("db", 0, "one");
     cli.change("db", 2, "two");
@@ -99,7 +102,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.assert_diff("three --base two", &[2, 4]);
     let uid = cli.query("snapshot show one")["volume_uid"].take();
     let hidden = &format!("db~{:.8}", uid.as_str().expect("snapshot has a volume"));
-    cli.0.wait_until_healthy(hidden);
+    cli.cluster.wait_until_healthy(hidden);
     cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
     cli.run("volume create db --size 16m --allow-any-host");
     cli.refuses("volume revert db one --yes", 3, "belongs to a deleted volume");
@@ -115,7 +118,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
 #[test]
 #[ignore = "make test-long: waits for two intervals of a schedule"]
 fn schedule_replaces_its_own_snapshots_within_minutes() {
-    let cli = Cli(Cluster::start(2));
+    let cli = Cli { cluster: Cluster::start(2) };
     cli.run("volume create db --size 16m --allow-any-host");
     cli.change("db", 0, "manual");
     cli.run("snapshot schedule set db often --every 1m --keep 1");
@@ -130,33 +133,33 @@ fn schedule_replaces_its_own_snapshots_within_minutes() {
 
 #[test]
 fn only_a_thick_snapshot_needs_room_for_a_rewrite() {
-    let cli = Cli(Cluster::start(1));
+    let cli = Cli { cluster: Cluster::start(1) };
     cli.run("volume create db --size 512m --replicas 1 --allow-any-host --snapshot-provisioning thick");
-    cli.0.wait_until_healthy("db");
+    cli.cluster.wait_until_healthy("db");
     cli.refuses("snapshot create one db", 5, "overcommit");
     assert!(cli.names("snapshot list db", "snapshots").is_empty());
     assert_eq!(cli.query("volume set db --snapshot-provisioning thin")["thick_snapshots"], false);
-    cli.0.snapshot("one", &["db"]);
+    cli.cluster.snapshot("one", &["db"]);
 }
 
 #[test]
 #[ignore = "make test-long: creates 20 clones in sequence"]
 fn long_chain_of_clones_needs_no_manual_flatten() {
-    let cli = Cli(Cluster::start(1));
+    let cli = Cli { cluster: Cluster::start(1) };
     cli.run("volume create v0 --size 24m --replicas 1 --allow-any-host");
     cli.run("pool set a/fast --overcommit 500");
     for depth in 0..20 {
         cli.change(&format!("v{depth}"), depth, &format!("s{depth}"));
         cli.run(&format!("volume clone v{} --snapshot s{depth} --allow-any-host", depth + 1));
     }
-    cli.0.wait_until_healthy("v20");
+    cli.cluster.wait_until_healthy("v20");
     for offset in 0..20 {
         cli.run(&format!("io verify --volume v20 --offset {offset}m --length 1m --seed 1 --phase check"));
     }
 }
 
 fn check_revert(cli: &Cli) {
-    let before = cli.0.volume("db");
+    let before = cli.cluster.volume("db");
     cli.refuses("volume revert db one --yes", 5, "ashlar volume revoke db --all");
     cli.refuses("volume revert db one --yes", 5, "any host has access");
     cli.retry("volume revoke db --all");
@@ -203,10 +206,10 @@ fn check_clones(cli: &Cli) {
 
 fn check_groups_and_schedules(cli: &Cli) {
     cli.refuses("snapshot create one db large", 4, "choose another name");
-    cli.0.snapshot("one", &["large"]);
+    cli.cluster.snapshot("one", &["large"]);
     cli.refuses("snapshot delete one --yes", 2, "is ambiguous; specify one of db@one");
     cli.run("snapshot delete large@one --yes");
-    cli.0.snapshot("both", &["db", "large"]);
+    cli.cluster.snapshot("both", &["db", "large"]);
     cli.refuses("snapshot show both", 2, "db@both");
     cli.refuses("snapshot delete both", 2, "volumes db, large");
     cli.assert_diff("three --base both", &[]);
@@ -223,7 +226,7 @@ fn check_groups_and_schedules(cli: &Cli) {
 }
 
 async fn check_pages_and_retries(cli: &Cli) {
-    let socket = cli.0.nodes[1].directory().join("state").join(ashlar_proto::SOCKET);
+    let socket = cli.cluster.nodes[1].directory().join("state").join(ashlar_proto::SOCKET);
     let channel = connect(&socket, TIMEOUT).await.expect("connect to node");
     let mut volumes = VolumeServiceClient::new(channel.clone());
     let mut snapshots = SnapshotServiceClient::new(channel);
@@ -249,6 +252,8 @@ async fn check_pages_and_retries(cli: &Cli) {
         let name = "volumes/db/snapshots/three".to_owned();
         let request = ListChangedRangesRequest { name, start_offset, page_size: 1, ..Default::default() };
         let page = snapshots.list_changed_ranges(request).await.expect("list ranges").into_inner();
-        assert_eq!((page.ranges.len(), page.ranges[0].offset, page.next_offset), (1, first, next));
+        assert_eq!(page.ranges.len(), 1);
+        assert_eq!(page.ranges[0].offset, first);
+        assert_eq!(page.next_offset, next);
     }
 }

@@ -33,7 +33,9 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let [portals, peers, metrics] = [(); 3].map(|()| free_ports(2).expect("reserve ports"));
+        let portals = free_ports(2).expect("reserve ports");
+        let peers = free_ports(2).expect("reserve ports");
+        let metrics = free_ports(2).expect("reserve ports");
         let nodes = (0..2).map(|index| {
             let node = Node::start(&[portals[index], metrics[index]], |directory| {
                 let device = device(directory).display().to_string();
@@ -104,7 +106,8 @@ impl Fixture {
     /// Reverts `db`, which has two snapshots, and checks that hosts and monitoring see the same volume.
     fn revert(&self, snapshot: &str) {
         let volume = self.cluster.volume("db");
-        let [uid, nqn] = ["uid", "subsystem_nqn"].map(|key| volume[key].as_str().expect("field is set"));
+        let uid = volume["uid"].as_str().expect("field is set");
+        let nqn = volume["subsystem_nqn"].as_str().expect("field is set");
         let identifiers = self.identifiers(nqn);
         self.cluster.expect_failure(&["volume", "revert", "db", snapshot, "--yes"], 5);
         self.run("volume revoke db --all");

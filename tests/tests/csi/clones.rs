@@ -70,7 +70,9 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     let [first] = back_up("first");
     write_block(&cluster, &volume, 0, b'b');
     let [second] = back_up("second");
-    [&first, &first].into_iter().for_each(|id| plugin.delete_snapshot(id));
+    // Deletion is idempotent.
+    plugin.delete_snapshot(&first);
+    plugin.delete_snapshot(&first);
     assert_eq!(list(&plugin, "", &first), []);
     drop((plugin, cluster));
 
@@ -78,7 +80,8 @@ fn snapshot_class_makes_backups_that_a_new_cluster_restores() {
     assert!(list(&plugin, "", &second)[0].ready_to_use);
     let request = clone_request("restored", of_snapshot(&second), 32 * MIB);
     let restored = plugin.volume(&request);
-    assert_eq!((restored.capacity_bytes, &plugin.volume(&request)), (32 * MIB, &restored));
+    assert_eq!(restored.capacity_bytes, 32 * MIB);
+    assert_eq!(plugin.volume(&request), restored);
     assert_eq!(read_block(&cluster, &restored.volume_id), [b'b'; 4096]);
     for other in [clone_request("restored", of_snapshot(&first), 0), create_request("restored")] {
         assert_eq!(plugin.code(async |mut client| client.create_volume(other).await), Code::AlreadyExists);
@@ -115,7 +118,8 @@ fn clones_have_the_data_of_their_source_and_outlive_it() {
 fn impossible_clones_are_refused_and_leave_nothing_behind() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::with_credential(&cluster);
-    let [source, other] = ["source", "other"].map(|name| plugin.create(name));
+    let source = plugin.create("source");
+    let other = plugin.create("other");
     let snapshot = plugin.snapshot("snap", &source).expect("create snapshot");
     let id = &snapshot.snapshot_id;
     plugin.volume(&clone_request("taken", of_snapshot(id), 0));
@@ -222,7 +226,8 @@ fn snapshot_of_a_mounted_file_system_is_readable_on_many_nodes() {
         worker.run(&wait_for(&format!("! grep -q {} /sys/block/nvme*/uuid", shared.volume)));
         worker.mount(&plugin, &shared);
         assert_eq!(worker.run(&format!("cat {}/note", shared.target_path())), "synced");
-        [&shared, &source].into_iter().for_each(|claim| worker.unmount_and_detach(&plugin, claim));
+        worker.unmount_and_detach(&plugin, &shared);
+        worker.unmount_and_detach(&plugin, &source);
         worker.run(&wait_for("! ls /sys/block/dm-* && ! ls /sys/block/loop*/loop"));
     }
     worker.finish();

@@ -26,23 +26,24 @@ fn retry_across_kills(worker: &mut Worker, step: Step, claim: &Claim) -> usize {
 }
 
 /// Stages, publishes, expands and removes a volume. Returns the worker's state and the kill count after each step.
-fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> ([String; 5], [usize; 5]) {
+fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> (Vec<String>, Vec<usize>) {
     let claim = claim(plugin, name, 64 << 20, mount_capability("ext4"));
     let host = attach(plugin, &claim);
     let steps = [Step::Stage(&host), Step::Publish, Step::Expand, Step::Unpublish, Step::Unstage];
-    let seen_and_kills = steps.map(|step| {
+    let mut states = Vec::new();
+    let mut kills = Vec::new();
+    for step in steps {
         if matches!(step, Step::Expand) {
             expand_volume(plugin, &claim);
         }
-        let kills = retry_across_kills(worker, step, &claim);
+        kills.push(retry_across_kills(worker, step, &claim));
         // Missing paths are connected in the background.
         let paths = if matches!(step, Step::Unstage) { 0 } else { 2 };
         worker.run(&wait_for(&format!("[ $(cat /sys/class/nvme/nvme*/state | grep -c live) = {paths} ]")));
-        (worker.run(&format!("volume_state {}", claim.volume)), kills)
-    });
+        states.push(worker.run(&format!("volume_state {}", claim.volume)));
+    }
     detach(plugin, &claim);
-    let kills = seen_and_kills.each_ref().map(|(_, kills)| *kills);
-    (seen_and_kills.map(|(seen, _)| seen), kills)
+    (states, kills)
 }
 
 #[test]

@@ -121,7 +121,10 @@ impl Plugin {
         &self,
         work: impl AsyncFnOnce(ControllerClient<Channel>) -> Result<tonic::Response<T>, Status>,
     ) -> Code {
-        self.call(work).map_or_else(|status| status.code(), |_| Code::Ok)
+        match self.call(work) {
+            Ok(_) => Code::Ok,
+            Err(status) => status.code(),
+        }
     }
 
     /// Returns whether the plugin advertises `VOLUME_ACCESSIBILITY_CONSTRAINTS`.

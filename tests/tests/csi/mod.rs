@@ -88,15 +88,16 @@ fn volume_uses_the_storage_class_block_size() {
     let host = plugin.call(async |mut client| client.controller_publish_volume(request).await);
     let host = host.expect("publish volume").publish_context["hostNqn"].clone();
     let volume = cluster.volume(&id);
-    let [address, subsystem] = [&volume["addresses"][0], &volume["subsystem_nqn"]];
-    let [address, subsystem] = [address, subsystem].map(|text| text.as_str().expect("field is set"));
+    let address = volume["addresses"][0].as_str().expect("field is set");
+    let subsystem = volume["subsystem_nqn"].as_str().expect("field is set");
     let list =
         ["nvme", "list", "-o", "json", "--address", address, "--subsystem", subsystem, "--host-nqn", &host];
     wait_until("the host can connect", || {
         ashlar().args(list).output().is_ok_and(|response| response.status.success())
     });
     let seen: serde_json::Value = serde_json::from_str(&succeed(ashlar().args(list))).expect("parse JSON");
-    assert_eq!((&seen[0]["block_bytes"], &seen[0]["bytes"]), (&512.into(), &(16 << 20).into()));
+    assert_eq!(seen[0]["block_bytes"], 512);
+    assert_eq!(seen[0]["bytes"], 16_u64 << 20);
 }
 
 #[test]
@@ -153,7 +154,7 @@ fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
     let mut request = create_request("pvc-1");
     let claim = [("csi.storage.k8s.io/pvc/name", "data"), ("csi.storage.k8s.io/pvc/namespace", "shop")];
     request.parameters.extend(claim.map(pair));
-    request.mutable_parameters.extend([pair(("iopsLimit", "100"))]);
+    request.mutable_parameters.insert("iopsLimit".to_owned(), "100".to_owned());
     let id = plugin.volume(&request).volume_id;
     assert!(cluster.run(&["volume", "list"]).contains("shop/data"));
     let modify = |parameters: [(&str, &str); 2]| {
@@ -167,9 +168,10 @@ fn volume_has_the_labels_of_its_claim_and_can_be_modified() {
     assert_eq!(modify([("replicas", "3"), ("iopsLimit", "5")]), Code::ResourceExhausted);
     assert_eq!(modify([("replicas", "1"), ("blockSize", "512")]), Code::InvalidArgument);
     let volume = cluster.volume(&id);
-    let seen =
-        [&volume["replica_count"], &volume["io_limits"]["iops"], &volume["io_limits"]["bytes_per_second"]];
-    assert_eq!(seen.map(|value| value.to_string().replace('"', "")), ["2", "100", "1048576"]);
+    let unquoted = |value: &serde_json::Value| value.to_string().replace('"', "");
+    assert_eq!(unquoted(&volume["replica_count"]), "2");
+    assert_eq!(unquoted(&volume["io_limits"]["iops"]), "100");
+    assert_eq!(unquoted(&volume["io_limits"]["bytes_per_second"]), "1048576");
 }
 
 #[test]
@@ -186,7 +188,8 @@ fn new_volume_is_not_abnormal() {
 #[test]
 fn racing_controllers_leave_at_most_one_writer() {
     let cluster = Cluster::start(1);
-    let [first, second] = [(); 2].map(|()| Plugin::start(&api(&cluster)));
+    let first = Plugin::start(&api(&cluster));
+    let second = Plugin::start(&api(&cluster));
     first.register(&["one", "two", "reader"]);
     let id = first.create("pvc-1");
     let publish = |plugin: &Plugin, node: &str, mode: Mode| {
@@ -204,7 +207,7 @@ fn racing_controllers_leave_at_most_one_writer() {
         });
         let writers = codes.iter().filter(|code| **code == Code::Ok).count();
         // Next to a reader, both calls may withdraw their grants.
-        assert!(writers == 1 || (writers, readers) == (0, 1), "{codes:?}");
+        assert!(writers == 1 || (writers == 0 && readers == 1), "{codes:?}");
         let grants = cluster.volume(&id)["host_nqns"].as_array().map_or(0, Vec::len);
         assert_eq!(grants, readers + writers, "{codes:?}");
     }

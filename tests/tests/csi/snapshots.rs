@@ -38,7 +38,8 @@ pub(crate) fn list(plugin: &Plugin, volume: &str, snapshot: &str) -> Vec<Snapsho
 
 fn get(plugin: &Plugin, id: &str) -> Result<Option<Snapshot>, Code> {
     let request = GetSnapshotRequest { snapshot_id: id.to_owned() };
-    Ok(settle(|| plugin.call(async |mut client| client.get_snapshot(request.clone()).await))?.snapshot)
+    let response = settle(|| plugin.call(async |mut client| client.get_snapshot(request.clone()).await))?;
+    Ok(response.snapshot)
 }
 
 #[test]
@@ -46,13 +47,15 @@ fn snapshots_are_idempotent_listed_and_outlive_their_volume() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::with_credential(&cluster);
     let uuid = Uuid::from_u128(7).to_string();
-    let [one, two] = ["pvc-1", &uuid].map(|name| plugin.create(name));
+    let one = plugin.create("pvc-1");
+    let two = plugin.create(&uuid);
     let all = [("snap", &one), ("Größe / 2", &one), (&uuid, &two)]
         .map(|(name, volume)| plugin.snapshot(name, volume).expect("create snapshot"));
     let first = &all[0];
     let id = &all[0].snapshot_id;
     assert!(first.ready_to_use && first.creation_time.is_some() && first.group_snapshot_id.is_empty());
-    assert_eq!((first.size_bytes, &first.source_volume_id), (16 << 20, &one));
+    assert_eq!(first.size_bytes, 16 << 20);
+    assert_eq!(first.source_volume_id, one);
     for (name, volume, code) in [
         ("snap", &*two, Code::AlreadyExists),
         ("new", &uuid, Code::NotFound),
@@ -186,12 +189,15 @@ fn ranges(
 fn snapshot_metadata_has_the_written_ranges() {
     let cluster = Cluster::start(1);
     let plugin = Plugin::with_credential(&cluster);
-    let [volume, other] = ["pvc-1", "pvc-2"].map(|name| plugin.create(name));
+    let volume = plugin.create("pvc-1");
+    let other = plugin.create("pvc-2");
     let snapshot = |name, volume| plugin.snapshot(name, volume).expect("create snapshot").snapshot_id;
     let written = [0, 1 << 20, 9 << 20].map(|offset| offset..offset + 4096);
     write_block(&cluster, &volume, written[0].start, b'a');
     let base = snapshot("base", &volume);
-    written[1..].iter().for_each(|range| write_block(&cluster, &volume, range.start, b'b'));
+    for range in &written[1..] {
+        write_block(&cluster, &volume, range.start, b'b');
+    }
     let target = snapshot("target", &volume);
     let empty = snapshot("empty", &other);
 

@@ -83,11 +83,12 @@ fn call(plugin: &Plugin, method: &str, name: &str, volume: &str, size: i64) -> C
                 client.controller_get_volume(ControllerGetVolumeRequest { volume_id }).await.map(drop)
             }
             "ValidateVolumeCapabilities" => {
+                // This call has no size, so a different replica count stands for a different request.
+                let replicas = if size == SIZE { "1" } else { "3" };
                 let request = ValidateVolumeCapabilitiesRequest {
                     volume_id,
                     volume_capabilities: vec![mounted()],
-                    parameters: [("replicas".to_owned(), if size == SIZE { "1" } else { "3" }.to_owned())]
-                        .into(),
+                    parameters: [("replicas".to_owned(), replicas.to_owned())].into(),
                     ..ValidateVolumeCapabilitiesRequest::default()
                 };
                 client.validate_volume_capabilities(request).await.map(drop)

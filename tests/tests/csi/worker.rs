@@ -178,7 +178,7 @@ impl Worker {
         self.run(&ready);
     }
 
-    /// Runs a line of shell.
+    /// Runs a line of shell. Returns whether it succeeded, and its output.
     fn try_line(&mut self, line: &str) -> (bool, String) {
         self.guest.reply(line).expect("run command");
         let request = self.guest.next_request(GUEST_TIMEOUT).expect("run command");
@@ -188,9 +188,9 @@ impl Worker {
 
     /// Runs a shell command that must succeed and returns its output.
     pub(crate) fn run(&mut self, line: &str) -> String {
-        let (is_done, printed) = self.try_line(line);
-        if !is_done {
-            let log = self.try_line("cat /csi.log").1;
+        let (succeeded, printed) = self.try_line(line);
+        if !succeeded {
+            let (_, log) = self.try_line("cat /csi.log");
             panic!("{line}: {printed}; plugin log: {log}");
         }
         printed

@@ -28,7 +28,8 @@ impl Fixture {
     pub(crate) fn start() -> Self {
         let network = Network::new(NODES + HOSTS);
         let start = |index: usize| {
-            let [portal, cluster] = [4420, 4421].map(|port| SocketAddr::new(network.address(index), port));
+            let portal = SocketAddr::new(network.address(index), 4420);
+            let cluster = SocketAddr::new(network.address(index), 4421);
             let configure =
                 |directory: &std::path::Path| configuration(directory, NAMES[index], portal, cluster);
             network.on(index, || Node::start(&[portal], configure)).expect("start process")
@@ -46,7 +47,9 @@ impl Fixture {
     }
 
     pub(crate) fn wait_until_healthy(&self) {
-        VOLUMES.iter().for_each(|(name, _)| self.cluster.wait_until_healthy(name));
+        for (name, _) in VOLUMES {
+            self.cluster.wait_until_healthy(name);
+        }
     }
 
     /// Returns the subsystem NQN and portals of each volume.
@@ -67,11 +70,16 @@ impl Fixture {
         for injection in injections {
             let first = match injection.victim {
                 Victim::Leader => self.cluster.leader().unwrap_or_default(),
-                Victim::Primary(volume) => self.cluster.primary(VOLUMES[volume].0),
+                Victim::Primary(volume) => {
+                    let (name, _) = VOLUMES[volume];
+                    self.cluster.primary(name)
+                }
                 Victim::Node(node) => node,
             };
             let free = (first..first + NODES).map(|node| node % NODES).find(|node| !victims.contains(node));
-            victims.extend(free);
+            if let Some(node) = free {
+                victims.push(node);
+            }
         }
         victims
     }
@@ -81,8 +89,8 @@ impl Fixture {
         let network = &self.network;
         thread::scope(|scope| {
             for (index, node) in self.cluster.nodes.iter_mut().enumerate() {
-                let injection = victims.iter().position(|victim| *victim == index).map(|at| injections[at]);
-                let Some(injection) = injection else { continue };
+                let Some(position) = victims.iter().position(|victim| *victim == index) else { continue };
+                let injection = injections[position];
                 scope.spawn(move || {
                     thread::sleep(injection.after);
                     inject_one(network, index, node, injection);
@@ -99,7 +107,9 @@ impl Fixture {
             let uid = self.cluster.volume(name)["uid"].as_str().expect("volume has a UID").to_owned();
             (uid, self.cluster.replica_nodes(name))
         });
-        self.cluster.nodes.iter_mut().for_each(|node| node.stop().expect("stop node"));
+        for node in &mut self.cluster.nodes {
+            node.stop().expect("stop node");
+        }
         for (uid, replica_nodes) in volumes {
             let devices = replica_nodes.iter().map(|node| device(self.cluster.nodes[*node].directory()));
             assert_intact_and_identical(&devices.collect::<Vec<_>>(), &uid, EXTENTS);
@@ -108,29 +118,36 @@ impl Fixture {
 }
 
 fn inject_one(network: &Network, index: usize, node: &mut Node, injection: Injection) {
-    let nodes = || (0..NODES).filter(|other| *other != index);
-    let hosts = || NODES..NODES + HOSTS;
-    let to = |others: Vec<usize>| others.into_iter().map(|other| (index, other));
-    let from = |others: Vec<usize>| others.into_iter().map(|other| (other, index));
-    let all = || nodes().chain(hosts()).collect::<Vec<_>>();
+    let nodes: Vec<usize> = (0..NODES).filter(|other| *other != index).collect();
+    let hosts: Vec<usize> = (NODES..NODES + HOSTS).collect();
+    let all = [nodes.as_slice(), hosts.as_slice()].concat();
+    let outbound = |others: &[usize]| Vec::from_iter(others.iter().map(|&other| (index, other)));
+    let inbound = |others: &[usize]| Vec::from_iter(others.iter().map(|&other| (other, index)));
+    let both_ways = |others: &[usize]| [outbound(others), inbound(others)].concat();
     let cuts: Vec<(usize, usize)> = match injection.fault {
         Fault::Kill => {
             node.crash().expect("kill node");
             thread::sleep(injection.duration);
-            return network.on(index, || node.restart().expect("restart node"));
+            network.on(index, || node.restart().expect("restart node"));
+            return;
         }
         Fault::Suspend => {
             node.suspend().expect("suspend node");
             thread::sleep(injection.duration);
-            return node.resume().expect("resume node");
+            node.resume().expect("resume node");
+            return;
         }
-        Fault::Isolate => to(all()).chain(from(all())).collect(),
-        Fault::DropOutbound => to(all()).collect(),
-        Fault::DropInbound => from(all()).collect(),
-        Fault::PartitionFromNodes => to(nodes().collect()).chain(from(nodes().collect())).collect(),
-        Fault::PartitionFromHosts => to(hosts().collect()).chain(from(hosts().collect())).collect(),
+        Fault::Isolate => both_ways(&all),
+        Fault::DropOutbound => outbound(&all),
+        Fault::DropInbound => inbound(&all),
+        Fault::PartitionFromNodes => both_ways(&nodes),
+        Fault::PartitionFromHosts => both_ways(&hosts),
     };
-    cuts.iter().for_each(|(from, to)| network.cut(*from, *to));
+    for &(from, to) in &cuts {
+        network.cut(from, to);
+    }
     thread::sleep(injection.duration);
-    cuts.iter().for_each(|(from, to)| network.heal(*from, *to));
+    for &(from, to) in &cuts {
+        network.heal(from, to);
+    }
 }

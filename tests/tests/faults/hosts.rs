@@ -92,15 +92,17 @@ impl Host {
             for (volume, (subsystem, portals)) in workload.volumes.iter().enumerate() {
                 let sessions = Sessions::open(portals, subsystem, &config).await;
                 let sessions = Rc::new(sessions.expect("connect to volume"));
-                workers.extend((0..WORKERS).map(|number| Worker {
-                    host: index,
-                    volume,
-                    global_index: index * WORKERS + number,
-                    sessions: Rc::clone(&sessions),
-                    random: random.fork(),
-                    workload: workload.clone(),
-                    history: Vec::new(),
-                }));
+                for number in 0..WORKERS {
+                    workers.push(Worker {
+                        host: index,
+                        volume,
+                        global_index: index * WORKERS + number,
+                        sessions: Rc::clone(&sessions),
+                        random: random.fork(),
+                        workload: workload.clone(),
+                        history: Vec::new(),
+                    });
+                }
             }
             join_all(workers.into_iter().map(work)).await.concat()
         };
@@ -180,10 +182,12 @@ impl Worker {
                     self.read(blocks).await;
                 }
                 2 => {
+                    // All workers write the even chunks.
                     let blocks = self.random_subrange(chunk / 2 * 2);
                     self.write(blocks, Writers::All).await;
                 }
                 _ => {
+                    // The odd chunks are assigned to the workers round-robin.
                     let worker_count = (self.workload.hosts * WORKERS) as u64;
                     let own = (chunk / 2 / worker_count * worker_count + self.global_index as u64) * 2 + 1;
                     if own < CHUNKS {
@@ -251,7 +255,9 @@ impl Worker {
             }
         };
         let end_us = if written { self.now_us() } else { NEVER };
-        blocks.for_each(|block| self.record(block, Action::Write, value, start_us, end_us));
+        for block in blocks {
+            self.record(block, Action::Write, value, start_us, end_us);
+        }
     }
 
     async fn read(&mut self, blocks: Range<u64>) {

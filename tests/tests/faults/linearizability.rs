@@ -12,10 +12,9 @@ use std::fmt;
 
 use ashlar_sim::value::Value;
 
-/// A block of a volume.
+/// A block of a volume: the index of the volume, and the block number.
 pub(crate) type Register = (usize, u64);
 
-/// The kind of operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Action {
     Write,
@@ -201,16 +200,21 @@ mod tests {
             return true;
         }
         let first_end = remaining.iter().map(|operation| operation.end_us).min().unwrap_or(NEVER);
-        remaining.iter().enumerate().filter(|(_, operation)| operation.start_us <= first_end).any(
-            |(index, operation)| {
-                let value = if let Value::Write(value) = operation.value { value } else { 0 };
-                let rest = [&remaining[..index], &remaining[index + 1..]].concat();
-                match operation.action {
-                    Action::Write => happened_in_some_order(value, &rest),
-                    Action::Read => current == value && happened_in_some_order(current, &rest),
-                }
-            },
-        )
+        for (index, operation) in remaining.iter().enumerate() {
+            if operation.start_us > first_end {
+                continue;
+            }
+            let value = if let Value::Write(value) = operation.value { value } else { 0 };
+            let rest = [&remaining[..index], &remaining[index + 1..]].concat();
+            let can_be_first = match operation.action {
+                Action::Write => happened_in_some_order(value, &rest),
+                Action::Read => current == value && happened_in_some_order(current, &rest),
+            };
+            if can_be_first {
+                return true;
+            }
+        }
+        false
     }
 
     fn histories() -> impl Strategy<Value = Vec<Operation>> {

@@ -45,10 +45,9 @@ pub(crate) fn run_isolated(name: &str, body: impl FnOnce()) {
     let mut process = process.expect("the tests need `unshare` (package util-linux)");
     let lines = BufReader::new(process.stdout.take().expect("stream is piped")).lines();
     // Hide the inner summary line so that the test is not counted twice.
-    lines
-        .map_while(Result::ok)
-        .filter(|line| !line.starts_with("test result"))
-        .for_each(|line| println!("{line}"));
+    for line in lines.map_while(Result::ok).filter(|line| !line.starts_with("test result")) {
+        println!("{line}");
+    }
     let status = process.wait().expect("wait for child");
     assert!(
         status.success(),
@@ -98,7 +97,9 @@ impl Network {
             ip(&format!("-n {namespace} link set eth0 up"));
         }
         for from in 0..machines {
-            network.others(from).for_each(|to| network.set_neighbor(from, to, &mac_address(to)));
+            for to in network.others(from) {
+                network.set_neighbor(from, to, &mac_address(to));
+            }
         }
         network
     }
@@ -179,8 +180,10 @@ mod tests {
         };
         let ends = [bind(0), bind(1)];
         let arrives = |from: usize, to: usize| {
-            ends[from].0.send_to(b"?", ends[to].1).expect("send succeeds despite the cut");
-            ends[to].0.recv(&mut [0; 1]).is_ok()
+            let (sender, _) = &ends[from];
+            let (receiver, address) = &ends[to];
+            sender.send_to(b"?", *address).expect("send succeeds despite the cut");
+            receiver.recv(&mut [0; 1]).is_ok()
         };
         assert!(arrives(0, 1) && arrives(1, 0));
         network.cut(0, 1);

@@ -28,7 +28,8 @@ struct RoundRecord {
 fn pauses<'a>(operations: &[Operation], rounds: &'a [RoundRecord]) -> BTreeMap<&'a str, u64> {
     let mut ends: BTreeMap<(usize, usize), Vec<u64>> = BTreeMap::new();
     for operation in operations {
-        ends.entry((operation.host, operation.register.0)).or_default().push(operation.end_us);
+        let (volume, _) = operation.register;
+        ends.entry((operation.host, volume)).or_default().push(operation.end_us);
     }
     let mut longest = BTreeMap::new();
     for mut ends in ends.into_values() {

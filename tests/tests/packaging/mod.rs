@@ -18,8 +18,9 @@ fn helm_chart_and_guide_are_valid() {
 
 /// Runs a script of this directory in new namespaces, so that neither its mounts nor its processes outlive it.
 fn run_isolated(script: &str, more_namespaces: &[&str], directory: &Path) {
-    let [daemon, ..] =
-        ["ashlard", "ashlar", "ashlar-csi"].map(|name| built::binary(name).expect("build binary"));
+    let daemon = built::binary("ashlard").expect("build binary");
+    built::binary("ashlar").expect("build binary");
+    built::binary("ashlar-csi").expect("build binary");
     let mut command = Command::new("unshare");
     command.args(["--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).args(more_namespaces);
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/packaging").join(script)).arg(directory);
@@ -80,9 +81,14 @@ fn storage_node_keeps_its_own_volume_mounted() -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let disks = ["system", "a", "b", "c"].map(|name| directory.path().join(name));
     succeed(package("disk").arg(&disks[0]));
-    disks[1..].iter().try_for_each(|path| File::create(path)?.set_len(1 << 30))?;
+    for path in &disks[1..] {
+        File::create(path)?.set_len(1 << 30)?;
+    }
     let boot = |name: &str, script: &str| {
-        let guest = disks.iter().fold(Guest::builder(Kernel::V6_12, name), |guest, disk| guest.disk(disk));
+        let mut guest = Guest::builder(Kernel::V6_12, name);
+        for disk in &disks {
+            guest = guest.disk(disk);
+        }
         guest.memory_mib(1024).script(include_str!("systemd.sh")).script(script).start()
     };
     let mut guest = boot("systemd-install", include_str!("install.sh"))?;

@@ -10,10 +10,14 @@ fn limits_are_set_and_removed_online() {
     let server = Server::start_cluster(&build, "count = 2\npin = false", &pools(2, &files));
     let volume = server.create_mirror("db", "16m");
     let throttled = || server.series("ashlar_volume_throttled_seconds_total", "").iter().sum::<f64>();
+    // Returns `None` if the load fails.
     let is_throttled = || {
         let before = throttled();
         let mut load = volume.perf_command("--rw write -q 2 -d 4 --warmup 0s --time 100ms");
-        load.output().expect("run ashlar perf").status.success().then(|| throttled() > before)
+        if !load.output().expect("run ashlar perf").status.success() {
+            return None;
+        }
+        Some(throttled() > before)
     };
     let set = |options: &str| server.cli(&format!("volume set db {options}"));
     succeed(&mut set("--iops-limit 20"));
