@@ -1,7 +1,7 @@
 //! Enforces the crate dependency rules of design §4.
 
+use super::finding::{Finding, Rule};
 use super::source::Source;
-use super::{Finding, Rule};
 
 /// The workspace crates that each crate may depend on. Unlisted crates are reported, so that a new crate's layer is
 /// chosen explicitly.

@@ -1,7 +1,7 @@
 //! Per-file lint rules.
 
+use super::finding::{Finding, Rule};
 use super::source::{QUOTED, Source, block_end, line_of, words};
-use super::{Finding, Rule};
 
 /// Fits two files side by side. rustfmt wraps code at 110 columns but cannot wrap comments or strings.
 const LINE_COLUMNS_MAX: usize = 120;

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use super::finding::{Finding, Rule};
 use super::reachability::resolve;
 use super::source::Source;
-use super::{Finding, Rule};
 
 pub(super) fn findings(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -4,68 +4,19 @@
 
 mod crates;
 mod file;
+mod finding;
+mod idioms;
 mod links;
 mod reachability;
 mod source;
 
-use std::fmt;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+pub use finding::{Finding, Rule};
 pub use source::Source;
-
-/// A rule violation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    pub rule: Rule,
-    /// The file, relative to the repository.
-    pub path: String,
-    /// The 1-based line number, or 0 for the whole file.
-    pub line: usize,
-    /// The problem and its remedy.
-    pub message: String,
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}:{}: {} ({:?})", self.path, self.line, self.message, self.rule)
-    }
-}
-
-/// A lint rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rule {
-    /// A line exceeds the column limit.
-    LongLine,
-    /// A file exceeds the line limit.
-    LongFile,
-    /// A function exceeds the line limit.
-    LongFunction,
-    /// A Rust file does not start with a `//!` comment.
-    MissingModuleDoc,
-    /// Code contains a marker for unfinished work.
-    Marker,
-    /// Unsafe code appears outside the reactor.
-    Unsafe,
-    /// A file or module has a generic name.
-    VagueName,
-    /// A file contains a machine-specific path.
-    MachinePath,
-    /// A deterministic crate uses I/O, time or randomness directly instead of through `ashlar-io`.
-    ForbiddenApi,
-    /// A Rust file is not part of any crate.
-    DeadFile,
-    /// A crate has a dependency that the architecture does not allow.
-    Layering,
-    /// A crate does not inherit the workspace lints.
-    Lints,
-    /// The README does not mention a required command.
-    Readme,
-    /// A Markdown link points to a missing file or heading.
-    BrokenLink,
-}
 
 /// The repository could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -122,6 +73,7 @@ pub fn sources(root: &Path) -> Result<Vec<Source>, TidyError> {
 #[must_use]
 pub fn findings(sources: &[Source]) -> Vec<Finding> {
     let mut findings: Vec<_> = sources.iter().flat_map(file::findings).collect();
+    findings.extend(sources.iter().flat_map(idioms::findings));
     findings.extend(reachability::findings(sources));
     findings.extend(crates::findings(sources));
     findings.extend(links::findings(sources));

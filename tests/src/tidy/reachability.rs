@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::finding::{Finding, Rule};
 use super::source::{Source, words};
-use super::{Finding, Rule};
 
 /// Commands that the README must mention.
 const README_COMMANDS: &[&str] = &["make demo", "make test"];
