@@ -385,6 +385,8 @@ bugs! {
     ReclaimUnverifiedSuspects = "A4",
     /// A flatten is reported without copying the inherited blocks.
     AgentSkipsFlattenCopy = "A5",
+    /// A deleted volume that still has snapshots or clones is exported again.
+    AgentExportsHidden = "A6",
     /// Failover does not notice that a primary's node has restarted.
     KeepRestartedPrimary = "R1",
     /// Missing replicas are never placed.

@@ -24,7 +24,7 @@ use ashlar_control::command::EncryptionChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::report::VolumeSymptoms;
 use ashlar_control::state::{Access, Volume};
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{Bug, PrimaryEpoch};
 use ashlar_volume::data_core::Protection;
 use ashlar_volume::task::until;
 use futures_util::future::join;
@@ -260,7 +260,7 @@ impl<E: Environment> Reconciler<'_, E> {
                 volume.bytes
             }
         };
-        if !volume.is_hidden() {
+        if !volume.is_hidden() || self.node.bug(Bug::AgentExportsHidden) {
             self.may_be_exported = true;
             self.export(volume, bytes).await?;
         }
