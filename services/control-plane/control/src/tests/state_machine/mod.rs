@@ -137,12 +137,11 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
                 moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
             }),
-        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance())).prop_map(
-            |(primary, segment, (epoch, primary_epoch), replica, joins)| Command::ChangeInSyncSets {
-                primary,
-                changes: vec![InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false }],
-            }
-        ),
+        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
+            .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
+                let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
+                Command::ChangeInSyncSets { primary, changes: vec![change] }
+            }),
         3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
             |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
                 segment, epoch, new: Placement { replica, pool }, old,
