@@ -76,10 +76,12 @@ fn create_all(cluster: &Cluster, settings: Settings) {
     });
     let list: Vec<_> = (0..20).map(|_| timed(|| cluster.run(&["volume", "list"]))).collect();
     row("list all", &list);
-    for (label, first) in [("attach one of the first", 0), ("attach one of the last", settings.volumes - 20)]
+    let sample = settings.volumes.min(20);
+    for (label, first) in
+        [("attach one of the first", 0), ("attach one of the last", settings.volumes - sample)]
     {
         let times: Vec<_> =
-            (first..first + 20).map(|number| timed(|| attach(cluster, &name(number)))).collect();
+            (first..first + sample).map(|number| timed(|| attach(cluster, &name(number)))).collect();
         row(label, &times);
     }
 }
