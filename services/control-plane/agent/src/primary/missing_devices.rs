@@ -30,14 +30,22 @@ pub(crate) struct MissingStorage {
 
 impl MissingStorage {
     pub(crate) fn from_state(state: &State, local: NodeId) -> Self {
-        let pools = state.pools.iter().filter(|(_, pool)| pool.node != local && state.is_down(pool.node));
-        let devices =
-            state.devices.iter().filter(|(_, device)| device.is_missing).filter_map(|(id, device)| {
-                let node =
-                    state.node_of(device.pool).filter(|node| *node != local && !state.is_down(*node))?;
-                Some((*id, (device.pool, node)))
-            });
-        Self { devices: devices.collect(), pools: pools.map(|(id, _)| *id).collect() }
+        let mut missing = Self::default();
+        for (id, pool) in state.pools.iter() {
+            if pool.node != local && state.is_down(pool.node) {
+                missing.pools.insert(*id);
+            }
+        }
+        for (id, device) in state.devices.iter() {
+            if device.is_missing
+                && let Some(node) = state.node_of(device.pool)
+                && node != local
+                && !state.is_down(node)
+            {
+                missing.devices.insert(*id, (device.pool, node));
+            }
+        }
+        missing
     }
 
     /// Returns whether the volume has an out-of-sync replica on a node that is up, other than the `avoided` ones.
@@ -70,43 +78,61 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
 /// Returns whether some segment has only in-sync replicas that lack shards or are on nodes that are down. The cluster
 /// state cannot answer this: it knows which pools have missing devices, but not which replicas use those devices.
 fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
-    (0..).zip(&volume.segments).any(|(index, segment)| {
-        segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some()).all(|(id, replica)| {
-            let is_located = |shard| locations.shards.contains_key(&(index, *id, shard));
-            let is_certain = |node| locations.nodes.contains_key(&node) || state.is_down(node);
-            !ShardIndex::all(volume.shards).all(is_located)
-                && !locations.unwritten.contains_key(id)
-                && state.node_of(replica.pool).is_none_or(is_certain)
-        })
-    })
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let may_be_complete = |id: ReplicaId, pool: PoolId| {
+            let is_located = |shard| locations.shards.contains_key(&(index, id, shard));
+            if ShardIndex::all(volume.shards).all(is_located) || locations.unwritten.contains_key(&id) {
+                return true;
+            }
+            // A node that is up but has not responded may have the shards.
+            state
+                .node_of(pool)
+                .is_some_and(|node| !locations.nodes.contains_key(&node) && !state.is_down(node))
+        };
+        let mut in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
+        if !in_sync.any(|(id, replica)| may_be_complete(*id, replica.pool)) {
+            return true;
+        }
+    }
+    false
 }
 
-/// Determines why a volume failed on this node. Returns `None` if it depends on a local device that has not been
-/// reported missing yet. No other node could open it either, so the resignation can wait for that report.
-pub(super) async fn resignation_cause<E: Environment>(
+/// What the primary of a failed volume does next.
+pub(super) enum Resignation {
+    Now(PrimaryChangeCause),
+    /// The volume depends on a local device that has not been reported missing yet. No other node could open it either.
+    AfterDeviceReport,
+}
+
+/// Determines why a volume failed on this node, and when the node gives it up.
+pub(super) async fn plan_resignation<E: Environment>(
     node: &LocalNode<E>,
     locator: &ReplicaLocator<E>,
     id: VolumeId,
     volume: &Volume,
-) -> Result<Option<PrimaryChangeCause>, AgentError> {
+) -> Result<Resignation, AgentError> {
     let state = node.env().read_local().await?.state;
     if state.is_blocked_by_missing_device(volume) {
         let located = locator.locate_replicas(id, volume).await;
         let is_blocked = located.is_ok_and(|locations| lacks_shards(&state, volume, &locations));
-        return Ok(Some(if is_blocked {
-            PrimaryChangeCause::DeviceMissing
-        } else {
-            PrimaryChangeCause::Failed
-        }));
+        let cause = if is_blocked { PrimaryChangeCause::DeviceMissing } else { PrimaryChangeCause::Failed };
+        return Ok(Resignation::Now(cause));
     }
     let local = node.engine().state()?;
-    let segments = local.replicas.get(&id.0).into_iter().flatten();
-    let incomplete = segments
-        .flatten()
-        .filter(|replica| !replica.devices.iter().all(|device| node.engine().devices().is_attached(*device)));
-    let incomplete: BTreeSet<_> = incomplete.map(|replica| replica.id).collect();
+    let devices = node.engine().devices();
+    let mut incomplete = BTreeSet::new();
+    if let Some(segments) = local.replicas.get(&id.0) {
+        for replica in segments.iter().flatten() {
+            if !replica.devices.iter().all(|device| devices.is_attached(*device)) {
+                incomplete.insert(replica.id);
+            }
+        }
+    }
     let is_unavailable = |segment: &Segment| segment.in_sync().all(|replica| incomplete.contains(&replica));
-    if volume.segments.iter().any(is_unavailable) { Ok(None) } else { Ok(Some(PrimaryChangeCause::Failed)) }
+    if volume.segments.iter().any(is_unavailable) {
+        return Ok(Resignation::AfterDeviceReport);
+    }
+    Ok(Resignation::Now(PrimaryChangeCause::Failed))
 }
 
 /// The missing remote devices, as far as one open volume is concerned.

@@ -53,7 +53,7 @@ use crate::monitors::host_paths::HostPaths;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::save_records;
 use crate::primary::in_sync_set::in_sync_set_of;
-use crate::primary::missing_devices::resignation_cause;
+use crate::primary::missing_devices::{Resignation, plan_resignation};
 use crate::primary::open_volume::{OpenVolume, change_primary};
 use crate::primary::primary_volume::PrimaryVolume;
 use crate::primary::shard_owners::{assign_shards, initial_route};
@@ -115,7 +115,7 @@ impl<E: Environment> Takeover<E> {
     /// Gives up the current epoch of a volume that this node cannot serve in it.
     pub(crate) async fn resign(&self, id: VolumeId, volume: &Volume) -> Result<(), AgentError> {
         if !self.node.bug(Bug::AgentKeepsFailedEpoch)
-            && let Some(cause) = resignation_cause(&self.node, &self.locator, id, volume).await?
+            && let Resignation::Now(cause) = plan_resignation(&self.node, &self.locator, id, volume).await?
         {
             let change = PrimaryChange { volume: id, epoch: volume.primary_epoch, primary: None, cause };
             change_primary(&self.node, change).await?;
