@@ -60,11 +60,18 @@ pub const PVC_NAMESPACE_LABEL: &str = "pvc-namespace";
 /// The volume label that holds the UID of the backup with which a restore began.
 pub const RESTORED_FROM_LABEL: &str = "restored-from";
 
-/// Returns the namespace and name of a volume's Kubernetes claim. `label` looks up one of the volume's labels.
-pub fn volume_claim<T>(label: impl Fn(&str) -> Option<T>) -> Option<(T, T)> {
+/// Identifies a Kubernetes PersistentVolumeClaim.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeClaim {
+    pub namespace: String,
+    pub name: String,
+}
+
+/// Returns a volume's Kubernetes claim. `label` looks up one of the volume's labels.
+pub fn volume_claim(label: impl Fn(&str) -> Option<String>) -> Option<VolumeClaim> {
     let namespace = label(PVC_NAMESPACE_LABEL)?;
     let name = label(PVC_NAME_LABEL)?;
-    Some((namespace, name))
+    Some(VolumeClaim { namespace, name })
 }
 
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.

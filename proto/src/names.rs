@@ -8,9 +8,17 @@ const NAME_BYTES_MAX: usize = 63;
 /// Prefix of the host NQN of a CSI attachment. It is followed by the CSI node ID, a dot and a UUID.
 pub const CSI_HOST_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:csi.";
 
-/// Splits the host NQN of a CSI attachment into the node ID and the UUID. Returns `None` for another host.
-pub fn parse_csi_host_nqn(nqn: &str) -> Option<(&str, &str)> {
-    nqn.strip_prefix(CSI_HOST_NQN_PREFIX)?.rsplit_once('.')
+/// The parts of the host NQN of a CSI attachment. Neither is validated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CsiHostNqn<'a> {
+    pub node_id: &'a str,
+    pub uuid: &'a str,
+}
+
+/// Splits the host NQN of a CSI attachment. Returns `None` for another host.
+pub fn parse_csi_host_nqn(nqn: &str) -> Option<CsiHostNqn<'_>> {
+    let (node_id, uuid) = nqn.strip_prefix(CSI_HOST_NQN_PREFIX)?.rsplit_once('.')?;
+    Some(CsiHostNqn { node_id, uuid })
 }
 
 /// Maximum number of topology labels, and maximum length of a key or value in bytes.

@@ -59,17 +59,8 @@ pub enum Clear {
     Deallocate,
     /// The range reads as zeroes and stays allocated, if the backend makes that distinction.
     Zero,
-    /// A hint that the range is unused. [`BackendInfo::deallocated`] describes the result of later reads.
+    /// The host no longer uses the range. It must read as zeroes afterwards, as with [`Self::Deallocate`].
     Discard,
-}
-
-/// Read behavior of deallocated blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Deallocated {
-    /// Reads are guaranteed to return zeroes.
-    Zeroes,
-    /// Reads may return any data.
-    Unspecified,
 }
 
 /// How much of a backend is backed by storage.
@@ -94,8 +85,6 @@ pub struct BackendInfo {
     pub access_bytes: u32,
     /// Whether acknowledged but unflushed writes can be lost on power failure.
     pub volatile_cache: bool,
-    /// Read behavior of discarded blocks.
-    pub deallocated: Deallocated,
 }
 
 /// Per-core handle to block storage.

@@ -52,11 +52,11 @@ async fn exchange(
     send(connection, &host.negotiate()).await?;
     let (reply, awaiting) = host.reply(&receive(connection).await?)?;
     send(connection, &reply).await?;
-    let (success2, generated) = awaiting.finish(&receive(connection).await?)?;
-    if let Some(success2) = success2 {
+    let success = awaiting.finish(&receive(connection).await?)?;
+    if let Some(success2) = success.success2 {
         send(connection, &success2).await?;
     }
-    Ok(generated)
+    Ok(success.generated)
 }
 
 async fn send(connection: &Rc<Connection>, message: &[u8]) -> Result<(), HostError> {

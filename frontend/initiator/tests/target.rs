@@ -257,18 +257,20 @@ fn admin_commands_and_discovery_succeed() {
 #[test]
 fn added_namespace_is_announced_by_an_event() {
     TargetFixture::start().with_host(|address, target| async move {
+        // Each attempt adds another namespace.
+        let mut newest = NSID.0;
         retry_on_disconnect(async || {
             let controller = Controller::connect(address, &subsystem(), &config()).await?;
             // The request is outstanding before anything changes, and is kept when its future is dropped.
             let early = timeout(Duration::from_millis(20), controller.next_event()).await;
             assert!(!matches!(early, Ok(Ok(_))), "nothing has happened yet");
             let opener = Memory::new(1 << 20);
-            target.add_namespace(&subsystem(), namespace(2), opener).await.expect("add namespace");
-            let event = controller.next_event().await;
-            let list = controller.active_namespaces().await;
-            target.remove_namespace(&subsystem(), Nsid(2)).await.expect("remove namespace");
-            assert_eq!(event?.decoded, Some(AsyncEvent::NamespaceAttributeChanged));
-            assert_eq!(list?, [NSID, Nsid(2)]);
+            newest += 1;
+            target.add_namespace(&subsystem(), namespace(newest), opener).await.expect("add namespace");
+            let event = controller.next_event().await?;
+            assert_eq!(event.decoded, Some(AsyncEvent::NamespaceAttributeChanged));
+            let expected = Vec::from_iter((NSID.0..=newest).map(Nsid));
+            assert_eq!(controller.active_namespaces().await?, expected);
             Ok(())
         })
         .await;

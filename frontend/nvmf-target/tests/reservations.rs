@@ -16,34 +16,28 @@ use ashlar_target::inventory::{HostAccess, Permission};
 use parking_lot::Mutex;
 
 use crate::fixture::backend::{Disk, DiskOpener};
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, pdu_type, read, rw};
+use crate::fixture::wire::{
+    CC_ENABLED, DYNAMIC_CNTLID, Pdu, ReadResult, Sgl, Wire, admin, flush, nvm, pdu_type, property, read, rw,
+    status,
+};
 use crate::fixture::{BYTES, Digests, HOST, SUBSYSTEM, TIMEOUT, eventually, limits, nqn, start_target};
 
-const WRITE: u8 = 0x01;
-const COMPARE: u8 = 0x05;
-const WRITE_ZEROES: u8 = 0x08;
-const DATASET_MANAGEMENT: u8 = 0x09;
-const VERIFY: u8 = 0x0C;
-const REGISTER: u8 = 0x0D;
-const REPORT: u8 = 0x0E;
-const ACQUIRE: u8 = 0x11;
-const RELEASE: u8 = 0x15;
+/// Log page identifiers.
+const COMMAND_EFFECTS_LOG: u32 = 0x05;
+const NOTIFICATION_LOG: u32 = 0x80;
 
-const GET_LOG_PAGE: u8 = 0x02;
-const IDENTIFY: u8 = 0x06;
-const SET_FEATURES: u8 = 0x09;
-const GET_FEATURES: u8 = 0x0A;
-const EVENT_REQUEST: u8 = 0x0C;
+/// Feature identifiers.
+const NOTIFICATION_MASK: u32 = 0x82;
+const PERSISTENCE: u32 = 0x83;
+
+/// The type of the asynchronous event that announces a reservation notification.
+const IO_COMMAND_SPECIFIC_EVENT: u32 = 6;
 
 /// Dword 10 of Reservation Acquire.
 const ACQUIRE_WRITE_EXCLUSIVE: u32 = 0x100;
 const ACQUIRE_EXCLUSIVE_ACCESS: u32 = 0x200;
 const PREEMPT: u32 = 0x101;
 const PREEMPT_AND_ABORT: u32 = 0x102;
-
-const CONFLICT: u16 = 0x83;
-const FAILED_FUSED: u16 = 0x09;
-const WRITE_PROTECTED: u16 = 0x20;
 
 /// A disk that keeps its reservations in memory.
 #[derive(Clone)]
@@ -150,7 +144,7 @@ impl Fixture {
             .run(|target| async move { target.enable_reservations(&nqn(), Nsid(1)).await.expect("enable") });
         let [first, second] = [1, 2].map(|id| {
             let mut host = Host::connect(fixture.address, id);
-            assert_eq!(host.change(REGISTER, 0, [0, id.into()]), 0);
+            assert_eq!(host.change(nvm::RESERVATION_REGISTER, 0, [0, id.into()]), 0);
             host
         });
         (fixture, first, second)
@@ -192,11 +186,17 @@ fn send(wire: &mut Wire, sqe: &[u8; 64], data: &[u8]) {
     wire.send(&capsule);
 }
 
-/// Returns the data and the status of a command.
-fn receive(wire: &mut Wire, sqe: &[u8; 64]) -> (Vec<u8>, u16) {
+#[derive(Debug, PartialEq, Eq)]
+struct Received {
+    data: Vec<u8>,
+    status: u16,
+}
+
+/// Runs a command that returns data.
+fn receive(wire: &mut Wire, sqe: &[u8; 64]) -> Received {
     send(wire, sqe, &[]);
-    let (data, response) = wire.collect(1);
-    (data, response.expect("flow control is enabled").status())
+    let ReadResult { data, response } = wire.collect(1);
+    Received { data, status: response.expect("flow control is enabled").status() }
 }
 
 /// A controller with an I/O queue on each core.
@@ -218,8 +218,8 @@ impl Host {
             assert_eq!(response.status(), 0, "Connect");
             (wire, response.dw0() as u16)
         };
-        let (mut admin, cntlid) = connect(0, 0xFFFF);
-        assert_eq!(admin.property_set(0x14, 0x0046_0001).status(), 0, "enable");
+        let (mut admin, cntlid) = connect(0, DYNAMIC_CNTLID);
+        assert_eq!(admin.property_set(property::CC, CC_ENABLED).status(), 0, "enable");
         Self { admin, io: [1, 2].map(|qid| connect(qid, cntlid).0) }
     }
 
@@ -233,12 +233,15 @@ impl Host {
         self.io[0].pdu().status()
     }
 
-    fn report(&mut self, bytes: u32, eds: u32) -> (Vec<u8>, u16) {
-        receive(&mut self.io[0], &command(REPORT, [bytes / 4 - 1, eds], Sgl::Transport(bytes)))
+    fn report(&mut self, bytes: u32, eds: u32) -> Received {
+        receive(
+            &mut self.io[0],
+            &command(nvm::RESERVATION_REPORT, [bytes / 4 - 1, eds], Sgl::Transport(bytes)),
+        )
     }
 
-    fn log(&mut self, lid: u32, bytes: u32) -> (Vec<u8>, u16) {
-        let sqe = command(GET_LOG_PAGE, [(bytes / 4 - 1) << 16 | lid, 0], Sgl::Transport(bytes));
+    fn log(&mut self, lid: u32, bytes: u32) -> Received {
+        let sqe = command(admin::GET_LOG_PAGE, [(bytes / 4 - 1) << 16 | lid, 0], Sgl::Transport(bytes));
         receive(&mut self.admin, &for_all_namespaces(sqe))
     }
 
@@ -249,31 +252,36 @@ impl Host {
     /// Returns ONCS bit 5, RESCAP of both Identify Namespace structures, and CSUPP of Reservation Acquire.
     fn capabilities(&mut self) -> [u8; 4] {
         let mut identify = |cns, nsid| {
-            let mut sqe = command(IDENTIFY, [cns, 0], Sgl::Transport(4096));
+            let mut sqe = command(admin::IDENTIFY, [cns, 0], Sgl::Transport(4096));
             sqe[4] = nsid;
-            receive(&mut self.admin, &sqe).0
+            receive(&mut self.admin, &sqe).data
         };
         let oncs = identify(1, 0)[520];
         let rescap = identify(0, 1)[31];
         let independent = identify(8, 1)[2];
-        [oncs >> 5 & 1, rescap, independent, self.log(5, 4096).0[1024 + 4 * usize::from(ACQUIRE)]]
+        [
+            oncs >> 5 & 1,
+            rescap,
+            independent,
+            self.log(COMMAND_EFFECTS_LOG, 4096).data[1024 + 4 * usize::from(nvm::RESERVATION_ACQUIRE)],
+        ]
     }
 
     /// Returns the statuses of the commands of the read group, and of the write group.
     fn access(&mut self, disk: &Disk) -> ([u16; 3], [u16; 5]) {
         let io = &mut self.io[1];
         let block = disk.read(0, 512);
-        let read = receive(io, &read(1, 0, 1)).1;
+        let read = receive(io, &read(1, 0, 1)).status;
         let mut status = |sqe: [u8; 64], data: &[u8]| io.command(&sqe, data).status();
         let reads = [
             read,
-            status(rw(COMPARE, 1, 0, 1, Sgl::Capsule(512)), &block),
-            status(rw(VERIFY, 1, 0, 1, Sgl::Transport(0)), &[]),
+            status(rw(nvm::COMPARE, 1, 0, 1, Sgl::Capsule(512)), &block),
+            status(rw(nvm::VERIFY, 1, 0, 1, Sgl::Transport(0)), &[]),
         ];
         let writes = [
-            status(rw(WRITE, 1, 0, 1, Sgl::Capsule(512)), &block),
-            status(rw(WRITE_ZEROES, 1, 8, 1, Sgl::Transport(0)), &[]),
-            status(command(DATASET_MANAGEMENT, [0, 4], Sgl::Capsule(16)), &[0; 16]),
+            status(rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &block),
+            status(rw(nvm::WRITE_ZEROES, 1, 8, 1, Sgl::Transport(0)), &[]),
+            status(command(nvm::DATASET_MANAGEMENT, [0, 4], Sgl::Capsule(16)), &[0; 16]),
             status(flush(1), &[]),
             status(for_all_namespaces(flush(1)), &[]),
         ];
@@ -293,10 +301,10 @@ fn reservations_are_advertised_only_when_enabled() {
     let fixture = Fixture::without_reservations();
     let mut host = Host::connect(fixture.address, 1);
     assert_eq!(host.capabilities(), [0; 4]);
-    assert_eq!(host.change(REGISTER, 0, [0, 1]), 1, "Invalid Command Opcode");
-    assert_eq!(host.report(64, 1).1, 1, "Invalid Command Opcode");
-    assert_eq!(host.feature(GET_FEATURES, 0x82, 0).status(), 2);
-    assert_eq!(host.log(0x80, 64).1, 0x109);
+    assert_eq!(host.change(nvm::RESERVATION_REGISTER, 0, [0, 1]), status::INVALID_OPCODE);
+    assert_eq!(host.report(64, 1).status, status::INVALID_OPCODE);
+    assert_eq!(host.feature(admin::GET_FEATURES, NOTIFICATION_MASK, 0).status(), status::INVALID_FIELD);
+    assert_eq!(host.log(NOTIFICATION_LOG, 64).status, status::INVALID_LOG_PAGE);
     fixture.run(|target| async move { target.enable_reservations(&nqn(), Nsid(1)).await.expect("enable") });
     assert_eq!(host.capabilities(), [1, 0xFF, 0xFF, 1]);
     fixture.stop();
@@ -306,13 +314,15 @@ fn reservations_are_advertised_only_when_enabled() {
 fn every_command_conflicts_according_to_its_group() {
     let (fixture, mut holder, mut other) = Fixture::start();
     let disk = &fixture.backend.disk;
-    for (cdw10, read_status) in [(ACQUIRE_WRITE_EXCLUSIVE, 0), (ACQUIRE_EXCLUSIVE_ACCESS, CONFLICT)] {
+    for (cdw10, read_status) in
+        [(ACQUIRE_WRITE_EXCLUSIVE, 0), (ACQUIRE_EXCLUSIVE_ACCESS, status::RESERVATION_CONFLICT)]
+    {
         assert_eq!(other.access(disk), ([0; 3], [0; 5]));
-        assert_eq!(holder.change(ACQUIRE, cdw10, [1, 0]), 0);
+        assert_eq!(holder.change(nvm::RESERVATION_ACQUIRE, cdw10, [1, 0]), 0);
         assert_eq!(holder.access(disk), ([0; 3], [0; 5]));
-        assert_eq!(other.access(disk), ([read_status; 3], [CONFLICT; 5]));
-        assert_eq!(other.report(64, 1).0[4], (cdw10 >> 8) as u8, "a report never conflicts");
-        assert_eq!(holder.change(RELEASE, cdw10, [1, 0]), 0);
+        assert_eq!(other.access(disk), ([read_status; 3], [status::RESERVATION_CONFLICT; 5]));
+        assert_eq!(other.report(64, 1).data[4], (cdw10 >> 8) as u8, "a report never conflicts");
+        assert_eq!(holder.change(nvm::RESERVATION_RELEASE, cdw10, [1, 0]), 0);
     }
     fixture.stop();
 }
@@ -320,14 +330,14 @@ fn every_command_conflicts_according_to_its_group() {
 #[test]
 fn report_is_truncated_or_zero_filled() {
     let (fixture, mut host, _other) = Fixture::start();
-    assert_eq!(host.report(8, 1), (vec![2, 0, 0, 0, 0, 2, 0, 0], 0));
-    let (data, status) = host.report(256 << 10, 1);
+    assert_eq!(host.report(8, 1), Received { data: vec![2, 0, 0, 0, 0, 2, 0, 0], status: 0 });
+    let Received { data, status } = host.report(256 << 10, 1);
     assert_eq!(status, 0);
     assert_eq!(data.len(), 256 << 10);
     assert_eq!(data[136], 2);
     assert_eq!(&data[144..160], &[2; 16][..]);
     assert!(data[160..].iter().all(|byte| *byte == 0));
-    assert_eq!(host.report(64, 0).1, 0x18, "Host Identifier Inconsistent Format");
+    assert_eq!(host.report(64, 0).status, status::HOST_ID_INCONSISTENT_FORMAT);
     fixture.stop();
 }
 
@@ -335,17 +345,19 @@ fn report_is_truncated_or_zero_filled() {
 fn preempt_waits_for_writes_in_the_backend_on_every_core() {
     let (fixture, mut victim, mut host) = Fixture::start();
     let disk = &fixture.backend.disk;
-    assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
+    assert_eq!(victim.change(nvm::RESERVATION_ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
     disk.hold(true);
     for io in &mut victim.io {
-        send(io, &rw(WRITE, 9, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+        send(io, &rw(nvm::WRITE, 9, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     }
     eventually("both writes are held", || disk.waiting() == 2);
-    host.start_change(ACQUIRE, PREEMPT, [2, 1]);
+    host.start_change(nvm::RESERVATION_ACQUIRE, PREEMPT, [2, 1]);
     // Without the AD attribute, the command does not reach the backend.
-    let probe = command(DATASET_MANAGEMENT, [0, 0], Sgl::Capsule(16));
+    let probe = command(nvm::DATASET_MANAGEMENT, [0, 0], Sgl::Capsule(16));
     for io in &mut victim.io {
-        eventually("the victim is fenced", || io.command(&probe, &[0; 16]).status() == CONFLICT);
+        eventually("the victim is fenced", || {
+            io.command(&probe, &[0; 16]).status() == status::RESERVATION_CONFLICT
+        });
     }
     disk.hold(false);
     assert_eq!(host.io[0].pdu().status(), 0);
@@ -357,14 +369,14 @@ fn preempt_waits_for_writes_in_the_backend_on_every_core() {
 fn preempt_fails_commands_that_wait_for_a_rate_limit() {
     let (fixture, mut victim, mut host) = Fixture::start();
     let disk = &fixture.backend.disk;
-    assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
+    assert_eq!(victim.change(nvm::RESERVATION_ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
     disk.throttle(true);
-    send(&mut victim.io[0], &rw(WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
+    send(&mut victim.io[0], &rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     send(&mut victim.io[1], &read(1, 0, 1), &[]);
     eventually("both commands wait", || disk.waiting() == 2);
-    assert_eq!(host.change(ACQUIRE, ACQUIRE_EXCLUSIVE_ACCESS | 1, [2, 1]), 0);
+    assert_eq!(host.change(nvm::RESERVATION_ACQUIRE, ACQUIRE_EXCLUSIVE_ACCESS | 1, [2, 1]), 0);
     disk.throttle(false);
-    assert_eq!(victim.io.each_mut().map(|io| io.pdu().status()), [CONFLICT; 2]);
+    assert_eq!(victim.io.each_mut().map(|io| io.pdu().status()), [status::RESERVATION_CONFLICT; 2]);
     fixture.stop();
 }
 
@@ -372,24 +384,24 @@ fn preempt_fails_commands_that_wait_for_a_rate_limit() {
 fn preempt_fails_commands_that_wait_for_their_data() {
     let range = [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let commands: [([u8; 64], &[u8]); 3] = [
-        (rw(WRITE, 1, 0, 1, Sgl::Transport(512)), &[1; 512]),
-        (rw(WRITE, 1, 0, 257, Sgl::Transport(257 * 512)), &[1; 256 * 512]),
-        (command(DATASET_MANAGEMENT, [0, 4], Sgl::Transport(16)), &range),
+        (rw(nvm::WRITE, 1, 0, 1, Sgl::Transport(512)), &[1; 512]),
+        (rw(nvm::WRITE, 1, 0, 257, Sgl::Transport(257 * 512)), &[1; 256 * 512]),
+        (command(nvm::DATASET_MANAGEMENT, [0, 4], Sgl::Transport(16)), &range),
     ];
     for (sqe, data) in commands {
         let (fixture, mut victim, mut host) = Fixture::start();
         let before = fixture.backend.disk.read(0, 512);
-        assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
+        assert_eq!(victim.change(nvm::RESERVATION_ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
         let io = &mut victim.io[1];
         send(io, &sqe, &[]);
         let r2t = io.pdu();
-        assert_eq!(host.change(ACQUIRE, PREEMPT, [2, 1]), 0);
+        assert_eq!(host.change(nvm::RESERVATION_ACQUIRE, PREEMPT, [2, 1]), 0);
         let pdu = io.h2c_data(1, r2t.ttag(), 0, data, true);
         io.send(&pdu);
         // The target may have requested the last slice ahead.
         let next = io.pdu();
         let status = if next.kind == pdu_type::R2T { supply(io, &next, &[1; 512]) } else { next.status() };
-        assert_eq!(status, CONFLICT);
+        assert_eq!(status, status::RESERVATION_CONFLICT);
         assert_eq!(fixture.backend.disk.read(0, 512), before);
         fixture.stop();
     }
@@ -398,9 +410,9 @@ fn preempt_fails_commands_that_wait_for_their_data() {
 #[test]
 fn preempt_fails_a_fused_pair_that_waits_for_its_data() {
     let (fixture, mut victim, mut host) = Fixture::start();
-    assert_eq!(victim.change(ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
-    let mut compare = rw(COMPARE, 1, 0, 1, Sgl::Capsule(512));
-    let mut write = rw(WRITE, 2, 0, 1, Sgl::Transport(512));
+    assert_eq!(victim.change(nvm::RESERVATION_ACQUIRE, ACQUIRE_WRITE_EXCLUSIVE, [1, 0]), 0);
+    let mut compare = rw(nvm::COMPARE, 1, 0, 1, Sgl::Capsule(512));
+    let mut write = rw(nvm::WRITE, 2, 0, 1, Sgl::Transport(512));
     // FUSE: the first and the second half.
     compare[1] |= 1;
     write[1] |= 2;
@@ -408,9 +420,9 @@ fn preempt_fails_a_fused_pair_that_waits_for_its_data() {
     send(io, &compare, &fixture.backend.disk.read(0, 512));
     send(io, &write, &[]);
     let r2t = io.pdu();
-    assert_eq!(host.change(ACQUIRE, PREEMPT, [2, 1]), 0);
-    assert_eq!(supply(io, &r2t, &[1; 512]), FAILED_FUSED);
-    assert_eq!(io.pdu().status(), CONFLICT);
+    assert_eq!(host.change(nvm::RESERVATION_ACQUIRE, PREEMPT, [2, 1]), 0);
+    assert_eq!(supply(io, &r2t, &[1; 512]), status::FAILED_FUSED);
+    assert_eq!(io.pdu().status(), status::RESERVATION_CONFLICT);
     fixture.stop();
 }
 
@@ -419,14 +431,14 @@ fn preempt_and_abort_fails_only_earlier_commands_of_the_preempted_host() {
     // No reservation is held, so nothing conflicts.
     let (fixture, mut victim, mut host) = Fixture::start();
     let [aborted, unaffected] = [&mut victim, &mut host].map(|host| {
-        send(&mut host.io[1], &rw(WRITE, 1, 0, 1, Sgl::Transport(512)), &[]);
+        send(&mut host.io[1], &rw(nvm::WRITE, 1, 0, 1, Sgl::Transport(512)), &[]);
         host.io[1].pdu()
     });
-    assert_eq!(host.change(ACQUIRE, PREEMPT_AND_ABORT, [2, 1]), 0);
-    assert_eq!(supply(&mut victim.io[1], &aborted, &[1; 512]), 0x1B, "Aborted due to Preempt and Abort");
+    assert_eq!(host.change(nvm::RESERVATION_ACQUIRE, PREEMPT_AND_ABORT, [2, 1]), 0);
+    assert_eq!(supply(&mut victim.io[1], &aborted, &[1; 512]), status::ABORTED_PREEMPT);
     assert_eq!(supply(&mut host.io[1], &unaffected, &[2; 512]), 0);
     assert_eq!(victim.access(&fixture.backend.disk), ([0; 3], [0; 5]));
-    assert_eq!(host.change(RELEASE, 1, [2, 0]), 0);
+    assert_eq!(host.change(nvm::RESERVATION_RELEASE, 1, [2, 0]), 0);
     fixture.stop();
 }
 
@@ -434,32 +446,32 @@ fn preempt_and_abort_fails_only_earlier_commands_of_the_preempted_host() {
 fn preempted_host_is_notified_unless_it_masks_the_notification() {
     let (fixture, mut victim, mut host) = Fixture::start();
     let mut preempt = |victim: &mut Host| {
-        assert_eq!(victim.change(REGISTER, 0, [0, 1]), 0);
-        assert_eq!(host.change(ACQUIRE, PREEMPT, [2, 1]), 0);
+        assert_eq!(victim.change(nvm::RESERVATION_REGISTER, 0, [0, 1]), 0);
+        assert_eq!(host.change(nvm::RESERVATION_ACQUIRE, PREEMPT, [2, 1]), 0);
     };
     preempt(&mut victim);
     preempt(&mut victim);
     assert_eq!(
-        victim.admin.command(&command(EVENT_REQUEST, [0, 0], Sgl::Transport(0)), &[]).dw0(),
-        0x80_0006
+        victim.admin.command(&command(admin::ASYNC_EVENT_REQUEST, [0, 0], Sgl::Transport(0)), &[]).dw0(),
+        NOTIFICATION_LOG << 16 | IO_COMMAND_SPECIFIC_EVENT
     );
-    assert_eq!(victim.log(0x80, 16).0, [1, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0, 1, 0, 0, 0]);
-    assert_eq!(victim.log(0x80, 16).0, [2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0]);
-    assert_eq!(victim.feature(SET_FEATURES, 0x82, 0b10).status(), 0);
-    assert_eq!(victim.feature(GET_FEATURES, 0x82, 0).dw0(), 0b10);
+    assert_eq!(victim.log(NOTIFICATION_LOG, 16).data, [1, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(victim.log(NOTIFICATION_LOG, 16).data, [2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0]);
+    assert_eq!(victim.feature(admin::SET_FEATURES, NOTIFICATION_MASK, 0b10).status(), 0);
+    assert_eq!(victim.feature(admin::GET_FEATURES, NOTIFICATION_MASK, 0).dw0(), 0b10);
     preempt(&mut victim);
-    assert_eq!(victim.log(0x80, 64), (vec![0; 64], 0));
-    assert_eq!(host.log(0x80, 64), (vec![0; 64], 0));
+    assert_eq!(victim.log(NOTIFICATION_LOG, 64), Received { data: vec![0; 64], status: 0 });
+    assert_eq!(host.log(NOTIFICATION_LOG, 64), Received { data: vec![0; 64], status: 0 });
     fixture.stop();
 }
 
 #[test]
 fn persistence_feature_is_shared_with_cptpl() {
     let (fixture, mut first, mut second) = Fixture::start();
-    assert_eq!(first.change(REGISTER, 0b11 << 30, [0, 1]), 0);
-    assert_eq!(second.feature(GET_FEATURES, 0x83, 0).dw0(), 1);
-    assert_eq!(second.feature(SET_FEATURES, 0x83, 0).status(), 0);
-    assert_eq!(first.report(64, 1).0[9], 0);
+    assert_eq!(first.change(nvm::RESERVATION_REGISTER, 0b11 << 30, [0, 1]), 0);
+    assert_eq!(second.feature(admin::GET_FEATURES, PERSISTENCE, 0).dw0(), 1);
+    assert_eq!(second.feature(admin::SET_FEATURES, PERSISTENCE, 0).status(), 0);
+    assert_eq!(first.report(64, 1).data[9], 0);
     fixture.stop();
 }
 
@@ -471,9 +483,9 @@ fn read_only_host_cannot_change_reservations() {
     );
     fixture.run(|target| async move { target.set_hosts(&nqn(), hosts).await.expect("set hosts") });
     let mut host = Host::connect(fixture.address, 1);
-    assert_eq!(host.change(RELEASE, 1, [1, 0]), WRITE_PROTECTED);
-    assert_eq!(host.feature(SET_FEATURES, 0x83, 1).status(), WRITE_PROTECTED);
-    let (_, status) = host.report(64, 1);
+    assert_eq!(host.change(nvm::RESERVATION_RELEASE, 1, [1, 0]), status::WRITE_PROTECTED);
+    assert_eq!(host.feature(admin::SET_FEATURES, PERSISTENCE, 1).status(), status::WRITE_PROTECTED);
+    let status = host.report(64, 1).status;
     assert_eq!(status, 0);
     fixture.stop();
 }

@@ -1,11 +1,12 @@
 //! Abort stops waiting commands but not executing ones, and reports which case applied (NVMe Base 2.0 §5.1).
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{
+    Pdu, Sgl, Wire, admin, flush, new_sqe, nvm, pdu_type, read, rw, sgl_type, status,
+};
 use crate::fixture::{Fixture, Host, eventually};
 
-const ABORT_REQUESTED: u16 = 0x007;
-const FAILED_FUSED: u16 = 0x009;
-const MISSING_FUSED: u16 = 0x00A;
+/// A feature identifier.
+const HOST_IDENTIFIER: u8 = 0x81;
 
 const SLICE: u32 = 128 * 1024;
 /// Per-queue budget, in slices, for R2Ts and for large reads.
@@ -19,10 +20,7 @@ enum AbortResult {
 }
 
 fn send_abort(host: &mut Host, qid: u8, cid: u16) {
-    let mut sqe = [0; 64];
-    sqe[0] = 8;
-    sqe[1] = 0x40;
-    sqe[2..4].copy_from_slice(&host.admin.cid().to_le_bytes());
+    let mut sqe = new_sqe(admin::ABORT, host.admin.cid());
     sqe[40] = qid;
     sqe[42..44].copy_from_slice(&cid.to_le_bytes());
     let capsule = host.admin.capsule(&sqe, &[]);
@@ -65,7 +63,7 @@ fn write_waiting_for_r2t_budget_is_aborted_immediately() {
     }
     let r2ts: Vec<Pdu> = (0..SLICES_PER_QUEUE).map(|_| io.pdu()).collect();
     assert_eq!(abort(&mut host, 1, SLICES_PER_QUEUE), AbortResult::Aborted);
-    assert_eq!(next_completion(&mut io), (SLICES_PER_QUEUE, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut io), (SLICES_PER_QUEUE, status::ABORT_REQUESTED));
     assert_eq!(
         abort(&mut host, 1, SLICES_PER_QUEUE),
         AbortResult::NotAborted,
@@ -105,7 +103,7 @@ fn read_waiting_for_buffer_is_aborted_but_executing_read_is_not() {
     eventually("other reads reach the backend", || fixture.disk.waiting() == usize::from(SLICES_PER_QUEUE));
     assert_eq!(abort(&mut host, 1, 0), AbortResult::NotAborted, "read is executing in the backend");
     assert_eq!(abort(&mut host, 1, SLICES_PER_QUEUE), AbortResult::Aborted);
-    assert_eq!(next_completion(&mut io), (SLICES_PER_QUEUE, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut io), (SLICES_PER_QUEUE, status::ABORT_REQUESTED));
     fixture.disk.hold(false);
     let mut done = 0;
     while done < SLICES_PER_QUEUE {
@@ -140,7 +138,7 @@ fn aborting_write_blocked_by_fused_pair_does_not_affect_pair() {
     }
     for cid in [3, 4] {
         assert_eq!(abort(&mut host, 1, cid), AbortResult::Aborted);
-        assert_eq!(next_completion(&mut io), (cid, ABORT_REQUESTED));
+        assert_eq!(next_completion(&mut io), (cid, status::ABORT_REQUESTED));
     }
     fixture.disk.hold(false);
     let mut done: Vec<_> = (0..3).map(|_| next_completion(&mut io)).collect();
@@ -162,11 +160,11 @@ fn pending_first_half_of_fused_pair_is_aborted() {
     let next = io.capsule(&flush(2), &[]);
     io.send(&next[..4]);
     eventually("first half is pending", || abort(&mut host, 1, 1) == AbortResult::Aborted);
-    assert_eq!(next_completion(&mut io), (1, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut io), (1, status::ABORT_REQUESTED));
     io.send(&next[4..]);
     assert_eq!(next_completion(&mut io), (2, 0), "next command runs unfused");
     send(&mut io, &half(rw(nvm::WRITE, 3, 8, 1, Sgl::Capsule(512)), 2), &[1; 512]);
-    assert_eq!(next_completion(&mut io), (3, MISSING_FUSED));
+    assert_eq!(next_completion(&mut io), (3, status::MISSING_FUSED));
     assert_eq!(fixture.disk.writes(), 0);
     drop((host, io));
     fixture.stop();
@@ -174,9 +172,10 @@ fn pending_first_half_of_fused_pair_is_aborted() {
 
 #[test]
 fn aborting_either_half_waiting_for_data_fails_both() {
-    for (aborted, statuses) in
-        [(1, [(1, ABORT_REQUESTED), (2, FAILED_FUSED)]), (2, [(1, FAILED_FUSED), (2, ABORT_REQUESTED)])]
-    {
+    for (aborted, statuses) in [
+        (1, [(1, status::ABORT_REQUESTED), (2, status::FAILED_FUSED)]),
+        (2, [(1, status::FAILED_FUSED), (2, status::ABORT_REQUESTED)]),
+    ] {
         for compared in [false, true] {
             let (fixture, mut host, mut io) = Fixture::with_io(2);
             let sgl = Sgl::Transport(512);
@@ -214,19 +213,15 @@ fn aborting_either_half_waiting_for_data_fails_both() {
 fn an_aborted_event_request_completes_before_its_abort() {
     let fixture = Fixture::start(1);
     let mut host = fixture.host();
-    let mut request = [0; 64];
-    request[0] = 0x0C;
-    request[1] = 0x40;
     for cid in [20, 21] {
-        request[2] = cid;
-        send(&mut host.admin, &request, &[]);
+        send(&mut host.admin, &new_sqe(admin::ASYNC_EVENT_REQUEST, cid), &[]);
     }
     send_abort(&mut host, 0, 21);
-    assert_eq!(next_completion(&mut host.admin), (21, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut host.admin), (21, status::ABORT_REQUESTED));
     assert_eq!(abort_result(&host.admin.pdu()), AbortResult::Aborted);
     assert_eq!(abort(&mut host, 0, 21), AbortResult::NotAborted);
     send_abort(&mut host, 0, 20);
-    assert_eq!(next_completion(&mut host.admin), (20, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut host.admin), (20, status::ABORT_REQUESTED));
     assert_eq!(abort_result(&host.admin.pdu()), AbortResult::Aborted);
     drop(host);
     fixture.stop();
@@ -236,14 +231,11 @@ fn an_aborted_event_request_completes_before_its_abort() {
 fn an_admin_command_that_waits_for_its_data_is_aborted() {
     let fixture = Fixture::start(1);
     let mut host = fixture.host();
-    // Set Features, Host Identifier, 16 bytes by R2T.
-    let mut sqe = [0; 64];
-    sqe[0] = 9;
-    sqe[1] = 0x40;
-    sqe[2] = 30;
+    // The 16 bytes of the identifier are transferred by R2T.
+    let mut sqe = new_sqe(admin::SET_FEATURES, 30);
     sqe[32] = 16;
-    sqe[39] = 0x5A;
-    sqe[40] = 0x81;
+    sqe[39] = sgl_type::TRANSPORT;
+    sqe[40] = HOST_IDENTIFIER;
     sqe[44] = 1;
     send(&mut host.admin, &sqe, &[]);
     let r2t = host.admin.pdu();
@@ -254,7 +246,7 @@ fn an_admin_command_that_waits_for_its_data_is_aborted() {
     fixture.barrier(&mut host);
     let data = host.admin.h2c_data(30, r2t.ttag(), 0, &[1; 16], true);
     host.admin.send(&data);
-    assert_eq!(next_completion(&mut host.admin), (30, ABORT_REQUESTED));
+    assert_eq!(next_completion(&mut host.admin), (30, status::ABORT_REQUESTED));
     assert_eq!(abort_result(&host.admin.pdu()), AbortResult::Aborted);
     drop(host);
     fixture.stop();

@@ -30,7 +30,7 @@ fn reads_and_writes_do_not_allocate() {
             assert_eq!(io.pdu().status(), 0);
             for blocks in [8, 256] {
                 io.send(&io.capsule(&read(3, lba, blocks), &[]));
-                assert_eq!(io.collect(3).0.len(), blocks as usize * 512);
+                assert_eq!(io.collect(3).data.len(), blocks as usize * 512);
             }
         }
         // Asking a core for its count is an allocation too.

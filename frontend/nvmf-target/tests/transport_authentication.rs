@@ -3,18 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, nvm, read, rw};
+use crate::fixture::wire::{
+    CC_ENABLED, DYNAMIC_CNTLID, Pdu, ReadResult, Sgl, Wire, fabrics_sqe, fctype, nvm, property, read, rw,
+    sgl_type, status,
+};
 use crate::fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually, limits, nqn};
-use ashlar_auth::dhchap::{Algorithms, DhGroup, Explanation, Failure, HostFailure, HostTransaction, Parties};
+use ashlar_auth::dhchap::{
+    Algorithms, DhGroup, Explanation, Failure, HostFailure, HostSuccess, HostTransaction, Parties,
+};
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, Requirement, SecurityPolicy};
 use ashlar_nvme::Nqn;
 use ashlar_target::limits::{Limits, UNAUTHENTICATED_COMMANDS_MAX};
 
-const DYNAMIC: u16 = 0xFFFF;
+/// The security protocol of NVMe in-band authentication.
+const SECP_DHCHAP: u8 = 0xE9;
 /// ATR in the response to Connect.
 const ATR: u32 = 1 << 17;
-const AUTHENTICATION_REQUIRED: u16 = 0x191;
-const CONNECT_INVALID_HOST: u16 = 0x184;
 const REFUSED: Result<(), HostFailure> = Err(HostFailure::Refused(Explanation::Failed));
 
 fn parties() -> Parties {
@@ -58,27 +62,30 @@ fn controllers(fixture: &Fixture) -> Vec<bool> {
     connections.iter().map(|connection| connection.is_authenticated).collect()
 }
 
-fn authentication_command(cid: u16, fctype: u8, sgl: u8, length: usize) -> [u8; 64] {
-    let mut sqe = [0; 64];
+fn authentication_command(cid: u16, kind: u8, sgl: u8, length: usize) -> [u8; 64] {
+    let mut sqe = fabrics_sqe(kind, cid);
     let length = (length as u32).to_le_bytes();
-    sqe[..5].copy_from_slice(&[0x7F, 0x40, cid as u8, (cid >> 8) as u8, fctype]);
     sqe[32..36].copy_from_slice(&length);
-    sqe[39..44].copy_from_slice(&[sgl, 0, 1, 1, 0xE9]);
+    sqe[39..44].copy_from_slice(&[sgl, 0, 1, 1, SECP_DHCHAP]);
     sqe[44..48].copy_from_slice(&length);
     sqe
 }
 
 fn send(wire: &mut Wire, message: &[u8]) {
-    let sqe = authentication_command(wire.cid(), 5, 0x01, message.len());
+    let sqe =
+        authentication_command(wire.cid(), fctype::AUTHENTICATION_SEND, sgl_type::IN_CAPSULE, message.len());
     assert_eq!(wire.command(&sqe, message).status(), 0, "Authentication Send");
 }
 
 fn exchange(wire: &mut Wire, message: &[u8]) -> Vec<u8> {
     send(wire, message);
     let cid = wire.cid();
-    let capsule = wire.capsule(&authentication_command(cid, 6, 0x5A, 4096), &[]);
+    let capsule = wire.capsule(
+        &authentication_command(cid, fctype::AUTHENTICATION_RECEIVE, sgl_type::TRANSPORT, 4096),
+        &[],
+    );
     wire.send(&capsule);
-    let (data, response) = wire.collect(cid);
+    let ReadResult { data, response } = wire.collect(cid);
     assert_eq!(response.map_or(0, |response| response.status()), 0, "Authentication Receive");
     data
 }
@@ -91,7 +98,7 @@ fn authenticate_with(wire: &mut Wire, keys: &DhchapKeys, pause: impl FnOnce()) -
     let finished = awaiting.finish(&exchange(wire, &reply));
     pause();
     match &finished {
-        Ok((Some(success2), _)) => send(wire, success2),
+        Ok(HostSuccess { success2: Some(success2), .. }) => send(wire, success2),
         Err(HostFailure::Rejected(explanation)) => send(wire, &host.failure(*explanation)),
         _ => {}
     }
@@ -119,9 +126,9 @@ fn challenged(fixture: &Fixture, qid: u16, cntlid: u16) -> (Wire, u16) {
 }
 
 fn enabled_controller(fixture: &Fixture, keys: &DhchapKeys) -> (Wire, u16) {
-    let (mut admin, cntlid) = challenged(fixture, 0, DYNAMIC);
+    let (mut admin, cntlid) = challenged(fixture, 0, DYNAMIC_CNTLID);
     assert_eq!(authenticate(&mut admin, keys), Ok(()));
-    assert_eq!(admin.property_set(0x14, 0x0046_0001).status(), 0, "enable");
+    assert_eq!(admin.property_set(property::CC, CC_ENABLED).status(), 0, "enable");
     (admin, cntlid)
 }
 
@@ -142,18 +149,18 @@ fn verify_io(io: &mut Wire, byte: u8) {
     let cid = io.cid();
     let capsule = io.capsule(&read(cid, 0, 1), &[]);
     io.send(&capsule);
-    assert_eq!(io.collect(cid).0, [byte; 512]);
+    assert_eq!(io.collect(cid).data, [byte; 512]);
 }
 
 #[test]
 fn no_other_command_runs_before_authentication() {
     let (fixture, keys) = secure(Fixture::start(2));
-    let (mut admin, cntlid) = challenged(&fixture, 0, DYNAMIC);
-    assert_eq!(admin.property_set(0x14, 0x0046_0001).status(), AUTHENTICATION_REQUIRED);
+    let (mut admin, cntlid) = challenged(&fixture, 0, DYNAMIC_CNTLID);
+    assert_eq!(admin.property_set(property::CC, CC_ENABLED).status(), status::AUTHENTICATION_REQUIRED);
     assert_eq!(controllers(&fixture), []);
     assert_eq!(authenticate(&mut admin, &keys), Ok(()));
     // Connect, Property Set, five authentication commands and this one.
-    let enabled = admin.property_set(0x14, 0x0046_0001);
+    let enabled = admin.property_set(property::CC, CC_ENABLED);
     assert_eq!(enabled.status(), 0);
     assert_eq!(enabled.sqhd(), 8 % 4);
     assert_eq!(controllers(&fixture), [true]);
@@ -161,7 +168,7 @@ fn no_other_command_runs_before_authentication() {
     let before = fixture.disk.read(0, 512);
     let (mut io, _) = challenged(&fixture, 1, cntlid);
     let response = write(&mut io, 0xEE);
-    assert_eq!(response.status(), AUTHENTICATION_REQUIRED);
+    assert_eq!(response.status(), status::AUTHENTICATION_REQUIRED);
     assert_eq!(response.sqhd(), 2);
     assert!(fixture.disk.read(0, 512) == before);
     assert_eq!(authenticate(&mut io, &DhchapKeys { controller: None, ..keys }), Ok(()));
@@ -175,29 +182,29 @@ fn no_other_command_runs_before_authentication() {
 #[test]
 fn wrong_replayed_and_missing_credentials_are_refused_and_counted() {
     let (fixture, keys) = secure(Fixture::start(1));
-    let (mut wrong, _) = challenged(&fixture, 0, DYNAMIC);
+    let (mut wrong, _) = challenged(&fixture, 0, DYNAMIC_CNTLID);
     assert_eq!(authenticate(&mut wrong, &new_keys()), REFUSED);
     wrong.expect_closed();
 
     let parties = parties();
     let host = HostTransaction::new(&parties, &keys, 1);
-    let (mut original, _) = challenged(&fixture, 0, DYNAMIC);
-    let (mut replay, _) = challenged(&fixture, 0, DYNAMIC);
+    let (mut original, _) = challenged(&fixture, 0, DYNAMIC_CNTLID);
+    let (mut replay, _) = challenged(&fixture, 0, DYNAMIC_CNTLID);
     let (reply, awaiting) = host.reply(&exchange(&mut original, &host.negotiate())).expect("reply");
     exchange(&mut replay, &host.negotiate());
     assert_eq!(awaiting.finish(&exchange(&mut replay, &reply)).map(drop), REFUSED);
     replay.expect_closed();
     drop(original);
 
-    let (mut missing, _) = challenged(&fixture, 0, DYNAMIC);
+    let (mut missing, _) = challenged(&fixture, 0, DYNAMIC_CNTLID);
     for _ in 1..UNAUTHENTICATED_COMMANDS_MAX {
-        assert_eq!(missing.property_get(0, true).status(), AUTHENTICATION_REQUIRED);
+        assert_eq!(missing.property_get(0, true).status(), status::AUTHENTICATION_REQUIRED);
     }
     missing.expect_closed();
 
     let required = SecurityPolicy { authentication: Requirement::Required, ..SecurityPolicy::default() };
     set_policy(&fixture, nqn(), required);
-    assert_eq!(connect(&fixture, SUBSYSTEM, 0, DYNAMIC).1.status(), CONNECT_INVALID_HOST);
+    assert_eq!(connect(&fixture, SUBSYSTEM, 0, DYNAMIC_CNTLID).1.status(), status::CONNECT_INVALID_HOST);
     expect_failures(&fixture, &[(Failure::WrongKey, 2), (Failure::NoKey, 1), (Failure::Abandoned, 2)]);
     assert_eq!(controllers(&fixture), []);
     drop((wrong, replay, missing));
@@ -208,7 +215,7 @@ fn wrong_replayed_and_missing_credentials_are_refused_and_counted() {
 fn silent_host_is_disconnected() {
     let limits = Limits { authentication_timeout: Duration::from_millis(50), ..limits() };
     let (fixture, _) = secure(Fixture::limited(limits));
-    challenged(&fixture, 0, DYNAMIC).0.expect_closed();
+    challenged(&fixture, 0, DYNAMIC_CNTLID).0.expect_closed();
     expect_failures(&fixture, &[(Failure::Timeout, 1)]);
     fixture.stop();
 }
@@ -217,10 +224,10 @@ fn silent_host_is_disconnected() {
 fn unauthenticated_connections_take_nothing_from_the_real_host() {
     let (fixture, keys) = secure(Fixture::limited(Limits { controllers_per_host: 1, ..limits() }));
     fixture.target.set_controller_ids(&(1..3));
-    let (_discovery, response) = connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC);
+    let (_discovery, response) = connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC_CNTLID);
     assert_eq!(response.status(), 0);
     assert_eq!(response.dw0() & ATR, 0);
-    let _admins = [(); 5].map(|()| challenged(&fixture, 0, DYNAMIC));
+    let _admins = [(); 5].map(|()| challenged(&fixture, 0, DYNAMIC_CNTLID));
     let (_admin, cntlid) = enabled_controller(&fixture, &keys);
 
     let (mut impostor, _) = challenged(&fixture, 1, cntlid);
@@ -237,7 +244,7 @@ fn unauthenticated_connections_take_nothing_from_the_real_host() {
 fn controller_id_goes_to_the_first_host_that_authenticates() {
     let (fixture, keys) = secure(Fixture::start(1));
     fixture.target.set_controller_ids(&(1..2));
-    let (mut late, proposed) = challenged(&fixture, 0, DYNAMIC);
+    let (mut late, proposed) = challenged(&fixture, 0, DYNAMIC_CNTLID);
     let (_admin, cntlid) = enabled_controller(&fixture, &keys);
     assert_eq!(proposed, cntlid);
     assert_eq!(authenticate(&mut late, &keys), Ok(()));
@@ -283,7 +290,7 @@ fn key_that_is_removed_during_a_transaction_gives_no_access() {
     let (fixture, removed) = secure(Fixture::start(1));
     let kept = new_keys();
     let remove = || set_policy(&fixture, nqn(), policy(&[&kept]));
-    let (mut admin, _) = challenged(&fixture, 0, DYNAMIC);
+    let (mut admin, _) = challenged(&fixture, 0, DYNAMIC_CNTLID);
     assert_eq!(authenticate_with(&mut admin, &removed, remove), Ok(()));
     admin.expect_closed();
     fixture.stop();
@@ -292,7 +299,7 @@ fn key_that_is_removed_during_a_transaction_gives_no_access() {
 #[test]
 fn new_requirement_disconnects_unauthenticated_hosts() {
     let (fixture, mut host, mut io) = Fixture::with_io(2);
-    let (mut discovery, _) = connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC);
+    let (mut discovery, _) = connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC_CNTLID);
     let (fixture, keys) = secure(fixture);
     host.admin.expect_closed();
     io.expect_closed();
@@ -300,7 +307,7 @@ fn new_requirement_disconnects_unauthenticated_hosts() {
 
     set_policy(&fixture, Nqn::discovery(), policy(&[&keys]));
     discovery.expect_closed();
-    assert_eq!(connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC).1.dw0() & ATR, ATR);
+    assert_eq!(connect(&fixture, Nqn::discovery().as_str(), 0, DYNAMIC_CNTLID).1.dw0() & ATR, ATR);
     fixture.stop();
 }
 
@@ -313,7 +320,7 @@ fn thousand_failing_handshakes_do_not_disturb_an_established_host() {
     let mut io = io_queue(&fixture, cntlid, &keys);
     let wrong = new_keys();
     let attack = |index: u64| {
-        let (qid, cntlid) = if index.is_multiple_of(2) { (0, DYNAMIC) } else { (2, cntlid) };
+        let (qid, cntlid) = if index.is_multiple_of(2) { (0, DYNAMIC_CNTLID) } else { (2, cntlid) };
         assert_eq!(authenticate(&mut challenged(&fixture, qid, cntlid).0, &wrong), REFUSED);
     };
     let attack_in_parallel = |handshakes: u64| {

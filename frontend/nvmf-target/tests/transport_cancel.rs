@@ -1,11 +1,8 @@
 //! A command that is still waiting must not modify data after its host has disconnected (PROTOCOL R9).
 
 use crate::fixture::backend::Disk;
-use crate::fixture::wire::{Sgl, rw};
+use crate::fixture::wire::{Sgl, nvm, rw};
 use crate::fixture::{Fixture, eventually};
-
-const WRITE: u8 = 0x01;
-const WRITE_ZEROES: u8 = 0x08;
 
 /// Sends a command while `block` makes it wait, ends the controller, and then unblocks the command.
 fn assert_canceled(block: fn(&Disk, bool), sqe: &[u8; 64], data: &[u8]) {
@@ -27,15 +24,15 @@ fn assert_canceled(block: fn(&Disk, bool), sqe: &[u8; 64], data: &[u8]) {
 
 #[test]
 fn write_waiting_for_rate_limit_is_canceled() {
-    assert_canceled(Disk::throttle, &rw(WRITE, 1, 0, 1, Sgl::Capsule(512)), &[2; 512]);
+    assert_canceled(Disk::throttle, &rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[2; 512]);
 }
 
 #[test]
 fn write_waiting_in_backend_is_canceled() {
-    assert_canceled(Disk::suspend, &rw(WRITE, 1, 0, 1, Sgl::Capsule(512)), &[2; 512]);
+    assert_canceled(Disk::suspend, &rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[2; 512]);
 }
 
 #[test]
 fn write_zeroes_waiting_in_backend_is_canceled() {
-    assert_canceled(Disk::suspend, &rw(WRITE_ZEROES, 1, 0, 1, Sgl::Transport(0)), &[]);
+    assert_canceled(Disk::suspend, &rw(nvm::WRITE_ZEROES, 1, 0, 1, Sgl::Transport(0)), &[]);
 }

@@ -5,7 +5,7 @@ mod fixture;
 
 use std::fs::File;
 
-use fixture::wire::flush;
+use fixture::wire::{DYNAMIC_CNTLID, flush, property};
 use fixture::{Digests, Fixture, HOST, SUBSYSTEM, eventually};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -41,7 +41,7 @@ fn descriptor_exhaustion_delays_only_new_connections() {
         // Free one descriptor for the target's socket, plus a spare.
         files.truncate(files.len() - 2);
         assert_eq!(late.pdu().kind, 1, "ICResp in round {round}");
-        let response = late.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
+        let response = late.fabrics_connect(0, 31, 0, DYNAMIC_CNTLID, SUBSYSTEM, HOST);
         assert_eq!(response.status(), 0);
         drop(late);
         eventually("connection closes", || fixture.target.metrics().connections == 2);
@@ -52,7 +52,7 @@ fn descriptor_exhaustion_delays_only_new_connections() {
         }
     }
     drop(files);
-    assert_eq!(host.admin.property_get(0x1C, false).status(), 0);
+    assert_eq!(host.admin.property_get(property::CSTS, false).status(), 0);
     drop((host, io));
     fixture.stop();
 }

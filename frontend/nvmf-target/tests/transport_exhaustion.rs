@@ -5,15 +5,12 @@ use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
-use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{Sgl, Wire, admin, flush, nvm, pdu_type, read, rw};
 use crate::fixture::{Fixture, eventually, limits};
 use ashlar_reactor::{BufferCounts, CoresConfig};
 
 /// Receive buffers that the connections of a core share.
 const RECEIVE_BUFFERS: u16 = 256;
-
-const GET_LOG_PAGE: u8 = 0x02;
-const ASYNC_EVENT_REQUEST: u8 = 0x0C;
 
 /// Queue depth of the workload.
 const DEPTH: u16 = 24;
@@ -277,7 +274,7 @@ fn unread_admin_responses_do_not_block_reads() {
     let host = fixture.host();
     for cid in 1..=30 {
         // Read 1 MiB of the error log (NVMe Base Specification section 5.1.12).
-        let mut log = rw(GET_LOG_PAGE, cid, 0, 1, Sgl::Transport(1 << 20));
+        let mut log = rw(admin::GET_LOG_PAGE, cid, 0, 1, Sgl::Transport(1 << 20));
         // NSID FFFFFFFFh selects controller scope.
         log[4..8].fill(0xFF);
         log[40..].fill(0);
@@ -304,7 +301,8 @@ fn event_requests_with_capsule_data_do_not_pin_receive_buffers() {
     for _ in 0..=RECEIVE_BUFFERS / REQUESTS_PER_CONTROLLER {
         let mut host = fixture.host();
         for cid in 0..REQUESTS_PER_CONTROLLER {
-            let capsule = host.admin.capsule(&rw(ASYNC_EVENT_REQUEST, cid, 0, 1, Sgl::Transport(0)), &[1; 4]);
+            let capsule =
+                host.admin.capsule(&rw(admin::ASYNC_EVENT_REQUEST, cid, 0, 1, Sgl::Transport(0)), &[1; 4]);
             host.admin.send(&capsule);
             // The round trip needs a free buffer, and puts the next request in a different one.
             fixture.barrier(&mut host);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::fixture::backend::pattern;
-use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{ReadResult, Sgl, Wire, flush, nvm, pdu_type, read, rw, status};
 use crate::fixture::{Digests, Fixture, Host, eventually};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
@@ -19,7 +19,7 @@ fn read_returns_data_followed_by_response() {
         let cid = io.cid();
         let capsule = io.capsule(&read(cid, lba, blocks), &[]);
         io.send(&capsule);
-        let (data, response) = io.collect(cid);
+        let ReadResult { data, response } = io.collect(cid);
         assert!(data == expected(lba as usize * 512, blocks as usize * 512), "{blocks} blocks");
         assert_eq!(response.expect("response is required with flow control").status(), 0);
     }
@@ -34,14 +34,14 @@ fn success_flag_is_used_only_without_flow_control() {
     let mut io = host.io(1, 31, 4);
     let capsule = io.capsule(&read(5, 0, 8), &[]);
     io.send(&capsule);
-    let (data, response) = io.collect(5);
+    let ReadResult { data, response } = io.collect(5);
     assert_eq!(data.len(), 4096);
     assert_eq!(response, None);
     let response = io.command(&flush(6), &[]);
     assert_eq!(response.sqhd(), 0xFFFF);
     // A failed read has no data PDU, so it needs a response capsule.
     let response = io.command(&read(7, 1 << 40, 8), &[]);
-    assert_eq!(response.status(), 0x080, "LBA Out of Range");
+    assert_eq!(response.status(), status::LBA_OUT_OF_RANGE);
     drop((io, host));
     fixture.stop();
 }
@@ -72,7 +72,7 @@ fn a_write_in_the_capsule_is_read_back() {
         let cid = io.cid();
         let capsule = io.capsule(&read(cid, 8, 32), &[]);
         io.send(&capsule);
-        assert!(io.collect(cid).0 == data);
+        assert!(io.collect(cid).data == data);
         drop((io, host));
         fixture.stop();
     }
@@ -256,7 +256,7 @@ fn metrics_count_operations_and_connections() {
     for cid in 0..5 {
         assert_eq!(io.command(&flush(cid), &[]).status(), 0);
     }
-    assert_eq!(io.command(&read(9, 1 << 40, 1), &[]).status(), 0x080);
+    assert_eq!(io.command(&read(9, 1 << 40, 1), &[]).status(), status::LBA_OUT_OF_RANGE);
     let metrics = fixture.target.metrics();
     assert_eq!(metrics.namespaces.len(), 1);
     assert_eq!(metrics.namespaces[0].counts.operations[2], 5);
@@ -274,28 +274,20 @@ fn errors(fixture: &Fixture) -> BTreeMap<u16, u64> {
 
 #[test]
 fn rejected_commands_count_as_errors_but_not_operations() {
-    const LBA_OUT_OF_RANGE: u16 = 0x080;
-    const INVALID_OPCODE: u16 = 0x001;
-    const INVALID_FIELD: u16 = 0x002;
-    const ID_CONFLICT: u16 = 0x003;
-    const FAILED_FUSED: u16 = 0x009;
-    const MISSING_FUSED: u16 = 0x00A;
-    const LENGTH_INVALID: u16 = 0x00F;
-    const TRANSIENT_TRANSPORT_ERROR: u16 = 0x022;
     let fixture = Fixture::start(2);
     let host = Host::new(fixture.address, Digests::ON);
     let mut io = host.io(1, 31, 0);
     let sgl = Sgl::Transport(512);
-    assert_eq!(io.command(&read(1, 1 << 40, 1), &[]).status(), LBA_OUT_OF_RANGE);
-    assert_eq!(io.command(&read(1, 1 << 41, 1), &[]).status(), LBA_OUT_OF_RANGE);
-    assert_eq!(io.command(&rw(0x7D, 1, 0, 1, sgl), &[]).status(), INVALID_OPCODE);
-    assert_eq!(io.command(&rw(nvm::READ, 1, 0, 2, sgl), &[]).status(), LENGTH_INVALID);
-    assert_eq!(io.command(&half(read(1, 0, 1), 3), &[]).status(), INVALID_FIELD, "a reserved FUSE");
-    assert_eq!(io.command(&half(rw(nvm::WRITE, 1, 0, 1, sgl), 2), &[]).status(), MISSING_FUSED);
+    assert_eq!(io.command(&read(1, 1 << 40, 1), &[]).status(), status::LBA_OUT_OF_RANGE);
+    assert_eq!(io.command(&read(1, 1 << 41, 1), &[]).status(), status::LBA_OUT_OF_RANGE);
+    assert_eq!(io.command(&rw(0x7D, 1, 0, 1, sgl), &[]).status(), status::INVALID_OPCODE);
+    assert_eq!(io.command(&rw(nvm::READ, 1, 0, 2, sgl), &[]).status(), status::DATA_SGL_LENGTH_INVALID);
+    assert_eq!(io.command(&half(read(1, 0, 1), 3), &[]).status(), status::INVALID_FIELD, "a reserved FUSE");
+    assert_eq!(io.command(&half(rw(nvm::WRITE, 1, 0, 1, sgl), 2), &[]).status(), status::MISSING_FUSED);
     let mut capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     *capsule.last_mut().expect("PDU has a digest") ^= 1;
     io.send(&capsule);
-    assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
+    assert_eq!(io.pdu().status(), status::TRANSIENT_TRANSPORT_ERROR);
     // Pairs with mismatched or out-of-range LBAs, then a first half followed by an unfused command.
     for bytes in [
         [half(rw(nvm::COMPARE, 1, 0, 1, sgl), 1), half(rw(nvm::WRITE, 2, 8, 1, sgl), 2)],
@@ -311,17 +303,17 @@ fn rejected_commands_count_as_errors_but_not_operations() {
     unknown_namespace[4] = 9;
     assert_eq!(
         io.command(&unknown_namespace, &[]).status(),
-        INVALID_FIELD,
+        status::INVALID_FIELD,
         "unknown namespace, so the error is not counted"
     );
     let expected = [
-        (LBA_OUT_OF_RANGE, 4),
-        (INVALID_OPCODE, 1),
-        (LENGTH_INVALID, 1),
-        (INVALID_FIELD, 3),
-        (MISSING_FUSED, 2),
-        (TRANSIENT_TRANSPORT_ERROR, 1),
-        (FAILED_FUSED, 1),
+        (status::LBA_OUT_OF_RANGE, 4),
+        (status::INVALID_OPCODE, 1),
+        (status::DATA_SGL_LENGTH_INVALID, 1),
+        (status::INVALID_FIELD, 3),
+        (status::MISSING_FUSED, 2),
+        (status::TRANSIENT_TRANSPORT_ERROR, 1),
+        (status::FAILED_FUSED, 1),
     ];
     assert_eq!(errors(&fixture), BTreeMap::from(expected));
     let operations =
@@ -331,8 +323,8 @@ fn rejected_commands_count_as_errors_but_not_operations() {
     fixture.disk.hold(true);
     let capsules = [io.capsule(&flush(5), &[]), io.capsule(&flush(5), &[])].concat();
     io.send(&capsules);
-    assert_eq!(io.pdu().status(), ID_CONFLICT);
-    assert_eq!(errors(&fixture).get(&ID_CONFLICT), Some(&1));
+    assert_eq!(io.pdu().status(), status::COMMAND_ID_CONFLICT);
+    assert_eq!(errors(&fixture).get(&status::COMMAND_ID_CONFLICT), Some(&1));
     fixture.disk.hold(false);
     assert_eq!(io.pdu().status(), 0);
     assert_eq!(operations(&fixture), 1, "only the original command was executed");
@@ -348,9 +340,6 @@ fn half(mut sqe: [u8; 64], fuse: u8) -> [u8; 64] {
 
 #[test]
 fn fused_commands_are_paired_and_complete_in_order() {
-    const COMPARE_FAILURE: u16 = 0x285;
-    const FAILED_FUSED: u16 = 0x009;
-    const MISSING_FUSED: u16 = 0x00A;
     let (fixture, host, mut io) = Fixture::with_io(1);
     let completions = |io: &mut Wire, count: usize| -> Vec<(u16, u16)> {
         (0..count).map(|_| io.pdu()).map(|pdu| (pdu.response_cid(), pdu.status())).collect()
@@ -366,14 +355,14 @@ fn fused_commands_are_paired_and_complete_in_order() {
     assert!(fixture.disk.read(4096, 512) == [8; 512]);
     let bytes = pair(&io, &expected(4096, 512), &[9; 512]);
     io.send(&bytes);
-    assert_eq!(completions(&mut io, 2), [(1, COMPARE_FAILURE), (2, FAILED_FUSED)]);
+    assert_eq!(completions(&mut io, 2), [(1, status::COMPARE_FAILURE), (2, status::FAILED_FUSED)]);
     assert!(fixture.disk.read(4096, 512) == [8; 512]);
     // A first half without its second, then a second without its first.
     let mut bytes = io.capsule(&half(rw(nvm::COMPARE, 1, 8, 1, Sgl::Capsule(512)), 1), &[8; 512]);
     bytes.extend(io.capsule(&flush(3), &[]));
     bytes.extend(io.capsule(&half(rw(nvm::WRITE, 2, 8, 1, Sgl::Capsule(512)), 2), &[9; 512]));
     io.send(&bytes);
-    assert_eq!(completions(&mut io, 3), [(1, MISSING_FUSED), (3, 0), (2, MISSING_FUSED)]);
+    assert_eq!(completions(&mut io, 3), [(1, status::MISSING_FUSED), (3, 0), (2, status::MISSING_FUSED)]);
     drop((io, host));
     fixture.stop();
 }

@@ -6,18 +6,16 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use crate::fixture::backend::{Disk, DiskOpener};
-use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{
+    CC_DISABLED, CC_ENABLED, DYNAMIC_CNTLID, Sgl, Wire, fabrics_sqe, fctype, flush, nvm, pdu_type, property,
+    read, rw, status,
+};
 use crate::fixture::{BYTES, Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits, namespace, nqn};
 use ashlar_nvme::ids::{DISCOVERY_NQN, Nguid, Nsid};
 use ashlar_reactor::CoreId;
 use ashlar_target::inventory::{AnaState, HostAccess, Permission};
 use ashlar_target::limits::Limits;
 use ashlar_target::target::{ChangeError, NewNamespace, NewSubsystem};
-
-/// CC with the queue entry sizes, disabled.
-const DISABLED: u32 = 0x0046_0000;
-const CC: u32 = 0x14;
-const CSTS: u32 = 0x1C;
 
 fn connect_io(fixture: &Fixture, qid: u16, cntlid: u16, host: &str) -> (u16, u32) {
     let mut io = fixture.connect();
@@ -43,14 +41,13 @@ fn controller_ids_come_from_configured_range() {
 fn connect_admin(fixture: &Fixture, subsystem: &str) -> (Wire, (u16, u32)) {
     let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
-    let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, subsystem, HOST);
+    let response = admin.fabrics_connect(0, 31, 0, DYNAMIC_CNTLID, subsystem, HOST);
     (admin, (response.status(), response.dw0()))
 }
 
 #[test]
 fn each_subsystem_has_its_own_controller_ids() {
     const OTHER: &str = "nqn.2026-01.io.ashlar:other";
-    const CONTROLLER_BUSY: u16 = 0x181;
     let fixture = Fixture::start(1);
     fixture.target.set_controller_ids(&(1..2));
     fixture.block_on(|target| async move {
@@ -66,7 +63,7 @@ fn each_subsystem_has_its_own_controller_ids() {
     let others = [DISCOVERY_NQN, DISCOVERY_NQN, OTHER].map(|nqn| connect_admin(&fixture, nqn));
     let results = others.each_ref().map(|(_, result)| *result);
     assert_eq!(results, [(0, 1), (0, 2), (0, 1)], "the range does not limit discovery");
-    assert_eq!(connect_admin(&fixture, OTHER).1, (CONTROLLER_BUSY, 0));
+    assert_eq!(connect_admin(&fixture, OTHER).1, (status::CONNECT_CONTROLLER_BUSY, 0));
     let host = fixture.host();
     assert_eq!(host.cntlid, 1);
     let mut first = host.io(1, 31, 0);
@@ -91,7 +88,7 @@ fn admin_connect_creates_controller_without_evicting_others() {
     ids.dedup();
     assert_eq!(ids.len(), 6, "controller IDs must be unique");
     for host in &mut hosts {
-        assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "still ready");
+        assert_eq!(host.admin.property_get(property::CSTS, false).dw0() & 1, 1, "still ready");
     }
     let last = hosts.pop().expect("last host").cntlid;
     eventually("connection closes", || fixture.target.metrics().connections == 5);
@@ -115,14 +112,17 @@ fn host_can_reconnect_while_old_association_exists() {
 
 #[test]
 fn io_connects_must_match_their_controller() {
-    const INVALID_PARAMETERS: u16 = 0x182;
     let (fixture, mut host, _io) = Fixture::with_io(2);
     let unknown = host.cntlid + 2;
-    assert_eq!(connect_io(&fixture, 2, unknown, HOST), (INVALID_PARAMETERS, 0x1_0010), "no such controller");
+    assert_eq!(
+        connect_io(&fixture, 2, unknown, HOST),
+        (status::CONNECT_INVALID_PARAMETERS, 0x1_0010),
+        "no such controller"
+    );
     let (status, _) = connect_io(&fixture, 2, host.cntlid, "nqn.2026-01.io.ashlar:other");
     assert_ne!(status, 0, "another host's controller");
     assert_ne!(connect_io(&fixture, 1, host.cntlid, HOST).0, 0, "the queue exists");
-    assert_eq!(host.admin.property_set(CC, DISABLED).status(), 0);
+    assert_eq!(host.admin.property_set(property::CC, CC_DISABLED).status(), 0);
     assert_ne!(connect_io(&fixture, 2, host.cntlid, HOST).0, 0, "disabled");
     drop(host);
     fixture.stop();
@@ -130,7 +130,6 @@ fn io_connects_must_match_their_controller() {
 
 #[test]
 fn hosts_that_are_not_allowed_are_denied() {
-    const CONNECT_INVALID_HOST: u16 = 0x184;
     let fixture = Fixture::start(1);
     let mut connected = fixture.host();
     fixture.block_on(|target| async move {
@@ -138,8 +137,8 @@ fn hosts_that_are_not_allowed_are_denied() {
     });
     let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
-    let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
-    assert_eq!(response.status(), CONNECT_INVALID_HOST);
+    let response = admin.fabrics_connect(0, 31, 0, DYNAMIC_CNTLID, SUBSYSTEM, HOST);
+    assert_eq!(response.status(), status::CONNECT_INVALID_HOST);
     admin.expect_closed();
     connected.admin.drain();
     fixture.stop();
@@ -157,8 +156,6 @@ fn disconnected_host_may_reconnect() {
 
 #[test]
 fn read_only_host_cannot_modify_the_namespace() {
-    const WRITE_PROTECTED: u16 = 0x020;
-    const FAILED_FUSED: u16 = 0x009;
     let (fixture, writer, mut old_io) = Fixture::with_io(1);
     fixture.block_on(|target| async move {
         let host = ashlar_nvme::ids::Nqn::parse(HOST).expect("parse NQN");
@@ -170,29 +167,29 @@ fn read_only_host_cannot_modify_the_namespace() {
     let mut host = fixture.host();
     let mut io = host.io(1, 31, 0);
     let write = rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512));
-    assert_eq!(io.command(&write, &[1; 512]).status(), WRITE_PROTECTED);
+    assert_eq!(io.command(&write, &[1; 512]).status(), status::WRITE_PROTECTED);
     assert_eq!(
         io.command(&rw(nvm::WRITE_ZEROES, 1, 0, 1, Sgl::Transport(0)), &[]).status(),
-        WRITE_PROTECTED,
+        status::WRITE_PROTECTED,
         "Write Zeroes"
     );
     let deallocate = rw(nvm::DATASET_MANAGEMENT, 1, 4 << 32, 1, Sgl::Capsule(16));
-    assert_eq!(io.command(&deallocate, &[0; 16]).status(), WRITE_PROTECTED);
+    assert_eq!(io.command(&deallocate, &[0; 16]).status(), status::WRITE_PROTECTED);
     for (mut half, fuse) in [(rw(nvm::COMPARE, 2, 0, 1, Sgl::Capsule(512)), 1), (write, 2)] {
         half[1] |= fuse;
         let capsule = io.capsule(&half, &[0; 512]);
         io.send(&capsule);
     }
-    assert_eq!([io.pdu().status(), io.pdu().status()], [FAILED_FUSED, WRITE_PROTECTED]);
+    assert_eq!([io.pdu().status(), io.pdu().status()], [status::FAILED_FUSED, status::WRITE_PROTECTED]);
     assert_eq!(io.command(&flush(1), &[]).status(), 0);
     let capsule = io.capsule(&read(3, 0, 1), &[]);
     io.send(&capsule);
-    assert_eq!(io.collect(3).0.len(), 512);
+    assert_eq!(io.collect(3).data.len(), 512);
     // Identify with CNS 00h and 08h, and the offset of NSATTR in each structure.
     for (cns, offset) in [(0, 99), (8, 8)] {
         let capsule = host.admin.capsule(&rw(6, 9, cns, 1, Sgl::Transport(4096)), &[]);
         host.admin.send(&capsule);
-        assert_eq!(host.admin.collect(9).0[offset], 1, "CNS {cns}");
+        assert_eq!(host.admin.collect(9).data[offset], 1, "CNS {cns}");
     }
     drop((writer, old_io, host, io));
     fixture.stop();
@@ -243,19 +240,23 @@ fn disabling_closes_the_io_queues_and_keeps_the_admin_queue() {
     let capsule = queues[0].capsule(&flush(1), &[]);
     queues[0].send(&capsule);
     eventually("command reaches the backend", || fixture.disk.waiting() == 1);
-    assert_eq!(host.admin.property_set(CC, DISABLED).status(), 0);
+    assert_eq!(host.admin.property_set(property::CC, CC_DISABLED).status(), 0);
     for queue in &mut queues {
         queue.drain();
     }
-    assert_eq!(host.admin.property_get(CSTS, false).dw0() & 1, 1, "RDY stays set while a command is running");
+    assert_eq!(
+        host.admin.property_get(property::CSTS, false).dw0() & 1,
+        1,
+        "RDY stays set while a command is running"
+    );
     fixture.disk.hold(false);
     let mut ready = 1;
     let deadline = std::time::Instant::now() + crate::fixture::TIMEOUT;
     while ready == 1 && std::time::Instant::now() < deadline {
-        ready = host.admin.property_get(CSTS, false).dw0() & 1;
+        ready = host.admin.property_get(property::CSTS, false).dw0() & 1;
     }
     assert_eq!(ready, 0, "RDY clears after all commands finish");
-    assert_eq!(host.admin.property_set(CC, DISABLED | 1).status(), 0);
+    assert_eq!(host.admin.property_set(property::CC, CC_ENABLED).status(), 0);
     let mut io = host.io(1, 31, 0);
     assert_eq!(io.command(&flush(1), &[]).status(), 0, "I/O works after re-enabling");
     drop((host, io, queues));
@@ -295,7 +296,11 @@ fn io_connect_racing_with_admin_disconnect_is_closed_cleanly() {
         io.send(&capsule);
         // The Connect is rejected, or admitted and then closed. The queue never stays open.
         if let Some(response) = io.try_pdu() {
-            assert!(matches!(response.status(), 0 | 0x182), "{:#x}", response.status());
+            assert!(
+                matches!(response.status(), 0 | status::CONNECT_INVALID_PARAMETERS),
+                "{:#x}",
+                response.status()
+            );
             assert!(!response.dnr(), "DNR would stop the host from reconnecting");
         }
         io.drain();
@@ -308,11 +313,7 @@ fn io_connect_racing_with_admin_disconnect_is_closed_cleanly() {
 fn disconnect_ends_one_queue_and_no_other() {
     let (fixture, host, mut first) = Fixture::with_io(2);
     let mut second = host.io(2, 31, 0);
-    let mut sqe = [0; 64];
-    sqe[0] = 0x7F;
-    sqe[1] = 0x40;
-    sqe[2] = 9;
-    sqe[4] = 8;
+    let sqe = fabrics_sqe(fctype::DISCONNECT, 9);
     assert_eq!(first.command(&sqe, &[]).status(), 0);
     first.expect_closed();
     drop(first);
@@ -329,14 +330,18 @@ fn controller_expires_without_keep_alive() {
     let fixture = Fixture::start(2);
     let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
-    let mut capsule = admin.connect_capsule(0, 31, 0, 0xFFFF, SUBSYSTEM, HOST);
+    let mut capsule = admin.connect_capsule(0, 31, 0, DYNAMIC_CNTLID, SUBSYSTEM, HOST);
     // KATO, 1000 ms, at byte 48 of the command.
     capsule[8 + 48..8 + 52].copy_from_slice(&1000u32.to_le_bytes());
     admin.send(&capsule);
     assert_eq!(admin.pdu().status(), 0);
     let mut without_keep_alive = fixture.host();
     admin.drain();
-    assert_eq!(without_keep_alive.admin.property_get(CSTS, false).status(), 0, "KATO 0 does not expire");
+    assert_eq!(
+        without_keep_alive.admin.property_get(property::CSTS, false).status(),
+        0,
+        "KATO 0 does not expire"
+    );
     drop(without_keep_alive);
     fixture.stop();
 }
@@ -404,30 +409,26 @@ fn disconnect_mid_transfer_leaks_nothing() {
 }
 
 #[test]
-fn namespace_removal_waits_for_running_commands() {
+fn subsystem_removal_waits_for_running_commands() {
     let (fixture, host, mut io) = Fixture::with_io(2);
     fixture.disk.hold(true);
     let capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[1; 512]);
     io.send(&capsule);
     eventually("command reaches the backend", || fixture.disk.waiting() == 1);
     let target = fixture.target.clone();
+    let disk = fixture.disk.clone();
     let cores = fixture.cores.as_ref().expect("cores are running").handle();
-    let removed = cores.run_on(CoreId(0), move || async move {
-        target.remove_namespace(&nqn(), Nsid(1)).await.expect("remove namespace");
-        target.metrics().namespaces.len()
+    let writes_after_removal = cores.run_on(CoreId(0), move || async move {
+        target.remove_subsystem(&nqn()).await.expect("remove subsystem");
+        disk.writes()
     });
-    eventually("new commands are rejected", || io_status(&mut io, 2) == 0x002);
+    io.drain();
+    assert!(fixture.target.metrics().namespaces.is_empty());
     assert_eq!(fixture.disk.writes(), 0);
     fixture.disk.hold(false);
-    assert_eq!(removed.wait().expect("run task on core"), 0);
-    assert_eq!(fixture.disk.writes(), 1, "the removal waited for the write");
-    assert_eq!(io.pdu().status(), 0, "write completed successfully");
+    assert_eq!(writes_after_removal.wait().expect("run task on core"), 1, "the removal waited for the write");
     drop((host, io));
     fixture.stop();
-}
-
-fn io_status(io: &mut Wire, cid: u16) -> u16 {
-    io.command(&read(cid, 1 << 40, 1), &[]).status()
 }
 
 #[test]
@@ -435,7 +436,7 @@ fn namespaces_can_change_while_hosts_are_connected() {
     let (fixture, host, mut io) = Fixture::with_io(2);
     let mut second = read(1, 0, 1);
     second[4] = 2;
-    assert_eq!(io.command(&second, &[]).status(), 0x002, "namespace does not exist yet");
+    assert_eq!(io.command(&second, &[]).status(), status::INVALID_FIELD, "namespace does not exist yet");
     fixture.block_on(|target| async move {
         let opener = DiskOpener(Disk::new(1 << 20));
         target.add_namespace(&nqn(), namespace(2), opener).await.expect("add namespace");
@@ -443,12 +444,12 @@ fn namespaces_can_change_while_hosts_are_connected() {
     });
     let capsule = io.capsule(&second, &[]);
     io.send(&capsule);
-    assert_eq!(io.collect(1).0.len(), 512);
-    assert_eq!(io.command(&read(2, 8, 1), &[]).status(), 0x080, "read past the new size");
+    assert_eq!(io.collect(1).data.len(), 512);
+    assert_eq!(io.command(&read(2, 8, 1), &[]).status(), status::LBA_OUT_OF_RANGE, "read past the new size");
     fixture.block_on(|target| async move {
         target.set_ana_state(&nqn(), Nsid(1), AnaState::Inaccessible).await.expect("update target");
     });
-    assert_eq!(io.command(&read(3, 0, 1), &[]).status(), 0x302, "Asymmetric Access Inaccessible");
+    assert_eq!(io.command(&read(3, 0, 1), &[]).status(), status::ANA_INACCESSIBLE);
     drop((host, io));
     fixture.stop();
 }
@@ -471,7 +472,7 @@ fn invalid_changes_are_rejected() {
             add(NewNamespace { nsid: Nsid(4097), ..other }).await,
             add(too_large).await,
             target.resize_namespace(&nqn(), Nsid(1), 1 << 40).await.expect_err("reject change"),
-            target.remove_namespace(&nqn(), Nsid(9)).await.expect_err("reject change"),
+            target.resize_namespace(&nqn(), Nsid(9), 8).await.expect_err("reject change"),
         ]
     });
     assert!(matches!(errors[0], ChangeError::NamespaceExists { nsid: Nsid(1), .. }), "{errors:?}");
@@ -659,7 +660,7 @@ fn discard_stops_when_controller_is_disabled() {
     let capsule = io.capsule(&discard, &[range(0), range(8)].concat());
     io.send(&capsule);
     eventually("command reaches the backend", || fixture.disk.waiting() == 1);
-    let disabled = host.admin.property_set(0x14, 0x0046_0000);
+    let disabled = host.admin.property_set(property::CC, CC_DISABLED);
     assert_eq!(disabled.status(), 0);
     io.expect_closed();
     let before = fixture.disk.read(8 * 512, 512);

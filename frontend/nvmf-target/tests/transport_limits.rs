@@ -3,15 +3,14 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{
+    DYNAMIC_CNTLID, Pdu, Sgl, Wire, flush, nvm, pdu_type, property, read, rw, status,
+};
 use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM, eventually, limits};
 use ashlar_target::limits::Limits;
 
 /// Short enough for a test, long enough for a busy machine to make progress in.
 const SHORT: Duration = Duration::from_millis(500);
-
-const CONTROLLER_BUSY: u16 = 0x181;
-const INVALID_HOST: u16 = 0x184;
 
 const SLICE: u32 = 128 * 1024;
 
@@ -170,7 +169,7 @@ fn unreachable_host_is_disconnected_by_tcp_timeout() {
         // Drop all packets on this connection. KATO is 0, so keep-alive does not apply.
         io.blackhole();
         eventually(case, || fixture.target.metrics().connections == 1);
-        assert_eq!(host.admin.property_get(0x1C, false).status(), 0, "admin queue is unaffected");
+        assert_eq!(host.admin.property_get(property::CSTS, false).status(), 0, "admin queue is unaffected");
         host.admin.blackhole();
         eventually(case, || fixture.target.metrics().connections == 0);
         drop((host, io));
@@ -181,7 +180,7 @@ fn unreachable_host_is_disconnected_by_tcp_timeout() {
 fn admin_connect(fixture: &Fixture, host: &str) -> (Wire, u16) {
     let mut admin = fixture.connect();
     admin.initialize(Digests::OFF, 0, 0);
-    let status = admin.fabrics_connect(0, 31, 0, 0xFFFF, SUBSYSTEM, host).status();
+    let status = admin.fabrics_connect(0, 31, 0, DYNAMIC_CNTLID, SUBSYSTEM, host).status();
     (admin, status)
 }
 
@@ -195,7 +194,7 @@ fn controllers_are_limited_per_host() {
     assert_eq!(second_status, 0);
     for _ in 0..3 {
         let (mut third, status) = admin_connect(&fixture, HOST);
-        assert_eq!(status, CONTROLLER_BUSY);
+        assert_eq!(status, status::CONNECT_CONTROLLER_BUSY);
         third.expect_closed();
     }
     let (other, status) = admin_connect(&fixture, OTHER);
@@ -212,7 +211,7 @@ fn controllers_are_limited_per_host() {
             .expect("update target");
     });
     for _ in 0..5 {
-        assert_eq!(admin_connect(&fixture, HOST).1, INVALID_HOST);
+        assert_eq!(admin_connect(&fixture, HOST).1, status::CONNECT_INVALID_HOST);
     }
     fixture.block_on(|target| async move {
         target
@@ -237,7 +236,7 @@ fn connections_that_wait_for_connect_are_limited_per_peer() {
     eventually("all are accepted", || fixture.target.metrics().connections == 4);
     fixture.connect().expect_closed();
     assert_eq!(fixture.target.metrics().refused, 1);
-    assert_eq!(host.admin.property_get(0x1C, false).status(), 0);
+    assert_eq!(host.admin.property_get(property::CSTS, false).status(), 0);
     drop(idle);
     eventually("idle connections close", || fixture.target.metrics().connections == 1);
     let queues: Vec<Wire> = (1..=6).map(|qid| host.io(qid, 31, 0)).collect();
@@ -270,12 +269,13 @@ fn anonymous_discovery_is_limited_per_address_whatever_the_nqn() {
         let mut admin = fixture.connect();
         let host = format!("nqn.2026-01.io.ashlar:{number}");
         admin.initialize(Digests::OFF, 0, 0);
-        let response = admin.fabrics_connect(0, 31, 0, 0xFFFF, ashlar_nvme::Nqn::discovery().as_str(), &host);
+        let response =
+            admin.fabrics_connect(0, 31, 0, DYNAMIC_CNTLID, ashlar_nvme::Nqn::discovery().as_str(), &host);
         (response.status(), admin)
     };
     let mut held = Vec::from_iter((0..ashlar_target::limits::DISCOVERY_CONTROLLERS_PER_PEER).map(discover));
     assert!(held.iter().all(|(status, _)| *status == 0));
-    assert_eq!(discover(held.len()).0, CONTROLLER_BUSY);
+    assert_eq!(discover(held.len()).0, status::CONNECT_CONTROLLER_BUSY);
     assert_eq!(admin_connect(&fixture, HOST).1, 0);
     held.pop();
     eventually("slot is released", || discover(0).0 == 0);

@@ -1,13 +1,9 @@
 //! R2T transfers: multiple outstanding R2Ts, reordered data, and commands that fail mid-transfer.
 
-use crate::fixture::wire::{Pdu, Sgl, Wire, flush, nvm, pdu_type, rw};
+use crate::fixture::wire::{Pdu, Sgl, Wire, admin, flush, new_sqe, nvm, pdu_type, rw, status};
 use crate::fixture::{Digests, Fixture, Host, eventually};
 
 const SLICE: usize = 128 * 1024;
-const WRITE_FAULT: u16 = 0x280;
-const COMPARE_FAILURE: u16 = 0x285;
-const TRANSIENT_TRANSPORT_ERROR: u16 = 0x022;
-const ABORT_REQUESTED: u16 = 0x007;
 
 /// The target's limit on outstanding R2Ts per command, regardless of MAXR2T.
 const TARGET_R2TS_MAX: usize = 4;
@@ -226,7 +222,7 @@ fn failed_write_completes_only_after_outstanding_data() {
         }
         let response = io.pdu();
         assert_eq!(response.response_cid(), cid, "slice {bad}");
-        assert_eq!(response.status(), WRITE_FAULT, "slice {bad}");
+        assert_eq!(response.status(), status::WRITE_FAULT, "slice {bad}");
         assert!(fixture.disk.read(0, bad * SLICE) == payload[..bad * SLICE], "earlier slices were written");
         assert!(
             fixture.disk.read((bad + 1) * SLICE, (7 - bad) * SLICE) != payload[(bad + 1) * SLICE..]
@@ -248,7 +244,9 @@ fn digest_error_or_miscompare_waits_for_outstanding_data() {
     let host = Host::new(fixture.address, Digests::ON);
     let mut io = host.io_with_r2ts(1, 31, 0, 3);
     let disk = fixture.disk.read(0, 4 * SLICE);
-    for (opcode, expected) in [(nvm::WRITE, TRANSIENT_TRANSPORT_ERROR), (nvm::COMPARE, COMPARE_FAILURE)] {
+    for (opcode, expected) in
+        [(nvm::WRITE, status::TRANSIENT_TRANSPORT_ERROR), (nvm::COMPARE, status::COMPARE_FAILURE)]
+    {
         let mut payload = if opcode == nvm::WRITE { data(4 * SLICE, 77) } else { disk.clone() };
         payload[9] ^= 1;
         let cid = io.cid();
@@ -275,10 +273,7 @@ fn digest_error_or_miscompare_waits_for_outstanding_data() {
 /// Sends an Abort for a command on I/O queue 1 and waits until its core has processed it, but not for the Abort's
 /// completion.
 fn abort(fixture: &Fixture, host: &mut Host, cid: u16) {
-    let mut sqe = [0; 64];
-    sqe[0] = 8;
-    sqe[1] = 0x40;
-    sqe[2] = 3;
+    let mut sqe = new_sqe(admin::ABORT, 3);
     sqe[40] = 1;
     sqe[42..44].copy_from_slice(&cid.to_le_bytes());
     let capsule = host.admin.capsule(&sqe, &[]);
@@ -303,7 +298,7 @@ fn aborted_write_completes_after_outstanding_data() {
     io.send(&half[1]);
     let aborted = io.pdu();
     assert_eq!(aborted.response_cid(), 77);
-    assert_eq!(aborted.status(), ABORT_REQUESTED);
+    assert_eq!(aborted.status(), status::ABORT_REQUESTED);
     let response = host.admin.pdu();
     assert_eq!(response.status(), 0, "aborted");
     assert_eq!(response.dw0() & 1, 0, "aborted");

@@ -1,7 +1,7 @@
 //! Transport protocol violations: the host receives a termination request with the correct FES and FEI, and only its
 //! connection is closed.
 
-use crate::fixture::wire::{Sgl, Wire, flush, nvm, pdu_type, read, rw};
+use crate::fixture::wire::{Sgl, Wire, admin, flush, nvm, pdu_type, property, read, rw, status};
 use crate::fixture::{Digests, Fixture, HOST, Host, SUBSYSTEM};
 
 const INVALID_FIELD: u16 = 1;
@@ -150,7 +150,6 @@ fn header_digest_error_terminates_connection_and_reports_digest() {
 
 #[test]
 fn a_wrong_data_digest_fails_its_command_only() {
-    const TRANSIENT_TRANSPORT_ERROR: u16 = 0x022;
     let fixture = Fixture::start(1);
     let host = Host::new(fixture.address, Digests { header: false, data: true });
     let mut io = host.io(1, 31, 0);
@@ -158,7 +157,7 @@ fn a_wrong_data_digest_fails_its_command_only() {
     let end = bytes.len() - 1;
     bytes[end] ^= 1;
     io.send(&bytes);
-    assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
+    assert_eq!(io.pdu().status(), status::TRANSIENT_TRANSPORT_ERROR);
     let capsule = io.capsule(&rw(nvm::WRITE, 2, 0, 256, Sgl::Transport(131_072)), &[]);
     io.send(&capsule);
     let r2t = io.pdu();
@@ -166,7 +165,7 @@ fn a_wrong_data_digest_fails_its_command_only() {
     let mut bytes = io.h2c_data(2, r2t.ttag(), 0, &vec![9; 131_072], true);
     bytes[30_000] ^= 1;
     io.send(&bytes);
-    assert_eq!(io.pdu().status(), TRANSIENT_TRANSPORT_ERROR);
+    assert_eq!(io.pdu().status(), status::TRANSIENT_TRANSPORT_ERROR);
     assert_eq!(fixture.disk.writes(), 0);
     assert_eq!(io.command(&flush(3), &[]).status(), 0, "queue is still usable");
     drop((io, host));
@@ -196,12 +195,11 @@ fn a_termination_request_from_the_host_ends_its_connection() {
 
 #[test]
 fn duplicate_command_id_is_rejected_without_affecting_original() {
-    const COMMAND_ID_CONFLICT: u16 = 0x003;
     let (fixture, host, mut io) = Fixture::with_io(1);
     let capsule = io.capsule(&rw(nvm::WRITE, 5, 0, 1, Sgl::Transport(512)), &[]);
     io.send(&capsule);
     let r2t = io.pdu();
-    assert_eq!(io.command(&flush(5), &[]).status(), COMMAND_ID_CONFLICT);
+    assert_eq!(io.command(&flush(5), &[]).status(), status::COMMAND_ID_CONFLICT);
     let data = io.h2c_data(5, r2t.ttag(), 0, &[3; 512], true);
     io.send(&data);
     let response = io.pdu();
@@ -214,25 +212,22 @@ fn duplicate_command_id_is_rejected_without_affecting_original() {
 
 #[test]
 fn host_can_shut_down_with_the_command_ids_of_outstanding_event_requests() {
-    const ASYNC_EVENT_REQUEST: u8 = 0x0C;
-    const CC: u32 = 0x14;
-    const CSTS: u32 = 0x1C;
     let fixture = Fixture::start(1);
     let mut host = fixture.host();
     let next = host.admin.cid() + 1;
     for cid in next..next + 3 {
         let mut request = flush(cid);
-        request[0] = ASYNC_EVENT_REQUEST;
+        request[0] = admin::ASYNC_EVENT_REQUEST;
         request[4..8].fill(0);
         let capsule = host.admin.capsule(&request, &[]);
         host.admin.send(&capsule);
     }
-    let configuration = host.admin.property_get(CC, false);
+    let configuration = host.admin.property_get(property::CC, false);
     assert_eq!(configuration.response_cid(), next);
     assert_eq!(configuration.status(), 0);
-    assert_eq!(host.admin.property_set(CC, configuration.dw0() | 1 << 14).status(), 0);
+    assert_eq!(host.admin.property_set(property::CC, configuration.dw0() | 1 << 14).status(), 0);
     crate::fixture::eventually("shutdown is complete", || {
-        let response = host.admin.property_get(CSTS, false);
+        let response = host.admin.property_get(property::CSTS, false);
         assert_eq!(response.status(), 0);
         response.dw0() >> 2 & 3 == 2
     });
@@ -266,7 +261,7 @@ fn out_of_range_queue_size_is_rejected() {
         let mut io = fixture.connect();
         io.initialize(Digests::OFF, 0, 0);
         let response = io.fabrics_connect(1, sqsize, 0, host.cntlid, SUBSYSTEM, HOST);
-        assert_eq!(response.status(), 0x182, "SQSIZE {sqsize}");
+        assert_eq!(response.status(), status::CONNECT_INVALID_PARAMETERS, "SQSIZE {sqsize}");
         assert_eq!(response.dw0(), 44, "SQSIZE {sqsize}");
         io.expect_closed();
     }
@@ -288,7 +283,7 @@ fn a_first_command_that_is_not_connect_is_out_of_sequence() {
     let mut io = fixture.connect();
     io.initialize(Digests::OFF, 0, 0);
     let response = io.command(&read(1, 0, 1), &[]);
-    assert_eq!(response.status(), 0x00C, "Command Sequence Error");
+    assert_eq!(response.status(), status::COMMAND_SEQUENCE_ERROR);
     io.expect_closed();
     fixture.stop();
 }
@@ -302,11 +297,11 @@ fn invalid_sgl_descriptors_return_specific_statuses() {
         io.command(&sqe, data).status()
     };
     let data = [0; 512];
-    assert_eq!(bad(&|sqe| sqe[39] = 0x00, &data), 0x011, "SGL Descriptor Type Invalid");
-    assert_eq!(bad(&|sqe| sqe[1] = 0x00, &data), 0x002, "PRPs are Invalid Field");
-    assert_eq!(bad(&|sqe| sqe[25] = 2, &data), 0x016, "SGL Offset Invalid");
-    assert_eq!(bad(&|sqe| sqe[32] = 1, &data), 0x00F, "Data SGL Length Invalid");
-    assert_eq!(bad(&|sqe| sqe[33] = 4, &data), 0x00F, "longer than the capsule");
+    assert_eq!(bad(&|sqe| sqe[39] = 0x00, &data), status::SGL_DESCRIPTOR_TYPE_INVALID);
+    assert_eq!(bad(&|sqe| sqe[1] = 0x00, &data), status::INVALID_FIELD, "PRPs are Invalid Field");
+    assert_eq!(bad(&|sqe| sqe[25] = 2, &data), status::SGL_OFFSET_INVALID);
+    assert_eq!(bad(&|sqe| sqe[32] = 1, &data), status::DATA_SGL_LENGTH_INVALID);
+    assert_eq!(bad(&|sqe| sqe[33] = 4, &data), status::DATA_SGL_LENGTH_INVALID, "longer than the capsule");
     assert_eq!(bad(&|sqe| sqe[1] = 0x80, &data), 0, "PSDT 10b is accepted");
     drop((io, host));
     fixture.stop();

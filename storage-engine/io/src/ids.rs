@@ -23,10 +23,14 @@ macro_rules! ids {
 ids! {
     /// Identifies a machine that runs `ashlard`.
     NodeId,
+    /// Identifies one run of a node's process. Every restart creates a new instance (PROTOCOL R3).
+    Instance,
     /// Identifies a pool: a group of devices of one class on one node.
     PoolId,
     /// Identifies a formatted device. Reformatting assigns a new ID, so leftover blocks fail verification.
     DeviceId,
+    /// Identifies a volume.
+    VolumeId,
     /// Identifies one replica of one segment.
     ReplicaId,
 }

@@ -46,6 +46,11 @@ macro_rules! index {
 }
 
 index! {
+    /// The position of a segment in its volume.
+    SegmentIndex
+}
+
+index! {
     /// The position of a shard in its segment.
     ShardIndex
 }

@@ -27,8 +27,8 @@ pub use clock::Instant;
 pub use disk::{Disk, DiskError, DiskFull, DiskGeometry, DiskOperation, Tearing};
 pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
-pub use ids::{CoreId, DeviceId, NodeId, PoolId, ReplicaId};
-pub use index::{ExtentIndex, ShardIndex};
+pub use ids::{CoreId, DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};
+pub use index::{ExtentIndex, SegmentIndex, ShardIndex};
 pub use link::{Dial, Link, LinkError, LinkSecurity};
 
 /// Per-core runtime environment of the storage engine.

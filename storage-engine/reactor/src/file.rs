@@ -312,7 +312,8 @@ pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
             discard: true,
         });
     };
-    let (bytes, logical_block_bytes, physical_block_bytes) = sys::block_device_geometry(fd)?;
+    let sys::BlockDeviceSizes { bytes, logical_block_bytes, physical_block_bytes } =
+        sys::block_device_sizes(fd)?;
     let attribute = |name| sys::queue_attribute(number, name);
     Ok(Geometry {
         kind: FileKind::BlockDevice,

@@ -178,14 +178,24 @@ pub(crate) fn adopt(fd: i32) -> OwnedFd {
 
 const BLKGETSIZE64: libc::c_ulong = 0x8008_1272;
 
-/// Returns a block device's size, logical sector size and physical sector size, in bytes.
-pub(crate) fn block_device_geometry(fd: BorrowedFd<'_>) -> io::Result<(u64, u32, u32)> {
+/// The size of a block device and of its sectors.
+pub(crate) struct BlockDeviceSizes {
+    pub(crate) bytes: u64,
+    pub(crate) logical_block_bytes: u32,
+    pub(crate) physical_block_bytes: u32,
+}
+
+pub(crate) fn block_device_sizes(fd: BorrowedFd<'_>) -> io::Result<BlockDeviceSizes> {
     let mut bytes = 0u64;
     // SAFETY: BLKGETSIZE64 writes exactly one u64 through the pointer.
     if unsafe { libc::ioctl(fd.as_raw_fd(), BLKGETSIZE64 as _, &raw mut bytes) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    Ok((bytes, rustix::fs::ioctl_blksszget(fd)?, rustix::fs::ioctl_blkpbszget(fd)?))
+    Ok(BlockDeviceSizes {
+        bytes,
+        logical_block_bytes: rustix::fs::ioctl_blksszget(fd)?,
+        physical_block_bytes: rustix::fs::ioctl_blkpbszget(fd)?,
+    })
 }
 
 const BLKDISCARD: libc::c_ulong = 0x1277;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ashlar_io::sync::Notify;
+use ashlar_io::{SegmentIndex, VolumeId};
 use ashlar_store::lane::{Head, Lineage, Retention};
 use ashlar_store::{Delta, ExtentIndex, Layer};
-use uuid::Uuid;
 
 use crate::peer::{Ancestor, Scope, View};
 
@@ -22,14 +22,14 @@ const CORRUPT_ANCESTORS_MAX: usize = 256;
 
 /// The ancestors of each segment that has any, by segment index: the source snapshot, then the source of that
 /// snapshot's volume, and so on. At most [`ANCESTORS_MAX`] per segment.
-pub type Ancestry = BTreeMap<u32, Vec<Ancestor>>;
+pub type Ancestry = BTreeMap<SegmentIndex, Vec<Ancestor>>;
 
 /// An extent of an ancestor that a clone could not read on some replica (SNAPSHOTS H9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CorruptAncestor {
-    pub volume: Uuid,
+    pub volume: VolumeId,
     /// Index of the segment in the volume.
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub extent: ExtentIndex,
 }
 
@@ -203,12 +203,12 @@ impl HistoryState {
         self.resumed.notify_all();
     }
 
-    pub(crate) fn has_ancestors(&self, segment: u32) -> bool {
+    pub(crate) fn has_ancestors(&self, segment: SegmentIndex) -> bool {
         self.ancestry.borrow().get(&segment).is_some_and(|ancestors| !ancestors.is_empty())
     }
 
     /// Returns whether all data of a segment is in its homes, so that requests need no delta.
-    pub(crate) fn is_plain(&self, segment: u32) -> bool {
+    pub(crate) fn is_plain(&self, segment: SegmentIndex) -> bool {
         self.head() == Head::Live(Layer::BASE) && !self.has_ancestors(segment)
     }
 
@@ -222,19 +222,19 @@ impl HistoryState {
         self.views.borrow().deltas()
     }
 
-    pub(crate) fn retention(&self, segment: u32) -> Retention {
+    pub(crate) fn retention(&self, segment: SegmentIndex) -> Retention {
         let lineage = if self.has_ancestors(segment) { Lineage::Clone } else { Lineage::Original };
         Retention { lineage, ..self.views.borrow().clone() }
     }
 
     /// Returns the view of a segment whose own delta is `delta`.
-    pub(crate) fn view(&self, segment: u32, delta: Delta) -> Scope {
+    pub(crate) fn view(&self, segment: SegmentIndex, delta: Delta) -> Scope {
         let ancestors = self.ancestry.borrow().get(&segment).cloned().unwrap_or_default();
         Scope::View(Arc::new(View { delta, ancestors }))
     }
 
     /// Returns what hosts read in a segment, or `None` if the head was deleted or is being reverted.
-    pub(crate) fn head_scope(&self, segment: u32) -> Option<Scope> {
+    pub(crate) fn head_scope(&self, segment: SegmentIndex) -> Option<Scope> {
         let Head::Live(layer) = self.head() else { return None };
         if self.reverting_to().is_some() {
             return None;
@@ -279,7 +279,7 @@ mod tests {
     fn layer_advances_past_aborted_snapshots_but_not_past_pending_ones() {
         let state = HistoryState::new(History::default(), Ancestry::new());
         state.adopt(&history(&[0], 1));
-        assert!(state.is_plain(0));
+        assert!(state.is_plain(SegmentIndex::FIRST));
         state.adopt(&history(&[2], 3));
         assert_eq!(state.head(), Head::Live(Layer(2)));
         assert_eq!(state.deltas(), [Delta::through(Layer(2))]);

@@ -1,6 +1,6 @@
 //! Address mapping: volume → segment → extent → shard (design §2).
 
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, SegmentIndex};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex};
 
 pub(crate) const EXTENT_BYTES: u64 = EXTENT_BLOCKS as u64 * BLOCK_BYTES as u64;
@@ -62,7 +62,7 @@ pub struct ByteRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
     /// Index of the segment in the volume.
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub shard: ShardIndex,
     pub extent: ExtentIndex,
     /// Byte range within the extent.
@@ -115,8 +115,8 @@ impl Layout {
     }
 
     /// Returns the number of extents of `segment` that lie within the volume.
-    pub fn extents(&self, segment: u32) -> u32 {
-        let begin = u64::from(segment).saturating_mul(self.segment_bytes);
+    pub fn extents(&self, segment: SegmentIndex) -> u32 {
+        let begin = u64::from(segment.0).saturating_mul(self.segment_bytes);
         let bytes = self.bytes.saturating_sub(begin).min(self.segment_bytes);
         u32::try_from(bytes.div_ceil(EXTENT_BYTES)).unwrap_or(u32::MAX)
     }
@@ -127,14 +127,14 @@ impl Layout {
     }
 
     /// Returns the byte offset of an extent in the volume, capped at the volume size.
-    pub fn offset(&self, segment: u32, extent: ExtentIndex) -> u64 {
-        let begin = u64::from(segment).saturating_mul(self.segment_bytes);
+    pub fn offset(&self, segment: SegmentIndex, extent: ExtentIndex) -> u64 {
+        let begin = u64::from(segment.0).saturating_mul(self.segment_bytes);
         begin.saturating_add(u64::from(extent.0) * EXTENT_BYTES).min(self.bytes)
     }
 
     /// Returns the position of a shard among all shards of the volume.
-    pub fn shard_position(&self, segment: u32, shard: ShardIndex) -> usize {
-        segment as usize * self.shards as usize + shard.position()
+    pub fn shard_position(&self, segment: SegmentIndex, shard: ShardIndex) -> usize {
+        segment.position() * self.shards as usize + shard.position()
     }
 
     /// Returns the only piece of a request, or `None` if the request is empty or does not lie within one extent.
@@ -179,7 +179,7 @@ impl Layout {
         let blocks = Blocks::new(u32::try_from(first).ok()?, u32::try_from(last - first).ok()?)?;
         let extent = ExtentIndex(u32::try_from(extent).ok()?);
         Some(Piece {
-            segment: u32::try_from(segment).ok()?,
+            segment: SegmentIndex(u32::try_from(segment).ok()?),
             shard: extent.shard(self.shards),
             extent,
             range: ByteRange {
@@ -202,7 +202,7 @@ mod tests {
         let pieces: Vec<_> = layout.pieces((16 << 20) - 4096, 8192).collect();
         let locations: Vec<_> = pieces
             .iter()
-            .map(|piece| (piece.segment, piece.shard.0, piece.extent.0, piece.request_offset))
+            .map(|piece| (piece.segment.0, piece.shard.0, piece.extent.0, piece.request_offset))
             .collect();
         assert_eq!(locations, [(0, 1, 3, 0), (1, 0, 0, 4096)]);
         assert!(pieces.iter().all(|piece| piece.range.blocks.count() == 1 && piece.is_aligned()));
@@ -212,9 +212,9 @@ mod tests {
     #[test]
     fn the_last_segment_has_fewer_extents() {
         let layout = Layout::new((36 << 20) + 4096, 16 << 20, 2).expect("valid layout");
-        assert_eq!([0, 1, 2, 3].map(|segment| layout.extents(segment)), [4, 4, 2, 0]);
-        assert_eq!(layout.offset(1, ExtentIndex(2)), 24 << 20);
-        assert_eq!(layout.offset(2, ExtentIndex(2)), (36 << 20) + 4096);
+        assert_eq!([0, 1, 2, 3].map(|segment| layout.extents(SegmentIndex(segment))), [4, 4, 2, 0]);
+        assert_eq!(layout.offset(SegmentIndex(1), ExtentIndex(2)), 24 << 20);
+        assert_eq!(layout.offset(SegmentIndex(2), ExtentIndex(2)), (36 << 20) + 4096);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use ashlar_io::{Buffer, Instant, PrimaryEpoch, World};
+use ashlar_io::{Buffer, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
@@ -15,7 +15,6 @@ use ashlar_store::lane::{
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 use smallvec::SmallVec;
-use uuid::Uuid;
 
 use crate::block_set::BlockSet;
 use crate::digest::Digest;
@@ -30,7 +29,7 @@ pub type Checksums = SmallVec<[Checksum; 32]>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ancestor {
     /// The snapshot's volume.
-    pub volume: Uuid,
+    pub volume: VolumeId,
     /// The layer that the snapshot ended.
     pub layer: Layer,
 }
@@ -130,7 +129,7 @@ pub enum Location {
     /// On another node.
     Remote {
         /// ID of the process instance that serves the replica.
-        instance: Uuid,
+        instance: Instance,
     },
 }
 
@@ -336,7 +335,7 @@ pub enum PeerError {
     #[error("checksum mismatch in extent {extent} of layer {layer} of volume {volume}")]
     InheritedMismatch {
         /// The volume that was read, or one of its ancestors.
-        volume: Uuid,
+        volume: VolumeId,
         /// A layer of the delta that must be repaired.
         layer: Layer,
         extent: ExtentIndex,
@@ -348,7 +347,7 @@ pub enum PeerError {
     #[error("the replica lacks the data that it inherits from volume {volume}; rebuild that volume first")]
     MissingAncestor {
         /// The ancestor's volume.
-        volume: Uuid,
+        volume: VolumeId,
     },
 }
 

@@ -15,9 +15,8 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::Instant;
+use ashlar_io::{Instance, Instant};
 use ashlar_store::format::DeviceId;
-use uuid::Uuid;
 
 use crate::member::Member;
 use crate::peer::Location;
@@ -134,7 +133,7 @@ enum QueueKey {
     Local(DeviceId),
     /// A process on another node, and the local device that it relieves if the shard has one.
     Remote {
-        instance: Uuid,
+        instance: Instance,
         relieved: Option<DeviceId>,
     },
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, SegmentIndex, World};
 use ashlar_store::lane::{Footprint, Head, ReadData, Reclaimed, ViewUsage};
 use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -280,7 +280,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     ///
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
-    pub async fn footprint(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+    pub async fn footprint(&self) -> Result<BTreeMap<SegmentIndex, Footprint>, ShardError> {
         self.measure(HeadBlocks::Excluded).await
     }
 
@@ -288,7 +288,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     ///
     /// # Errors
     /// Fails if no in-sync replica of a shard responds.
-    pub async fn allocation(&self) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+    pub async fn allocation(&self) -> Result<BTreeMap<SegmentIndex, Footprint>, ShardError> {
         self.measure(HeadBlocks::Included).await
     }
 
@@ -297,7 +297,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.group.history.has_cut_snapshot(layer)
     }
 
-    async fn measure(&self, head_blocks: HeadBlocks) -> Result<BTreeMap<u32, Footprint>, ShardError> {
+    async fn measure(
+        &self,
+        head_blocks: HeadBlocks,
+    ) -> Result<BTreeMap<SegmentIndex, Footprint>, ShardError> {
         let queries = stream::iter(self.shards()).map(async |shard| {
             shard.footprint(head_blocks).await.map(|found| (shard.id().segment.index, found))
         });

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_io::MembershipEpoch;
+use ashlar_io::{MembershipEpoch, SegmentIndex};
 use ashlar_store::{ExtentIndex, Layer};
 
 use crate::in_sync_set::ReplicaFailure;
@@ -127,7 +127,7 @@ impl ResyncStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Position {
     /// Index of the segment in the volume.
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub extent: ExtentIndex,
 }
 
@@ -179,7 +179,7 @@ impl ReplicaState {
 #[derive(Debug, Clone, PartialEq)]
 pub struct SegmentStatus {
     /// Index in the volume.
-    pub index: u32,
+    pub index: SegmentIndex,
     /// Epoch of the in-sync set.
     pub epoch: MembershipEpoch,
     /// Current members, former members and resyncing replicas.

@@ -10,8 +10,8 @@ use crate::peer::{Update, UpdateKind};
 /// Returns the ID that identifies an update on every node.
 fn id(shard: ShardId, version: Version) -> ChangeId {
     ChangeId {
-        volume: shard.segment.volume.as_u128(),
-        segment: shard.segment.index,
+        volume: shard.segment.volume.0.as_u128(),
+        segment: shard.segment.index.0,
         shard: shard.index.0,
         epoch: version.epoch,
         sequence: version.sequence,

@@ -9,13 +9,12 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::TokenBucket;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
-use uuid::Uuid;
 
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtyFlag;
@@ -51,7 +50,7 @@ pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
 /// Parameters for opening a volume, which are the same on all cores.
 #[derive(Debug, Clone)]
 pub struct VolumeSpec {
-    pub id: Uuid,
+    pub id: VolumeId,
     pub layout: Layout,
     /// A primary epoch under which the volume has not been opened before (PROTOCOL R1).
     pub epoch: PrimaryEpoch,
@@ -62,7 +61,7 @@ pub struct VolumeSpec {
 
 impl VolumeSpec {
     /// Describes a volume that never had a snapshot and is not a clone.
-    pub fn plain(id: Uuid, layout: Layout, epoch: PrimaryEpoch) -> Self {
+    pub fn plain(id: VolumeId, layout: Layout, epoch: PrimaryEpoch) -> Self {
         Self { id, layout, epoch, history: History::default(), ancestry: Ancestry::new() }
     }
 }
@@ -71,7 +70,7 @@ impl VolumeSpec {
 #[derive(Debug)]
 pub struct OpenSegment<P> {
     /// Index in the volume.
-    pub index: u32,
+    pub index: SegmentIndex,
     /// The committed in-sync set.
     pub set: InSyncSet,
     /// The shards that this core owns, by index, with their available replicas. An in-sync replica that is missing for
@@ -90,7 +89,7 @@ struct Segment<W: World, P, M> {
 /// The primary's state for one volume on one core.
 pub struct Volume<W: World, P, M> {
     world: W,
-    id: Uuid,
+    id: VolumeId,
     layout: Layout,
     epoch: PrimaryEpoch,
     membership: Rc<M>,
@@ -154,22 +153,27 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.insert_segment(open.index, members, shards);
     }
 
-    fn insert_segment(&self, index: u32, members: Rc<InSyncTracker<W, M>>, shards: Vec<Shard<W, P>>) {
+    fn insert_segment(
+        &self,
+        index: SegmentIndex,
+        members: Rc<InSyncTracker<W, M>>,
+        shards: Vec<Shard<W, P>>,
+    ) {
         let shards = BTreeMap::from_iter(shards.into_iter().map(|shard| (shard.id().index, shard)));
         let by_index =
             ShardIndex::all(self.layout.shards()).map(|index| shards.get(&index).cloned()).collect();
-        if let Some(slot) = self.segments.get(index as usize) {
+        if let Some(slot) = self.segments.get(index.position()) {
             slot.get_or_init(|| Segment { members, shards, by_index, resyncing: RefCell::default() });
         }
     }
 
     #[inline]
-    fn segment(&self, index: u32) -> Option<&Segment<W, P, M>> {
-        self.segments.get(index as usize)?.get()
+    fn segment(&self, index: SegmentIndex) -> Option<&Segment<W, P, M>> {
+        self.segments.get(index.position())?.get()
     }
 
-    fn open_segments(&self) -> impl Iterator<Item = (u32, &Segment<W, P, M>)> {
-        (0..).zip(&self.segments).filter_map(|(index, slot)| Some((index, slot.get()?)))
+    fn open_segments(&self) -> impl Iterator<Item = (SegmentIndex, &Segment<W, P, M>)> {
+        (0..).map(SegmentIndex).zip(&self.segments).filter_map(|(index, slot)| Some((index, slot.get()?)))
     }
 
     /// Returns this core's shards in address order.
@@ -182,7 +186,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Returns a shard, or `None` if this core does not own it.
-    pub fn shard(&self, segment: u32, shard: ShardIndex) -> Option<&Shard<W, P>> {
+    pub fn shard(&self, segment: SegmentIndex, shard: ShardIndex) -> Option<&Shard<W, P>> {
         self.segment(segment)?.by_index.get(shard.position())?.as_ref()
     }
 
@@ -269,7 +273,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         let shard = self
             .group
             .shard(GroupSlot(0))
-            .ok_or(VolumeError::ShardNotOpen { segment: 0, shard: ShardIndex(0) })?;
+            .ok_or(VolumeError::ShardNotOpen { segment: SegmentIndex::FIRST, shard: ShardIndex(0) })?;
         if !self.world.bug(Bug::FlushWithoutLease) {
             shard.ensure_leases().await?;
         }
@@ -277,7 +281,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     }
 
     /// Applies an in-sync set committed at the request of another core or node. Stale sets are ignored.
-    pub fn apply_set(&self, segment: u32, set: InSyncSet) {
+    pub fn apply_set(&self, segment: SegmentIndex, set: InSyncSet) {
         if let Some(segment) = self.segment(segment) {
             segment.members.apply_set(set);
         }
@@ -290,7 +294,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Fails without detaching if the replica is the last member or this node is no longer the primary.
     pub async fn detach(
         &self,
-        segment: u32,
+        segment: SegmentIndex,
         replica: ReplicaId,
         shards: &[ShardIndex],
         reason: &str,
@@ -313,7 +317,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Stops writing to a slow replica that has left the in-sync set, and ends its resync. Unlike [`Self::detach`],
     /// this keeps track of its updates in flight, which the next resync must wait for (PROTOCOL R6).
-    pub fn suspend(&self, segment: u32, replica: ReplicaId, reason: &str) {
+    pub fn suspend(&self, segment: SegmentIndex, replica: ReplicaId, reason: &str) {
         let Some(segment) = self.segment(segment) else { return };
         segment.members.suspended.borrow_mut().insert(replica);
         segment.members.record_resync_failure(replica, reason.to_owned());
@@ -396,7 +400,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             return ranges;
         }
         for (index, segment) in self.open_segments() {
-            let first_extent = u64::from(index) * u64::from(self.layout.extents_per_segment());
+            let first_extent = u64::from(index.0) * u64::from(self.layout.extents_per_segment());
             for run in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
                 let extent_start = (first_extent + u64::from(run.extent.0)) * u64::from(EXTENT_BLOCKS);
                 let first_block = extent_start + u64::from(run.blocks.first());
@@ -458,7 +462,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 
     /// Repairs the damaged replicas of a segment that [`Self::open_unwritten`] has opened. A lane that has lost
     /// metadata cannot tell that the segment was never written (PROTOCOL S23).
-    pub async fn repair_unwritten(&self, segment: u32) {
+    pub async fn repair_unwritten(&self, segment: SegmentIndex) {
         if self.world.bug(Bug::SkipUnwrittenRepair) {
             return;
         }
@@ -547,7 +551,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// dropped, the replica keeps the data copied so far and stays out of sync.
     pub async fn resync(
         &self,
-        segment: u32,
+        segment: SegmentIndex,
         replica: ReplicaId,
         peers: Vec<(ShardIndex, Rc<P>)>,
     ) -> Result<(), ResyncError> {
@@ -749,7 +753,7 @@ pub enum VolumeError {
     Shard(#[from] ShardError),
     /// The shard does not exist or belongs to another core.
     #[error("shard {shard} of segment {segment} is not open on this core")]
-    ShardNotOpen { segment: u32, shard: ShardIndex },
+    ShardNotOpen { segment: SegmentIndex, shard: ShardIndex },
     /// The data length does not match the range, or the range is not block-aligned.
     #[error("write of {expected} bytes is unaligned or does not match its data length of {found} bytes")]
     InvalidWrite {

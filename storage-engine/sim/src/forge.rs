@@ -58,6 +58,7 @@ pub fn stored(checksum: u32) -> Checksum {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::{SegmentIndex, VolumeId};
     use ashlar_store::{ExtentIndex, SegmentId};
 
     use super::*;
@@ -67,7 +68,10 @@ mod tests {
     fn any_block_can_have_any_checksum() {
         let mut random = Random::new(1);
         for checksum in [0, 1, 2, 3, 77, u32::MAX] {
-            let segment = SegmentId { volume: uuid::Uuid::from_u128(random.bits().into()), index: 3 };
+            let segment = SegmentId {
+                volume: VolumeId(uuid::Uuid::from_u128(random.bits().into())),
+                index: SegmentIndex(3),
+            };
             let id = ExtentId { segment, index: ExtentIndex(4) };
             let block = random.below(1024) as u32;
             let mut bytes: Vec<u8> = (0..BLOCK_BYTES).map(|_| random.bits() as u8).collect();

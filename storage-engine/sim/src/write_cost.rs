@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Bugs, PrimaryEpoch, World};
+use ashlar_io::{Buffer, Bugs, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_store::format::Layout;
 use ashlar_store::format::layout::{AreaArray, Geometry};
 use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write};
@@ -129,8 +129,8 @@ impl Workload {
         }
         let per_lane = layout.slabs() / LANES * layout.extents_per_slab() / SHARD_EXTENTS;
         let mut shards = Vec::new();
-        for (index, lane) in (0..per_lane * self.lanes).zip(lanes.into_iter().cycle()) {
-            let segment = SegmentId { volume: Uuid::from_u128(1), index };
+        for (index, lane) in SegmentIndex::all(per_lane * self.lanes).zip(lanes.into_iter().cycle()) {
+            let segment = SegmentId { volume: VolumeId(Uuid::from_u128(1)), index };
             let slot = lane.shard(ShardId { segment, index: ShardIndex(0) }).await.expect("add shard");
             shards.push(Shard { lane, segment, slot, sequence: Cell::new(0), in_flight: RefCell::default() });
         }

@@ -55,8 +55,8 @@ impl Checksummer {
 
     #[inline]
     fn with(extent: ExtentId, append: fn(u32, &[u8]) -> u32) -> Self {
-        let volume = append(0, extent.segment.volume.as_bytes());
-        Self { append, segment: append(volume, &extent.segment.index.to_le_bytes()), extent: extent.index }
+        let volume = append(0, extent.segment.volume.0.as_bytes());
+        Self { append, segment: append(volume, &extent.segment.index.0.to_le_bytes()), extent: extent.index }
     }
 
     /// Returns a checksummer for another extent of the same segment.

@@ -3,9 +3,8 @@
 use std::fmt;
 use std::ops::Range;
 
-use ashlar_io::PrimaryEpoch;
 pub use ashlar_io::{ExtentIndex, ShardIndex};
-use uuid::Uuid;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 
 /// Number of blocks per extent.
 pub const EXTENT_BLOCKS: u32 = 1024;
@@ -13,9 +12,8 @@ pub const EXTENT_BLOCKS: u32 = 1024;
 /// A segment of a volume. Volume ids are never reused (PROTOCOL R10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId {
-    pub volume: Uuid,
-    /// Index of the segment in the volume.
-    pub index: u32,
+    pub volume: VolumeId,
+    pub index: SegmentIndex,
 }
 
 impl fmt::Display for SegmentId {

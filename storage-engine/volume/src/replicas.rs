@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::{Bug, CoreId, DeviceId, PoolId, ReplicaId};
+use ashlar_io::{Bug, CoreId, DeviceId, PoolId, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_replication::Layout;
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 use futures_util::future::join_all;
-use uuid::Uuid;
 
 use crate::data_core::Deletion;
 use crate::error::EngineError;
@@ -18,7 +17,7 @@ use crate::platform::Platform;
 use crate::state::{MetadataStore, ReplicaState};
 
 /// The core that runs the lane of each shard replica on a node, keyed by (segment, replica, shard).
-pub type ShardCores = BTreeMap<(u32, ReplicaId, ShardIndex), CoreId>;
+pub type ShardCores = BTreeMap<(SegmentIndex, ReplicaId, ShardIndex), CoreId>;
 
 /// A node's available replicas of a volume.
 #[derive(Debug, Clone, Default)]
@@ -36,7 +35,7 @@ pub struct Assignment {
     /// The local replicas of each segment.
     pub segments: Vec<Vec<(ReplicaId, PoolId)>>,
     /// The nearest ancestor of each segment that has any.
-    pub parents: BTreeMap<u32, Uuid>,
+    pub parents: BTreeMap<SegmentIndex, VolumeId>,
     /// The clones of each local replica that has any.
     pub clones: BTreeMap<ReplicaId, Clones>,
     /// Devices that must not receive new replicas.
@@ -62,7 +61,7 @@ impl<P: Platform> Replicas<P> {
     /// Fails if the node state cannot be written or a shard cannot be opened.
     pub async fn open_replicas(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         assignment: Assignment,
     ) -> Result<OpenedReplicas, EngineError> {
         let Assignment { layout, segments, mut parents, mut clones, excluded_devices } = assignment;
@@ -85,12 +84,15 @@ impl<P: Platform> Replicas<P> {
             state.record_links(volume, &segments, &parents, &attached);
             state.record_replicas(volume, &segments, &usable)
         });
-        let (used, empty): (Vec<_>, Vec<_>) = (0..).zip(stored.await?).partition(|&(index, ref replicas)| {
-            index == 0
-                || replicas.iter().any(|replica| replica.parent.is_some() || clones.contains_key(&replica.id))
-                || map.has_segment(SegmentId { volume, index })
-                || self.platform.bug(Bug::OpenAllSegments)
-        });
+        let (used, empty): (Vec<_>, Vec<_>) =
+            (0..).map(SegmentIndex).zip(stored.await?).partition(|&(index, ref replicas)| {
+                index == SegmentIndex::FIRST
+                    || replicas
+                        .iter()
+                        .any(|replica| replica.parent.is_some() || clones.contains_key(&replica.id))
+                    || map.has_segment(SegmentId { volume, index })
+                    || self.platform.bug(Bug::OpenAllSegments)
+            });
         // A missing device may hold shards (PROTOCOL R4).
         let is_complete = |replica: &&ReplicaState| {
             !replica.devices.is_empty() && replica.devices.iter().all(|device| map.is_usable(device))
@@ -109,14 +111,14 @@ impl<P: Platform> Replicas<P> {
     /// Fails if a shard cannot be opened.
     pub async fn create_shards(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         layout: Layout,
-        replicas: &BTreeMap<ReplicaId, u32>,
+        replicas: &BTreeMap<ReplicaId, SegmentIndex>,
     ) -> Result<ShardCores, EngineError> {
         let mut map = self.placement.lock().await;
         let state = self.metadata.state()?;
         let segments = BTreeSet::from_iter(replicas.values()).into_iter().filter_map(|&index| {
-            let mut stored = state.replicas.get(&volume)?.get(index as usize)?.clone();
+            let mut stored = state.replicas.get(&volume)?.get(index.position())?.clone();
             stored.retain(|replica| replicas.contains_key(&replica.id));
             Some((index, stored))
         });
@@ -127,9 +129,9 @@ impl<P: Platform> Replicas<P> {
     async fn open_shards(
         &self,
         map: &mut PlacementMap,
-        volume: Uuid,
+        volume: VolumeId,
         layout: Layout,
-        segments: Vec<(u32, Vec<ReplicaState>)>,
+        segments: Vec<(SegmentIndex, Vec<ReplicaState>)>,
         mut clones: BTreeMap<ReplicaId, Clones>,
     ) -> Result<ShardCores, EngineError> {
         let mut cores = ShardCores::new();
@@ -214,22 +216,22 @@ impl<P: Platform> Replicas<P> {
         Ok(replicas)
     }
 
-    /// Frees an obsolete replica. Returns false if that must wait for a missing device.
+    /// Frees an obsolete replica, unless one of its devices is missing.
     ///
     /// # Errors
     /// Fails if a device fails or the node state cannot be written.
-    pub async fn free_replica(&self, segment: SegmentId, id: ReplicaId) -> Result<bool, EngineError> {
+    pub async fn free_replica(&self, segment: SegmentId, id: ReplicaId) -> Result<(), EngineError> {
         // The lock prevents a new replica of this segment from being opened meanwhile. The record is read under it,
         // because a shard move adds its destination to the replica's devices.
         let mut map = self.placement.lock().await;
         let volume = segment.volume;
         let state = self.metadata.state()?;
         let Some(replica) = state.segment_replicas(segment).iter().find(|replica| replica.id == id) else {
-            return Ok(true);
+            return Ok(());
         };
         self.platform.on_all_cores(move |core| async move { core.close_replica(volume, id) }).await?;
         if !replica.devices.iter().all(|device| map.is_usable(device)) {
-            return Ok(false);
+            return Ok(());
         }
         for device in &replica.devices {
             free_on_device(&self.platform, *device, Deletion::Segment(segment)).await?;
@@ -237,14 +239,14 @@ impl<P: Platform> Replicas<P> {
         map.remove_replica(segment, replica.pool);
         self.metadata.update(move |state| state.remove_replicas(volume, &[id].into())).await?;
         tracing::info!(%volume, replica = %id, "freed obsolete replica");
-        Ok(true)
+        Ok(())
     }
 
     /// Closes the replicas of deleted volumes and replaces their metadata with tombstones for [`Self::free_deleted`].
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn delete_volumes(&self, volumes: BTreeSet<Uuid>) -> Result<(), EngineError> {
+    pub async fn delete_volumes(&self, volumes: BTreeSet<VolumeId>) -> Result<(), EngineError> {
         // The lock keeps `create_shards` and shard moves from using a replica before its record is removed.
         let _map = self.placement.lock().await;
         let ids = volumes.clone();

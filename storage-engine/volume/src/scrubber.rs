@@ -7,12 +7,11 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::CoreId;
+use ashlar_io::{CoreId, SegmentIndex, VolumeId};
 use ashlar_replication::scrub::{Position, ScrubOutcome};
 use ashlar_store::ExtentIndex;
 use ashlar_store::qos::TokenBucket;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use uuid::Uuid;
 
 use crate::error::EngineError;
 use crate::platform::{CoreStopped, Platform};
@@ -30,7 +29,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 const REQUESTED_PASSES_MAX: u32 = 4;
 
 /// Start position of a pass.
-const START: Position = Position { segment: 0, extent: ExtentIndex::FIRST };
+const START: Position = Position { segment: SegmentIndex::FIRST, extent: ExtentIndex::FIRST };
 
 /// The right to run a pass. Its holder must not run two on the same volume at once.
 #[derive(Debug)]
@@ -114,13 +113,13 @@ impl<P: Platform> Scrubber<P> {
     ///
     /// # Errors
     /// Fails if the node state cannot be written.
-    pub async fn request_scrub(&self, volume: Uuid) -> Result<(), StateError> {
+    pub async fn request_scrub(&self, volume: VolumeId) -> Result<(), StateError> {
         self.update_scrub(volume, |scrub| scrub.started_s = None).await
     }
 
     async fn update_scrub(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         change: impl FnOnce(&mut ScrubState) + Send + 'static,
     ) -> Result<(), StateError> {
         let update = self.metadata.update(move |state| {
@@ -134,7 +133,7 @@ impl<P: Platform> Scrubber<P> {
     async fn scrub_periodically(
         &self,
         permit: &ScrubPermit<'_>,
-        id: Uuid,
+        id: VolumeId,
         from: Position,
     ) -> Result<(), EngineError> {
         if from == START {
@@ -170,12 +169,12 @@ impl<P: Platform> Scrubber<P> {
     pub async fn scrub(
         &self,
         _: &ScrubPermit<'_>,
-        id: Uuid,
+        id: VolumeId,
         from: Position,
         must_stop: impl Fn() -> bool,
         checkpoint: impl AsyncFn(Position),
     ) -> Result<PassEnd, CoreStopped> {
-        tracing::info!(volume = %id, segment = from.segment, extent = from.extent.0, "scrub started");
+        tracing::info!(volume = %id, segment = from.segment.0, extent = from.extent.0, "scrub started");
         let limit = self.limit.clone();
         let mut pass = pin!(self.platform.on_all_cores(move |core| async move {
             let volume = core.volume(id)?;
@@ -226,7 +225,7 @@ impl<P: Platform> Scrubber<P> {
     }
 
     /// Returns the position of the slowest core, or `None` unless the volume is working and a pass is running.
-    async fn scrub_position(&self, id: Uuid) -> Result<Option<Position>, CoreStopped> {
+    async fn scrub_position(&self, id: VolumeId) -> Result<Option<Position>, CoreStopped> {
         let cores = self.platform.on_all_cores(move |core| async move {
             let open = core.volume(id)?;
             if open.needs_takeover() {
@@ -257,8 +256,14 @@ mod tests {
 
     #[test]
     fn interrupted_pass_resumes_immediately() {
-        let scrub =
-            ScrubState { started_s: Some(1000), ended_s: Some(900), position: Some((2, ExtentIndex(7))) };
-        assert_eq!(due(&scrub, 1001, HOUR), Some(Position { segment: 2, extent: ExtentIndex(7) }));
+        let scrub = ScrubState {
+            started_s: Some(1000),
+            ended_s: Some(900),
+            position: Some((SegmentIndex(2), ExtentIndex(7))),
+        };
+        assert_eq!(
+            due(&scrub, 1001, HOUR),
+            Some(Position { segment: SegmentIndex(2), extent: ExtentIndex(7) })
+        );
     }
 }

@@ -176,13 +176,15 @@ pub(crate) fn pool_capacity(devices: &[u64]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::{SegmentIndex, VolumeId};
+
     use super::*;
 
     #[test]
     fn layered_quota_is_a_packed_rewrite_plus_a_share_of_what_snapshots_hold() {
         let layout = Layout::new(512 * EXTENT_BYTES, SEGMENT_BYTES, 2).expect("valid layout");
         let quotas = |head, held_extents, used: [u64; 2]| {
-            let segment = SegmentId { volume: uuid::Uuid::nil(), index: 0 };
+            let segment = SegmentId { volume: VolumeId(uuid::Uuid::nil()), index: SegmentIndex::FIRST };
             let used = (0..).map(ShardIndex).zip(used).collect();
             Vec::from_iter(
                 LayeredSpace { head, held_extents }.quotas(&layout, segment, &used).map(|(_, quota)| quota),

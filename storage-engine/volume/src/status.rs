@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::{DeviceId, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId};
+use ashlar_io::{DeviceId, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{DamageReport, IndexUsage, LaneCounters};
-use uuid::Uuid;
 
 use crate::data_core::{CorePlatform as _, OperationCounts};
 use crate::devices::Devices;
@@ -138,7 +137,7 @@ pub struct DeviceStatus {
     /// Shards with blocks that are uncertain after a loss of metadata (PROTOCOL S22).
     pub damaged_shards: u64,
     /// The volumes of these shards.
-    pub damaged_volumes: BTreeSet<Uuid>,
+    pub damaged_volumes: BTreeSet<VolumeId>,
     /// The latest report of the drive, if it is attached and gives any.
     pub drive: Option<DriveInfo>,
     /// Whether each block is written twice, because the device could tear it (PROTOCOL S9).
@@ -169,7 +168,7 @@ struct LaneStatus {
 /// The control plane's description of a volume.
 #[derive(Debug)]
 pub struct VolumeSpec {
-    pub id: Uuid,
+    pub id: VolumeId,
     pub name: String,
     /// Size in bytes.
     pub bytes: u64,
@@ -187,7 +186,7 @@ pub struct VolumeSpec {
 /// The control plane's description of a replica.
 #[derive(Debug)]
 pub struct ReplicaSpec {
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub id: ReplicaId,
     /// Display name of the pool.
     pub pool: String,
@@ -240,7 +239,7 @@ impl<P: Platform> StatusReporter<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub async fn replica_usage(&self, volume: Uuid) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
+    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
         let cores = self.platform.on_all_cores(move |core| async move { core.extent_counts(volume) }).await?;
         let mut bytes = BTreeMap::new();
         for (replica, extents) in cores.into_iter().flatten() {
@@ -346,7 +345,7 @@ impl<P: Platform> StatusReporter<P> {
 impl VolumeSpec {
     /// Counts the allocated extents, using the largest local replica of each segment and preferring in-sync ones.
     fn extents(&self, cores: &[&CoreReport]) -> u64 {
-        let mut by_segment = BTreeMap::<u32, (bool, u64)>::new();
+        let mut by_segment = BTreeMap::<SegmentIndex, (bool, u64)>::new();
         for replica in &self.replicas {
             let counts = cores.iter().filter_map(|core| core.extents.get(&replica.id).copied());
             if let Some(count) = counts.reduce(|sum, count| sum + count) {
@@ -360,7 +359,7 @@ impl VolumeSpec {
     fn status(&self, cores: &[&CoreReport], saved_scrub: ScrubState, now: Instant) -> VolumeStatus {
         let statuses: Vec<_> = cores.iter().map(|core| &core.status).collect();
         let mut replicas: BTreeMap<&str, ReplicaStatus> = BTreeMap::new();
-        let mut in_sync_counts: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut in_sync_counts: BTreeMap<SegmentIndex, u64> = BTreeMap::new();
         for replica in &self.replicas {
             let status = replicas
                 .entry(&replica.pool)

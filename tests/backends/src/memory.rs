@@ -6,8 +6,7 @@ use std::ops::{Deref, Range};
 use std::sync::Arc;
 
 use ashlar_backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, ReadData, WriteData,
 };
 use ashlar_reactor::{CoreId, IoBuf};
 use ashlar_target::backend::{OpenBackend, ReservationStore};
@@ -61,8 +60,7 @@ impl Overlap {
 impl Memory {
     /// Creates a namespace of `bytes` bytes that reads as zeroes and reports no write cache.
     pub fn new(bytes: u64) -> Self {
-        let info =
-            BackendInfo { bytes, access_bytes: 512, volatile_cache: false, deallocated: Deallocated::Zeroes };
+        let info = BackendInfo { bytes, access_bytes: 512, volatile_cache: false };
         Self { info, blocks_max: usize::MAX, blocks: Arc::default() }
     }
 

@@ -3,8 +3,7 @@
 use std::ops::Deref;
 
 use ashlar_backend::{
-    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Deallocated, Durability, ReadData,
-    WriteData,
+    Backend, BackendError, BackendInfo, ByteRange, CancelToken, Clear, Durability, ReadData, WriteData,
 };
 use ashlar_reactor::CoreId;
 use ashlar_target::backend::{OpenBackend, ReservationStore};
@@ -26,12 +25,7 @@ impl OpenBackend for Null {
     type Backend = Self;
 
     fn info(&self) -> BackendInfo {
-        BackendInfo {
-            bytes: self.bytes,
-            access_bytes: 512,
-            volatile_cache: false,
-            deallocated: Deallocated::Zeroes,
-        }
+        BackendInfo { bytes: self.bytes, access_bytes: 512, volatile_cache: false }
     }
 
     async fn open(&self, _: CoreId) -> Result<Self, BackendError> {

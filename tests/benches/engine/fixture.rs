@@ -6,7 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, Disk, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Disk, NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_reactor::world::{AnyDevice, AnyDisk, FileDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{IoBuf, next_iteration};
 use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::membership::FakeMembership;
 
-const VOLUME: Uuid = Uuid::from_u128(1);
+const VOLUME: VolumeId = VolumeId(Uuid::from_u128(1));
 const SEGMENT_BYTES: u64 = 32 << 30;
 const SHARDS: u32 = 32;
 
@@ -115,6 +115,13 @@ pub(crate) struct ShardReplica<W: World> {
     pub(crate) peer: Rc<LocalPeer<W>>,
 }
 
+/// The mean number of metadata writes per replica.
+pub(crate) struct MetadataWrites {
+    pub(crate) journal: f64,
+    /// All that are not to the journal.
+    pub(crate) tables: f64,
+}
+
 /// An open volume with its devices and lanes.
 pub(crate) struct Fixture<W: World = ReactorWorld> {
     disks: Vec<W::Disk>,
@@ -136,8 +143,8 @@ async fn format<W: OpenDevice>(disk: &W::Disk, lanes: u32) -> Result<(), String>
         // A new ID invalidates metadata left by an earlier run.
         device: DeviceId(Uuid::new_v4()),
         cluster: None,
-        node: Uuid::from_u128(7),
-        pool: Uuid::from_u128(8),
+        node: NodeId(Uuid::from_u128(7)),
+        pool: PoolId(Uuid::from_u128(8)),
         lanes,
         label: Label::new("bench").ok_or("invalid label")?,
         formatted_at: 1,
@@ -181,7 +188,7 @@ impl<W: OpenDevice> Fixture<W> {
         let membership = Rc::new(FakeMembership::default());
         let mut peers = Vec::new();
         let mut open = Vec::new();
-        for index in 0..layout.segments() {
+        for index in SegmentIndex::all(layout.segments()) {
             let segment = SegmentId { volume: VOLUME, index };
             let mut shards = Vec::new();
             for shard in ShardIndex::all(SHARDS) {
@@ -254,15 +261,18 @@ impl<W: OpenDevice> Fixture<W> {
         }
     }
 
-    /// Returns the number of journal writes and other metadata writes per replica.
-    pub(crate) fn metadata_writes(&self) -> (f64, f64) {
+    /// Returns the totals since the lanes were opened.
+    pub(crate) fn metadata_writes(&self) -> MetadataWrites {
         let mut journal = 0;
         let mut tables = 0;
         for counters in self.lanes.iter().map(Lane::counters) {
             journal += counters.journal_writes;
             tables += counters.metadata_writes;
         }
-        (journal as f64 / self.replicas as f64, tables as f64 / self.replicas as f64)
+        MetadataWrites {
+            journal: journal as f64 / self.replicas as f64,
+            tables: tables as f64 / self.replicas as f64,
+        }
     }
 
     /// Shuts down cleanly. Dropping the fixture without this call simulates a crash.

@@ -81,7 +81,7 @@ pub(crate) async fn run<W: OpenDevice>(
 ) -> Result<Point, String> {
     let start_time = now();
     let start_cpu = times();
-    let (journal, tables) = fixture.metadata_writes();
+    let start_writes = fixture.metadata_writes();
     measuring_begins();
     let done = Rc::new(Cell::new(0u64));
     let should_continue = move |done: u64| match until {
@@ -112,14 +112,14 @@ pub(crate) async fn run<W: OpenDevice>(
     }
     measuring_ends();
     let end_cpu = times();
-    let (journal_end, tables_end) = fixture.metadata_writes();
+    let end_writes = fixture.metadata_writes();
     Ok(Point {
         operations: done.get() as f64,
         seconds: (now() - start_time).as_secs_f64(),
         user_seconds: end_cpu.user_s - start_cpu.user_s,
         cpu_seconds: end_cpu.total_s - start_cpu.total_s,
-        journal_writes: journal_end - journal,
-        metadata: tables_end - tables,
+        journal_writes: end_writes.journal - start_writes.journal,
+        metadata: end_writes.tables - start_writes.tables,
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_reactor::now;
 use ashlar_store::ShardIndex;
 use ashlar_tests::loop_device::RateLimit;
@@ -27,7 +27,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
     let shards: Vec<ShardIndex> = peers.iter().map(|(shard, _)| *shard).collect();
     let mut points = Vec::new();
     for _ in 0..settings.rounds {
-        let removed = fixture.volume.detach(0, replica, &shards, "resync benchmark").await;
+        let removed = fixture.volume.detach(SegmentIndex::FIRST, replica, &shards, "resync benchmark").await;
         removed.map_err(|error| format!("remove replica: {error}"))?;
         fixture.fill().await?;
         let throttle = fixture::throttled(&devices, RateLimit::Bytes(settings.mib_per_s << 20))?;
@@ -35,7 +35,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
         let fio =
             fio::run(&devices[1..], Job { rw: "write", kib: 128, queues: 1, depth: 16, seconds }).await?;
         let start_time = now();
-        let resynced = fixture.volume.resync(0, replica, peers.clone()).await;
+        let resynced = fixture.volume.resync(SegmentIndex::FIRST, replica, peers.clone()).await;
         resynced.map_err(|error| format!("resync replica: {error}"))?;
         let resync_mib_per_s = MIB as f64 / (now() - start_time).as_secs_f64();
         let fio_mib_per_s = fio.iops / 8.0;

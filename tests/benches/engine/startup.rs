@@ -112,7 +112,7 @@ async fn open(shape: &FixtureConfig, epoch: PrimaryEpoch, after: &str) -> Result
     let seconds = (now() - start_time).as_secs_f64();
     let cached: u64 = fixture.lanes.iter().map(|lane| lane.counters().cached_pages).sum();
     let mib = (resident()? - before - cached as f64 * 4096.0) / f64::from(1 << 20);
-    let (_, metadata) = fixture.metadata_writes();
+    let metadata = fixture.metadata_writes().tables;
     println!("| {after} | {seconds:.2} s | {metadata} | {:.1} MiB |", mib / (shape.gib as f64 / 1024.0));
     Ok(Rc::new(fixture))
 }

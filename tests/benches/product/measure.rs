@@ -1,5 +1,7 @@
 //! Interleaved measurements. Alternating the candidates (A B B A) exposes them to the same drift in machine speed.
 
+use std::ops::RangeInclusive;
+
 use ashlar_tests::statistics::median;
 use ashlar_tests::testbed::{Endpoint, PerfReport};
 
@@ -35,12 +37,12 @@ impl Samples {
     }
 
     /// Returns the 95% confidence interval of the median (sign test), or the range of fewer than six values.
-    pub(crate) fn interval(&self) -> (f64, f64) {
+    pub(crate) fn interval(&self) -> RangeInclusive<f64> {
         let mut sorted = self.0.clone();
         let count = self.0.len() as f64;
         sorted.sort_by(f64::total_cmp);
         let outliers = ((count - 1.0 - 1.96 * count.sqrt()) / 2.0) as usize;
-        (sorted[outliers], sorted[sorted.len() - 1 - outliers])
+        sorted[outliers]..=sorted[sorted.len() - 1 - outliers]
     }
 
     /// Returns the per-round differences to `base`.

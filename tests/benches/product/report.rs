@@ -23,8 +23,9 @@ pub(crate) fn row(figure: &str, value: f64, goal: Goal, details: &str) {
 }
 
 fn ratio(figure: &str, ratios: &Samples, goal: Goal, details: &str) {
-    let (low, high) = ratios.interval();
-    print_row(figure, ratios.median(), low..=high, goal, &format!("{low:.2}–{high:.2}; {details}"));
+    let interval = ratios.interval();
+    let details = format!("{:.2}–{:.2}; {details}", interval.start(), interval.end());
+    print_row(figure, ratios.median(), interval, goal, &details);
 }
 
 fn print_row(figure: &str, value: f64, noise: RangeInclusive<f64>, goal: Goal, details: &str) {

@@ -170,12 +170,12 @@ impl Fixture {
                 continue;
             }
             let message = patch(response.data);
-            if let Some(Ok((success2, _))) = awaiting.take().map(|state| state.finish(&message)) {
+            if let Some(Ok(success)) = awaiting.take().map(|state| state.finish(&message)) {
                 assert!(
                     keys.controller.is_none() || options & WRONG_CONTROLLER_KEY == 0,
                     "accepted a wrong key"
                 );
-                next = success2.unwrap_or_default();
+                next = success.success2.unwrap_or_default();
             } else if let Ok((message, state)) = host.reply(&message) {
                 next = message.clone();
                 reply = message;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bugs, NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::{LocalPeer, Peer, PeerError, Update};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, SimDisk};
@@ -17,7 +17,8 @@ use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Order, Origin, SlabMap}
 use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
-pub(crate) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
+pub(crate) const SEGMENT: SegmentId =
+    SegmentId { volume: VolumeId(Uuid::from_u128(5)), index: SegmentIndex::FIRST };
 pub(crate) const SHARD: ShardId = ShardId { segment: SEGMENT, index: ShardIndex(0) };
 
 /// Polls after which a run counts as a livelock. Scanning the whole device takes a tenth of this.
@@ -48,8 +49,8 @@ pub(crate) fn superblock() -> Superblock {
         generation: 1,
         device: DeviceId(Uuid::from_u128(77)),
         cluster: None,
-        node: Uuid::from_u128(2),
-        pool: Uuid::from_u128(3),
+        node: NodeId(Uuid::from_u128(2)),
+        pool: PoolId(Uuid::from_u128(3)),
         layout: Layout::check(geometry).expect("geometry is valid"),
         formatted_at: 0,
         non_atomic_writes: false,

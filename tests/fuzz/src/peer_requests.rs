@@ -34,18 +34,18 @@ const REQUEST_PREFIX: [u8; 17] = [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0
 const EPOCH: [u8; 4] = 1_u32.to_le_bytes();
 
 fn hello() -> Vec<u8> {
-    let ids = [PRIMARY.cluster, PRIMARY.node, PRIMARY.instance].map(|id| id.into_bytes());
+    let ids = [PRIMARY.cluster, PRIMARY.node.0, PRIMARY.instance.0].map(|id| id.into_bytes());
     [&2_u32.to_le_bytes(), ids.as_flattened(), &[0; 2]].concat()
 }
 
 fn take_over() -> Vec<u8> {
     let shard = |core: u8| [&REPLICAS[usize::from(core)].0.as_bytes()[..], &[0, 0, 0, 0, core, 0]].concat();
-    [&[1], &SEGMENT.volume.as_bytes()[..], &EPOCH, &[2, 0, 0, 0], &shard(0), &shard(1)].concat()
+    [&[1], &SEGMENT.volume.0.as_bytes()[..], &EPOCH, &[2, 0, 0, 0], &shard(0), &shard(1)].concat()
 }
 
 fn header(kind: u8, string: &[u8]) -> Vec<u8> {
     let replica = REPLICAS[usize::from(kind & CROSS_CORE != 0)];
-    let address = [&SEGMENT.volume.as_bytes()[..], replica.0.as_bytes(), &[0; 4], &EPOCH].concat();
+    let address = [&SEGMENT.volume.0.as_bytes()[..], replica.0.as_bytes(), &[0; 4], &EPOCH].concat();
     match kind & KIND_MASK {
         RAW => string.to_vec(),
         REQUEST => [&REQUEST_PREFIX, string].concat(),
@@ -154,7 +154,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ];
         seeds.push(messages.concat());
     }
-    let release = [&[2], &SEGMENT.volume.as_bytes()[..], &EPOCH].concat();
+    let release = [&[2], &SEGMENT.volume.0.as_bytes()[..], &EPOCH].concat();
     let others = [&[0], &[4], &take_over()[..], &release];
     seeds.push(others.map(|request| message(REQUEST | PIPELINED, 0, request)).concat());
     seeds

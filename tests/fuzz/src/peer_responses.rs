@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Dial, Link, LinkError, MembershipEpoch, PrimaryEpoch, World};
+use ashlar_io::{Buffer, CoreId, Dial, Link, LinkError, MembershipEpoch, PrimaryEpoch, SegmentIndex, World};
 use ashlar_replication::peer::{DataOf, UpdateKind};
 use ashlar_replication::remote::{RemotePeer, Session, ShardLocation};
 use ashlar_replication::{
@@ -125,10 +125,13 @@ impl Membership for ControlPlane {
 }
 
 async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box<dyn Error>> {
-    let session = Session::new(world.clone(), dial, PRIMARY, 0);
+    let session = Session::new(world.clone(), dial, PRIMARY, CoreId::FIRST);
     let epoch = PrimaryEpoch(2);
-    let locations =
-        [0, 1].map(|core| ShardLocation { replica: REPLICAS[usize::from(core)], shard: ShardIndex(0), core });
+    let locations = [0, 1].map(CoreId).map(|core| ShardLocation {
+        replica: REPLICAS[core.index()],
+        shard: ShardIndex(0),
+        core,
+    });
     let mut peers = Vec::new();
     for peer in RemotePeer::take_over(&session, SEGMENT.volume, epoch, &locations).await? {
         peers.push((REPLICAS[peers.len()], Rc::new(peer?)));
@@ -137,19 +140,20 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     let control_plane = Rc::new(ControlPlane(RefCell::new(set.clone())));
     let layout = Layout::new(16 << 20, 16 << 20, 1)?;
     let (_, second) = peers[1].clone();
-    let segments = vec![OpenSegment { index: 0, set, shards: vec![(ShardIndex(0), peers)] }];
+    let segments =
+        vec![OpenSegment { index: SegmentIndex::FIRST, set, shards: vec![(ShardIndex(0), peers)] }];
     let spec = VolumeSpec::plain(SEGMENT.volume, layout, epoch);
     let volume = Volume::open(world.clone(), Rc::default(), spec, &control_plane, segments).await?;
     let piece = |offset, len| layout.single_piece(offset, len).expect("range is within an extent");
     volume.read(&piece(0, 8192)).await?;
     volume.write_unaligned(&piece(512, 512), &[7; 512]).await?;
     volume.flush().await?;
-    volume.detach(0, REPLICAS[1], &[ShardIndex(0)], "detached by the fuzz target").await?;
+    volume.detach(SegmentIndex::FIRST, REPLICAS[1], &[ShardIndex(0)], "detached by the fuzz target").await?;
     let mut block = world.spare_buffer(1);
     block.fill(8);
     volume.write(&piece(4096, 4096), block.freeze()).await?;
     volume.clear(&piece(4 << 20, 4 << 20)).await?;
-    Ok(volume.resync(0, REPLICAS[1], vec![(ShardIndex(0), second)]).await?)
+    Ok(volume.resync(SegmentIndex::FIRST, REPLICAS[1], vec![(ShardIndex(0), second)]).await?)
 }
 
 async fn run_cluster(simulation: Simulation, patches: Rc<[u8]>) -> Outcome {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Volume};
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::{BLOCK_BYTES, SegmentIndex, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::value::Value;
@@ -49,9 +49,9 @@ pub(crate) async fn check(cluster: &Cluster) -> Result<(), Box<dyn Error>> {
     let state = cluster.state();
     let mut shards = stored_shards(cluster).await?;
     for (id, volume) in &state.volumes {
-        for (index, segment) in (0..).zip(&volume.segments) {
+        for (index, segment) in (0..).map(SegmentIndex).zip(&volume.segments) {
             for pool in segment.replicas.values().map(|replica| replica.pool) {
-                let segment = SegmentId { volume: id.0, index };
+                let segment = SegmentId { volume: *id, index };
                 check_replica(cluster, volume, pool, segment, &mut shards)
                     .await
                     .map_err(|error| format!("{segment} on {}: {error}", state.pool_name(pool)))?;
@@ -78,7 +78,7 @@ async fn check_replica(
     segment: SegmentId,
     shards: &mut Shards,
 ) -> Result<(), Box<dyn Error>> {
-    let position = u64::from(segment.index);
+    let position = u64::from(segment.index.0);
     for index in 0..(volume.segment_len(position) / EXTENT_BYTES) as u32 {
         let first =
             (position * volume.segment_bytes / EXTENT_BYTES + u64::from(index)) * u64::from(EXTENT_BLOCKS);
@@ -88,7 +88,7 @@ async fn check_replica(
         if volume.history.is_plain() {
             let StoredShard { lane, .. } = stored.ok_or_else(|| format!("extent {index} is missing (D3)"))?;
             for blocks in used_blocks(cluster) {
-                compare(cluster, VolumeId(segment.volume), first, blocks, &lane.read(extent, blocks).await?)?;
+                compare(cluster, segment.volume, first, blocks, &lane.read(extent, blocks).await?)?;
             }
             check_sequence(cluster, lane, extent, first)
                 .map_err(|error| format!("extent {index}: {error} (R15)"))?;
@@ -127,7 +127,7 @@ fn check_sequence(
     extent: ExtentId,
     first: u64,
 ) -> Result<(), String> {
-    let history = cluster.history(VolumeId(extent.segment.volume));
+    let history = cluster.history(extent.segment.volume);
     let writes = if history.cache_losses > 0 { 0 } else { history.writes.get(&first).copied().unwrap_or(0) };
     let slots = lane.shards().into_iter().filter(|(_, shard)| shard.segment == extent.segment);
     let mut stored = slots.flat_map(|(slot, _)| lane.extents(slot));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use ashlar_control::ids::DeviceId;
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, NodeId, PoolId};
 use ashlar_sim::SimWorld;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::tiny_layout::zone;
@@ -78,8 +78,8 @@ impl Drive {
                 generation,
                 device: id,
                 cluster: None,
-                node: Uuid::nil(),
-                pool: Uuid::nil(),
+                node: NodeId(Uuid::nil()),
+                pool: PoolId(Uuid::nil()),
                 layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
@@ -140,8 +140,8 @@ impl Drive {
     }
 
     /// Returns the node that has claimed the drive, according to [`Self::superblock`].
-    pub(crate) fn owner(&self) -> Option<Uuid> {
-        self.superblock().map(|superblock| superblock.node).filter(|node| !node.is_nil())
+    pub(crate) fn owner(&self) -> Option<NodeId> {
+        self.superblock().map(|superblock| superblock.node).filter(|node| !node.0.is_nil())
     }
 
     /// Returns the newest superblock, or `None` if the drive is hung or has failed.

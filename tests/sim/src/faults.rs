@@ -151,13 +151,7 @@ impl Faults {
             };
         }
         if !cluster.hosts.borrow().is_empty() && random.one_in(5) {
-            multipath::cut_links(cluster, machine.index, random);
-            cluster.world.sleep(2 * duration).await;
-            cluster.simulation.note(format!("restored the host links of {}", machine.name));
-            for host in cluster.hosts.borrow().iter() {
-                host.blocked.borrow_mut().remove(&machine.index);
-            }
-            return;
+            return self.cut_host_links(&machine, 2 * duration, random).await;
         }
         if random.one_in(8) {
             let end = GrayFault::random(cluster, random).start(cluster, machine);
@@ -172,13 +166,7 @@ impl Faults {
                 self.crash(&[machine], duration, random).await;
             }
             7..11 => self.partition(machine.index, duration, random).await,
-            11 => {
-                cluster.simulation.note(format!("blocked control traffic of {}", machine.name));
-                cluster.control_blocked.borrow_mut().insert(machine.index);
-                cluster.world.sleep(duration).await;
-                cluster.simulation.note(format!("unblocked control traffic of {}", machine.name));
-                cluster.control_blocked.borrow_mut().remove(&machine.index);
-            }
+            11 => self.block_control_traffic(&machine, duration).await,
             12 => cluster.network.reset_random_connections(),
             13 => {
                 if let Some(process) = machine.process() {
@@ -203,6 +191,26 @@ impl Faults {
             }
             _ => self.stop_drive(&machine, duration, random).await,
         }
+    }
+
+    /// Disconnects some or all hosts from a machine for `duration`.
+    async fn cut_host_links(&self, machine: &Machine, duration: Duration, random: &mut Random) {
+        let cluster = &self.cluster;
+        multipath::cut_links(cluster, machine.index, random);
+        cluster.world.sleep(duration).await;
+        cluster.simulation.note(format!("restored the host links of {}", machine.name));
+        for host in cluster.hosts.borrow().iter() {
+            host.blocked.borrow_mut().remove(&machine.index);
+        }
+    }
+
+    async fn block_control_traffic(&self, machine: &Machine, duration: Duration) {
+        let cluster = &self.cluster;
+        cluster.simulation.note(format!("blocked control traffic of {}", machine.name));
+        cluster.control_blocked.borrow_mut().insert(machine.index);
+        cluster.world.sleep(duration).await;
+        cluster.simulation.note(format!("unblocked control traffic of {}", machine.name));
+        cluster.control_blocked.borrow_mut().remove(&machine.index);
     }
 
     /// Hangs or fails a random drive for `duration`.

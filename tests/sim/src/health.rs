@@ -15,7 +15,7 @@ use ashlar_control::state::{State, Volume};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::{Cluster, Process};
-use crate::multipath;
+use crate::multipath::{self, VolumePath};
 use crate::rpc::now_ms;
 use crate::trace::describe;
 
@@ -155,7 +155,7 @@ struct Monitor {
     without_path: BTreeMap<VolumeId, Instant>,
     /// Working paths of hosts that cannot reach the primary, as (volume, host, machine). Tracked only while all nodes
     /// can report them.
-    stranded: BTreeMap<(VolumeId, usize, usize), Instant>,
+    stranded: BTreeMap<VolumePath, Instant>,
     /// The broken links of each host at the last check.
     host_links: Vec<BTreeSet<usize>>,
     unexplained: BTreeMap<(NodeId, VolumeId), Instant>,
@@ -195,7 +195,7 @@ impl Monitor {
         track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
         // A host can be served and lose another link between two checks, which starts a new outage.
         let links: Vec<_> = cluster.hosts.borrow().iter().map(|host| host.blocked.borrow().clone()).collect();
-        self.stranded.retain(|(_, host, _), _| links.get(*host) == self.host_links.get(*host));
+        self.stranded.retain(|path, _| links.get(path.host) == self.host_links.get(path.host));
         self.host_links = links;
         let can_report = self.faults.is_empty() && state.adoptions.is_empty();
         let stranded = if can_report { multipath::stranded_paths(cluster) } else { Vec::new() };
@@ -239,7 +239,7 @@ impl Monitor {
             .map(|request| (request.volume, request.since, "a stalled request"))
             .chain(failures.iter().map(|(id, series)| (*id, series.first, "failing requests")))
             .chain(self.without_path.iter().map(|(id, since)| (*id, *since, "a missing path")))
-            .chain(self.stranded.iter().map(|((id, ..), since)| (*id, *since, "a stranded host")))
+            .chain(self.stranded.iter().map(|(path, since)| (path.volume, *since, "a stranded host")))
             .filter(|(id, since, _)| is_visible(id) && now.since(*since) >= CHECK_AFTER)
             .map(|(id, _, outage)| (id, outage))
             .collect()

@@ -442,9 +442,7 @@ impl HostPath {
     /// Returns the volume's gate on a random core.
     fn random_gate(&self) -> Result<Rc<IoGate<SimCore>>, IoError> {
         let cores = &self.process.platform.cores;
-        cores[self.process.world.random() as usize % cores.len()]
-            .gate(self.volume.0)
-            .ok_or(IoError::NotPrimary)
+        cores[self.process.world.random() as usize % cores.len()].gate(self.volume).ok_or(IoError::NotPrimary)
     }
 
     /// Submits a request on a random core, which forwards it to the core that owns its shard.

@@ -32,8 +32,17 @@ pub(crate) fn heal(cluster: &Cluster) {
     }
 }
 
-/// Returns the volume, the host's index and the machine of every working path of a host that cannot reach the primary.
-pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)> {
+/// The connection of a host to a volume through one machine.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct VolumePath {
+    pub(crate) volume: VolumeId,
+    /// Index into the hosts of the cluster.
+    pub(crate) host: usize,
+    machine: usize,
+}
+
+/// Returns every working path of a host that cannot reach the primary.
+pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<VolumePath> {
     let mut paths = Vec::new();
     for (index, host) in cluster.hosts.borrow().iter().enumerate() {
         let mut working = Vec::new();
@@ -42,14 +51,14 @@ pub(crate) fn stranded_paths(cluster: &Cluster) -> Vec<(VolumeId, usize, usize)>
             let node = &process.environment;
             for (&id, export) in node.exports.borrow().iter() {
                 if !export.admission.hosts.is_empty() && host.reaches(id, node.machine) {
-                    working.push((id, index, node.machine));
+                    working.push(VolumePath { volume: id, host: index, machine: node.machine });
                     if export.is_primary {
                         served.insert(id);
                     }
                 }
             }
         }
-        paths.extend(working.into_iter().filter(|(id, ..)| !served.contains(id)));
+        paths.extend(working.into_iter().filter(|path| !served.contains(&path.volume)));
     }
     paths
 }

@@ -38,6 +38,7 @@ use std::rc::Rc;
 use CopyState::{Corrupt, Intact, Marked, Torn, Unverifiable};
 use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_sim::model::Model;
 use ashlar_sim::value::Value;
 use ashlar_store::{EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId};
@@ -286,7 +287,7 @@ impl Versions {
 
     /// Returns the extent and the shard that hold a block.
     fn locate(&self, block: u64) -> (ExtentId, ShardId) {
-        let segment = SegmentId { volume: self.id.0, index: self.segment_of(block) as u32 };
+        let segment = SegmentId { volume: self.id, index: SegmentIndex(self.segment_of(block) as u32) };
         let index = ExtentIndex((block / EXTENT % self.segment_extents) as u32);
         (ExtentId { segment, index }, ShardId { segment, index: index.shard(self.shards) })
     }

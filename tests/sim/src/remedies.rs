@@ -99,7 +99,7 @@ impl Operator {
     async fn give_up_removed_pools(&self, state: &State) {
         for pool in state.pending_nodes().iter().filter_map(|name| Uuid::parse_str(name).ok()) {
             let is_elsewhere = |drive: &Rc<Drive>| {
-                drive.is_broken.get() || drive.superblock().is_some_and(|found| found.pool != pool)
+                drive.is_broken.get() || drive.superblock().is_some_and(|found| found.pool != PoolId(pool))
             };
             if self.cluster.machines().iter().all(|machine| machine.drives.borrow().iter().all(is_elsewhere))
             {

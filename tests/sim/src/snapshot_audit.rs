@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{SnapshotRef, Volume};
 use ashlar_sim::SimWorld;
 use ashlar_store::lane::{Ancestor, BufferSource, Head, Lane, LaneError, Lineage, ReadData, Retention, View};
@@ -24,9 +23,9 @@ pub(crate) struct LayeredShard<'a> {
 
 impl LayeredShard<'_> {
     fn ancestors(&self) -> Vec<Ancestor> {
-        let ancestors = self.volume.segments[self.id.segment.index as usize].history.ancestors.iter();
+        let ancestors = self.volume.segments[self.id.segment.index.position()].history.ancestors.iter();
         Vec::from_iter(ancestors.map(|ancestor| Ancestor {
-            shard: ShardId { segment: SegmentId { volume: ancestor.volume.0, ..self.id.segment }, ..self.id },
+            shard: ShardId { segment: SegmentId { volume: ancestor.volume, ..self.id.segment }, ..self.id },
             layer: Layer(ancestor.layer.0),
         }))
     }
@@ -38,7 +37,7 @@ impl LayeredShard<'_> {
         first: u64,
         blocks: Blocks,
     ) -> Result<(), Box<dyn Error>> {
-        let volume = VolumeId(self.id.segment.volume);
+        let volume = self.id.segment.volume;
         let history = &self.volume.history;
         let ancestors = self.ancestors();
         let mut layers =

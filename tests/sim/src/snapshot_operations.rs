@@ -65,20 +65,7 @@ impl Operator {
                     operator.change(change).await;
                 });
             }
-            0..5 if may_clone => {
-                let parent = &state.volumes[&source.volume];
-                let mut request = self.clone_request(source);
-                let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
-                let spec = request.volume.get_or_insert_default();
-                spec.size_bytes = if random.one_in(3) { larger } else { 0 };
-                spec.replica_count = if random.one_in(3) { random.between(1, 3) as u32 } else { 0 };
-                if random.one_in(4) {
-                    request.source = format!("volumes/{}", source.volume);
-                }
-                self.spawn(format!("clone {}", request.source), async move |operator| {
-                    operator.outcome(Workflows(operator).create_clone(&request, SourcePolicy::Replace).await);
-                });
-            }
+            0..5 if may_clone => self.create_random_clone(&state, source, random),
             5..7 if may_clone => {
                 let is_kept = random.one_in(4);
                 self.spawn(format!("read {source:?}"), async move |operator| {
@@ -118,6 +105,21 @@ impl Operator {
                 );
             }
         }
+    }
+
+    fn create_random_clone(self: &Rc<Self>, state: &State, source: SnapshotRef, random: &mut Random) {
+        let parent = &state.volumes[&source.volume];
+        let mut request = self.clone_request(source);
+        let larger = (parent.bytes + EXTENT_BYTES).min(VOLUME_EXTENTS_MAX * EXTENT_BYTES);
+        let spec = request.volume.get_or_insert_default();
+        spec.size_bytes = if random.one_in(3) { larger } else { 0 };
+        spec.replica_count = if random.one_in(3) { random.between(1, 3) as u32 } else { 0 };
+        if random.one_in(4) {
+            request.source = format!("volumes/{}", source.volume);
+        }
+        self.spawn(format!("clone {}", request.source), async move |operator| {
+            operator.outcome(Workflows(operator).create_clone(&request, SourcePolicy::Replace).await);
+        });
     }
 
     fn snapshot_random_volumes(self: &Rc<Self>, random: &mut Random) {

@@ -8,6 +8,7 @@ use ashlar_agent::{ChangeQuery, ChangedRanges, Environment};
 use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;
@@ -23,7 +24,7 @@ impl Client for Operator {
         Ok(self.view(|view| view.state.clone()).await)
     }
 
-    async fn wait_for_change(&self, revision: u64) {
+    async fn wait_for_change(&self, revision: StateRevision) {
         if self.cluster.state().revision <= revision {
             self.wait_for_volume_change().await;
         }

@@ -116,7 +116,7 @@ fn literal_or_comment_end(bytes: &[u8], at: usize) -> usize {
         [b'b', b'r', b'"' | b'#', ..] if !after_name => {
             at + raw_string_length(&rest[2..]).map_or(0, |n| n + 2)
         }
-        [b'\'', ..] => at + character_length(rest),
+        [b'\'', ..] => at + character_length(rest).unwrap_or(0),
         _ => at,
     }
 }
@@ -167,17 +167,17 @@ fn raw_string_length(rest: &[u8]) -> Option<usize> {
     Some(end.map_or(rest.len(), |n| body + n + closing.len()))
 }
 
-/// Returns the length of a character literal, or 0 if the quote starts a lifetime.
-fn character_length(rest: &[u8]) -> usize {
+/// Returns the length of a character literal, or `None` if the quote starts a lifetime.
+fn character_length(rest: &[u8]) -> Option<usize> {
     if rest.get(1) == Some(&b'\\') {
         let end = rest.iter().skip(3).position(|b| *b == b'\'');
-        return end.map_or(0, |n| n + 4);
+        return end.map(|n| n + 4);
     }
     // A character has up to four bytes.
     let end = rest.iter().skip(2).take(4).position(|b| *b == b'\'');
     match end {
-        Some(n) if std::str::from_utf8(&rest[1..n + 2]).is_ok_and(|s| s.chars().count() == 1) => n + 3,
-        _ => 0,
+        Some(n) if std::str::from_utf8(&rest[1..n + 2]).is_ok_and(|s| s.chars().count() == 1) => Some(n + 3),
+        _ => None,
     }
 }
 

@@ -14,13 +14,14 @@ use crate::cluster::administration::devices;
 use crate::cluster::cli_checks::assert_bundle_contains;
 use crate::cluster::fixture::{Fixture, NAMES, wait_for_writes};
 
-/// Runs `ashlard control recover` on a node. Returns whether it succeeded, and its output.
-fn recover(fixture: &mut Fixture, index: usize, args: &[&str]) -> (bool, String) {
+/// Runs `ashlard control recover` on a node. Returns its output, which is the error if it failed.
+fn recover(fixture: &mut Fixture, index: usize, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(built::binary("ashlard").expect("build binary"));
     command.args(["control", "recover", "--config"]).arg(fixture.node(index).directory().join("ashlar.toml"));
     let output = command.args(args).output().expect("run command");
     let text = [output.stdout, output.stderr].concat();
-    (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    let text = String::from_utf8_lossy(&text).into_owned();
+    if output.status.success() { Ok(text) } else { Err(text) }
 }
 
 fn status(fixture: &Fixture) -> Value {
@@ -104,13 +105,12 @@ fn cluster_recovers_from_one_of_three_members() {
         &fixture.run(&args),
         &["cluster.json", "volumes.json", "devices.json", "ashlard.toml"],
     );
-    let (succeeded, text) = recover(&mut fixture, 0, &["--yes"]);
-    assert!(!succeeded && text.contains("in use"), "recovery must fail while the node runs: {text}");
+    let text = recover(&mut fixture, 0, &["--yes"]).expect_err("recovery must fail while the node runs");
+    assert!(text.contains("in use"), "{text}");
     fixture.node(0).stop().expect("stop node");
-    let (succeeded, text) = recover(&mut fixture, 0, &[]);
-    assert!(succeeded && text.contains("on node a") && text.contains("Nothing was changed"), "{text}");
-    let (succeeded, text) = recover(&mut fixture, 0, &["--yes"]);
-    assert!(succeeded, "{text}");
+    let text = recover(&mut fixture, 0, &[]).expect("preview the recovery");
+    assert!(text.contains("on node a") && text.contains("Nothing was changed"), "{text}");
+    recover(&mut fixture, 0, &["--yes"]).expect("recover the cluster");
     fixture.node(0).restart().expect("start process");
     wait_until("only the other two nodes are pending", || {
         let response = status(&fixture);

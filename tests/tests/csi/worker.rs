@@ -178,22 +178,21 @@ impl Worker {
         self.run(&ready);
     }
 
-    /// Runs a line of shell. Returns whether it succeeded, and its output.
-    fn try_line(&mut self, line: &str) -> (bool, String) {
+    /// Runs a line of shell. Returns its output, which is the error if it failed.
+    fn try_line(&mut self, line: &str) -> Result<String, String> {
         self.guest.reply(line).expect("run command");
         let request = self.guest.next_request(GUEST_TIMEOUT).expect("run command");
         let words = request.words();
-        (words[0] == "0", words[1..].join(" "))
+        let printed = words[1..].join(" ");
+        if words[0] == "0" { Ok(printed) } else { Err(printed) }
     }
 
     /// Runs a shell command that must succeed and returns its output.
     pub(crate) fn run(&mut self, line: &str) -> String {
-        let (succeeded, printed) = self.try_line(line);
-        if !succeeded {
-            let (_, log) = self.try_line("cat /csi.log");
-            panic!("{line}: {printed}; plugin log: {log}");
-        }
-        printed
+        self.try_line(line).unwrap_or_else(|printed| {
+            let (Ok(log) | Err(log)) = self.try_line("cat /csi.log");
+            panic!("{line}: {printed}; plugin log: {log}")
+        })
     }
 
     /// Calls the plugin's Node service.

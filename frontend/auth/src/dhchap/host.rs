@@ -56,6 +56,15 @@ pub struct AwaitingSuccess<'a> {
     sequence: u32,
 }
 
+/// The result of a transaction that the host considers successful.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HostSuccess {
+    /// The last message to send. Only a bidirectional transaction has one.
+    pub success2: Option<Vec<u8>>,
+    /// The PSK for secure channel concatenation, if the host asked for one.
+    pub generated: Option<TlsCredential>,
+}
+
 impl<'a> HostTransaction<'a> {
     /// Starts the transaction `id`.
     pub fn new(parties: &'a Parties, keys: &'a DhchapKeys, id: u16) -> Self {
@@ -137,12 +146,11 @@ impl<'a> HostTransaction<'a> {
 }
 
 impl AwaitingSuccess<'_> {
-    /// Checks the controller's second message. Returns Success2, which is sent only in a bidirectional transaction, and
-    /// the generated PSK if the host asked for one.
+    /// Checks the controller's second message.
     ///
     /// # Errors
     /// Fails unless the message is Success1, with a correct response if one was requested.
-    pub fn finish(self, bytes: &[u8]) -> Result<(Option<Vec<u8>>, Option<TlsCredential>), HostFailure> {
+    pub fn finish(self, bytes: &[u8]) -> Result<HostSuccess, HostFailure> {
         let Self { host, session, sequence } = self;
         let Message::Success1 { response, .. } = host.decode(bytes)? else {
             return Err(HostFailure::Rejected(Explanation::IncorrectMessage));
@@ -153,11 +161,11 @@ impl AwaitingSuccess<'_> {
             let psk = session.generate_psk(&host.keys.host)?;
             Some(psk.ok_or(HostFailure::Rejected(Explanation::ConcatenationMismatch))?)
         };
-        let Some(key) = &host.keys.controller else { return Ok((None, generated)) };
+        let Some(key) = &host.keys.controller else { return Ok(HostSuccess { success2: None, generated }) };
         let response = response.unwrap_or_default();
         if !host.transcript(&session).verify(Prover::Controller, key, sequence, response)? {
             return Err(HostFailure::Rejected(Explanation::Failed));
         }
-        Ok((Some(Message::Success2.encode(host.transaction.id)), generated))
+        Ok(HostSuccess { success2: Some(Message::Success2.encode(host.transaction.id)), generated })
     }
 }

@@ -34,6 +34,6 @@ mod tests;
 pub use controller::{Algorithms, Authenticated, Authenticator, Event};
 pub use failure::Failure;
 pub use group::DhGroup;
-pub use host::{AwaitingSuccess, HostFailure, HostTransaction};
+pub use host::{AwaitingSuccess, HostFailure, HostSuccess, HostTransaction};
 pub use message::{Explanation, MESSAGE_BYTES_MAX};
 pub use response::Parties;

@@ -80,7 +80,7 @@ impl Controller {
         let challenge = self.exchange(&pass(0, host.negotiate()));
         let (reply, awaiting) = host.reply(&pass(1, challenge))?;
         let success1 = self.exchange(&pass(2, reply));
-        let (success2, generated) = awaiting.finish(&pass(3, success1))?;
+        let HostSuccess { success2, generated } = awaiting.finish(&pass(3, success1))?;
         if let Some(success2) = success2 {
             assert_eq!(self.events, [], "a bidirectional transaction ends only with Success2");
             self.send(&success2);

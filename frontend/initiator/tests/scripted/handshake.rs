@@ -91,7 +91,12 @@ fn rejected_connect_reports_status_and_parameter() {
         let response = wire.ic_resp(0);
         wire.send(&response);
         let command = wire.command();
-        let response = wire.response(command.cid(), 256 | 1 << 16, 0, 0x182 | 1 << 14);
+        let response = wire.response(
+            command.cid(),
+            256 | 1 << 16,
+            0,
+            Status::CONNECT_INVALID_PARAMETERS.code() | 1 << 14,
+        );
         wire.send(&response);
         wire.read_to_end();
     };

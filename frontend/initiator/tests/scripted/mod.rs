@@ -16,7 +16,7 @@ use ashlar_nvme::pdu::{DigestUse, FatalErrorStatus};
 use ashlar_nvme::{HostId, Lba, Nqn, Nsid, Qid, Sqe, Status};
 use ashlar_reactor::{CoreId, Cores, CoresConfig, IoBuf};
 
-use peer::{LAST, PeerConfig, PeerConnection, SUCCESS, listen, listen_raw};
+use peer::{LAST, PeerConfig, PeerConnection, SGL_IN_CAPSULE, SGL_TRANSPORT, SUCCESS, listen, listen_raw};
 
 const NSID: Nsid = Nsid(1);
 
@@ -87,7 +87,7 @@ fn check_fragmented_read(peer_config: PeerConfig, config: HostConfig, slowly: bo
         assert_eq!(command.dword(1), 1, "Read of block 5");
         assert_eq!(command.dword(10), 5, "Read of block 5");
         assert_eq!(command.dword(12) & 0xffff, 1, "two blocks");
-        assert_eq!(command.sgl(), (len as u32, 0x5a), "a transport data block");
+        assert_eq!(command.sgl(), (len as u32, SGL_TRANSPORT));
         let data = pattern(len);
         let cid = command.cid();
         let mut bytes = wire.data(cid, 0, &data[..half], 0);
@@ -160,7 +160,7 @@ fn small_writes_go_in_the_capsule() {
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
         assert_eq!(command.opcode(), 1, "data at an offset in the capsule");
-        assert_eq!(command.sgl(), (8192, 0x01), "data at an offset in the capsule");
+        assert_eq!(command.sgl(), (8192, SGL_IN_CAPSULE));
         assert!(command.data == pattern(8192));
         assert_eq!(command.dword(12), 1 << 30 | 1, "FUA, two blocks");
         wire.succeed(&command, 0);
@@ -177,7 +177,7 @@ fn large_writes_answer_every_r2t_in_order_and_within_maxh2cdata() {
     let (peer_config, config) = with_digests();
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
-        assert_eq!(command.sgl(), (LEN, 0x5a), "a transport data block");
+        assert_eq!(command.sgl(), (LEN, SGL_TRANSPORT));
         assert!(command.data.is_empty());
         // Three outstanding at once, of sizes that MAXH2CDATA (8192) does and does not divide.
         let requests = [(1, 0, 4), (2, 4, 20_000), (3, 20_004, LEN - 20_004)];
@@ -253,7 +253,8 @@ fn error_status_is_reported_and_queue_stays_usable() {
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
         // LBA Out of Range with DNR and More: the field is shifted by the phase bit.
-        let response = wire.response(command.cid(), 5, 1, 0x80 | 1 << 14 | 1 << 13);
+        let response =
+            wire.response(command.cid(), 5, 1, Status::LBA_OUT_OF_RANGE.code() | 1 << 14 | 1 << 13);
         wire.send(&response);
         let command = wire.command();
         wire.succeed(&command, 0);
@@ -294,7 +295,7 @@ fn write_with_early_error_response_still_sends_requested_data() {
     let respond = |wire: &mut PeerConnection| {
         let command = wire.command();
         let mut bytes = wire.r2t(command.cid(), 9, 0, 16 * 1024);
-        bytes.extend(wire.response(command.cid(), 0, 1, 0x22));
+        bytes.extend(wire.response(command.cid(), 0, 1, Status::TRANSIENT_TRANSPORT_ERROR.code()));
         wire.send(&bytes);
         let data: u32 = (0..2).map(|_| wire.host_data().data.len() as u32).sum();
         assert_eq!(data, 16 * 1024);
@@ -567,7 +568,8 @@ fn r2t_for_read_is_fatal() {
 
 #[test]
 fn out_of_range_sqhd_is_fatal() {
-    let respond = |wire: &mut PeerConnection, cid| wire.response(cid, 0, 128, 0x80);
+    let respond =
+        |wire: &mut PeerConnection, cid| wire.response(cid, 0, 128, Status::LBA_OUT_OF_RANGE.code());
     let error = read_violation(respond, FatalErrorStatus::InvalidHeaderField);
     assert!(matches!(error, ProtocolError::Sqhd { sqhd: 128, entries: 128, .. }), "{error}");
 }
@@ -576,7 +578,7 @@ fn out_of_range_sqhd_is_fatal() {
 fn header_digest_mismatch_is_fatal() {
     let (peer_config, config) = with_digests();
     let respond = |wire: &mut PeerConnection, cid| {
-        let mut bytes = wire.response(cid, 0, 1, 0x80);
+        let mut bytes = wire.response(cid, 0, 1, Status::LBA_OUT_OF_RANGE.code());
         bytes[12] ^= 1;
         bytes
     };

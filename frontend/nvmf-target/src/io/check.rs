@@ -200,13 +200,13 @@ fn check_ranged(
     let shift = namespace.lba.shift();
     let range = ByteRange { offset: command.slba.0 << shift, len: u64::from(command.nlb) << shift };
     let (max_bytes, transfer_bytes) = match action {
-        Action::WriteZeroes { .. } => (WRITE_ZEROES_BYTES_MAX, 0),
+        Action::WriteZeroes { .. } => (Some(WRITE_ZEROES_BYTES_MAX), 0),
         // VSL is 0, so only NLB limits the length.
-        Action::Verify => (u64::MAX, 0),
-        _ => (u64::from(MAX_TRANSFER_BYTES), range.len),
+        Action::Verify => (None, 0),
+        _ => (Some(u64::from(MAX_TRANSFER_BYTES)), range.len),
     };
     // MDTS and WZSL: NVMe Base 2.0 figure 275, NVM Command Set 1.0 figure 118.
-    if range.len > max_bytes {
+    if max_bytes.is_some_and(|max_bytes| range.len > max_bytes) {
         return Err(Status::INVALID_FIELD);
     }
     // NVME N5
@@ -231,7 +231,7 @@ fn dataset_management(sqe: &Sqe, data_bytes: u32) -> Result<Request, Status> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_backend::{BackendInfo, Deallocated};
+    use ashlar_backend::BackendInfo;
     use ashlar_nvme::ids::Nguid;
     use ashlar_nvme::nvm::{DsmAttributes, RwControl};
     use ashlar_nvme::sgl::DataPointer;
@@ -243,12 +243,7 @@ mod tests {
     const BLOCKS: u64 = 1 << 20;
 
     fn namespace(lba: LbaSize) -> Namespace {
-        let backend = BackendInfo {
-            bytes: BLOCKS << lba.shift(),
-            access_bytes: 512,
-            volatile_cache: false,
-            deallocated: Deallocated::Zeroes,
-        };
+        let backend = BackendInfo { bytes: BLOCKS << lba.shift(), access_bytes: 512, volatile_cache: false };
         Namespace {
             nsid: Nsid(1),
             uuid: uuid::Uuid::from_u128(1),

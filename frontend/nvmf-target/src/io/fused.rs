@@ -240,7 +240,7 @@ impl<T> Pairing<T> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_backend::{BackendInfo, Deallocated};
+    use ashlar_backend::BackendInfo;
     use ashlar_nvme::ids::Nguid;
     use ashlar_nvme::nvm::{RwCommand, RwControl};
     use ashlar_nvme::sgl::DataPointer;
@@ -252,12 +252,7 @@ mod tests {
     const BLOCK: u32 = 4096;
 
     fn namespace(lba: LbaSize) -> Namespace {
-        let backend = BackendInfo {
-            bytes: 1 << 20,
-            access_bytes: 512,
-            volatile_cache: false,
-            deallocated: Deallocated::Zeroes,
-        };
+        let backend = BackendInfo { bytes: 1 << 20, access_bytes: 512, volatile_cache: false };
         Namespace {
             nsid: Nsid(1),
             uuid: uuid::Uuid::from_u128(1),

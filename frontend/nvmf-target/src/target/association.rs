@@ -33,6 +33,13 @@ pub struct Connection {
     pub uses_previous_key: bool,
 }
 
+/// A host that has I/O queues to a subsystem, on any number of controllers.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectedHost {
+    pub subsystem: Nqn,
+    pub host: Nqn,
+}
+
 /// A controller and its queues, kept on the owner core.
 pub(crate) struct Association<F: OpenBackend> {
     pub(crate) controller: Rc<Controller>,

@@ -122,9 +122,17 @@ struct Evidence {
     progressed_at: Option<Instant>,
 }
 
-/// The black holes of a target, by subsystem, host and direction. They outlive the connections that revealed them.
+/// A path between a host and a subsystem that drops data in one direction.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BlockedPath {
+    pub subsystem: Nqn,
+    pub host: Nqn,
+    pub direction: Direction,
+}
+
+/// The black holes of a target. They outlive the connections that revealed them.
 #[derive(Debug, Default)]
-pub(crate) struct BlackHoles(BTreeMap<(Nqn, Nqn, Direction), Evidence>);
+pub(crate) struct BlackHoles(BTreeMap<BlockedPath, Evidence>);
 
 impl BlackHoles {
     /// Records the findings of one queue. Progress counts only if `is_serving`, since otherwise no data is transferred.
@@ -132,7 +140,7 @@ impl BlackHoles {
         for (direction, flow) in
             [(Direction::FromHost, &detector.from_host), (Direction::ToHost, &detector.to_host)]
         {
-            let key = || (subsystem.clone(), host.clone(), direction);
+            let key = || BlockedPath { subsystem: subsystem.clone(), host: host.clone(), direction };
             if flow.is_blocked {
                 self.0.entry(key()).or_default().blocked_at = detector.last.at;
             } else if is_serving
@@ -145,7 +153,7 @@ impl BlackHoles {
     }
 
     /// Discards the black holes that have ended, and returns the others.
-    pub(crate) fn current(&mut self, now: Instant) -> Vec<(Nqn, Nqn, Direction)> {
+    pub(crate) fn current(&mut self, now: Instant) -> Vec<BlockedPath> {
         self.0.retain(|_, evidence| {
             // The progress of one queue must not hide that another is still blocked.
             let has_recovered = evidence.progressed_at > Some(evidence.blocked_at);
@@ -242,7 +250,9 @@ mod tests {
             let mut holes = BlackHoles::default();
             holes.record(&nqn, &nqn, &run(4, |sample, _| gap(sample)), true);
             holes.record(&nqn, &nqn, later, is_serving);
-            holes.current(now) == [(nqn.clone(), nqn.clone(), Direction::FromHost)]
+            let path =
+                BlockedPath { subsystem: nqn.clone(), host: nqn.clone(), direction: Direction::FromHost };
+            holes.current(now) == [path]
         };
         let writing = run(5, |sample, second| sample.tcp.bytes_received = second * 4096);
         let reading = run(5, |sample, second| sample.tcp.bytes_acked = second * 4096);

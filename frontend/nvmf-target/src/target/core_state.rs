@@ -16,7 +16,7 @@ use crate::backend::OpenBackend;
 use crate::controller::{Access, ControllerKey, ControllerShared, ControllerState};
 use crate::inventory::{Inventory, Namespace};
 use crate::io::SharedNamespace;
-use crate::target::association::{Association, Connection};
+use crate::target::association::{Association, ConnectedHost, Connection};
 use crate::target::core_context::CoreContext;
 use crate::target::hosts::HostTable;
 use crate::target::metrics::NamespaceCounts;
@@ -189,17 +189,12 @@ impl<F: OpenBackend> CoreState<F> {
                 continue;
             };
             let core = subsystems.entry(nqn.clone()).or_insert_with(SubsystemCore::empty);
-            for served in core.all() {
-                let nsid = served.core.with_namespace(|namespace| namespace.nsid);
-                match subsystem.namespaces.get(&nsid) {
-                    Some(namespace) => served.core.set_namespace(Arc::clone(namespace)),
-                    None => removed.extend(core.set(nsid, None)),
-                }
-            }
             for (nsid, namespace) in &subsystem.namespaces {
-                if let Some(served) = self.opened.borrow_mut().remove(&(nqn.clone(), *nsid)) {
+                if let Some(opened) = self.opened.borrow_mut().remove(&(nqn.clone(), *nsid)) {
+                    removed.extend(core.insert(*nsid, opened));
+                }
+                if let Some(served) = core.namespace(*nsid) {
                     served.core.set_namespace(Arc::clone(namespace));
-                    removed.extend(core.set(*nsid, Some(served)));
                 }
             }
         }
@@ -275,12 +270,17 @@ impl<F: OpenBackend> CoreState<F> {
         self.associations.borrow().values().filter_map(|association| association.connection()).collect()
     }
 
-    /// Returns the (subsystem, host) pairs of this core's controllers that have I/O queues.
-    pub(crate) fn connected(&self) -> BTreeSet<(Nqn, Nqn)> {
+    /// Returns the hosts of this core's controllers that have I/O queues.
+    pub(crate) fn connected(&self) -> BTreeSet<ConnectedHost> {
         let associations = self.associations.borrow();
         let connected = associations.values().filter(|association| association.has_io());
         let controllers = connected.map(|association| association.controller.shared());
-        controllers.map(|shared| (shared.subsystem.clone(), shared.host_nqn.clone())).collect()
+        controllers
+            .map(|shared| ConnectedHost {
+                subsystem: shared.subsystem.clone(),
+                host: shared.host_nqn.clone(),
+            })
+            .collect()
     }
 
     /// Returns whether this core owns a controller of `host` for `subsystem`, including an ended one with commands

@@ -23,8 +23,8 @@ use crate::backend::OpenBackend;
 use crate::inventory::{AnaState, HostAccess, Inventory, Namespace, Portal, RemoteSubsystem, Subsystem};
 use crate::io::SharedNamespace;
 use crate::limits::Limits;
-use crate::target::association::Connection;
-use crate::target::black_hole::Direction;
+use crate::target::association::{ConnectedHost, Connection};
+use crate::target::black_hole::BlockedPath;
 use crate::target::change::{ChangeError, NewNamespace, NewSubsystem, check_size};
 use crate::target::core_state::CoreState;
 use crate::target::metrics::{CoreMetrics, Counts, Metrics, NamespaceCounts, NamespaceMetrics};
@@ -67,10 +67,10 @@ struct NamespaceStorage<F: OpenBackend> {
 }
 
 impl<F: OpenBackend> ControlState<F> {
-    fn remove_storage(&mut self, is_removed: impl Fn(&(Nqn, Nsid)) -> bool) {
+    fn remove_storage(&mut self, nqn: &Nqn) {
         let removed = &mut self.removed;
-        self.storage.retain(|key, storage| {
-            if !is_removed(key) {
+        self.storage.retain(|(subsystem, _), storage| {
+            if subsystem != nqn {
                 return true;
             }
             for (sum, counts) in removed.iter_mut().zip(storage.counts.snapshot()) {
@@ -166,11 +166,11 @@ impl<F: OpenBackend> Target<F> {
         await_all(replies).await
     }
 
-    /// Removes a subsystem and its namespaces, and disconnects its hosts.
+    /// Removes a subsystem and its namespaces, disconnects its hosts, and waits for its running commands on all cores.
     pub async fn remove_subsystem(&self, nqn: &Nqn) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, control| {
             inventory.subsystems.remove(nqn).ok_or_else(|| ChangeError::NoSubsystem(nqn.clone()))?;
-            control.remove_storage(|(subsystem, _)| subsystem == nqn);
+            control.remove_storage(nqn);
             Ok(())
         })?;
         await_all(replies).await
@@ -325,18 +325,6 @@ impl<F: OpenBackend> Target<F> {
         result
     }
 
-    /// Removes a namespace, notifies hosts, and waits for its running commands on all cores.
-    pub async fn remove_namespace(&self, nqn: &Nqn, nsid: Nsid) -> Result<(), ChangeError> {
-        let replies = self.publish(|inventory, control| {
-            let subsystem = subsystem_mut(inventory, nqn)?;
-            let removed = subsystem.namespaces.remove(&nsid);
-            removed.ok_or_else(|| ChangeError::NoNamespace { subsystem: nqn.clone(), nsid })?;
-            control.remove_storage(|(subsystem, number)| subsystem == nqn && *number == nsid);
-            Ok(())
-        })?;
-        await_all(replies).await
-    }
-
     /// Resizes a namespace within the capacity of its backend, and notifies hosts.
     pub async fn resize_namespace(&self, nqn: &Nqn, nsid: Nsid, blocks: u64) -> Result<(), ChangeError> {
         let replies = self.publish(|inventory, control| {
@@ -457,8 +445,8 @@ impl<F: OpenBackend> Target<F> {
         self.shared.wait_for_connection_change(generation).await
     }
 
-    /// Returns the (subsystem, host) pairs that have I/O queues, regardless of ANA state.
-    pub async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
+    /// Returns the hosts that have I/O queues, regardless of ANA state.
+    pub async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError> {
         let query =
             |core| self.shared.run_on(core, |state: Rc<CoreState<F>>| async move { state.connected() });
         let mut connected = BTreeSet::new();
@@ -480,8 +468,8 @@ impl<F: OpenBackend> Target<F> {
         Ok(connections)
     }
 
-    /// Returns the subsystem, the host and the direction of each path that drops data (NVME N18). Wakes no core.
-    pub fn black_holes(&self) -> Vec<(Nqn, Nqn, Direction)> {
+    /// Returns the paths that drop data (NVME N18). Wakes no core.
+    pub fn black_holes(&self) -> Vec<BlockedPath> {
         self.shared.black_holes.lock().current(ashlar_reactor::clock::read())
     }
 

@@ -35,9 +35,9 @@ pub(crate) mod shared;
 pub(crate) mod teardown;
 mod watchdog;
 
-pub use association::Connection;
+pub use association::{ConnectedHost, Connection};
 pub use authentication::AuthenticationMetrics;
-pub use black_hole::Direction;
+pub use black_hole::{BlockedPath, Direction};
 pub use change::{ChangeError, NewNamespace, NewSubsystem};
 pub use handle::Target;
 pub use metrics::{CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics, Operation};

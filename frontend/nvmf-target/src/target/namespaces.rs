@@ -49,7 +49,7 @@ impl<B: Backend> ServedNamespace<B> {
     }
 }
 
-/// Marks a command as running on a namespace. Namespace removal waits until all guards are dropped.
+/// Marks a command as running on a namespace. The removal of its subsystem waits until all guards are dropped.
 pub(crate) struct NamespaceGuard<B: Backend>(Rc<ServedNamespace<B>>);
 
 impl<B: Backend> NamespaceGuard<B> {
@@ -116,17 +116,17 @@ impl<B: Backend> SubsystemCore<B> {
         self.namespaces.take().into_iter().flatten()
     }
 
-    /// Adds, replaces or removes a namespace, and returns the previous one.
-    pub(super) fn set(
+    /// Adds or replaces a namespace, and returns the previous one.
+    pub(super) fn insert(
         &self,
         nsid: Nsid,
-        served: Option<Rc<ServedNamespace<B>>>,
+        served: Rc<ServedNamespace<B>>,
     ) -> Option<Rc<ServedNamespace<B>>> {
         let mut namespaces = self.namespaces.borrow_mut();
         let index = nsid.0 as usize;
         if namespaces.len() <= index {
             namespaces.resize_with(index + 1, || None);
         }
-        std::mem::replace(&mut namespaces[index], served)
+        namespaces[index].replace(served)
     }
 }

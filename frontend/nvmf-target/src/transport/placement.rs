@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ashlar_auth::Credentials;
 use ashlar_nvme::fabrics::{ConnectResponse, InvalidParameter};
 use ashlar_nvme::status::StatusField;
-use ashlar_nvme::{Cntlid, Cqe, Qid, Status, redact_host_nqn};
+use ashlar_nvme::{Cntlid, Cqe, Nqn, Qid, Status, redact_host_nqn};
 use ashlar_reactor::net::DetachedStream;
 
 use crate::backend::OpenBackend;
@@ -155,54 +155,23 @@ fn open_admin<F: OpenBackend>(
 ) -> Result<(), PlacementError> {
     let Handoff { socket, params, connect, surplus, local, peer, credentials, answered } = handoff;
     let busy = |socket| Err(PlacementError::new(socket, ConnectRejection::BUSY));
-    let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
-        admission;
     if state.lifecycle.get() == Lifecycle::Stopping {
         return busy(socket);
     }
     // The policy may have changed since the accepting core checked it. The host's next attempt meets the new one.
-    if !state.context.inventory().accepts(&subsystem, &host_nqn, &credentials) {
+    if !state.context.inventory().accepts(&admission.subsystem, &admission.host_nqn, &credentials) {
         return busy(socket);
     }
-    let cntlid = match answered {
-        Some(answered) => Some(answered.cntlid),
-        None => state.next_cntlid(&subsystem),
-    };
-    let Some(cntlid) = cntlid else { return busy(socket) };
-    // Another host may have taken the proposed ID while this one authenticated.
-    if state.association(&(subsystem.clone(), cntlid)).is_some() {
-        return busy(socket);
-    }
-    let Some(namespaces) = state.subsystem(&subsystem) else { return busy(socket) };
+    let proposed = answered.map(|answered| answered.cntlid);
+    let Some(cntlid) = unused_cntlid(state, &admission.subsystem, proposed) else { return busy(socket) };
+    let Some(namespaces) = state.subsystem(&admission.subsystem) else { return busy(socket) };
+    let AdminAdmission { kind, host_nqn, host_id, permission, subsystem, kato_ms, entries, flow_control } =
+        admission;
     let cores = state.shared.cores.count();
-    let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: subsystem.clone() };
     let host = Host { nqn: host_nqn, id: host_id, permission };
     let shared = Arc::new(ControllerShared::new(cntlid, kind, host, subsystem, state.context.id, cores));
-    let persistence = BackendPersistence {
-        state: Rc::downgrade(state),
-        subsystem: shared.subsystem.clone(),
-        host: shared.issuer,
-    };
     let queue_cores = Rc::new(IoQueueCores::default());
-    let queues = RemoteQueues::<F> {
-        shared: Arc::clone(&state.shared),
-        controller: Arc::clone(&shared),
-        queue_cores: Rc::clone(&queue_cores),
-        opener: PhantomData,
-    };
-    let controller = Controller::new(
-        Arc::clone(&shared),
-        ControllerSettings {
-            inventory: Arc::clone(&state.context.inventory()),
-            kato_ms,
-            binding: TCP_BINDING,
-            local_address: local,
-            queues: Rc::new(queues),
-            health: Rc::new(health),
-            persistence: Rc::new(persistence),
-            now: ashlar_reactor::now,
-        },
-    );
+    let controller = new_controller(state, &shared, &queue_cores, kato_ms, local);
     // The accepting core may have validated the Connect before the host's access was revoked.
     if controller.access() == Access::Revoked {
         let rejection = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
@@ -234,6 +203,54 @@ fn open_admin<F: OpenBackend>(
     state.associations.borrow_mut().insert(shared.key(), Rc::clone(&association));
     start(state, &queue, &connect, answered, surplus);
     Ok(())
+}
+
+/// Returns the ID for a new controller: `proposed`, if the host has already been told one. `None` if that is taken or
+/// no ID is left.
+fn unused_cntlid<F: OpenBackend>(
+    state: &CoreState<F>,
+    subsystem: &Nqn,
+    proposed: Option<Cntlid>,
+) -> Option<Cntlid> {
+    let cntlid = proposed.or_else(|| state.next_cntlid(subsystem))?;
+    // Another host may have taken the proposed ID while this one authenticated.
+    if state.association(&(subsystem.clone(), cntlid)).is_some() {
+        return None;
+    }
+    Some(cntlid)
+}
+
+/// Creates a controller that reaches its I/O queues, health counters and reservations through this core's state.
+fn new_controller<F: OpenBackend>(
+    state: &Rc<CoreState<F>>,
+    shared: &Arc<ControllerShared>,
+    queue_cores: &Rc<IoQueueCores>,
+    kato_ms: u32,
+    local_address: SocketAddr,
+) -> Rc<Controller> {
+    let health = SubsystemHealth { state: Rc::downgrade(state), subsystem: shared.subsystem.clone() };
+    let persistence = BackendPersistence {
+        state: Rc::downgrade(state),
+        subsystem: shared.subsystem.clone(),
+        host: shared.issuer,
+    };
+    let queues = RemoteQueues::<F> {
+        shared: Arc::clone(&state.shared),
+        controller: Arc::clone(shared),
+        queue_cores: Rc::clone(queue_cores),
+        opener: PhantomData,
+    };
+    let settings = ControllerSettings {
+        inventory: Arc::clone(&state.context.inventory()),
+        kato_ms,
+        binding: TCP_BINDING,
+        local_address,
+        queues: Rc::new(queues),
+        health: Rc::new(health),
+        persistence: Rc::new(persistence),
+        now: ashlar_reactor::now,
+    };
+    Controller::new(Arc::clone(shared), settings)
 }
 
 async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) -> Result<(), PlacementError> {

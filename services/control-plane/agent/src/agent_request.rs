@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
+use ashlar_control::revision::HistoryRevision;
 use ashlar_control::state::AbortCause;
+use ashlar_io::SegmentIndex;
 use ashlar_store::ExtentIndex;
 use serde::{Deserialize, Serialize};
 
@@ -42,13 +44,13 @@ pub struct AgentRequest {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub(crate) enum Operation {
     /// Allow layers, and persist a record with at least this revision of the history.
-    PersistHistory { volume: VolumeId, incarnation: u64, revision: u64 },
+    PersistHistory { volume: VolumeId, incarnation: u64, revision: HistoryRevision },
     /// Persist the record of a new encrypted volume on the devices.
     StoreKey { volume: VolumeId, incarnation: u64 },
     /// Perform a step of the cut on these volumes, whose primary the recipient is.
     Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
     /// Verify and repair an extent of a volume whose primary the recipient is.
-    Verify { volume: VolumeId, segment: u32, extent: ExtentIndex },
+    Verify { volume: VolumeId, segment: SegmentIndex, extent: ExtentIndex },
 }
 
 impl Operation {

@@ -2,6 +2,7 @@
 
 use ashlar_control::ids::Layer;
 use ashlar_control::state::{CopyStage, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_replication::{Ancestor, Ancestry, History, Layout, LayoutError};
 use ashlar_store::lane::Head;
 
@@ -26,15 +27,17 @@ pub(crate) fn views(volume: &Volume, head: Layer) -> History {
 /// Returns the ancestors that the primary must read from.
 pub(crate) fn ancestry(volume: &Volume) -> Ancestry {
     let is_copied = volume.history.flatten == Some(CopyStage::Copied);
-    let inheriting =
-        (0..).zip(&volume.segments).filter(|(_, segment)| segment.parent().is_some() && !is_copied);
+    let inheriting = (0..)
+        .map(SegmentIndex)
+        .zip(&volume.segments)
+        .filter(|(_, segment)| segment.parent().is_some() && !is_copied);
     inheriting
         .map(|(index, segment)| {
             let ancestors = segment
                 .history
                 .ancestors
                 .iter()
-                .map(|ancestor| Ancestor { volume: ancestor.volume.0, layer: store_layer(ancestor.layer) });
+                .map(|ancestor| Ancestor { volume: ancestor.volume, layer: store_layer(ancestor.layer) });
             (index, ancestors.collect())
         })
         .collect()

@@ -199,8 +199,7 @@ impl<E: Environment> Dispatcher<E> {
         };
         let local = self.node.engine().state()?;
         let records = changed.iter().filter_map(|id| Some((*id, state.volumes.get(id)?)));
-        let records =
-            records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(&id.0));
+        let records = records.filter(|(id, volume)| is_relevant(volume) || local.replicas.contains_key(id));
         // Dispatch even if this fails: closing a volume or revoking a host must not depend on the state directory.
         let saved = save_records(&self.node, &versioned, records.map(|(id, _)| id)).await;
         if saved.is_ok() {

@@ -13,6 +13,7 @@ use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Admission, BlockSize, Revision, State};
+use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_volume::{OpenedReplicas, Platform};
 
@@ -168,5 +169,5 @@ pub enum OpenScope {
     /// All that are assigned to the node. Unwritten ones are only listed.
     Assigned,
     /// These, given with their segment indices, even if they are unwritten. Needs no control plane.
-    Listed(BTreeMap<ReplicaId, u32>),
+    Listed(BTreeMap<ReplicaId, SegmentIndex>),
 }

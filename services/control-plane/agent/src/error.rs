@@ -10,6 +10,7 @@ use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::operator::PlanError;
 use ashlar_control::state::AbortCause;
 use ashlar_control::takeover::TakeoverBlocked;
+use ashlar_io::SegmentIndex;
 use ashlar_replication::{LayoutError, SnapshotError, VolumeError};
 use ashlar_volume::data_core::{CoreError, IoError};
 use ashlar_volume::state::StateError;
@@ -111,7 +112,7 @@ pub enum AgentError {
         "failed to open segment {0} for its first write: an in-sync replica is unavailable and cannot be removed; \
          check its node and devices"
     )]
-    FirstWriteBlocked(u32),
+    FirstWriteBlocked(SegmentIndex),
     /// The volume has a newer primary epoch.
     #[error("another primary was promoted")]
     Superseded,

@@ -205,7 +205,7 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
         Request::VolumeStatuses(reply) => respond(reply, agent.volume_statuses().await),
         Request::ReplicaUsage(volume, reply) => {
-            let usage = agent.engine().reporter().replica_usage(volume.0).await;
+            let usage = agent.engine().reporter().replica_usage(volume).await;
             respond(reply, usage.map_err(AgentError::from));
         }
         Request::DeviceStatuses(reply) => {

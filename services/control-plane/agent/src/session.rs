@@ -92,7 +92,7 @@ impl<'a, E: Environment> Session<'a, E> {
         &self,
         operation: impl AsyncFnOnce(&ShardsOf<E>) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, AgentError> {
-        let id = self.id.0;
+        let id = self.id;
         let epoch = self.history.epoch();
         let results = self
             .node

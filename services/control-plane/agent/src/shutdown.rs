@@ -104,7 +104,7 @@ impl<E: Environment> Shutdown<E> {
             if self.node.bug(Bug::ReleaseBeforePromotion) {
                 self.node
                     .engine()
-                    .on_all_cores(move |core| async move { core.release_leases(id.0, epoch).await })
+                    .on_all_cores(move |core| async move { core.release_leases(id, epoch).await })
                     .await?;
             }
         }
@@ -136,7 +136,7 @@ impl<E: Environment> Shutdown<E> {
         if !self.node.bug(Bug::ShutdownKeepsCaching) {
             let volumes = Arc::clone(&volumes);
             let enabled = self.node.engine().on_all_cores(move |core| async move {
-                for gate in volumes.iter().filter_map(|id| core.gate(id.0)) {
+                for gate in volumes.iter().filter_map(|id| core.gate(*id)) {
                     gate.enable_write_through();
                 }
             });

@@ -245,7 +245,7 @@ impl<E: Environment> Reconciler<'_, E> {
         let protection = if volume.encryption.is_some() { Protection::Encrypted } else { Protection::Plain };
         self.node
             .engine()
-            .on_all_cores(move |core| async move { core.create_gate(id.0, layout, protection) })
+            .on_all_cores(move |core| async move { core.create_gate(id, layout, protection) })
             .await?;
         Ok(())
     }
@@ -360,8 +360,10 @@ impl<E: Environment> Reconciler<'_, E> {
         }
         if let Role::Primary(primary) = std::mem::replace(&mut self.role, Role::Standby) {
             self.slot.close_history();
-            primary.close().await?;
+            let closed = primary.close().await;
+            // Closing fails only if a data core has stopped. The others have closed the volume, so it is not open.
             self.set_phase(Phase::Standby);
+            closed?;
         }
         Ok(())
     }
@@ -375,7 +377,7 @@ impl<E: Environment> Reconciler<'_, E> {
             return Ok(());
         }
         self.unexport().await?;
-        let id = self.id.0;
+        let id = self.id;
         self.lock = LockState::Locked;
         self.node.engine().on_all_cores(move |core| async move { core.remove_gate(id) }).await?;
         self.set_phase(Phase::Unexported);

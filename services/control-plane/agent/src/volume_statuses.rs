@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{BLOCK_BYTES, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_volume::status::{ReplicaSpec, VolumeSpec, VolumeStatus};
 
 use crate::conversions::layout;
@@ -28,7 +29,7 @@ pub(crate) async fn volume_statuses<E: Environment>(
     };
     let state = &*state;
     let spec = |(id, volume): (&VolumeId, &Volume)| {
-        let replicas = (0..).zip(&volume.segments).flat_map(|(index, segment)| {
+        let replicas = (0..).map(SegmentIndex).zip(&volume.segments).flat_map(|(index, segment)| {
             segment.replicas.iter().map(move |(id, replica)| ReplicaSpec {
                 segment: index,
                 id: *id,
@@ -37,7 +38,7 @@ pub(crate) async fn volume_statuses<E: Environment>(
             })
         });
         VolumeSpec {
-            id: id.0,
+            id: *id,
             name: volume.name.clone(),
             bytes: volume.bytes,
             layout: layout(volume).ok(),

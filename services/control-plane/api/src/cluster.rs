@@ -15,7 +15,7 @@ use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
 use ashlar_control_server::ControlPlaneError;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
-use ashlar_control_server::leader::{LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
+use ashlar_control_server::leader::{Delivery, LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
 use ashlar_control_server::metrics::tolerated_failures;
 use ashlar_control_server::pki::{PublicKey, fingerprint};
 use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
@@ -98,13 +98,13 @@ impl ClusterService for Api {
         &self,
         request: Request<GetClusterRequest>,
     ) -> Result<Response<GetClusterResponse>, Status> {
-        let is_forwarded = self.check_caller(request.metadata()).await?;
+        let delivery = self.check_caller(request.metadata()).await?;
         let raft = self.plane.member()?;
         let contacted_id =
             raft.read_local(|member| member.identity().id.0).await.map_err(raft_error_status)?;
         // Only the leader knows each member's lag and reachability.
-        if !is_forwarded
-            && let Ok(Leader::Remote(_, channel)) = self.plane.leader(Instant::now(), false).await
+        if delivery == Delivery::Direct
+            && let Ok(Leader::Remote(_, channel)) = self.plane.leader(Instant::now(), Delivery::Direct).await
         {
             let mut leader = ClusterServiceClient::new(channel);
             let response = leader.get_cluster(self.plane.peer_request(GetClusterRequest {}));
@@ -160,7 +160,11 @@ impl ClusterService for Api {
         request: Request<AddMemberRequest>,
     ) -> Result<Response<AddMemberResponse>, Status> {
         // The caller is authorized by its join secret, unless a member forwarded the request.
-        let is_forwarded = self.plane.is_from_member(request.metadata()).await;
+        let delivery = if self.plane.is_from_member(request.metadata()).await {
+            Delivery::Forwarded
+        } else {
+            Delivery::Direct
+        };
         let request = request.into_inner();
         let disk =
             Uuid::parse_str(&request.disk).map_err(|_| Reason::InvalidField.status("disk: invalid UUID"))?;
@@ -171,7 +175,7 @@ impl ClusterService for Api {
         }
         let disk = DiskId(disk);
         let key = PublicKey::parse(&request.public_key);
-        if !is_forwarded {
+        if delivery == Delivery::Direct {
             let join = JoinRequest {
                 token_hash: fingerprint(request.secret.as_bytes()),
                 disk,
@@ -187,7 +191,7 @@ impl ClusterService for Api {
             self.commit(planned.await?.map_err(membership_status)?).await?;
             self.plane.check_joining_node(request.feature_level).await?;
         }
-        let response = self.plane.call_leader(is_forwarded, |leader| {
+        let response = self.plane.call_leader(delivery, |leader| {
             let address = request.address.clone();
             let request = self.plane.peer_request(request.clone());
             Box::pin(async move {
@@ -200,7 +204,7 @@ impl ClusterService for Api {
             })
         });
         let mut response = response.await?;
-        if !is_forwarded {
+        if delivery == Delivery::Direct {
             self.plane.enroll(disk, &request.address, key.as_ref(), &mut response).await?;
         }
         Ok(Response::new(response))
@@ -210,12 +214,14 @@ impl ClusterService for Api {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        let is_forwarded = self.check_caller(request.metadata()).await?;
+        let delivery = self.check_caller(request.metadata()).await?;
         let id = MemberId(request.get_ref().member_id);
         let raft = self.plane.member()?;
         let node = raft.read_local(move |member| member.state().node_of_member(id).map(|(node, _)| node));
         let node = node.await.map_err(raft_error_status)?;
-        if !is_forwarded && let Some(node) = node {
+        if delivery == Delivery::Direct
+            && let Some(node) = node
+        {
             let live_nodes = self.plane.live_nodes().await?;
             let reports = self.plane.reports().await;
             let checked = self.plane.read(move |state| {
@@ -225,7 +231,7 @@ impl ClusterService for Api {
             });
             checked.await?.map_err(membership_status)?;
         }
-        let response = self.plane.call_leader(is_forwarded, |leader| {
+        let response = self.plane.call_leader(delivery, |leader| {
             let request = self.plane.peer_request(RemoveMemberRequest { member_id: id.0 });
             Box::pin(async move {
                 match leader {
@@ -347,7 +353,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
         incarnation: identity.incarnation,
         leader_id: leader.map_or(0, |leader| leader.0),
         term,
-        revision: state.revision,
+        revision: state.revision.0,
         tolerated_failures: tolerated_failures(member),
         voter_limit: voter_limit(member.state(), member.identity().id, &member.voters()) as u32,
         members: state.members.iter().map(to_proto).collect(),

@@ -7,6 +7,7 @@ use ashlar_agent::AgentHandle;
 use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control_server::ControlPlane;
+use ashlar_control_server::leader::Delivery;
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
 use ashlar_workflows::Workflows;
@@ -68,14 +69,14 @@ impl Api {
         Workflows(self)
     }
 
-    /// Checks the caller and returns whether the request was forwarded by another member.
+    /// Checks the caller and returns how the request has reached this node.
     ///
     /// # Errors
     /// Fails if a request on a peer connection does not come from a member.
-    pub(crate) async fn check_caller(&self, metadata: &MetadataMap) -> Result<bool, Status> {
+    pub(crate) async fn check_caller(&self, metadata: &MetadataMap) -> Result<Delivery, Status> {
         match self.origin {
-            RequestOrigin::Local => Ok(false),
-            RequestOrigin::Network if self.plane.is_from_member(metadata).await => Ok(true),
+            RequestOrigin::Local => Ok(Delivery::Direct),
+            RequestOrigin::Network if self.plane.is_from_member(metadata).await => Ok(Delivery::Forwarded),
             RequestOrigin::Network => {
                 // Report "not in a cluster" first; the split-brain check relies on the distinction.
                 self.plane.member()?;

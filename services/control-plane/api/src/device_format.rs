@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_io::{NodeId, PoolId};
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice, ReactorWorld, is_blank};
 use ashlar_reactor::{CoreId, CoresHandle};
@@ -140,8 +141,8 @@ pub async fn format_unowned(
     let options = FormatOptions {
         device: DeviceId(Uuid::new_v4()),
         cluster: None,
-        node: Uuid::nil(),
-        pool: Uuid::nil(),
+        node: NodeId(Uuid::nil()),
+        pool: PoolId(Uuid::nil()),
         lanes: lanes.unwrap_or(LANES),
         label: Label::default(),
         formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),

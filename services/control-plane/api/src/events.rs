@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::health::Object;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{
     self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange,
     PrimaryChangeCause, ReplicaChange, State, VolumeChange,
@@ -55,7 +56,7 @@ impl EventService for Api {
             ListEventsResponse {
                 next_page_token,
                 events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
-                revision: state.revision,
+                revision: state.revision.0,
             }
         });
         Ok(Response::new(response.await?))
@@ -68,7 +69,7 @@ impl EventService for Api {
         request: Request<WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         self.check_caller(request.metadata()).await?;
-        let after = request.get_ref().after_revision;
+        let after = request.get_ref().after_revision.map(StateRevision);
         let first = self.plane.read(move |state| {
             let after = after.unwrap_or(state.revision);
             if after > state.revision { None } else { state.event_after(after) }
@@ -92,7 +93,7 @@ async fn stream_events(
     plane: Arc<ControlPlane>,
     mut next: u64,
     permit: WatchPermit,
-    mut revisions: watch::Receiver<u64>,
+    mut revisions: watch::Receiver<StateRevision>,
     sender: mpsc::Sender<WatchResult>,
 ) {
     loop {
@@ -150,7 +151,7 @@ fn read_batch(state: &State, mut next: u64) -> Option<Batch> {
         // Never split the events of one revision across batches.
         if events.len() >= PAGE_MAX as usize
             && let Some(last) = events.last()
-            && last.revision != event.revision
+            && last.revision != event.revision.0
         {
             let response = WatchEventsResponse { revision: last.revision, events };
             return Some(Batch { response, next: *number });
@@ -158,12 +159,12 @@ fn read_batch(state: &State, mut next: u64) -> Option<Batch> {
         events.push(to_proto(event));
         next = number + 1;
     }
-    Some(Batch { response: WatchEventsResponse { events, revision: state.revision }, next })
+    Some(Batch { response: WatchEventsResponse { events, revision: state.revision.0 }, next })
 }
 
 fn to_proto(event: &state::Event) -> Event {
     let mut proto = Event {
-        revision: event.revision,
+        revision: event.revision.0,
         time: Some(Timestamp {
             seconds: i64::try_from(event.timestamp_ms / 1000).unwrap_or(i64::MAX),
             nanos: i32::try_from(event.timestamp_ms % 1000 * 1_000_000).unwrap_or(0),

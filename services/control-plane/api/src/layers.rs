@@ -146,7 +146,7 @@ impl LayerService for Api {
         };
         let changes = self.agent.changed_ranges(volume_id(&request.volume)?, query).await;
         let changes = changes.map_err(|error| Reason::NotReady.status(error.to_string()))?;
-        let (ranges, end_offset) = first_ranges(&changes, RANGES_MAX);
-        Ok(Response::new(ListLayerChangesResponse { ranges, end_offset }))
+        let page = first_ranges(&changes, RANGES_MAX);
+        Ok(Response::new(ListLayerChangesResponse { ranges: page.ranges, end_offset: page.end }))
     }
 }

@@ -3,6 +3,7 @@
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::{Adoption, PathPolicy, SchedulingState, State};
 use ashlar_control::{Command, operator};
+use ashlar_control_server::leader::Delivery;
 use ashlar_control_server::split_brain::first_reachable;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_server::NodeService;
@@ -39,9 +40,9 @@ impl NodeService for Api {
         &self,
         request: Request<ListNodesRequest>,
     ) -> Result<Response<ListNodesResponse>, Status> {
-        let is_forwarded = self.check_caller(request.metadata()).await?;
-        let mut nodes = self.plane.nodes(is_forwarded).await?;
-        if !is_forwarded {
+        let delivery = self.check_caller(request.metadata()).await?;
+        let mut nodes = self.plane.nodes(delivery).await?;
+        if delivery == Delivery::Direct {
             self.add_node_conditions(&mut nodes).await;
         }
         Ok(Response::new(ListNodesResponse { nodes }))
@@ -124,7 +125,7 @@ impl NodeService for Api {
                 .status(format!("pool {name} not found; specify NODE/POOL, as in `ashlar pool list`"))
         })?;
         self.commit(Command::SetOvercommit { pool, percent: desired.overcommit_percent }).await?;
-        let mut pools = self.plane.nodes(false).await?.into_iter().flat_map(|node| node.pools);
+        let mut pools = self.plane.nodes(Delivery::Direct).await?.into_iter().flat_map(|node| node.pools);
         Ok(Response::new(UpdatePoolResponse { pool: pools.find(|other| other.uid == pool.to_string()) }))
     }
 

@@ -3,7 +3,7 @@
 use ashlar_agent::{OpenScope, ReplicaId};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::subsystem;
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
@@ -52,8 +52,9 @@ impl ReplicaService for Api {
         self.check_caller(request.metadata()).await?;
         let volume = volume_id(&request.get_ref().volume)?;
         let listed = &request.get_ref().replicas;
-        let replicas =
-            listed.iter().map(|(id, segment)| Uuid::parse_str(id).map(|id| (ReplicaId(id), *segment)));
+        let replicas = listed
+            .iter()
+            .map(|(id, segment)| Uuid::parse_str(id).map(|id| (ReplicaId(id), SegmentIndex(*segment))));
         let replicas = replicas.collect::<Result<_, _>>();
         let replicas =
             replicas.map_err(|_| Reason::InvalidField.status("invalid replicas: expected UUIDs"))?;
@@ -61,7 +62,7 @@ impl ReplicaService for Api {
         let opened = self.agent.open_replicas(volume, scope).await;
         let opened = opened.map_err(|error| Reason::NotReady.status(error.to_string()))?;
         let shards = opened.shards.into_iter().map(|((segment, replica, shard), core)| ShardLocation {
-            segment,
+            segment: segment.0,
             replica: replica.to_string(),
             shard: shard.0,
             core: core.0.into(),

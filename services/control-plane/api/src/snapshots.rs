@@ -13,7 +13,7 @@ use ashlar_proto::v1::{
     SetSnapshotScheduleRequest, SetSnapshotScheduleResponse, SnapshotSchedule,
 };
 use ashlar_workflows::lookup::{check_adopted, check_all_reported, page_size, resolve_in, resource_id};
-use ashlar_workflows::snapshot_catalog::{Entry, Selector, to_proto};
+use ashlar_workflows::snapshot_catalog::{Entry, Selector, SortKey, to_proto};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
@@ -26,9 +26,13 @@ fn check_name(name: &str) -> Result<(), Status> {
     check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
 }
 
-fn parse_token(token: &str) -> Option<(u64, SnapshotId, VolumeId)> {
+fn parse_token(token: &str) -> Option<SortKey> {
     let [time, snapshot, volume] = Vec::from_iter(token.splitn(3, '/'))[..] else { return None };
-    Some((time.parse().ok()?, SnapshotId(snapshot.parse().ok()?), VolumeId(volume.parse().ok()?)))
+    Some(SortKey {
+        created_ms: time.parse().ok()?,
+        snapshot: SnapshotId(snapshot.parse().ok()?),
+        volume: VolumeId(volume.parse().ok()?),
+    })
 }
 
 /// Reduces `entries` to the requested page, and returns the token for the next. It is the sort key of the last entry,
@@ -40,7 +44,7 @@ fn page(entries: &mut Vec<Entry<'_>>, request: &ListSnapshotsRequest) -> Result<
         entries.retain(|entry| entry.sort_key() > after);
     }
     let last = truncate_page(entries, page_size(request.page_size, PAGE_MAX)).map(Entry::sort_key);
-    Ok(last.map(|(time, snapshot, volume)| format!("{time}/{snapshot}/{volume}")).unwrap_or_default())
+    Ok(last.map(|key| format!("{}/{}/{}", key.created_ms, key.snapshot, key.volume)).unwrap_or_default())
 }
 
 #[tonic::async_trait]

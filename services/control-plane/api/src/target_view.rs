@@ -7,7 +7,7 @@ use ashlar_nvme::ids::Nqn;
 use ashlar_target::Target;
 use ashlar_target::backend::OpenBackend;
 use ashlar_target::inventory::Inventory;
-use ashlar_target::target::{ChangeError, Connection, Metrics};
+use ashlar_target::target::{ChangeError, ConnectedHost, Connection, Metrics};
 
 /// The methods of [`Target`] that handlers use.
 #[tonic::async_trait]
@@ -17,7 +17,7 @@ pub trait TargetView: Send + Sync + 'static {
     /// See [`Target::metrics`].
     fn metrics(&self) -> Metrics;
     /// See [`Target::connected`].
-    async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError>;
+    async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError>;
     /// See [`Target::connections`].
     async fn connections(&self) -> Result<Vec<Connection>, ChangeError>;
     /// See [`Target::has_host`].
@@ -34,7 +34,7 @@ impl<F: OpenBackend> TargetView for Target<F> {
         Target::metrics(self)
     }
 
-    async fn connected(&self) -> Result<BTreeSet<(Nqn, Nqn)>, ChangeError> {
+    async fn connected(&self) -> Result<BTreeSet<ConnectedHost>, ChangeError> {
         Target::connected(self).await
     }
 

@@ -15,6 +15,7 @@ use ashlar_backup::{BackupError, Location, ObjectBucket};
 use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::State;
 use ashlar_control::{Command, Outcome, Rejection};
 use ashlar_io::Instant;
@@ -137,7 +138,7 @@ impl Client for TransferClient {
         self.api.read().await
     }
 
-    async fn wait_for_change(&self, revision: u64) {
+    async fn wait_for_change(&self, revision: StateRevision) {
         self.api.wait_for_change(revision).await;
     }
 

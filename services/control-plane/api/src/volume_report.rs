@@ -32,8 +32,8 @@ pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
     let convert = |status: VolumeStatus| {
         let volume = status_to_proto(status);
         let Some(namespace) = by_volume.get(&volume.uid) else { return volume };
-        let hosts = connected.iter().filter(|(subsystem, _)| *subsystem == namespace.subsystem);
-        let connected_host_nqns = hosts.map(|(_, host)| host.to_string()).collect();
+        let hosts = connected.iter().filter(|connected| connected.subsystem == namespace.subsystem);
+        let connected_host_nqns = hosts.map(|connected| connected.host.to_string()).collect();
         Volume { connected_host_nqns, load: Some(load(namespace)), ..volume }
     };
     volumes.into_iter().map(convert).collect()

@@ -7,6 +7,7 @@ use ashlar_agent::{ChangeQuery, ChangedRanges};
 use ashlar_cipher::{Entropy, Keyring, SystemEntropy};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::State;
 use ashlar_control::{Command, Outcome, Rejection};
 use ashlar_io::Instant;
@@ -23,7 +24,7 @@ impl Client for Api {
         self.plane.read(State::clone).await
     }
 
-    async fn wait_for_change(&self, revision: u64) {
+    async fn wait_for_change(&self, revision: StateRevision) {
         if let Ok(mut revisions) = self.plane.revisions() {
             drop(revisions.wait_for(|current| *current > revision).await);
         }

@@ -10,6 +10,7 @@ use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{Envelope, Identity, MemberChangeError};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{Revision, State};
 use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
@@ -40,6 +41,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Interval at which an unchanged state is read again, in case the member was too busy to answer.
 const STATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a request has reached this member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Delivery {
+    /// From a client or from this node. It may be forwarded to the leader.
+    Direct,
+    /// From another member. It is not forwarded again, and that member retries it.
+    Forwarded,
+}
 
 /// A handle to the local or remote leader.
 pub enum Leader {
@@ -126,7 +136,7 @@ impl ControlPlane {
     }
 
     /// Waits for a leader.
-    pub async fn leader(&self, deadline: Instant, is_forwarded: bool) -> Result<Leader, Status> {
+    pub async fn leader(&self, deadline: Instant, delivery: Delivery) -> Result<Leader, Status> {
         let raft = self.member()?;
         let leader = raft.leader(deadline).await.map_err(raft_error_status)?;
         let leader = leader.ok_or_else(|| {
@@ -142,7 +152,7 @@ impl ControlPlane {
         if local == leader {
             return Ok(Leader::Local(raft));
         }
-        if is_forwarded {
+        if delivery == Delivery::Forwarded {
             return Err(no_leader("the control plane leader has changed; try again"));
         }
         let address = address
@@ -154,12 +164,12 @@ impl ControlPlane {
     /// Runs an idempotent call on the leader, retrying across leader changes.
     pub async fn call_leader<T>(
         &self,
-        is_forwarded: bool,
+        delivery: Delivery,
         work: impl Fn(Leader) -> LeaderCall<T> + Send + Sync,
     ) -> Result<T, Status> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
-            let outcome = match self.leader(deadline, is_forwarded).await {
+            let outcome = match self.leader(deadline, delivery).await {
                 Ok(Leader::Remote(leader, channel)) => {
                     // A leader with a stalled disk keeps the connection open but never responds.
                     let raft = self.member()?;
@@ -174,7 +184,9 @@ impl ControlPlane {
                 Err(status) => Err(status),
             };
             match outcome {
-                Err(status) if is_transient(&status) && !is_forwarded && Instant::now() < deadline => {
+                Err(status)
+                    if is_transient(&status) && delivery == Delivery::Direct && Instant::now() < deadline =>
+                {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 // Add context to bare transport errors.
@@ -196,7 +208,7 @@ impl ControlPlane {
     pub async fn propose(&self, command: Command) -> Result<Result<Outcome, Rejection>, Status> {
         let request = (!command.is_idempotent()).then(|| Uuid::new_v4().to_string());
         let entry = Entry { now_ms: now_ms(), request, command };
-        self.call_leader(false, |leader| {
+        self.call_leader(Delivery::Direct, |leader| {
             let entry = entry.clone();
             let request = entry.encode().map(|entry| self.peer_request(ProposeRequest { entry }));
             Box::pin(async move {
@@ -266,7 +278,7 @@ impl ControlPlane {
     }
 
     /// Subscribes to the local state's revision.
-    pub fn revisions(&self) -> Result<watch::Receiver<u64>, Status> {
+    pub fn revisions(&self) -> Result<watch::Receiver<StateRevision>, Status> {
         Ok(self.member()?.revisions())
     }
 

@@ -108,7 +108,7 @@ impl ControlPlane {
         let identity = member.identity();
         let Identity { cluster, id, disk, .. } = identity;
         let rollback_guard = RollbackGuard::new(&self.settings.directory, disk);
-        if rollback_guard.recorded_index() > member.last_index() {
+        if rollback_guard.recorded_index().is_some_and(|index| index > member.last_index()) {
             return Err(rollback_error().into());
         }
         let plane = Arc::downgrade(self);

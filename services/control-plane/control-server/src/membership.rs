@@ -11,6 +11,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse};
+use tonic::Status;
 use uuid::Uuid;
 
 use crate::control_directory::{archive_path, check_not_interrupted, rename_durably, staging_path};
@@ -69,14 +70,8 @@ impl ControlPlane {
         leave_current: bool,
     ) -> Result<MemberId, ControlPlaneError> {
         let _guard = self.membership_lock.lock().await;
-        // An unreadable membership is abandoned too.
-        let previous_disk = if leave_current && self.unjoined_record().is_err() {
-            let known = MemberRecord::load(&self.settings.directory).ok().flatten();
-            Some(known.map_or(DiskId(Uuid::nil()), |known| known.disk))
-        } else {
-            None
-        };
-        let (address, secret) = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
+        let previous_disk = if leave_current { self.disk_to_abandon() } else { None };
+        let TokenParts { address, secret } = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
         let mut record = match previous_disk {
             Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
             None => {
@@ -109,14 +104,7 @@ impl ControlPlane {
             // The disk ID is revoked, so the next attempt needs another.
             MemberRecord::new().save(&self.settings.directory)?;
         }
-        let response = response.map_err(|status| match reason {
-            // The peer does not speak the member protocol.
-            None => {
-                unreachable(format!("{}; check that this is a node's [cluster] address", status.message()))
-            }
-            Some(_) => ControlPlaneError::Rejected { address: address.to_owned(), status: Box::new(status) },
-        })?;
-        let response = response.into_inner();
+        let response = response.map_err(|status| join_error(address, status))?.into_inner();
         let membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
         let Identity { id, cluster, disk, .. } = membership.identity;
@@ -136,6 +124,15 @@ impl ControlPlane {
         std::fs::remove_file(key_file)?;
         self.start_member(record).await?;
         Ok(id)
+    }
+
+    /// Returns the disk ID of the current membership, if there is one. An unreadable one is abandoned too.
+    fn disk_to_abandon(&self) -> Option<DiskId> {
+        if self.unjoined_record().is_ok() {
+            return None;
+        }
+        let known = MemberRecord::load(&self.settings.directory).ok().flatten();
+        Some(known.map_or(DiskId(Uuid::nil()), |known| known.disk))
     }
 
     /// Leaves the current cluster without contacting it and archives the control directory. Volumes keep serving I/O.
@@ -164,14 +161,32 @@ impl ControlPlane {
     }
 }
 
-/// Splits a join token of the form `HOST:PORT/SECRET` into its address and secret.
-fn parse_token(token: &str) -> Option<(&str, &str)> {
+/// Converts the failure of a join request to the member at `address`.
+fn join_error(address: &str, status: Status) -> ControlPlaneError {
+    let address = address.to_owned();
+    match Reason::from_status(&status) {
+        // The peer does not speak the member protocol.
+        None => {
+            let reason = format!("{}; check that this is a node's [cluster] address", status.message());
+            ControlPlaneError::Unreachable { address, reason }
+        }
+        Some(_) => ControlPlaneError::Rejected { address, status: Box::new(status) },
+    }
+}
+
+/// A join token, which has the form `HOST:PORT/SECRET`.
+struct TokenParts<'a> {
+    address: &'a str,
+    secret: &'a str,
+}
+
+fn parse_token(token: &str) -> Option<TokenParts<'_>> {
     let (address, secret) = token.trim().split_once('/')?;
     let (_, port) = address.rsplit_once(':')?;
     if port.parse::<u16>().is_err() || secret.is_empty() {
         return None;
     }
-    Some((address, secret))
+    Some(TokenParts { address, secret })
 }
 
 /// Parses the membership from a join response.

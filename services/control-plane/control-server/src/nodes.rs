@@ -9,7 +9,7 @@ use ashlar_proto::v1::{Drain, ListNodesRequest, Node, Pool};
 use tonic::Status;
 
 use crate::clock::now_ms;
-use crate::leader::{Leader, raft_error_status};
+use crate::leader::{Delivery, Leader, raft_error_status};
 use crate::plane::ControlPlane;
 use crate::raft_driver::LocalMember;
 
@@ -18,8 +18,8 @@ const LISTED_PATHS_MAX: usize = 8;
 
 impl ControlPlane {
     /// Lists all nodes through the leader, which knows their reachability.
-    pub async fn nodes(&self, is_forwarded: bool) -> Result<Vec<Node>, Status> {
-        self.call_leader(is_forwarded, |leader| {
+    pub async fn nodes(&self, delivery: Delivery) -> Result<Vec<Node>, Status> {
+        self.call_leader(delivery, |leader| {
             let request = self.peer_request(ListNodesRequest {});
             Box::pin(async move {
                 match leader {

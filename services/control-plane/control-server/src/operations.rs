@@ -55,7 +55,7 @@ impl ControlPlane {
             name: ashlar_proto::ROTATE_CA_OPERATION.to_owned(),
             r#type: OperationType::RotateCa.into(),
             message,
-            blocked_reason: blocker.map(|blocker| blocker.explain(&state).0).unwrap_or_default(),
+            blocked_reason: blocker.map(|blocker| blocker.cause(&state)).unwrap_or_default(),
             ..Operation::default()
         }))
     }
@@ -111,8 +111,7 @@ fn removal(view: ClusterView<'_>, id: DeviceId, device: &Device, resyncs: &Resyn
             .unwrap_or_default(),
         ..Operation::default()
     };
-    let (replicas, _) = draining.remaining(state);
-    if replicas == 0 {
+    if draining.remaining(state).replicas == 0 {
         return Some(shard_moves::with_evacuation(view, id, operation));
     }
     Some(with_progress(operation, copy_estimate::estimate(view, &draining, resyncs)))

@@ -16,6 +16,7 @@ use ashlar_control::raft::{
     Output, ProposeError, RaftStatus, TICK, Ticket,
 };
 use ashlar_control::report::NodeReport;
+use ashlar_control::revision::StateRevision;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
@@ -113,7 +114,7 @@ pub struct RaftHandle {
     /// The free part of [`INBOX_BYTES`].
     inbox: Arc<Semaphore>,
     raft_status: watch::Receiver<RaftStatus>,
-    revision: watch::Receiver<u64>,
+    revision: watch::Receiver<StateRevision>,
     is_stopping: Arc<AtomicBool>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
 }
@@ -157,7 +158,7 @@ struct RaftDriver {
     reads: BTreeMap<Ticket, ReadCallback>,
     raft_status: watch::Sender<RaftStatus>,
     /// Revision of the state.
-    revision: watch::Sender<u64>,
+    revision: watch::Sender<StateRevision>,
     is_stopping: Arc<AtomicBool>,
 }
 
@@ -276,7 +277,7 @@ impl RaftHandle {
     }
 
     /// Subscribes to the state's revision.
-    pub(crate) fn revisions(&self) -> watch::Receiver<u64> {
+    pub(crate) fn revisions(&self) -> watch::Receiver<StateRevision> {
         self.revision.clone()
     }
 

@@ -42,14 +42,14 @@ impl RollbackGuard {
         Self { path: directory.with_extension("mark"), disk, last: 0, written: None }
     }
 
-    /// Returns the recorded index, or 0 if there is no valid marker for this disk.
-    pub(crate) fn recorded_index(&self) -> u64 {
-        let text = fs::read_to_string(&self.path).unwrap_or_default();
-        let Some((disk, last)) = text.split_once(' ') else { return 0 };
-        if Uuid::parse_str(disk).ok() != Some(self.disk.0) {
-            return 0;
+    /// Returns `None` if there is no valid marker for this disk.
+    pub(crate) fn recorded_index(&self) -> Option<u64> {
+        let text = fs::read_to_string(&self.path).ok()?;
+        let (disk, last) = text.split_once(' ')?;
+        if Uuid::parse_str(disk).ok()? != self.disk.0 {
+            return None;
         }
-        last.trim().parse().unwrap_or(0)
+        last.trim().parse().ok()
     }
 
     /// Durably records an index that no log can reach.
@@ -83,11 +83,11 @@ mod tests {
         let directory = temp.path().join("control");
         let mut local = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(1)));
         let other = RollbackGuard::new(&directory, DiskId(Uuid::from_u128(2)));
-        assert_eq!(local.recorded_index(), 0);
+        assert_eq!(local.recorded_index(), None);
         local.record(7);
-        assert_eq!(local.recorded_index(), 7);
-        assert_eq!(other.recorded_index(), 0);
+        assert_eq!(local.recorded_index(), Some(7));
+        assert_eq!(other.recorded_index(), None);
         fs::write(&local.path, "x").expect("corrupt marker file");
-        assert_eq!(local.recorded_index(), 0);
+        assert_eq!(local.recorded_index(), None);
     }
 }

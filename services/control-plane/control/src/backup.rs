@@ -9,6 +9,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::revision::StateRevision;
 use crate::state::{Row, RowError, State};
 
 /// Format version. Increment it for any change that older releases would misread.
@@ -32,7 +33,7 @@ struct Header {
     version: u32,
     cluster: Uuid,
     incarnation: u64,
-    revision: u64,
+    revision: StateRevision,
     /// Time of the last applied command, in milliseconds since the Unix epoch.
     now_ms: u64,
     rows: usize,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use ashlar_io::{DeviceId, NodeId, PoolId, ReplicaId};
+pub use ashlar_io::{DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
@@ -42,10 +42,6 @@ macro_rules! ids {
 }
 
 ids! {
-    /// Identifies one run of a node's process. Every restart creates a new instance (PROTOCOL R3).
-    Instance,
-    /// Identifies a volume.
-    VolumeId,
     /// Identifies a snapshot, or a group of snapshots that were taken together.
     SnapshotId,
     /// Identifies the backups that one control plane has made of one volume in one target.

@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`ids`] | identifier types |
+//! | [`revision`] | revision and generation counters |
 //! | [`state`] | nodes, pools, volumes, snapshots, events and tombstones |
 //! | [`command`] | commands stored in the Raft log |
 //! | [`apply`](mod@apply) | command validation and execution |
@@ -40,6 +41,7 @@ pub mod pki;
 pub mod raft;
 pub mod reconcile;
 pub mod report;
+pub mod revision;
 pub mod scheduler;
 pub mod state;
 pub mod takeover;

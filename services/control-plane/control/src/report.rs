@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::revision::{ReportsRevision, StateRevision};
 
 /// Maximum time between two reports of a node. Large clusters do not send all unchanged ones.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +74,7 @@ pub struct KeyringReport {
     pub error: Option<String>,
     /// The [`crate::state::EncryptionSettings::rewrap_revision`] whose volume records are on the node's devices.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stored_rewrap: Option<u64>,
+    pub stored_rewrap: Option<StateRevision>,
 }
 
 impl KeyringReport {
@@ -268,12 +269,12 @@ impl NodeReport {
 #[derive(Debug, Clone, Default)]
 pub struct Reports {
     nodes: BTreeMap<NodeId, (Arc<NodeReport>, Duration)>,
-    revision: u64,
+    revision: ReportsRevision,
 }
 
 impl Reports {
     /// No reports, for plans that do not depend on them.
-    pub const NONE: &Self = &Self { nodes: BTreeMap::new(), revision: 0 };
+    pub const NONE: &Self = &Self { nodes: BTreeMap::new(), revision: ReportsRevision::ZERO };
 
     /// Returns a node's latest report and its age, even if it is stale. See also [`crate::ClusterView::report`].
     pub fn latest(&self, node: NodeId) -> Option<(&NodeReport, Duration)> {
@@ -288,7 +289,7 @@ impl Reports {
                 && before.volumes == report.volumes
         });
         if !is_unchanged {
-            self.revision += 1;
+            self.revision.advance();
         }
         self.nodes.insert(node, (Arc::new(report), Duration::ZERO));
     }
@@ -301,7 +302,7 @@ impl Reports {
     }
 
     /// Returns a number that changes when a [`VolumeReport`] changes, or a report becomes stale or fresh.
-    pub(crate) fn revision(&self) -> u64 {
+    pub(crate) fn revision(&self) -> ReportsRevision {
         self.revision
     }
 
@@ -309,7 +310,7 @@ impl Reports {
     pub(crate) fn advance(&mut self, elapsed: Duration, exists: impl Fn(NodeId) -> bool) {
         self.nodes.retain(|node, (_, age)| {
             if add_age(age, elapsed) {
-                self.revision += 1;
+                self.revision.advance();
             }
             *age < STALE_AFTER || exists(*node)
         });
@@ -321,7 +322,7 @@ impl Reports {
         if let Some((_, age)) = self.nodes.get_mut(&node)
             && add_age(age, REPORT_INTERVAL)
         {
-            self.revision += 1;
+            self.revision.advance();
         }
     }
 }

@@ -109,7 +109,19 @@ impl<C: Client> Workflows<'_, C> {
             return Err(Reason::InvalidField.status(text));
         }
         let aligned_start = start - start % ashlar_io::BLOCK_BYTES as u64;
-        let mut window = aligned_start..size_bytes;
+        let changes = self.changes_between(&state, snapshot, base, aligned_start..size_bytes).await?;
+        let ByteRangePage { ranges, end } = first_ranges(&changes, page_size(request.page_size, RANGES_MAX));
+        Ok(ListChangedRangesResponse { ranges, next_offset: (end < size_bytes).then_some(end), size_bytes })
+    }
+
+    /// Queries the changes of the layers that only one of two snapshots sees. The result may end before `window` does.
+    async fn changes_between(
+        &self,
+        state: &State,
+        snapshot: Entry<'_>,
+        base: Option<Entry<'_>>,
+        mut window: Range<u64>,
+    ) -> Result<ChangedRanges, Status> {
         let base = match base {
             Some(base) => lineage(base, &mut window),
             None => Lineage::new(),
@@ -120,24 +132,31 @@ impl<C: Client> Workflows<'_, C> {
             let end = state.known_volume(volume).map_or(window.end, |owner| owner.bytes.min(window.end));
             if window.start < end {
                 let query = ChangeQuery { from, to, window: window.start..end };
-                let changes = self.0.layer_changes(&state, volume, query).await?;
+                let changes = self.0.layer_changes(state, volume, query).await?;
                 if changes.end < end {
                     window.end = changes.end;
                 }
                 ranges.extend(changes.ranges);
             }
         }
-        let (ranges, end) =
-            first_ranges(&ChangedRanges::new(ranges, window), page_size(request.page_size, RANGES_MAX));
-        Ok(ListChangedRangesResponse { ranges, next_offset: (end < size_bytes).then_some(end), size_bytes })
+        Ok(ChangedRanges::new(ranges, window))
     }
 }
 
-/// Returns at most `limit` ranges in API form, and the offset up to which they are complete.
-pub fn first_ranges(changes: &ChangedRanges, limit: usize) -> (Vec<ByteRange>, u64) {
+/// Changed ranges in API form.
+#[derive(Debug, PartialEq)]
+pub struct ByteRangePage {
+    /// In address order.
+    pub ranges: Vec<ByteRange>,
+    /// The offset up to which the ranges are complete.
+    pub end: u64,
+}
+
+/// Returns at most `limit` ranges.
+pub fn first_ranges(changes: &ChangedRanges, limit: usize) -> ByteRangePage {
     let convert = |range: &Range<u64>| ByteRange { offset: range.start, length: range.end - range.start };
     let end = changes.ranges.get(limit).map_or(changes.end, |omitted| omitted.start);
-    (changes.ranges.iter().take(limit).map(convert).collect(), end)
+    ByteRangePage { ranges: changes.ranges.iter().take(limit).map(convert).collect(), end }
 }
 
 #[cfg(test)]
@@ -163,7 +182,10 @@ mod tests {
     fn page_ends_where_its_ranges_stop_being_complete() {
         let changes = ChangedRanges::new(vec![20..40, 0..8, 2..4, 8..10, 30..35, 25..50], 0..30);
         assert_eq!(changes.ranges, [0..10, 20..30]);
-        assert_eq!(first_ranges(&changes, 1), (vec![ByteRange { offset: 0, length: 10 }], 20));
-        assert_eq!(first_ranges(&changes, 2).1, 30);
+        assert_eq!(
+            first_ranges(&changes, 1),
+            ByteRangePage { ranges: vec![ByteRange { offset: 0, length: 10 }], end: 20 }
+        );
+        assert_eq!(first_ranges(&changes, 2).end, 30);
     }
 }

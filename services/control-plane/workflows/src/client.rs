@@ -8,6 +8,7 @@ use ashlar_backup::{BackupError, Bucket, Location};
 use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::Instant;
 use ashlar_volume::DataRange;
@@ -22,7 +23,7 @@ pub trait Client {
     fn read(&self) -> impl Future<Output = Result<State, Status>>;
 
     /// Waits until the local state's revision exceeds `revision`. May return earlier.
-    fn wait_for_change(&self, revision: u64) -> impl Future<Output = ()>;
+    fn wait_for_change(&self, revision: StateRevision) -> impl Future<Output = ()>;
 
     /// Proposes a command and returns the state machine's verdict. After an error, it may still be committed.
     fn propose(&self, command: Command) -> impl Future<Output = Result<Result<Outcome, Rejection>, Status>>;

@@ -41,9 +41,17 @@ impl Entry<'_> {
     }
 
     /// Returns the position in listings, which never changes.
-    pub fn sort_key(&self) -> (u64, SnapshotId, VolumeId) {
-        (self.snapshot.created_ms, self.snapshot.id, self.volume_id)
+    pub fn sort_key(&self) -> SortKey {
+        SortKey { created_ms: self.snapshot.created_ms, snapshot: self.snapshot.id, volume: self.volume_id }
     }
+}
+
+/// Orders snapshots by age, and keeps the members of a group together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SortKey {
+    pub created_ms: u64,
+    pub snapshot: SnapshotId,
+    pub volume: VolumeId,
 }
 
 /// Selects snapshots by UIDs or display names. `None` matches any.

@@ -105,6 +105,13 @@ fn resource_name(snapshot: SnapshotRef) -> String {
     format!("volumes/{}/snapshots/{}", snapshot.volume, snapshot.snapshot)
 }
 
+/// Some of the ranges in which two snapshots may differ.
+pub(crate) struct RangePage {
+    pub(crate) ranges: Vec<Range<u64>>,
+    /// The offset at which the next page starts, or the size of the snapshot.
+    pub(crate) end: u64,
+}
+
 /// A part of the contents of a snapshot.
 #[derive(Debug)]
 pub struct Batch {
@@ -153,15 +160,14 @@ impl<C: DataClient> Workflows<'_, C> {
         self.with_retries(cached, call).await
     }
 
-    /// Lists the ranges from `start` on in which a snapshot may differ from `base`, or from zeroes. Each item is a page
-    /// of them and the offset at which it ends.
+    /// Lists the ranges from `start` on in which a snapshot may differ from `base`, or from zeroes.
     pub(crate) fn list_ranges(
         &self,
         state: &State,
         snapshot: SnapshotRef,
         base: Option<SnapshotRef>,
         start: u64,
-    ) -> impl Stream<Item = Result<(Vec<Range<u64>>, u64), Status>> {
+    ) -> impl Stream<Item = Result<RangePage, Status>> {
         let name = resource_name(snapshot);
         let base = base.map(resource_name);
         let request = ListChangedRangesRequest {
@@ -180,7 +186,7 @@ impl<C: DataClient> Workflows<'_, C> {
             let next = page
                 .next_offset
                 .map(|start_offset| (cached, ListChangedRangesRequest { start_offset, ..request }));
-            Ok(Some(((ranges, end), next)))
+            Ok(Some((RangePage { ranges, end }, next)))
         })
     }
 
@@ -193,7 +199,7 @@ impl<C: DataClient> Workflows<'_, C> {
         start: u64,
     ) -> impl Stream<Item = Result<Batch, Status>> {
         let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
-        let requests = self.list_ranges(state, snapshot, base, start).map_ok(|(ranges, end)| {
+        let requests = self.list_ranges(state, snapshot, base, start).map_ok(|RangePage { ranges, end }| {
             let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
                 .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
                 .collect::<Vec<_>>();

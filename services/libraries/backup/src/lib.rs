@@ -36,5 +36,5 @@ pub use key::{Digest, Key};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};
 pub use object_bucket::{Location, ObjectBucket};
-pub use replay::{Destination, MERGE_BYTES, Pass, ReplayStep};
+pub use replay::{Destination, MERGE_BYTES, Pass, ReplayStep, VerifiedRun};
 pub use repository::{Repository, StoredChunk};

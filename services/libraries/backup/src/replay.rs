@@ -60,6 +60,23 @@ pub enum Destination {
     Written,
 }
 
+/// A chunk that has been downloaded and verified.
+struct Download {
+    source: Source,
+    chunk: Chunk,
+    /// The size of its object.
+    stored_bytes: u64,
+}
+
+/// A run whose chunks are all intact.
+#[derive(Debug)]
+pub struct VerifiedRun {
+    /// The total size of the objects of its chunks.
+    pub stored_bytes: u64,
+    /// The run to verify next, or `None` at the start of the chain.
+    pub previous: Option<Link>,
+}
+
 /// The next part of a pass.
 #[derive(Debug)]
 pub struct ReplayStep {
@@ -170,12 +187,12 @@ impl<B: Bucket> Repository<B> {
         })
     }
 
-    /// Downloads chunks concurrently, and returns each in order with the size of its object.
+    /// Downloads chunks concurrently, and returns them in order.
     fn download(
         &self,
         series: &SeriesName,
         sources: impl Stream<Item = Result<Source, BackupError>>,
-    ) -> impl Stream<Item = Result<(Source, Chunk, u64), BackupError>> {
+    ) -> impl Stream<Item = Result<Download, BackupError>> {
         let budget = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX as usize));
         let admitted = sources.and_then(move |source| {
             let permit = Arc::clone(&budget).acquire_many_owned(source.entry.bytes);
@@ -183,7 +200,7 @@ impl<B: Bucket> Repository<B> {
         });
         let downloads = admitted.map_ok(move |(source, permit)| async move {
             let (chunk, stored_bytes) = self.chunk(series, source.id, source.entry.clone()).await?;
-            Ok(((source, chunk, stored_bytes), permit))
+            Ok((Download { source, chunk, stored_bytes }, permit))
         });
         downloads.try_buffered(DOWNLOADS_MAX).map_ok(|(download, _)| download)
     }
@@ -206,10 +223,10 @@ impl<B: Bucket> Repository<B> {
             }
             let complete = loop {
                 let download = if next.is_some() { next.take() } else { downloads.try_next().await? };
-                let Some((source, chunk, bytes)) = download else { break pass.end };
+                let Some(Download { source, chunk, stored_bytes: bytes }) = download else { break pass.end };
                 if source.entry.start > offset {
                     let start = source.entry.start;
-                    next = Some((source, chunk, bytes));
+                    next = Some(Download { source, chunk, stored_bytes: bytes });
                     break start;
                 }
                 if source.entry.start >= start {
@@ -226,18 +243,16 @@ impl<B: Bucket> Repository<B> {
         })
     }
 
-    /// Verifies the chunks of a run. Returns their size, and the previous run.
-    pub async fn verify_run(
-        &self,
-        series: &SeriesName,
-        link: &Link,
-    ) -> Result<(u64, Option<Link>), BackupError> {
+    /// Downloads the chunks of a run and checks their digests.
+    pub async fn verify_run(&self, series: &SeriesName, link: &Link) -> Result<VerifiedRun, BackupError> {
         let index = self.index(series, link).await?;
         let sources = index.chunks.into_iter().enumerate();
         let sources = sources
             .map(|(number, entry)| Ok(Source { backup: 0, id: ChunkId { run: link.run, number }, entry }));
         let downloads = self.download(series, stream::iter(sources));
-        let total = downloads.try_fold(0, async |total, (.., bytes)| Ok(total + bytes)).await?;
-        Ok((total, index.previous))
+        let stored_bytes = downloads
+            .try_fold(0, async |total, download: Download| Ok(total + download.stored_bytes))
+            .await?;
+        Ok(VerifiedRun { stored_bytes, previous: index.previous })
     }
 }

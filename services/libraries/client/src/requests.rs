@@ -26,11 +26,8 @@ pub fn fetch_health(node: &ApiArgs) -> Outcome<Health> {
     Ok(response.into_inner().health.unwrap_or_default())
 }
 
-pub fn fetch_nodes(node: &ApiArgs, action: &str) -> Outcome<ListNodesResponse> {
-    let response = node.call(action, async |channel| {
-        NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await
-    })?;
-    Ok(response.into_inner())
+pub async fn fetch_nodes(channel: Channel) -> Result<ListNodesResponse, Status> {
+    Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
 }
 
 /// Takes one step toward the maintenance of a node, and returns whether the node can be stopped.

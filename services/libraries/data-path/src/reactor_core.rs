@@ -74,7 +74,7 @@ impl CorePlatform for ReactorCore {
         identity: Identity,
         core: CoreId,
     ) -> Rc<Session<ReactorWorld, CoreDialer>> {
-        Session::new(ReactorWorld, dialer, identity, core.0)
+        Session::new(ReactorWorld, dialer, identity, core)
     }
 
     fn cpu_time(&self) -> Duration {

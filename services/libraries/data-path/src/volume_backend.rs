@@ -23,7 +23,6 @@ use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::ReservationStore;
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
 use futures_util::stream::{self, StreamExt as _};
-use uuid::Uuid;
 
 use crate::reactor_core::{ReactorCore, current_core};
 
@@ -34,7 +33,7 @@ const CONCURRENT_PIECES_MAX: usize = 32;
 
 /// One core's handle on a volume.
 pub struct VolumeBackend {
-    id: Uuid,
+    id: VolumeId,
     gate: Rc<IoGate<ReactorCore>>,
     reservations: ReservationClient,
 }
@@ -101,7 +100,7 @@ fn write_result(
 }
 
 impl VolumeBackend {
-    pub(crate) fn open(id: Uuid, reservations: ReservationClient) -> Result<Self, BackendError> {
+    pub(crate) fn open(id: VolumeId, reservations: ReservationClient) -> Result<Self, BackendError> {
         let gate = current_core().and_then(|core| core.gate(id)).ok_or(BackendError::NotReady)?;
         Ok(Self { id, gate, reservations })
     }
@@ -261,10 +260,10 @@ impl Backend for VolumeBackend {
 
 impl ReservationStore for VolumeBackend {
     async fn reservations(&self) -> Result<Arc<Reservations>, Status> {
-        self.reservations.reservations(VolumeId(self.id)).await
+        self.reservations.reservations(self.id).await
     }
 
     async fn change_reservations(&self, host: Issuer, change: Change) -> Result<(), Status> {
-        self.reservations.change_reservations(VolumeId(self.id), host, change).await
+        self.reservations.change_reservations(self.id, host, change).await
     }
 }

@@ -4,24 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_agent::ReservationClient;
-use ashlar_backend::{BackendError, BackendInfo, Deallocated};
+use ashlar_backend::{BackendError, BackendInfo};
+use ashlar_io::VolumeId;
 use ashlar_reactor::CoreId;
 use ashlar_target::backend::OpenBackend;
-use uuid::Uuid;
 
 use crate::volume_backend::VolumeBackend;
 
 /// An exported volume. Clones share its size.
 #[derive(Debug, Clone)]
 pub struct VolumeOpener {
-    id: Uuid,
+    id: VolumeId,
     name: Arc<str>,
     bytes: Arc<AtomicU64>,
     reservations: ReservationClient,
 }
 
 impl VolumeOpener {
-    pub fn new(id: Uuid, name: &str, bytes: u64, reservations: ReservationClient) -> Self {
+    pub fn new(id: VolumeId, name: &str, bytes: u64, reservations: ReservationClient) -> Self {
         Self { id, name: name.into(), bytes: Arc::new(bytes.into()), reservations }
     }
 
@@ -41,7 +41,6 @@ impl OpenBackend for VolumeOpener {
             access_bytes: 512,
             // Replicas can move to devices with a volatile write cache at any time.
             volatile_cache: true,
-            deallocated: Deallocated::Zeroes,
         }
     }
 

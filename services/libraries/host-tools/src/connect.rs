@@ -65,10 +65,10 @@ pub(crate) struct ConnectionArgs {
     concat: bool,
     /// Enable header digests
     #[arg(long)]
-    header_digest: bool,
+    pub(crate) header_digest: bool,
     /// Enable data digests
     #[arg(long)]
-    data_digest: bool,
+    pub(crate) data_digest: bool,
     /// Timeout for connecting and for admin commands
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
@@ -142,11 +142,6 @@ impl ConnectionArgs {
         config.flow_control = FlowControl::Disabled;
         config.admin_timeout = self.timeout;
         Ok(config)
-    }
-
-    /// Returns whether header and data digests are requested.
-    pub(crate) fn digests(&self) -> (bool, bool) {
-        (self.header_digest, self.data_digest)
     }
 }
 

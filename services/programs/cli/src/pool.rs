@@ -9,9 +9,7 @@ use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
-use ashlar_proto::v1::{
-    GetCapacityRequest, GetCapacityResponse, ListNodesRequest, Node, Pool, UpdatePoolRequest, Volume,
-};
+use ashlar_proto::v1::{GetCapacityRequest, GetCapacityResponse, Node, Pool, UpdatePoolRequest, Volume};
 use clap::{Args, Subcommand};
 use prost_types::FieldMask;
 use serde_json::json;
@@ -95,8 +93,8 @@ pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
 
 /// Fetches all nodes and volumes.
 pub(crate) async fn nodes_and_volumes(channel: Channel) -> Result<(Vec<Node>, Vec<Volume>), Status> {
-    let nodes = NodeServiceClient::new(channel.clone()).list_nodes(ListNodesRequest {}).await?;
-    Ok((nodes.into_inner().nodes, all_volumes(channel).await?))
+    let nodes = fetch_nodes(channel.clone()).await?.nodes;
+    Ok((nodes, all_volumes(channel).await?))
 }
 
 /// Returns `NODE/POOL`, the form used in `Replica.pool`.
@@ -106,7 +104,7 @@ fn qualified_name(node: &Node, pool: &Pool) -> String {
 
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing pools";
-    let nodes = fetch_nodes(node, action)?.nodes;
+    let nodes = node.call(action, fetch_nodes)?.nodes;
     let mut pools =
         Vec::from_iter(nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool))));
     pools.sort_by_key(|(node, pool)| (&node.display_name, &pool.display_name));

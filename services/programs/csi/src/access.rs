@@ -6,15 +6,23 @@ use ashlar_csi::v1::VolumeCapability;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessType, MountVolume};
 
-/// Supported file systems and their minimum sizes in bytes. The first is the default. `mkfs.xfs` rejects devices below
-/// 300 MiB.
-const FILESYSTEMS: [(&str, u64); 2] = [("ext4", 0), ("xfs", 300 << 20)];
+/// A file system that the driver can create and mount.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FilesystemType {
+    pub(crate) name: &'static str,
+    /// The smallest device that `mkfs` accepts.
+    min_bytes: u64,
+}
 
-/// Returns the requested file system and its minimum size in bytes.
-pub(crate) fn filesystem(mount: &MountVolume) -> Result<(&'static str, u64), Status> {
-    let is_requested = |(name, _): &(&str, u64)| mount.fs_type.is_empty() || mount.fs_type == *name;
+/// The first is the default.
+const FILESYSTEMS: [FilesystemType; 2] =
+    [FilesystemType { name: "ext4", min_bytes: 0 }, FilesystemType { name: "xfs", min_bytes: 300 << 20 }];
+
+/// Returns the requested file system, or the default if the request names none.
+pub(crate) fn filesystem(mount: &MountVolume) -> Result<FilesystemType, Status> {
+    let is_requested = |kind: &FilesystemType| mount.fs_type.is_empty() || mount.fs_type == kind.name;
     FILESYSTEMS.into_iter().find(is_requested).ok_or_else(|| {
-        let supported = FILESYSTEMS.map(|(name, _)| name).join(" and ");
+        let supported = FILESYSTEMS.map(|kind| kind.name).join(" and ");
         let reason = format!("unsupported file system {}; allowed values are {supported}", mount.fs_type);
         Status::invalid_argument(format!("volume_capability: fs_type: {reason}"))
     })
@@ -79,8 +87,7 @@ pub(crate) fn check(capabilities: &[VolumeCapability]) -> Result<u64, Status> {
     for capability in capabilities {
         sharing(capability)?;
         if let Some(AccessType::Mount(mount)) = &capability.access_type {
-            let (_, filesystem_bytes) = filesystem(mount)?;
-            min_bytes = filesystem_bytes.max(min_bytes);
+            min_bytes = filesystem(mount)?.min_bytes.max(min_bytes);
         }
     }
     Ok(min_bytes)

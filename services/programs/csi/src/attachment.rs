@@ -72,8 +72,8 @@ impl Attachment {
     }
 
     pub(crate) fn parse(host_nqn: &str) -> Option<Self> {
-        let (node, id) = parse_csi_host_nqn(host_nqn)?;
-        Some(Self { node: node.to_owned(), id: Uuid::parse_str(id).ok()? })
+        let parts = parse_csi_host_nqn(host_nqn)?;
+        Some(Self { node: parts.node_id.to_owned(), id: Uuid::parse_str(parts.uuid).ok()? })
     }
 
     pub(crate) fn host_nqn(&self) -> String {

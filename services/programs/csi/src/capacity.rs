@@ -15,8 +15,15 @@ const BLOCK: u64 = 4096;
 /// Maximum volume size.
 pub(crate) const SIZE_MAX: u64 = ashlar_proto::VOLUME_BYTES_MAX;
 
-/// Validates a capacity range and returns its lower and upper bounds in bytes. `None` means unbounded.
-pub(crate) fn bounds(range: Option<CapacityRange>) -> Result<(Option<u64>, Option<u64>), Status> {
+/// Inclusive limits of a size in bytes. `None` means unbounded.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Bounds {
+    pub(crate) min: Option<u64>,
+    pub(crate) max: Option<u64>,
+}
+
+/// Validates a capacity range, in which 0 means unbounded.
+pub(crate) fn bounds(range: Option<CapacityRange>) -> Result<Bounds, Status> {
     let range = range.unwrap_or_default();
     let bound = |bytes: i64| match bytes {
         0 => Ok(None),
@@ -31,13 +38,13 @@ pub(crate) fn bounds(range: Option<CapacityRange>) -> Result<(Option<u64>, Optio
     {
         return Err(out_of_range(format!("required_bytes ({min}) exceeds limit_bytes ({max})")));
     }
-    Ok((min, max))
+    Ok(Bounds { min, max })
 }
 
 /// Chooses the size of a new or expanded volume, at least `min_bytes`. Rounds up to a whole MiB if the range allows, or
 /// else to a whole block.
 pub(crate) fn size(range: Option<CapacityRange>, min_bytes: u64) -> Result<u64, Status> {
-    let (min, max) = bounds(range)?;
+    let Bounds { min, max } = bounds(range)?;
     let requested = min.unwrap_or(DEFAULT_SIZE.min(max.unwrap_or(DEFAULT_SIZE))).max(min_bytes);
     let max = max.unwrap_or(SIZE_MAX).min(SIZE_MAX);
     for unit in [MIB, BLOCK] {
@@ -62,10 +69,10 @@ pub(crate) fn size(range: Option<CapacityRange>, min_bytes: u64) -> Result<u64, 
 /// Like [`size`], but defaults to `source_bytes`, which is also the minimum.
 pub(crate) fn clone_size(range: Option<CapacityRange>, source_bytes: u64) -> Result<u64, Status> {
     match bounds(range)? {
-        (_, Some(max)) if max < source_bytes => Err(Status::out_of_range(format!(
+        Bounds { max: Some(max), .. } if max < source_bytes => Err(Status::out_of_range(format!(
             "capacity_range: limit_bytes ({max}) is less than the size of the source ({source_bytes})"
         ))),
-        (Some(min), _) if min > source_bytes => size(range, source_bytes),
+        Bounds { min: Some(min), .. } if min > source_bytes => size(range, source_bytes),
         _ => Ok(source_bytes),
     }
 }

@@ -6,7 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, MembershipEpoch, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, MembershipEpoch, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::lane::ReadData;
@@ -124,7 +124,7 @@ pub(crate) fn replica(index: usize) -> ReplicaId {
 }
 
 pub(crate) fn segment() -> SegmentId {
-    SegmentId { volume: Uuid::from_u128(77), index: 0 }
+    SegmentId { volume: VolumeId(Uuid::from_u128(77)), index: SegmentIndex::FIRST }
 }
 
 pub(crate) fn blocks(first: u32, count: u32) -> Blocks {
@@ -166,7 +166,8 @@ impl Mirror {
         let peers =
             || available.iter().map(|&index| (replica(index), Rc::clone(&self.peers[index]))).collect();
         let shards = ShardIndex::all(layout.shards()).map(|shard| (shard, peers())).collect();
-        let open = OpenSegment { index: 0, set: self.membership.set.borrow().clone(), shards };
+        let open =
+            OpenSegment { index: SegmentIndex::FIRST, set: self.membership.set.borrow().clone(), shards };
         let spec = VolumeSpec::plain(segment().volume, layout, self.epoch.get());
         Volume::open(self.world.clone(), Rc::default(), spec, &self.membership, vec![open]).await
     }
@@ -182,7 +183,7 @@ impl Mirror {
 
     pub(crate) async fn resync(&self, volume: &TestVolume, index: usize) {
         let peers = vec![(ShardIndex(0), Rc::clone(&self.peers[index]))];
-        volume.resync(0, replica(index), peers).await.expect("resync replica");
+        volume.resync(SegmentIndex::FIRST, replica(index), peers).await.expect("resync replica");
     }
 
     /// Asserts that all in-sync replicas agree on the first byte of a block, and returns that byte.
@@ -203,7 +204,7 @@ impl Mirror {
 pub(crate) type TestShard = Shard<SimWorld, MemoryPeer>;
 
 pub(crate) fn shard(volume: &TestVolume) -> TestShard {
-    volume.shard(0, ShardIndex(0)).expect("shard is open").clone()
+    volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open").clone()
 }
 
 pub(crate) async fn data(world: &SimWorld, count: u32, fill: u8) -> SimData {

@@ -31,10 +31,9 @@ pub(crate) mod in_doubt;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_io::{Buffer, Bug, PrimaryEpoch, World};
+use ashlar_io::{Buffer, Bug, PrimaryEpoch, VolumeId, World};
 use ashlar_store::lane::{LayerUpdate, ReadData};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardId, Version};
-use uuid::Uuid;
 
 use crate::block_set::BlockSet;
 use crate::history::{ANCESTORS_MAX, DeltaExtent};
@@ -89,7 +88,7 @@ pub enum OpenError {
         "failed to open volume {volume}: its snapshots must be below its head, and a segment can have at most \
          {ANCESTORS_MAX} ancestors"
     )]
-    InvalidHistory { volume: Uuid },
+    InvalidHistory { volume: VolumeId },
     /// In-doubt blocks could not be rewritten.
     #[error("failed to resolve in-doubt writes: {0}")]
     Equalize(#[from] ShardError),

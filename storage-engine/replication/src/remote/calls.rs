@@ -12,11 +12,10 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use ashlar_io::World;
 use ashlar_io::sync::Notify;
+use ashlar_io::{Instance, World};
 use ashlar_store::Version;
 use slab::Slab;
-use uuid::Uuid;
 
 use super::message::{
     Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_request,
@@ -32,12 +31,12 @@ pub(super) enum Recipient {
     /// Whichever runs at the session's address.
     AnyInstance,
     /// Only this one. The call fails if the node has restarted (PROTOCOL R3).
-    Instance(Uuid),
+    Instance(Instance),
 }
 
 impl Recipient {
     /// Returns whether the request may go to `instance`, which is `None` if no process is known.
-    pub(super) fn allows(self, instance: Option<Uuid>) -> bool {
+    pub(super) fn allows(self, instance: Option<Instance>) -> bool {
         match self {
             Self::AnyInstance => true,
             Self::Instance(required) => instance == Some(required),
@@ -95,7 +94,7 @@ pub(super) struct Calls<W: World> {
     /// Notified when a call is removed from `slots`.
     removed: Notify,
     /// The process instance at the other end of the current connection. Without one, both queues are empty.
-    connected_to: Cell<Option<Uuid>>,
+    connected_to: Cell<Option<Instance>>,
     /// Calls that have not been sent on the current connection, oldest first.
     unsent: RefCell<VecDeque<CallId>>,
     /// Watermarks that have advanced since they were last sent, at most one per peer.
@@ -166,7 +165,7 @@ impl<W: World> Calls<W> {
 
     /// Queues all calls for a new connection to `instance` in their original order, and fails those addressed to a
     /// different process instance.
-    pub(super) fn connect(&self, instance: Uuid) {
+    pub(super) fn connect(&self, instance: Instance) {
         let previous = self.connected_to.replace(Some(instance));
         debug_assert!(previous.is_none(), "a session has one connection at a time");
         debug_assert!(!self.has_watermarks(), "no watermark outlasts its connection");
@@ -193,7 +192,7 @@ impl<W: World> Calls<W> {
     }
 
     /// Advances a watermark, and queues it if the session is connected to the process instance `to`.
-    pub(super) fn advance_watermark(&self, to: Uuid, watermark: &Rc<ShardWatermark>, version: Version) {
+    pub(super) fn advance_watermark(&self, to: Instance, watermark: &Rc<ShardWatermark>, version: Version) {
         watermark.version.set(watermark.version.get().max(version));
         if self.connected_to.get() == Some(to) {
             self.queue_watermark(watermark);

@@ -1,6 +1,6 @@
 //! Wire encoding of replication messages: little-endian fields in order, with length-prefixed lists.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardIndex, Version};
 use smallvec::SmallVec;
@@ -148,15 +148,22 @@ impl Codec for Uuid {
     }
 }
 
-impl Codec for ReplicaId {
-    fn encode(&self, to: &mut Vec<u8>) {
-        self.0.encode(to);
-    }
+/// Encodes each newtype like the value that it wraps.
+macro_rules! newtypes {
+    ($($name:ty),+) => {$(
+        impl Codec for $name {
+            fn encode(&self, to: &mut Vec<u8>) {
+                self.0.encode(to);
+            }
 
-    fn decode(from: &mut &[u8]) -> Option<Self> {
-        Uuid::decode(from).map(Self)
-    }
+            fn decode(from: &mut &[u8]) -> Option<Self> {
+                Codec::decode(from).map(Self)
+            }
+        }
+    )+};
 }
+
+newtypes!(CoreId, ExtentIndex, Instance, NodeId, ReplicaId, ShardIndex, VolumeId);
 
 impl Codec for Digest {
     fn encode(&self, to: &mut Vec<u8>) {
@@ -165,26 +172,6 @@ impl Codec for Digest {
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
         take(from).map(Self)
-    }
-}
-
-impl Codec for ShardIndex {
-    fn encode(&self, to: &mut Vec<u8>) {
-        self.0.encode(to);
-    }
-
-    fn decode(from: &mut &[u8]) -> Option<Self> {
-        u32::decode(from).map(Self)
-    }
-}
-
-impl Codec for ExtentIndex {
-    fn encode(&self, to: &mut Vec<u8>) {
-        self.0.encode(to);
-    }
-
-    fn decode(from: &mut &[u8]) -> Option<Self> {
-        u32::decode(from).map(Self)
     }
 }
 

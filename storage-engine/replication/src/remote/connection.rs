@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Link, World};
+use ashlar_io::{CoreId, Link, World};
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
@@ -153,7 +153,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Validates the handshake. Returns the client's lease state and core, or the response that rejects it.
-    fn handshake(&self, header: &[u8]) -> Result<(Rc<LeaseHolder>, u16), HelloResponse> {
+    fn handshake(&self, header: &[u8]) -> Result<(Rc<LeaseHolder>, CoreId), HelloResponse> {
         let reject = |reason| Err(HelloResponse::Rejected { reason });
         // Check the version first, because the other fields depend on it.
         if let Some(protocol) = u32::decode(&mut &*header)

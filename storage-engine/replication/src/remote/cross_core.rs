@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::{Event, Notify};
-use ashlar_io::{Bug, World};
+use ashlar_io::{Bug, CoreId, World};
 use ashlar_store::Version;
 use ashlar_store::format::DeviceId;
 use futures_util::future::{FutureExt as _, select};
@@ -39,7 +39,7 @@ pub trait LaneCaller<W: World>: Clone + 'static {
     /// if the returned future is dropped. Resolves to `None` if the shard is no longer registered.
     fn call_lane<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         id: RegistrationId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<Self, W, T, F, Fut> + 'static
@@ -53,7 +53,7 @@ pub trait LaneCaller<W: World>: Clone + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Registration {
     /// The core that runs the lane.
-    pub(super) core: u16,
+    pub(super) core: CoreId,
     pub(super) id: RegistrationId,
     pub(super) device: DeviceId,
     pub(super) is_volatile: bool,

@@ -6,7 +6,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{PrimaryEpoch, World};
+use ashlar_io::{CoreId, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
@@ -25,16 +25,17 @@ use crate::peer::Scope;
 use crate::{LocalPeer, Peer, PeerError, ReplicaId};
 
 const DEVICE: DeviceId = DeviceId(Uuid::from_u128(8));
-const SHARD: ShardId = ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: ShardIndex(0) };
+const SHARD: ShardId =
+    ShardId { segment: SegmentId { volume: VOLUME, index: SegmentIndex::FIRST }, index: ShardIndex(0) };
 const LOCATION: ShardLocation =
-    ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: ShardIndex(0), core: 2 };
+    ShardLocation { replica: ReplicaId(Uuid::from_u128(9)), shard: ShardIndex(0), core: CoreId(2) };
 const VERSION: Version = Version { epoch: PrimaryEpoch(1), sequence: 5 };
 
 type Server = ReplicaServer<SimWorld, TestNode>;
 
 #[derive(Clone)]
 pub(super) struct TestNode {
-    core: u16,
+    core: CoreId,
     ledger: MemoryLedger,
     records: Rc<Cell<u32>>,
     queues: Rc<CoreQueues>,
@@ -50,9 +51,10 @@ impl TestNode {
         cores: u16,
     ) -> (Self, Vec<Rc<Server>>) {
         let queues = CoreQueues::new(world.clone());
-        let node = Self { core: 0, ledger, records: Rc::default(), queues, servers: Rc::default() };
+        let node = Self { core: CoreId(0), ledger, records: Rc::default(), queues, servers: Rc::default() };
         let servers = Vec::from_iter(
-            (0..cores).map(|core| Server::new(world.clone(), Self { core, ..node.clone() }, identity)),
+            CoreId::all(cores)
+                .map(|core| Server::new(world.clone(), Self { core, ..node.clone() }, identity)),
         );
         node.servers.replace(servers.iter().map(Rc::downgrade).collect());
         (node, servers)
@@ -60,18 +62,18 @@ impl TestNode {
 }
 
 impl TakeoverLedger for TestNode {
-    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
+    fn last(&self, volume: VolumeId) -> Option<TakeoverRecord> {
         self.ledger.last(volume)
     }
 
-    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+    async fn record(&self, volume: VolumeId, takeover: TakeoverRecord) -> Result<(), PeerError> {
         self.records.update(|count| count + 1);
         self.ledger.record(volume, takeover).await
     }
 }
 
 impl ServerNode<SimWorld> for TestNode {
-    fn core(&self) -> u16 {
+    fn core(&self) -> CoreId {
         self.core
     }
 
@@ -81,7 +83,7 @@ impl ServerNode<SimWorld> for TestNode {
 
     fn call<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
     where
@@ -89,8 +91,8 @@ impl ServerNode<SimWorld> for TestNode {
         F: FnOnce(Rc<Server>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let server = Weak::clone(&self.servers.borrow()[usize::from(core)]);
-        self.queues.call((self.core, core), async move { Some(task(server.upgrade()?).await) })
+        let server = Weak::clone(&self.servers.borrow()[core.index()]);
+        self.queues.call((self.core.0, core.0), async move { Some(task(server.upgrade()?).await) })
     }
 }
 
@@ -277,7 +279,11 @@ fn shard_is_found_despite_an_outdated_location_but_not_an_invalid_one() {
     simulate(async |world: SimWorld| {
         let Fixture { servers, .. } = fixture(&world).await;
         let peers = servers[0]
-            .open_routes(VOLUME, PrimaryEpoch(1), &[1, 2, 3].map(|core| ShardLocation { core, ..LOCATION }))
+            .open_routes(
+                VOLUME,
+                PrimaryEpoch(1),
+                &[1, 2, 3].map(CoreId).map(|core| ShardLocation { core, ..LOCATION }),
+            )
             .await;
         assert_eq!(Vec::from_iter(peers.iter().map(Result::is_ok)), [true, true, false]);
     });

@@ -8,9 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, Instant, PrimaryEpoch, World};
+use ashlar_io::{Bug, CoreId, Instance, Instant, NodeId, PrimaryEpoch, VolumeId, World};
 use futures_util::future::select;
-use uuid::Uuid;
 
 use crate::peer::PeerError;
 
@@ -32,23 +31,27 @@ pub struct TakeoverRecord {
     /// The primary epoch.
     pub epoch: PrimaryEpoch,
     /// The primary's node ID.
-    pub node: Uuid,
+    pub node: NodeId,
 }
 
 /// Persists takeovers, so that fences survive a restart.
 pub trait TakeoverLedger: 'static {
     /// Returns the latest durable takeover of `volume`.
-    fn last(&self, volume: Uuid) -> Option<TakeoverRecord>;
+    fn last(&self, volume: VolumeId) -> Option<TakeoverRecord>;
 
     /// Durably records a takeover. Ignores one that is older than the latest.
-    fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> impl Future<Output = Result<(), PeerError>>;
+    fn record(
+        &self,
+        volume: VolumeId,
+        takeover: TakeoverRecord,
+    ) -> impl Future<Output = Result<(), PeerError>>;
 }
 
 /// One run of a node's daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProcessId {
-    pub(super) node: Uuid,
-    pub(super) instance: Uuid,
+    pub(super) node: NodeId,
+    pub(super) instance: Instance,
 }
 
 /// Counts the connections from one core of a primary process.
@@ -62,12 +65,12 @@ pub(super) struct LeaseHolder {
     /// Expiry of the lease. No other primary can complete a takeover before then.
     lease_expiry: Cell<Instant>,
     /// Volumes that this process took over, with their epochs. Includes those that it has since lost.
-    volumes: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
+    volumes: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Volumes lost to another primary, with the new epochs. Renewals list only these, because a primary can have
     /// thousands of volumes and loses few.
-    fenced: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
+    fenced: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Session state for each core of the primary.
-    clients: RefCell<BTreeMap<u16, Rc<ClientCore>>>,
+    clients: RefCell<BTreeMap<CoreId, Rc<ClientCore>>>,
 }
 
 /// Session state for one core of a primary process.
@@ -96,7 +99,7 @@ impl LeaseHolder {
 
     /// Starts a session for `core` once all requests of its earlier sessions have finished (PROTOCOL R6). Returns
     /// `None` if a newer session started during the wait.
-    pub(super) async fn begin_session(&self, core: u16) -> Option<(Rc<ClientCore>, SessionNumber)> {
+    pub(super) async fn begin_session(&self, core: CoreId) -> Option<(Rc<ClientCore>, SessionNumber)> {
         let client = Rc::clone(self.clients.borrow_mut().entry(core).or_default());
         let session = SessionNumber(client.newest_session.get().0 + 1);
         client.newest_session.set(session);
@@ -107,7 +110,7 @@ impl LeaseHolder {
     }
 
     /// Extends the lease from `now`. Returns the volumes that the lease excludes, with the epochs that fenced them.
-    pub(super) fn grant_lease(&self, now: Instant) -> Vec<(Uuid, PrimaryEpoch)> {
+    pub(super) fn grant_lease(&self, now: Instant) -> Vec<(VolumeId, PrimaryEpoch)> {
         let expiry = now + REPLICA_LEASE;
         assert!(expiry >= self.lease_expiry.get(), "a renewal never shortens a lease");
         self.lease_expiry.set(expiry);
@@ -115,14 +118,14 @@ impl LeaseHolder {
     }
 
     /// Records that this process took over `volume`.
-    fn add_volume(&self, volume: Uuid, epoch: PrimaryEpoch) {
+    fn add_volume(&self, volume: VolumeId, epoch: PrimaryEpoch) {
         self.volumes.borrow_mut().insert(volume, epoch);
         self.fenced.borrow_mut().remove(&volume);
     }
 
     /// Excludes `volume` from future renewals after a takeover by another primary. Returns `false` if this process has
     /// already released the volume.
-    fn exclude_volume(&self, volume: Uuid, epoch: PrimaryEpoch) -> bool {
+    fn exclude_volume(&self, volume: VolumeId, epoch: PrimaryEpoch) -> bool {
         let Some(&leased_epoch) = self.volumes.borrow().get(&volume) else { return false };
         debug_assert!(leased_epoch < epoch, "only a newer epoch ends a lease");
         self.fenced.borrow_mut().insert(volume, epoch);
@@ -130,7 +133,7 @@ impl LeaseHolder {
     }
 
     /// Releases the lease on `volume`. Returns `false` unless the process holds one from `epoch` or earlier.
-    pub(super) fn release_volume(&self, volume: Uuid, epoch: PrimaryEpoch) -> bool {
+    pub(super) fn release_volume(&self, volume: VolumeId, epoch: PrimaryEpoch) -> bool {
         let mut volumes = self.volumes.borrow_mut();
         let is_last = volumes.get(&volume).is_some_and(|last| *last <= epoch);
         if is_last {
@@ -166,11 +169,11 @@ impl Drop for RequestGuard {
 /// Fencing state of one volume on one core.
 #[derive(Debug)]
 pub(super) struct Fence {
-    volume: Uuid,
+    volume: VolumeId,
     epoch: Cell<PrimaryEpoch>,
     lease_holder: RefCell<Option<Rc<LeaseHolder>>>,
     /// Lease expiry times of previous primaries, by node.
-    previous_leases: RefCell<BTreeMap<Uuid, Instant>>,
+    previous_leases: RefCell<BTreeMap<NodeId, Instant>>,
     /// Requests in flight under the current epoch.
     current_requests: Cell<u32>,
     /// Requests in flight under older epochs.
@@ -184,7 +187,7 @@ impl Fence {
     /// Restores the fence after a process start. Leases are not persisted, so the last primary is assumed to hold one
     /// from `started`. A takeover by that same node does not wait for it.
     pub(super) fn new(
-        volume: Uuid,
+        volume: VolumeId,
         last: Option<TakeoverRecord>,
         started: Instant,
         accepts_stale: bool,

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{
     ExtentReport, Footprint, Head, LayerUpdate, Lineage, Order, Origin, Reclaimed, Retention, TailKind,
@@ -102,8 +102,11 @@ fn responses() -> Vec<(&'static str, Response)> {
         ("hung", failed(PeerError::TimedOut)),
         ("gone", failed(PeerError::Detached)),
         ("fenced", failed(PeerError::Fenced { epoch: PrimaryEpoch(4) })),
-        ("renewed", Response::Renewed { fenced: vec![(id(4), PrimaryEpoch(2))] }),
-        ("taken", Response::TakenOver { instance: id(3), shards: vec![None, Some(WriteCache::Volatile)] }),
+        ("renewed", Response::Renewed { fenced: vec![(VolumeId(id(4)), PrimaryEpoch(2))] }),
+        (
+            "taken",
+            Response::TakenOver { instance: Instance(id(3)), shards: vec![None, Some(WriteCache::Volatile)] },
+        ),
         ("report", Response::Report { report }),
         ("zeroes", Response::Zeroes),
         ("bytes", Response::Bytes),
@@ -117,7 +120,7 @@ fn responses() -> Vec<(&'static str, Response)> {
 
 fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let delta = Delta::new(Some(Layer(1)), Layer(4)).expect("delta has layers");
-    let ancestors = vec![Ancestor { volume: id(8), layer: Layer(2) }];
+    let ancestors = vec![Ancestor { volume: VolumeId(id(8)), layer: Layer(2) }];
     let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
     let erase = |origin| {
@@ -154,7 +157,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
 
 fn layer_responses() -> Vec<(&'static str, Response)> {
     let failed = |error| Response::Failed { error };
-    let volume = id(8);
+    let volume = VolumeId(id(8));
     let layer = Layer(2);
     let tag = Tag { kind: TagKind::Data, layer, index: ExtentIndex(7), blocks: blocks() };
     let inventory = Inventory {
@@ -201,24 +204,38 @@ fn encoding_matches_golden_file() {
     line(
         &mut text,
         "hello",
-        &Hello { protocol: PROTOCOL, cluster: id(1), node: id(2), instance: id(3), core: 7 },
+        &Hello {
+            protocol: PROTOCOL,
+            cluster: id(1),
+            node: NodeId(id(2)),
+            instance: Instance(id(3)),
+            core: CoreId(7),
+        },
     );
-    line(&mut text, "welcome", &HelloResponse::Accepted { instance: id(3) });
+    line(&mut text, "welcome", &HelloResponse::Accepted { instance: Instance(id(3)) });
     line(&mut text, "refused", &HelloResponse::Rejected { reason: "no".to_owned() });
-    let address =
-        Address { volume: id(4), replica: ReplicaId(id(5)), shard: ShardIndex(6), epoch: PrimaryEpoch(3) };
+    let address = Address {
+        volume: VolumeId(id(4)),
+        replica: ReplicaId(id(5)),
+        shard: ShardIndex(6),
+        epoch: PrimaryEpoch(3),
+    };
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request("ping", Request::Ping);
     add_request(
         "take-over",
         Request::TakeOver {
-            volume: id(4),
+            volume: VolumeId(id(4)),
             epoch: PrimaryEpoch(4),
-            shards: vec![super::ShardLocation { replica: ReplicaId(id(5)), shard: ShardIndex(6), core: 7 }],
+            shards: vec![super::ShardLocation {
+                replica: ReplicaId(id(5)),
+                shard: ShardIndex(6),
+                core: CoreId(7),
+            }],
         },
     );
-    add_request("release", Request::Release { volume: id(4), epoch: PrimaryEpoch(4) });
+    add_request("release", Request::Release { volume: VolumeId(id(4)), epoch: PrimaryEpoch(4) });
     for (name, request) in shard_requests() {
         add_request(&format!("ask-{name}"), Request::Shard { address, scope: Scope::Plain, request });
     }

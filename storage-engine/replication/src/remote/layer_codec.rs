@@ -104,6 +104,7 @@ impl Codec for Retention {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::VolumeId;
     use uuid::Uuid;
 
     use super::super::codec::decode_exact;
@@ -121,7 +122,7 @@ mod tests {
     #[test]
     fn view_with_too_many_ancestors_is_rejected() {
         let is_valid = |count| {
-            let ancestors = vec![Ancestor { volume: Uuid::max(), layer: Layer(1) }; count];
+            let ancestors = vec![Ancestor { volume: VolumeId(Uuid::max()), layer: Layer(1) }; count];
             let scope = Scope::View(Arc::new(View { delta: Delta::single(Layer(2)), ancestors }));
             decode_exact::<Scope>(&to_bytes(&scope)) == Some(scope)
         };

@@ -1,6 +1,6 @@
 //! Messages of the replication protocol.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex, Version};
@@ -22,18 +22,18 @@ pub(crate) const PROTOCOL: u32 = 2;
 pub(crate) struct Hello {
     pub(crate) protocol: u32,
     pub(crate) cluster: Uuid,
-    pub(crate) node: Uuid,
+    pub(crate) node: NodeId,
     /// Process instance ID, which changes on every restart (PROTOCOL R3).
-    pub(crate) instance: Uuid,
+    pub(crate) instance: Instance,
     /// Index of the connecting core. Each core has one session per peer node (PROTOCOL M5).
-    pub(crate) core: u16,
+    pub(crate) core: CoreId,
 }
 
 /// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HelloResponse {
     /// The session is established, and all requests of earlier sessions have finished.
-    Accepted { instance: Uuid },
+    Accepted { instance: Instance },
     /// The server rejected the session.
     Rejected { reason: String },
 }
@@ -45,7 +45,7 @@ pub struct ShardLocation {
     /// Index of the shard in its segment.
     pub shard: ShardIndex,
     /// Index of the core on the replica's node.
-    pub core: u16,
+    pub core: CoreId,
 }
 
 /// Identifies a shard replica within its volume.
@@ -71,7 +71,7 @@ impl ShardLocation {
 /// Identifies the replica shard that a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Address {
-    pub(crate) volume: Uuid,
+    pub(crate) volume: VolumeId,
     pub(crate) replica: ReplicaId,
     pub(crate) shard: ShardIndex,
     /// The sender's primary epoch. Requests with any epoch but the current one are rejected.
@@ -92,9 +92,9 @@ pub(crate) enum Request {
     /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
     Ping,
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
-    TakeOver { volume: Uuid, epoch: PrimaryEpoch, shards: Vec<ShardLocation> },
+    TakeOver { volume: VolumeId, epoch: PrimaryEpoch, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
-    Release { volume: Uuid, epoch: PrimaryEpoch },
+    Release { volume: VolumeId, epoch: PrimaryEpoch },
     /// Performs an operation on one replica shard. Operations that do not address blocks ignore `scope`.
     Shard { address: Address, scope: Scope, request: ShardRequest },
 }
@@ -183,11 +183,11 @@ pub(crate) enum Response {
     /// The lease was renewed, except for the listed volumes, which were taken over under the given epochs (PROTOCOL
     /// R13).
     Renewed {
-        fenced: Vec<(Uuid, PrimaryEpoch)>,
+        fenced: Vec<(VolumeId, PrimaryEpoch)>,
     },
     /// The takeover succeeded. `shards` has an entry for each requested shard, which is `None` if it was not found.
     TakenOver {
-        instance: Uuid,
+        instance: Instance,
         shards: Vec<Option<WriteCache>>,
     },
     Report {

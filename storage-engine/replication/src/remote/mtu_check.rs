@@ -5,7 +5,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, Dial, World};
+use ashlar_io::{Buffer, CoreId, Dial, World};
 use futures_util::future::{Either, select};
 
 use super::calls::Recipient;
@@ -14,7 +14,7 @@ use super::server::Identity;
 use super::session::Session;
 
 /// Identifies the check's session. The index of a real core would make the server end the session of that core.
-const CHECK_CORE: u16 = u16::MAX;
+const CHECK_CORE: CoreId = CoreId(u16::MAX);
 
 /// Payload of the large message: 12 KiB, which is more than a jumbo frame holds.
 const LARGE_BLOCKS: usize = 3;

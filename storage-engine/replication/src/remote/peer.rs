@@ -2,11 +2,10 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Dial, Instant, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
-use uuid::Uuid;
 
 use super::calls::{CallResult, PendingCall, Recipient, ShardWatermark};
 use super::message::{
@@ -24,7 +23,7 @@ use crate::peer::{
 pub struct RemotePeer<W: World, D: Dial<Buffer = W::Buffer>> {
     session: Rc<Session<W, D>>,
     /// The remote process instance. In-sync membership does not survive its restart (PROTOCOL R3).
-    instance: Uuid,
+    instance: Instance,
     address: Address,
     watermark: Rc<ShardWatermark>,
     is_volatile: bool,
@@ -41,7 +40,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     /// Fails if another primary has a newer epoch.
     pub async fn take_over(
         session: &Rc<Session<W, D>>,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         shards: &[ShardLocation],
     ) -> Result<Vec<Result<Self, PeerError>>, PeerError> {
@@ -72,7 +71,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     }
 
     /// Returns the ID of the process instance that serves the replica.
-    pub fn instance(&self) -> Uuid {
+    pub fn instance(&self) -> Instance {
         self.instance
     }
 
@@ -128,9 +127,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Drop for RemotePeer<W, D> {
 /// Fences `volume` like [`RemotePeer::take_over`], and returns the ID of the instance that accepted `epoch`.
 pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     session: &Session<W, D>,
-    volume: Uuid,
+    volume: VolumeId,
     epoch: PrimaryEpoch,
-) -> Result<Uuid, PeerError> {
+) -> Result<Instance, PeerError> {
     let request = Request::TakeOver { volume, epoch, shards: Vec::new() };
     match session.call(Recipient::AnyInstance, request, None).await? {
         (Response::TakenOver { instance, .. }, _) => Ok(instance),

@@ -13,7 +13,7 @@ use std::ops::RangeBounds;
 use std::rc::Rc;
 
 use ashlar_io::sync::{FifoMutex, Notify};
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Instant, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instance, Instant, NodeId, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::Urgency;
@@ -38,9 +38,9 @@ const INSTANCES_MAX: usize = 4;
 pub struct Identity {
     /// Connections from other clusters are rejected.
     pub cluster: Uuid,
-    pub node: Uuid,
+    pub node: NodeId,
     /// Changes on every restart.
-    pub instance: Uuid,
+    pub instance: Instance,
 }
 
 impl Identity {
@@ -52,7 +52,7 @@ impl Identity {
 /// A server's access to the rest of its node.
 pub trait ServerNode<W: World>: TakeoverLedger + Clone {
     /// Returns the index of the server's core.
-    fn core(&self) -> u16;
+    fn core(&self) -> CoreId;
 
     /// Returns the number of cores, which is at least 1.
     fn core_count(&self) -> u16;
@@ -61,7 +61,7 @@ pub trait ServerNode<W: World>: TakeoverLedger + Clone {
     /// returned future is dropped. Resolves to `None` if that server is not running.
     fn call<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<Self, W, T, F, Fut> + 'static
     where
@@ -73,7 +73,7 @@ pub trait ServerNode<W: World>: TakeoverLedger + Clone {
 impl<W: World, N: ServerNode<W>> LaneCaller<W> for N {
     fn call_lane<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         id: RegistrationId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<W, N, T, F, Fut> + 'static
@@ -99,9 +99,9 @@ pub struct ReplicaServer<W: World, N> {
     /// Number of calls to [`Self::remove_device`].
     removed_devices: Cell<u64>,
     /// The shard of each volume that a move has paused.
-    paused: RefCell<BTreeMap<Uuid, ShardKey>>,
+    paused: RefCell<BTreeMap<VolumeId, ShardKey>>,
     resumed: Notify,
-    volumes: RefCell<BTreeMap<Uuid, Rc<ServedVolume<W, N>>>>,
+    volumes: RefCell<BTreeMap<VolumeId, Rc<ServedVolume<W, N>>>>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
     /// lease.
     lease_holders: RefCell<BTreeMap<ProcessId, Rc<LeaseHolder>>>,
@@ -160,7 +160,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         self.registration(shard.segment.volume, ShardKey::new(replica, shard)).is_some()
     }
 
-    fn registration(&self, volume: Uuid, key: ShardKey) -> Option<Registration> {
+    fn registration(&self, volume: VolumeId, key: ShardKey) -> Option<Registration> {
         self.volumes.borrow().get(&volume)?.registrations.borrow().get(&key).copied()
     }
 
@@ -169,7 +169,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
-    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+    pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
         let mut counts = BTreeMap::new();
         if let Some(volume) = self.volumes.borrow().get(&volume) {
             for (key, registration) in volume.registrations.borrow().iter() {
@@ -204,20 +204,20 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Stops serving a replica. Must be called on every core.
-    pub fn remove_replica(&self, volume: Uuid, replica: ReplicaId) {
+    pub fn remove_replica(&self, volume: VolumeId, replica: ReplicaId) {
         if let Some(volume) = self.volumes.borrow().get(&volume) {
             self.remove_shards(volume, |id, _| id == replica);
         }
     }
 
     /// Drops the shards and fencing state of a deleted volume, but not its ledger entry. Must be called on every core.
-    pub fn remove_volume(&self, volume: Uuid) {
+    pub fn remove_volume(&self, volume: VolumeId) {
         if let Some(volume) = self.volumes.borrow_mut().remove(&volume) {
             self.remove_shards(&volume, |_, _| true);
         }
     }
 
-    fn volume(&self, id: Uuid) -> Rc<ServedVolume<W, N>> {
+    fn volume(&self, id: VolumeId) -> Rc<ServedVolume<W, N>> {
         let new = || {
             let fence = Fence::new(id, self.node.last(id), self.started, self.world.bug(Bug::AcceptOldEpoch));
             Rc::new(ServedVolume {
@@ -237,8 +237,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         if let Some(known) = lease_holders.get(&process) {
             return Rc::clone(known);
         }
-        let of_node =
-            ProcessId { instance: Uuid::nil(), ..process }..=ProcessId { instance: Uuid::max(), ..process };
+        let of_node = ProcessId { instance: Instance(Uuid::nil()), ..process }..=ProcessId {
+            instance: Instance(Uuid::max()),
+            ..process
+        };
         // A fence or connection that kept an evicted holder would not see the leases granted through its replacement.
         let unused = lease_holders.range(of_node).filter(|(_, previous)| Rc::strong_count(previous) == 1);
         // Evict the instance with the oldest lease, which has long since exited.
@@ -256,7 +258,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     ///
     /// # Errors
     /// Fails if another primary has a newer epoch, the takeover cannot be persisted, or the node is shutting down.
-    pub async fn take_over(&self, volume: Uuid, epoch: PrimaryEpoch) -> Result<(), PeerError> {
+    pub async fn take_over(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Result<(), PeerError> {
         self.take_over_for(self.identity.process(), volume, epoch).await
     }
 
@@ -264,13 +266,13 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     pub(super) async fn take_over_for(
         &self,
         primary: ProcessId,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
     ) -> Result<(), PeerError> {
         let coordinator = if self.world.bug(Bug::FenceEntryCoreOnly) {
             self.node.core()
         } else {
-            (volume.as_u128() % u128::from(self.node.core_count())) as u16
+            CoreId((volume.0.as_u128() % u128::from(self.node.core_count())) as u16)
         };
         let call = self.node.call(coordinator, move |server| async move {
             server.coordinate_takeover(primary, volume, epoch).await
@@ -281,7 +283,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     async fn coordinate_takeover(
         &self,
         primary: ProcessId,
-        id: Uuid,
+        id: VolumeId,
         epoch: PrimaryEpoch,
     ) -> Result<(), PeerError> {
         let volume = self.volume(id);
@@ -298,7 +300,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 server.drain(id..=id).await;
                 Ok(())
             };
-            let cores = (0..self.node.core_count())
+            let cores = CoreId::all(self.node.core_count())
                 .filter(|core| *core == self.node.core() || !self.world.bug(Bug::FenceEntryCoreOnly));
             let calls = cores.map(|core| self.node.call(core, fence));
             try_join_all(calls.map(async |call| call.await.ok_or(PeerError::Detached)?)).await?;
@@ -311,7 +313,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Ends a primary's lease on a volume on all cores.
-    fn release(&self, lease_holder: &LeaseHolder, volume: Uuid, epoch: PrimaryEpoch) {
+    fn release(&self, lease_holder: &LeaseHolder, volume: VolumeId, epoch: PrimaryEpoch) {
         let primary = lease_holder.process;
         let release = move |server: &Self| {
             let lease_holder = server.lease_holder(primary);
@@ -322,7 +324,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             }
         };
         if release(self) {
-            for core in 0..self.node.core_count() {
+            for core in CoreId::all(self.node.core_count()) {
                 // The task runs even though its result is dropped.
                 drop(self.node.call(core, move |server| async move { release(&server) }));
             }
@@ -331,7 +333,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
 
     /// Waits until the lanes on other cores have received this core's commit watermarks for `volumes`, and have
     /// answered its abandoned requests or stopped.
-    pub async fn drain(&self, volumes: impl RangeBounds<Uuid>) {
+    pub async fn drain(&self, volumes: impl RangeBounds<VolumeId>) {
         let mut peers = Vec::new();
         for (_, volume) in self.volumes.borrow().range(volumes) {
             peers.extend(volume.routes.borrow().values().filter_map(|route| route.cross_core()));
@@ -343,7 +345,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     /// A shard yields an error unless it is registered in a working lane.
     pub async fn open_routes(
         &self,
-        id: Uuid,
+        id: VolumeId,
         epoch: PrimaryEpoch,
         shards: &[ShardLocation],
     ) -> Vec<Result<FencedPeer<W, N>, PeerError>> {
@@ -370,13 +372,13 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Finds the registration of a shard in a working lane.
-    async fn look_up(&self, volume: Uuid, location: ShardLocation) -> Option<Registration> {
+    async fn look_up(&self, volume: VolumeId, location: ShardLocation) -> Option<Registration> {
         // The location may come from the network.
-        if location.core >= self.node.core_count() {
+        if location.core.0 >= self.node.core_count() {
             return None;
         }
         let key = location.key();
-        let look_up_on = async |core: u16| {
+        let look_up_on = async |core: CoreId| {
             let call = self.node.call(core, move |server| async move {
                 let registration = server.registration(volume, key)?;
                 let peer = server.registered(registration.id)?;
@@ -389,7 +391,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             return Some(found);
         }
         // The shard may have moved since it was located.
-        join_all((0..self.node.core_count()).map(look_up_on)).await.into_iter().flatten().next()
+        join_all(CoreId::all(self.node.core_count()).map(look_up_on)).await.into_iter().flatten().next()
     }
 
     fn add_route(
@@ -419,7 +421,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         Some(LaneRoute::CrossCore(CrossCorePeer::new(self.world.clone(), self.node.clone(), registration)))
     }
 
-    fn paused_route(&self, volume: Uuid) -> Option<Rc<Route<W, N>>> {
+    fn paused_route(&self, volume: VolumeId) -> Option<Rc<Route<W, N>>> {
         let key = *self.paused.borrow().get(&volume)?;
         self.volumes.borrow().get(&volume)?.routes.borrow().get(&key).cloned()
     }
@@ -475,7 +477,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             }
             Ok::<(), PeerError>(())
         };
-        let calls = (0..self.node.core_count()).map(|core| self.node.call(core, redirect));
+        let calls = CoreId::all(self.node.core_count()).map(|core| self.node.call(core, redirect));
         for response in join_all(calls).await {
             response.ok_or(PeerError::Detached)??;
         }
@@ -494,7 +496,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     async fn handle_takeover(
         &self,
         primary: &LeaseHolder,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         shards: Vec<ShardLocation>,
     ) -> Response {

@@ -12,10 +12,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, Dial, Instant, Link, LinkError, PrimaryEpoch, World};
+use ashlar_io::{
+    BLOCK_BYTES, Buffer, Bug, CoreId, Dial, Instance, Instant, Link, LinkError, PrimaryEpoch, VolumeId, World,
+};
 use futures_util::future::{Either, join_all, select};
 use futures_util::task::AtomicWaker;
-use uuid::Uuid;
 
 use super::calls::{Calls, Message, PendingCall, Recipient, restarted};
 use super::codec;
@@ -57,17 +58,17 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     dial: D,
     identity: Identity,
     /// Index of the local core.
-    core: u16,
+    core: CoreId,
     link: RefCell<Option<Rc<D::Link>>>,
     /// The remote process instance, as of the last handshake.
-    remote_instance: Cell<Option<Uuid>>,
+    remote_instance: Cell<Option<Instance>>,
     pub(super) calls: Calls<W>,
     /// Expiry of the lease granted by the remote side.
     lease_expiry: Cell<Instant>,
     /// Volumes excluded from the lease, with the epochs that fenced them.
-    fenced: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
+    fenced: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Volumes that were closed while the session had no connection, with their last epochs.
-    unreleased: RefCell<BTreeMap<Uuid, PrimaryEpoch>>,
+    unreleased: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Number of peers that use this session.
     peers: Cell<u32>,
     payload_bytes: Cell<usize>,
@@ -85,7 +86,7 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
 
 impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Creates a session for one core and starts connecting in the background.
-    pub fn new(world: W, dial: D, identity: Identity, core: u16) -> Rc<Self> {
+    pub fn new(world: W, dial: D, identity: Identity, core: CoreId) -> Rc<Self> {
         let session = Rc::new(Self {
             world: world.clone(),
             dial,
@@ -148,7 +149,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns the remote process instance, as of the last handshake.
-    pub fn instance(&self) -> Option<Uuid> {
+    pub fn instance(&self) -> Option<Instance> {
         self.remote_instance.get()
     }
 
@@ -305,7 +306,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Releases the lease on a volume that this process has stopped serving in `epoch` and has not reopened (PROTOCOL
     /// R13, R16). Without a connection, returns immediately and sends the release later.
-    pub async fn release(&self, volume: Uuid, epoch: PrimaryEpoch) {
+    pub async fn release(&self, volume: VolumeId, epoch: PrimaryEpoch) {
         self.fenced.borrow_mut().remove(&volume);
         if self.is_connected() {
             // Best effort: an unreleased lease only delays the next takeover.
@@ -359,7 +360,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns whether the primary of `epoch` holds a valid lease on `volume` from `instance`.
-    pub(super) fn has_lease(&self, volume: Uuid, epoch: PrimaryEpoch, instance: Uuid, now: Instant) -> bool {
+    pub(super) fn has_lease(
+        &self,
+        volume: VolumeId,
+        epoch: PrimaryEpoch,
+        instance: Instance,
+        now: Instant,
+    ) -> bool {
         let is_held = self.remote_instance.get() == Some(instance) && now < self.lease_expiry.get();
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }
@@ -382,7 +389,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns the newer epoch that fenced `epoch` of `volume`, if one is known.
-    pub(super) fn fenced_by(&self, volume: Uuid, epoch: PrimaryEpoch) -> Option<PrimaryEpoch> {
+    pub(super) fn fenced_by(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Option<PrimaryEpoch> {
         self.fenced.borrow().get(&volume).copied().filter(|newer| *newer > epoch)
     }
 

@@ -5,7 +5,7 @@ use std::future::{pending, poll_fn};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Dial, Link, LinkError, PrimaryEpoch, World};
+use ashlar_io::{CoreId, Dial, Instance, Link, LinkError, NodeId, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
 use ashlar_store::lane::{Order, Origin};
@@ -27,7 +27,7 @@ use super::{RemotePeer, Session};
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Update, UpdateKind};
 
-const INSTANCE: Uuid = Uuid::from_u128(2);
+const INSTANCE: Instance = Instance(Uuid::from_u128(2));
 
 fn version(sequence: u64) -> Version {
     Version { epoch: PrimaryEpoch(1), sequence }
@@ -37,7 +37,7 @@ fn version(sequence: u64) -> Version {
 struct ScriptedServer(SimLink);
 
 impl ScriptedServer {
-    async fn accept(listener: &Listener, instance: Uuid) -> Self {
+    async fn accept(listener: &Listener, instance: Instance) -> Self {
         let link = listener.accept().await;
         link.receive(&mut Vec::new()).await.expect("receive handshake");
         link.send(&to_bytes(&HelloResponse::Accepted { instance }), None).await.expect("accept session");
@@ -80,12 +80,12 @@ fn run(test: impl AsyncFnOnce(&Fixture) + 'static) {
     simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(1, &world);
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), 0);
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), CoreId::FIRST);
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
         let shards = [0, 1].map(|shard| super::ShardLocation {
-            replica: ReplicaId(VOLUME),
+            replica: ReplicaId(VOLUME.0),
             shard: ShardIndex(shard),
-            core: 0,
+            core: CoreId(0),
         });
         let found = Response::TakenOver { instance: INSTANCE, shards: vec![Some(WriteCache::Durable); 2] };
         let (peers, _) =
@@ -113,7 +113,7 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
     simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(1, &world);
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), 0);
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), CoreId::FIRST);
         let server = ScriptedServer::accept(&listener, INSTANCE).await;
         // The address goes to a machine on which nothing listens.
         network.set_address(1, 9);
@@ -181,7 +181,7 @@ fn restarted_node_receives_no_watermarks_of_earlier_peers() {
     run(async |Fixture { listener, server, session, peers, .. }| {
         server.0.close();
         peers[0].set_committed(version(1));
-        let restarted = ScriptedServer::accept(listener, Uuid::max()).await;
+        let restarted = ScriptedServer::accept(listener, Instance(Uuid::max())).await;
         for _ in 0..2 {
             let call = session.call(Recipient::AnyInstance, Request::Renew, None);
             assert_eq!(join(call, restarted.respond(Response::Done)).await.1, []);
@@ -272,10 +272,10 @@ impl Link for FloodingClient {
         if received == 0 {
             *header = to_bytes(&Hello {
                 protocol: PROTOCOL,
-                cluster: VOLUME,
-                node: INSTANCE,
+                cluster: VOLUME.0,
+                node: NodeId(INSTANCE.0),
                 instance: INSTANCE,
-                core: 0,
+                core: CoreId(0),
             });
         } else {
             header.clear();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Bug, PrimaryEpoch, World};
+use ashlar_io::{Bug, CoreId, Instance, NodeId, PrimaryEpoch, VolumeId, World};
 use ashlar_sim::network::Network;
 use ashlar_sim::{ProcessSettings, SimWorld, Simulation};
 use ashlar_store::ShardIndex;
@@ -20,29 +20,29 @@ use super::session::Session;
 use crate::membership::ReplicaId;
 use crate::peer::PeerError;
 
-pub(super) const VOLUME: Uuid = Uuid::from_u128(7);
+pub(super) const VOLUME: VolumeId = VolumeId(Uuid::from_u128(7));
 
 #[derive(Clone, Default)]
-pub(super) struct MemoryLedger(Rc<RefCell<BTreeMap<Uuid, TakeoverRecord>>>);
+pub(super) struct MemoryLedger(Rc<RefCell<BTreeMap<VolumeId, TakeoverRecord>>>);
 
 impl TakeoverLedger for MemoryLedger {
-    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
+    fn last(&self, volume: VolumeId) -> Option<TakeoverRecord> {
         self.0.borrow().get(&volume).copied()
     }
 
-    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+    async fn record(&self, volume: VolumeId, takeover: TakeoverRecord) -> Result<(), PeerError> {
         self.0.borrow_mut().insert(volume, takeover);
         Ok(())
     }
 }
 
 pub(super) fn identity(node: u128) -> Identity {
-    let node = Uuid::from_u128(node);
-    Identity { cluster: VOLUME, node, instance: node }
+    let id = Uuid::from_u128(node);
+    Identity { cluster: VOLUME.0, node: NodeId(id), instance: Instance(id) }
 }
 
 fn other_process(instance: u128) -> ProcessId {
-    ProcessId { node: identity(2).node, instance: Uuid::from_u128(instance) }
+    ProcessId { node: identity(2).node, instance: Instance(Uuid::from_u128(instance)) }
 }
 
 /// Runs `test` in a simulated process and returns its result.
@@ -97,7 +97,7 @@ fn lease_starts_when_request_is_sent() {
     assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), CoreId::FIRST);
         session.renew().await.expect("renew lease");
         let has_lease = |now| session.has_lease(VOLUME, PrimaryEpoch(1), identity(2).instance, now);
         assert!(has_lease(local.now()), "lease was just renewed");
@@ -118,7 +118,7 @@ fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions()
     simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), CoreId::FIRST);
         session.renew().await.expect("renew lease");
         let check = || super::drops_large_messages(&local, network.dialer(0, &local, 1), identity(1));
         assert!(!check().await, "the link is healthy");
@@ -138,7 +138,7 @@ fn sessions_from_different_cores_coexist() {
         let network = Network::new(local.simulation());
         let accepted = start_server(&local, &network);
         let session = |core| Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), core);
-        let sessions = [session(0), session(1)];
+        let sessions = [session(CoreId::FIRST), session(CoreId(1))];
         for _ in 0..5 {
             for session in &sessions {
                 session.renew().await.expect("renew lease");
@@ -155,10 +155,10 @@ fn drain_waits_for_outstanding_calls_to_same_shard() {
     simulate(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
+        let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), CoreId::FIRST);
         session.renew().await.expect("renew lease");
         network.partition(1, 0);
-        let replica = ReplicaId(VOLUME);
+        let replica = ReplicaId(VOLUME.0);
         let caller = Rc::clone(&session);
         let drained = Rc::new(Cell::new(false));
         local.spawn(async move {
@@ -376,8 +376,8 @@ fn takeover_succeeds_while_previous_primary_holds_a_lease() {
     assert_holds(async |local: SimWorld| {
         let network = Network::new(local.simulation());
         start_server(&local, &network);
-        let old = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), 0);
-        let new = Session::new(local.clone(), network.dialer(0, &local, 1), identity(3), 0);
+        let old = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), CoreId::FIRST);
+        let new = Session::new(local.clone(), network.dialer(0, &local, 1), identity(3), CoreId::FIRST);
         let takeover = |epoch| Request::TakeOver { volume: VOLUME, epoch, shards: Vec::new() };
         old.call(Recipient::AnyInstance, takeover(PrimaryEpoch(1)), None).await.expect("first takeover");
         old.renew().await.expect("renew lease");

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{MembershipEpoch, World};
+use ashlar_io::{MembershipEpoch, SegmentIndex, World};
 use ashlar_sim::SimWorld;
 use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 
@@ -176,11 +176,14 @@ fn detached_replica_is_released_and_can_be_replaced() {
         let volume = mirror.open().await;
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         // With no I/O in flight, only the explicit detach can remove the replica.
-        volume.detach(0, replica(1), &[ShardIndex(0)], "a test").await.expect("another replica is in sync");
+        volume
+            .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
+            .await
+            .expect("another replica is in sync");
         assert_eq!(mirror.members(), [replica(0)]);
         world.sleep(5000 * MS).await;
         assert_eq!(Rc::strong_count(&mirror.peers[1]), 1, "volume no longer references the peer");
-        let last = volume.detach(0, replica(0), &[ShardIndex(0)], "a test").await;
+        let last = volume.detach(SegmentIndex::FIRST, replica(0), &[ShardIndex(0)], "a test").await;
         assert_eq!(last, Err(MembershipError::LastMember(replica(0))));
         write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 8), 2).await;
         let fresh = MemoryPeer::new(&world, segment());
@@ -201,7 +204,7 @@ fn detaching_a_replica_ends_its_resync() {
         let detach = async {
             world.sleep(12 * MS).await;
             volume
-                .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
                 .await
                 .expect("another replica is in sync");
         };
@@ -224,12 +227,12 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
             let detach = async {
                 world.sleep(MS).await;
                 volume
-                    .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                    .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
                     .await
                     .expect("another replica is in sync");
                 mirror.peers[1].set_behavior(Behavior::Healthy);
             };
-            let resync = volume.resync(0, replica(1), vec![(ShardIndex(0), peer)]);
+            let resync = volume.resync(SegmentIndex::FIRST, replica(1), vec![(ShardIndex(0), peer)]);
             futures_util::future::join(resync, detach).await.0.expect("the resync ends");
             assert_eq!(mirror.membership.set.borrow().epoch.0, 2, "one removal and no addition");
             assert!(shard(&volume).0.member(replica(1)).is_none(), "the slot is free");
@@ -248,7 +251,7 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
             peer
         });
         volume
-            .resync(0, replica(1), (0..).map(ShardIndex).zip(peers).collect())
+            .resync(SegmentIndex::FIRST, replica(1), (0..).map(ShardIndex).zip(peers).collect())
             .await
             .expect_err("a peer has stopped");
         let member = shard(&volume).0.member(replica(1)).expect("the resync had started");
@@ -265,7 +268,7 @@ fn resync_racing_with_removal_does_not_diverge() {
         mirror.membership.delay.set(1000 * MS);
         let detach = async {
             volume
-                .detach(0, replica(1), &[ShardIndex(0)], "a test")
+                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
                 .await
                 .expect("another replica is in sync");
         };
@@ -275,7 +278,7 @@ fn resync_racing_with_removal_does_not_diverge() {
             let set =
                 InSyncSet { epoch: MembershipEpoch(2), members: vec![replica(0)], has_out_of_sync: true };
             mirror.membership.set.replace(set.clone());
-            volume.apply_set(0, set);
+            volume.apply_set(SegmentIndex::FIRST, set);
             mirror.resync(&volume, 1).await;
         };
         futures_util::future::join(detach, resync).await;
@@ -575,7 +578,7 @@ fn rolled_back_source_does_not_overwrite_newer_replica() {
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
         write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 1), 9).await;
         let peers = vec![(ShardIndex(0), Rc::clone(&mirror.peers[1]))];
-        let rejected = volume.resync(0, replica(1), peers).await;
+        let rejected = volume.resync(SegmentIndex::FIRST, replica(1), peers).await;
         assert!(matches!(rejected, Err(ResyncError::SourceRolledBack { .. })), "{rejected:?}");
         assert_eq!(mirror.members(), [replica(0)]);
         assert_eq!(mirror.peers[1].first_byte(ExtentIndex(0), 0), 3);
@@ -703,7 +706,7 @@ fn replica_that_misses_a_write_after_the_comparison_is_compared_again() {
         let miss_write = async {
             world.sleep(500 * MS).await;
             mirror.membership.set.borrow_mut().epoch.advance();
-            volume.apply_set(0, mirror.membership.set.borrow().clone());
+            volume.apply_set(SegmentIndex::FIRST, mirror.membership.set.borrow().clone());
             mirror.peers[1].set_behavior(Behavior::Stopped);
             write(&world, &shard(&volume), ExtentIndex(2), blocks(0, 1), 9).await;
             mirror.peers[1].set_behavior(Behavior::Healthy);

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{SegmentIndex, World};
 use ashlar_sim::SimWorld;
 use ashlar_store::{Blocks, ExtentIndex};
 use futures_util::future::{Either, join, select};
@@ -13,7 +13,7 @@ use crate::fake::{Behavior, Mirror, TestVolume, blocks, run, shard, write};
 
 const MS: Duration = Duration::from_millis(1);
 const FAST: u64 = 1 << 40;
-const BEGIN: Position = Position { segment: 0, extent: ExtentIndex(0) };
+const BEGIN: Position = Position { segment: SegmentIndex::FIRST, extent: ExtentIndex(0) };
 /// Size of one extent on two replicas, in bytes.
 const MIRRORED_EXTENT_BYTES: u64 = 2 * (4 << 20);
 
@@ -86,7 +86,7 @@ fn interrupted_pass_resumes() {
             assert!(matches!(select(pass, time).await, Either::Right(_)), "pass is still running");
         }
         let position = volume.status().scrub.position.expect("interrupted pass has a position");
-        assert_eq!(position, Position { segment: 0, extent: ExtentIndex(2) });
+        assert_eq!(position, Position { segment: SegmentIndex::FIRST, extent: ExtentIndex(2) });
         drop(volume);
         let volume = mirror.open().await;
         mirror.peers[1].corrupt(ExtentIndex(1), 0);

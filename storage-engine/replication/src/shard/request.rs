@@ -20,7 +20,7 @@ use crate::member::{Role, UpdateGuard};
 use crate::peer::{DataOf, Peer, PeerError, Tracking, Update};
 use crate::trace::Traced;
 
-/// Maximum number of idle requests, and of idle jobs, per core: 32 full host queues of mirrored writes, about 10 MiB.
+/// Maximum number of idle requests, and of idle jobs, per core: CoreId(32) full host queues of mirrored writes, about 10 MiB.
 const POOLED_MAX: usize = 8192;
 
 /// The operation that a request performs.

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{PrimaryEpoch, World};
+use ashlar_io::{Instance, PrimaryEpoch, SegmentIndex, World};
 use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::Order;
@@ -400,7 +400,7 @@ fn reads_are_balanced_across_replicas() {
 fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if_that_is_faster() {
     run(async |world| {
         let mirror = Mirror::new(&world, 3);
-        mirror.peers[0].location.set(Location::Remote { instance: Uuid::nil() });
+        mirror.peers[0].location.set(Location::Remote { instance: Instance(Uuid::nil()) });
         mirror.peers[1].location.set(Location::Node { device: DeviceId(Uuid::nil()) });
         // No shard has more than one read in flight, as on a large volume.
         let volume = mirror.open_shards(96).await;
@@ -410,7 +410,7 @@ fn reads_use_the_nearest_replica_until_it_is_overloaded_and_another_node_only_if
         let reads_at_depth = async |depth, rounds| {
             let read = async |index| {
                 volume
-                    .shard(0, ShardIndex(index))
+                    .shard(SegmentIndex::FIRST, ShardIndex(index))
                     .expect("shard is open")
                     .read(ExtentIndex(index), blocks(0, 1))
                     .await
@@ -445,7 +445,7 @@ fn flush_visits_only_dirty_shards_with_volatile_caches() {
             volume.publish_dirty(flag.clone());
             write(
                 &world,
-                volume.shard(0, ShardIndex(7)).expect("shard is open"),
+                volume.shard(SegmentIndex::FIRST, ShardIndex(7)).expect("shard is open"),
                 ExtentIndex(7),
                 blocks(0, 1),
                 1,

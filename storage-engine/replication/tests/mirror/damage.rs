@@ -1,6 +1,6 @@
 //! Replicas that have lost metadata (PROTOCOL S23).
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, SegmentIndex, World};
 use ashlar_replication::{LostRange, ShardError};
 use ashlar_store::{Blocks, ExtentIndex, Layer, ShardIndex};
 
@@ -15,14 +15,14 @@ const EXPECTED: [Option<u8>; 4] = [Some(1), Some(2), Some(3), Some(4)];
 async fn write(fixture: &Fixture, open: &OpenVolume, extent: u32, value: u8) {
     let mut buffer = fixture.world.borrow().spare_buffer(1);
     buffer.fill(value);
-    let shard = open.volume.shard(0, ShardIndex(extent % 2)).expect("shard is open");
+    let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(extent % 2)).expect("shard is open");
     shard.write(ExtentIndex(extent), FIRST, buffer.freeze()).await.expect("write block");
 }
 
 async fn contents(open: &OpenVolume) -> Vec<Option<u8>> {
     let mut contents = Vec::new();
     for extent in 0..EXTENTS {
-        let shard = open.volume.shard(0, ShardIndex(extent % 2)).expect("shard is open");
+        let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(extent % 2)).expect("shard is open");
         let content = match shard.read(ExtentIndex(extent), FIRST).await {
             Ok(data) => Some(fill_byte(data)),
             Err(ShardError::Unrecovered { .. }) => None,
@@ -100,7 +100,7 @@ fn only_replica_serves_the_rest_and_accepts_writes() {
         crash(&fixture, open);
         let open = fixture.open(&[0]).await;
         assert_eq!(contents(&open).await, EXPECTED);
-        let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open");
+        let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
         assert!(
             shard.read(ExtentIndex(4), FIRST).await.is_err(),
             "the page may have described any missing extent"
@@ -131,8 +131,12 @@ fn damaged_source_never_erases_a_returning_replica() {
         assert_eq!(fixture.members(), [replica(0), replica(1)]);
         assert_eq!(contents(&open).await, EXPECTED);
         assert_eq!(damaged_shards(&open), 0);
-        let hole =
-            open.volume.shard(0, ShardIndex(0)).expect("shard is open").read(ExtentIndex(4), FIRST).await;
+        let hole = open
+            .volume
+            .shard(SegmentIndex::FIRST, ShardIndex(0))
+            .expect("shard is open")
+            .read(ExtentIndex(4), FIRST)
+            .await;
         assert_eq!(hole.map(fill_byte), Ok(0), "the returning replica knows that the extent is unwritten");
     });
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, MembershipEpoch, PrimaryEpoch, World};
+use ashlar_io::{Buffer, MembershipEpoch, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_replication::{
     InSyncSet, Layout, LocalPeer, Membership, MembershipError, OpenSegment, RemovalReason, ReplicaId, Volume,
     VolumeSpec,
@@ -22,7 +22,7 @@ use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
 use ashlar_store::{Blocks, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
 
-const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
+const SEGMENT: SegmentId = SegmentId { volume: VolumeId(Uuid::from_u128(5)), index: SegmentIndex::FIRST };
 /// Device size in blocks (1 GiB).
 const DEVICE_BLOCKS: u64 = 1 << 18;
 const SHARDS: u32 = 2;
@@ -219,7 +219,11 @@ impl Fixture {
             (shard, peers.map(|(_, index, peer)| (replica(*index), Rc::clone(peer))).collect())
         };
         let set = self.membership.0.borrow().clone();
-        let open = OpenSegment { index: 0, set, shards: ShardIndex::all(SHARDS).map(shard_peers).collect() };
+        let open = OpenSegment {
+            index: SegmentIndex::FIRST,
+            set,
+            shards: ShardIndex::all(SHARDS).map(shard_peers).collect(),
+        };
         self.epoch.set(self.epoch.get().next());
         let layout = Layout::new(64 << 20, 64 << 20, SHARDS).expect("valid layout");
         let spec = VolumeSpec::plain(SEGMENT.volume, layout, self.epoch.get());
@@ -267,7 +271,11 @@ impl Fixture {
         let extent = random.below(u64::from(EXTENTS)) as u32;
         let block = random.below(u64::from(BLOCKS / workers)) as u32 * workers + worker;
         let range = Blocks::new(block, 1).expect("block range fits in an extent");
-        let shard = open.volume.shard(0, ShardIndex(extent % SHARDS)).expect("shard is open").clone();
+        let shard = open
+            .volume
+            .shard(SegmentIndex::FIRST, ShardIndex(extent % SHARDS))
+            .expect("shard is open")
+            .clone();
         let value = (1 + random.below(250)) as u8;
         match random.below(10) {
             0..=5 => {
@@ -314,7 +322,8 @@ impl Fixture {
     /// Checks every block of every in-sync replica against the model.
     pub(crate) async fn check(&self, open: &OpenVolume) {
         for extent in 0..EXTENTS {
-            let shard = open.volume.shard(0, ShardIndex(extent % SHARDS)).expect("shard is open");
+            let shard =
+                open.volume.shard(SegmentIndex::FIRST, ShardIndex(extent % SHARDS)).expect("shard is open");
             shard.quiesce().await;
             // Accepting such a block must give one of the interrupted write's two versions.
             if self.may_lose_blocks.get() && shard.verify(ExtentIndex(extent)).await.is_err() {
@@ -360,7 +369,7 @@ impl Fixture {
         }
         let available = peers.iter().filter(|(_, device, _)| *device == index);
         let available = available.map(|(shard, _, peer)| (*shard, Rc::clone(peer))).collect();
-        open.volume.resync(0, replica(index), available).await.expect("resync replica");
+        open.volume.resync(SegmentIndex::FIRST, replica(index), available).await.expect("resync replica");
         OpenVolume { volume: Rc::clone(&open.volume), peers }
     }
 }

@@ -4,7 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use ashlar_io::{Buffer, World};
+use ashlar_io::{Buffer, SegmentIndex, World};
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::random::Random;
 use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
@@ -43,7 +43,7 @@ fn spawn_writers(
         let world = fixture.world.borrow().clone();
         let allowed = Rc::clone(allowed);
         let mut random = random.fork();
-        let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open").clone();
+        let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open").clone();
         fixture.world.borrow().spawn(async move {
             loop {
                 let mut buffer = world.buffer(1).await;
@@ -81,7 +81,7 @@ async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
             }
         };
         for index in 0..BLOCKS {
-            let shard = open.volume.shard(0, ShardIndex(0)).expect("shard is open");
+            let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
             match shard.read(ExtentIndex(0), block(index)).await.map(fill_byte) {
                 Ok(fill) if allowed.borrow()[index as usize].contains(&fill) => {
                     allowed.borrow_mut()[index as usize] = vec![fill];

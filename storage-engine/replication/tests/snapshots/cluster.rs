@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, MembershipEpoch, PrimaryEpoch};
+use ashlar_io::{BLOCK_BYTES, MembershipEpoch, PrimaryEpoch, VolumeId};
 use ashlar_replication::{
     Ancestor, History, InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId,
 };
@@ -59,8 +59,8 @@ pub(crate) struct Cluster {
     pub(crate) epoch: Cell<PrimaryEpoch>,
 }
 
-pub(crate) fn volume_id(volume: usize) -> Uuid {
-    Uuid::from_u128(volume as u128)
+pub(crate) fn volume_id(volume: usize) -> VolumeId {
+    VolumeId(Uuid::from_u128(volume as u128))
 }
 
 pub(crate) fn replica(device: usize) -> ReplicaId {
@@ -201,7 +201,7 @@ impl Membership for Cluster {
         reason: &RemovalReason,
     ) -> Result<InSyncSet, MembershipError> {
         self.simulation.note(format!("removing {replica}: {reason}"));
-        self.change_set(segment.volume.as_u128() as usize, expected_epoch, |members| {
+        self.change_set(segment.volume.0.as_u128() as usize, expected_epoch, |members| {
             if members[..] == [replica] {
                 return Err(MembershipError::LastMember(replica));
             }
@@ -216,7 +216,7 @@ impl Membership for Cluster {
         expected_epoch: MembershipEpoch,
         replica: ReplicaId,
     ) -> Result<InSyncSet, MembershipError> {
-        self.change_set(segment.volume.as_u128() as usize, expected_epoch, |members| {
+        self.change_set(segment.volume.0.as_u128() as usize, expected_epoch, |members| {
             members.push(replica);
             Ok(())
         })

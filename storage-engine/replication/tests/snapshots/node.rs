@@ -6,7 +6,9 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
+use ashlar_io::{
+    BLOCK_BYTES, Buffer, CoreId, Instance, NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId, World,
+};
 use ashlar_replication::remote::{
     Identity, NodePeer, RemotePeer, ReplicaServer, ServerNode, Session, ShardLocation, TakeoverLedger,
     TakeoverRecord,
@@ -35,24 +37,24 @@ pub(crate) type TestVolume = Volume<SimWorld, TestPeer, Cluster>;
 /// One core of a replica server.
 #[derive(Clone)]
 pub(crate) struct Core {
-    index: u16,
+    index: CoreId,
     queues: Rc<CoreQueues>,
     servers: Rc<RefCell<Vec<Weak<Server>>>>,
 }
 
 /// Needs no memory, because earlier primaries die with the servers.
 impl TakeoverLedger for Core {
-    fn last(&self, _volume: Uuid) -> Option<TakeoverRecord> {
+    fn last(&self, _volume: VolumeId) -> Option<TakeoverRecord> {
         None
     }
 
-    async fn record(&self, _volume: Uuid, _takeover: TakeoverRecord) -> Result<(), PeerError> {
+    async fn record(&self, _volume: VolumeId, _takeover: TakeoverRecord) -> Result<(), PeerError> {
         Ok(())
     }
 }
 
 impl ServerNode<SimWorld> for Core {
-    fn core(&self) -> u16 {
+    fn core(&self) -> CoreId {
         self.index
     }
 
@@ -62,7 +64,7 @@ impl ServerNode<SimWorld> for Core {
 
     fn call<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<T, F, Fut> + 'static
     where
@@ -70,17 +72,20 @@ impl ServerNode<SimWorld> for Core {
         F: FnOnce(Rc<Server>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        let server = Weak::clone(&self.servers.borrow()[usize::from(core)]);
-        self.queues.call((self.index, core), async move { Some(task(server.upgrade()?).await) })
+        let server = Weak::clone(&self.servers.borrow()[core.index()]);
+        self.queues.call((self.index.0, core.0), async move { Some(task(server.upgrade()?).await) })
     }
 }
 
 fn identity(device: usize) -> Identity {
-    Identity { cluster: Uuid::max(), node: replica(device).0, instance: replica(device).0 }
+    Identity { cluster: Uuid::max(), node: NodeId(replica(device).0), instance: Instance(replica(device).0) }
 }
 
 pub(crate) fn shard_id(volume: usize, index: u32) -> ShardId {
-    ShardId { segment: SegmentId { volume: volume_id(volume), index: 0 }, index: ShardIndex(index) }
+    ShardId {
+        segment: SegmentId { volume: volume_id(volume), index: SegmentIndex::FIRST },
+        index: ShardIndex(index),
+    }
 }
 
 pub(crate) fn blocks(first: usize, count: usize) -> Blocks {
@@ -123,9 +128,10 @@ impl Node {
     pub(crate) fn new(cluster: &Rc<Cluster>, local: usize, cores: u16) -> Rc<Self> {
         let world = cluster.simulation.start(ProcessSettings::named("node"));
         let servers = [0, 1].map(|device| {
-            let core = Core { index: 0, queues: CoreQueues::new(world.clone()), servers: Rc::default() };
+            let core =
+                Core { index: CoreId::FIRST, queues: CoreQueues::new(world.clone()), servers: Rc::default() };
             let server = |index| Server::new(world.clone(), Core { index, ..core.clone() }, identity(device));
-            let servers = Vec::from_iter((0..cores).map(server));
+            let servers = Vec::from_iter(CoreId::all(cores).map(server));
             core.servers.replace(servers.iter().map(Rc::downgrade).collect());
             servers
         });
@@ -138,7 +144,8 @@ impl Node {
                 spawner.spawn(Rc::clone(&remote).serve(listener.accept().await));
             }
         });
-        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(local), 0);
+        let session =
+            Session::new(world.clone(), network.dialer(0, &world, 1), identity(local), CoreId::FIRST);
         let cluster = Rc::clone(cluster);
         let lanes = RefCell::default();
         let primaries = RefCell::default();
@@ -192,8 +199,8 @@ impl Node {
             generation: 1,
             device: device_id(device),
             cluster: None,
-            node: Uuid::nil(),
-            pool: Uuid::nil(),
+            node: NodeId(Uuid::nil()),
+            pool: PoolId(Uuid::nil()),
             layout: self.cluster.devices[device].1,
             formatted_at: 0,
             non_atomic_writes: false,
@@ -221,7 +228,7 @@ impl Node {
             locations.push(ShardLocation {
                 replica: replica(device),
                 shard: ShardIndex(shard),
-                core: core as u16,
+                core: CoreId(core as u16),
             });
         }
         let id = volume_id(volume);
@@ -251,14 +258,19 @@ impl Node {
         };
         let Record { history, ancestors, set, .. } = self.cluster.record(index);
         let segment = OpenSegment {
-            index: 0,
+            index: SegmentIndex::FIRST,
             set,
             shards: ShardIndex::all(SHARDS).map(|shard| (shard, of_shard(shard))).collect(),
         };
         let bytes = u64::from(EXTENTS * EXTENT_BLOCKS) * BLOCK_BYTES as u64;
         let layout = Layout::new(bytes, bytes, SHARDS)?;
-        let spec =
-            VolumeSpec { id: volume_id(index), layout, epoch, history, ancestry: [(0, ancestors)].into() };
+        let spec = VolumeSpec {
+            id: volume_id(index),
+            layout,
+            epoch,
+            history,
+            ancestry: [(SegmentIndex::FIRST, ancestors)].into(),
+        };
         let volume = Volume::open(self.world.clone(), Rc::default(), spec, &self.cluster, vec![segment]);
         let volume = Rc::new(volume.await?);
         self.primaries.borrow_mut().insert(index, Primary { volume, epoch, peers });
@@ -275,7 +287,10 @@ impl Node {
     }
 
     pub(crate) fn shard(&self, volume: usize, extent: u32) -> Shard<SimWorld, TestPeer> {
-        self.volume(volume).shard(0, ShardIndex(extent % SHARDS)).expect("shard is open").clone()
+        self.volume(volume)
+            .shard(SegmentIndex::FIRST, ShardIndex(extent % SHARDS))
+            .expect("shard is open")
+            .clone()
     }
 
     pub(crate) async fn peers(&self, volume: usize, device: usize) -> Outcome<Vec<Rc<TestPeer>>> {
@@ -301,14 +316,14 @@ impl Node {
         let epoch = self.cluster.record(volume).set.epoch;
         let reason = RemovalReason::Failed("test".to_owned());
         let set = self.cluster.remove(shard_id(volume, 0).segment, epoch, replica(device), &reason).await?;
-        self.volume(volume).apply_set(0, set);
-        self.volume(volume).suspend(0, replica(device), "test");
+        self.volume(volume).apply_set(SegmentIndex::FIRST, set);
+        self.volume(volume).suspend(SegmentIndex::FIRST, replica(device), "test");
         Ok(())
     }
 
     pub(crate) async fn resync(&self, volume: usize, device: usize) -> Outcome {
         let peers = (0..).map(ShardIndex).zip(self.peers(volume, device).await?).collect();
-        Ok(self.volume(volume).resync(0, replica(device), peers).await?)
+        Ok(self.volume(volume).resync(SegmentIndex::FIRST, replica(device), peers).await?)
     }
 
     pub(crate) fn filled(&self, blocks: Blocks, value: u8) -> <<SimWorld as World>::Buffer as Buffer>::Data {
@@ -398,7 +413,7 @@ impl Node {
             for extent in 0..EXTENTS {
                 let shard = shard_id(volume, extent % SHARDS);
                 let in_lane = |&Ancestor { volume, layer }| lane::Ancestor {
-                    shard: shard_id(volume.as_u128() as usize, shard.index.0),
+                    shard: shard_id(volume.0.as_u128() as usize, shard.index.0),
                     layer,
                 };
                 let ancestors = Vec::from_iter(ancestors.iter().map(in_lane));

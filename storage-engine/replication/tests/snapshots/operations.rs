@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::{BLOCK_BYTES, SegmentIndex, World};
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, SnapshotError};
@@ -112,7 +112,8 @@ fn clone_reads_around_a_corrupt_ancestor_and_leaves_the_repair_to_it() {
         assert_eq!(cluster.corrupt(1, 1), WINDOW);
         assert_eq!(node.read(clone, 0).await?, expected);
         assert!(node.check_snapshots().await.is_err());
-        let corrupt = CorruptAncestor { volume: volume_id(0), segment: 0, extent: ExtentIndex(0) };
+        let corrupt =
+            CorruptAncestor { volume: volume_id(0), segment: SegmentIndex::FIRST, extent: ExtentIndex(0) };
         assert_eq!(node.volume(clone).take_corrupt_ancestors(), BTreeSet::from([corrupt]));
         node.shard(0, 0).verify(ExtentIndex(0)).await?;
         node.check_snapshots().await
@@ -188,7 +189,10 @@ fn changed_ranges_and_usage_follow_the_snapshots() {
             views.map(|(layer, exclusive, shared)| ViewUsage { layer: Layer(layer), exclusive, shared });
         assert_eq!(node.volume(0).usage().await?, views);
         // One home and one pack, in which the head has one cell.
-        assert_eq!(node.volume(0).footprint().await?[&0], Footprint { held_blocks: 2047, cells: 4 });
+        assert_eq!(
+            node.volume(0).footprint().await?[&SegmentIndex::FIRST],
+            Footprint { held_blocks: 2047, cells: 4 }
+        );
         Ok(())
     });
 }

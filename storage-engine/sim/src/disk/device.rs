@@ -13,7 +13,7 @@ use super::contents::{Content, Contents, Image};
 use super::fault::Faults;
 use super::operation::{Completion, CompletionFuture, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts};
-use super::state::{Health, State, WriteObserver, Zones, error};
+use super::state::{Health, RequestFault, State, WriteObserver, Zones, error};
 use crate::executor::{ProcessObserver, Simulation, TimerAction, nanos};
 use crate::fault_matrix::Zone;
 use crate::process::ProcessId;
@@ -319,11 +319,11 @@ impl Device {
         });
         state.count(&request, &self.inner.zones);
         state.report_write(&request);
-        let (error, faults) = match state.admit(&request) {
+        let RequestFault { error, message } = match state.admit(&request) {
             Err(rejection) => {
                 // Replace the request with a no-op.
                 request = Request::Discard { blocks: blocks.start..blocks.start };
-                (Some(rejection), Vec::new())
+                RequestFault { error: Some(rejection), message: None }
             }
             Ok(()) => state.inject_fault(&mut request, &self.inner.zones),
         };
@@ -339,8 +339,8 @@ impl Device {
             .in_flight
             .insert(id, Operation { process, request, due_ns, error, completion: Rc::clone(&completion) });
         drop(state);
-        for fault in faults {
-            self.trace_fault(format!("#{id} {fault}"));
+        if let Some(message) = message {
+            self.trace_fault(format!("#{id} {message}"));
         }
         self.schedule(id, due_ns);
         if let Some(early) = early {

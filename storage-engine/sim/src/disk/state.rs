@@ -30,6 +30,15 @@ pub(super) enum Health {
     Dead,
 }
 
+/// What goes wrong with a request. By default, nothing does.
+#[derive(Default)]
+pub(super) struct RequestFault {
+    /// The error to complete it with.
+    pub(super) error: Option<String>,
+    /// Describes a newly injected fault for the trace.
+    pub(super) message: Option<String>,
+}
+
 /// The state of a device.
 pub(super) struct State {
     pub(super) geometry: DiskGeometry,
@@ -112,19 +121,15 @@ impl State {
         Ok(())
     }
 
-    /// Possibly injects a fault into `request`. Returns the error to complete it with and messages for the trace.
-    pub(super) fn inject_fault(
-        &mut self,
-        request: &mut Request,
-        zones: &Zones,
-    ) -> (Option<String>, Vec<String>) {
+    /// Possibly injects a fault into `request`.
+    pub(super) fn inject_fault(&mut self, request: &mut Request, zones: &Zones) -> RequestFault {
         let blocks = request.blocks();
         let operation = request.operation();
         let zone = zones(blocks.start);
-        let mut messages = Vec::new();
+        let mut message = None;
         let mut error = None;
         if blocks.is_empty() {
-            return (error, messages);
+            return RequestFault::default();
         }
         let fault = self.faults.draw(zone, operation, &mut self.random);
         let victim = blocks.start + self.random.below(blocks.end - blocks.start);
@@ -147,12 +152,12 @@ impl State {
         }
         if let Some(fault) = fault {
             self.disruptions += 1;
-            messages.push(format!("{fault} at block {victim} in the {zone}"));
+            message = Some(format!("{fault} at block {victim} in the {zone}"));
         }
         if operation == DiskOperation::Read && self.unreadable.range(blocks).next().is_some() {
             error = Some("unrecovered read error".to_owned());
         }
-        (error, messages)
+        RequestFault { error, message }
     }
 
     /// Redirects a write to another address in its zone, or drops it if none is found.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_io::{BLOCK_BYTES, Bug, DiskError, Tearing, World};
+use ashlar_io::{BLOCK_BYTES, Bug, DiskError, NodeId, PoolId, Tearing, World};
 use uuid::Uuid;
 
 use super::block_io::BlockIo;
@@ -44,8 +44,8 @@ pub struct FormatOptions {
     pub device: DeviceId,
     /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
-    pub node: Uuid,
-    pub pool: Uuid,
+    pub node: NodeId,
+    pub pool: PoolId,
     /// Number of lanes, 1 to 16 (design §6).
     pub lanes: u32,
     /// Human-readable label.

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ashlar_io::{BLOCK_BYTES, World};
-use uuid::Uuid;
+use ashlar_io::{BLOCK_BYTES, PoolId, SegmentIndex, VolumeId, World};
 
 use super::read_only::{ReadOnlyDisk, ReadOnlyWorld};
 use crate::format::Superblock;
@@ -19,7 +18,7 @@ use crate::lane::{
 /// The volume or snapshot to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SalvagePlan {
-    pub volume: Uuid,
+    pub volume: VolumeId,
     /// The layer that the snapshot ended, or `None` for the newest data.
     pub snapshot: Option<Layer>,
     /// Size in blocks.
@@ -36,9 +35,9 @@ pub struct SalvagePlan {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SegmentPlan {
     /// The volume and layer of each snapshot from which the segment inherits, nearest first.
-    pub ancestors: Vec<(Uuid, Layer)>,
+    pub ancestors: Vec<(VolumeId, Layer)>,
     /// The pools of the in-sync replicas, or `None` if they are unknown.
-    pub in_sync_pools: Option<BTreeSet<Uuid>>,
+    pub in_sync_pools: Option<BTreeSet<PoolId>>,
     /// Whether all devices of an in-sync replica are given, so that a shard that none of them has was never written.
     pub has_all_devices: bool,
 }
@@ -69,7 +68,7 @@ pub struct DefectRange {
 pub struct Salvage<W: World> {
     world: ReadOnlyWorld<W>,
     /// Each with its pool.
-    lanes: Vec<(Uuid, Lane<ReadOnlyWorld<W>>)>,
+    lanes: Vec<(PoolId, Lane<ReadOnlyWorld<W>>)>,
     has_failed_lanes: bool,
 }
 
@@ -122,7 +121,7 @@ impl<W: World> Salvage<W> {
     }
 
     /// Returns the volumes of which any shard was found.
-    pub fn volumes(&self) -> BTreeSet<Uuid> {
+    pub fn volumes(&self) -> BTreeSet<VolumeId> {
         self.lanes
             .iter()
             .flat_map(|(_, lane)| lane.shards().into_values())
@@ -143,10 +142,10 @@ impl<W: World> Salvage<W> {
         let mut defects = Vec::new();
         let unknown = SegmentPlan::default();
         let segment_blocks = u64::from(plan.segment_extents.max(1)) * u64::from(EXTENT_BLOCKS);
-        for (index, first) in (0..).zip((0..plan.blocks).step_by(segment_blocks as usize)) {
+        for (index, first) in (0..).map(SegmentIndex).zip((0..plan.blocks).step_by(segment_blocks as usize)) {
             let id = SegmentId { volume: plan.volume, index };
             let end = plan.blocks.min(first + segment_blocks);
-            let segment = plan.segments.get(index as usize).unwrap_or(&unknown);
+            let segment = plan.segments.get(index.position()).unwrap_or(&unknown);
             let ids = ShardIndex::all(plan.shards.min(plan.segment_extents).max(1))
                 .map(|index| ShardId { segment: id, index });
             let shards = Vec::from_iter(ids.map(|id| self.sources(plan, segment, id)));

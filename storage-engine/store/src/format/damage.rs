@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 use uuid::Uuid;
 
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
@@ -70,8 +70,8 @@ fn put(out: &mut Vec<u8>, values: impl IntoIterator<Item = u32>) {
 }
 
 fn put_segment(out: &mut Vec<u8>, segment: SegmentId) {
-    out.extend(segment.volume.as_bytes());
-    put(out, [segment.index]);
+    out.extend(segment.volume.0.as_bytes());
+    put(out, [segment.index.0]);
 }
 
 impl LaneDamage {
@@ -181,7 +181,10 @@ impl Input<'_> {
     }
 
     fn segment(&mut self) -> Option<SegmentId> {
-        Some(SegmentId { volume: Uuid::from_bytes(self.array()?), index: self.u32()? })
+        Some(SegmentId {
+            volume: VolumeId(Uuid::from_bytes(self.array()?)),
+            index: SegmentIndex(self.u32()?),
+        })
     }
 
     /// Decodes a count and that many items. Each consumes input, so a bogus count allocates little.

@@ -1,5 +1,6 @@
 //! Bodies of the journal records for damaged shards (PROTOCOL S22).
 
+use ashlar_io::{SegmentIndex, VolumeId};
 use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -30,13 +31,16 @@ pub(super) struct RawShardId {
 
 impl From<ShardId> for RawShardId {
     fn from(ShardId { segment, index }: ShardId) -> Self {
-        Self { volume: segment.volume.into_bytes(), segment: segment.index.into(), shard: index.0.into() }
+        Self { volume: segment.volume.0.into_bytes(), segment: segment.index.0.into(), shard: index.0.into() }
     }
 }
 
 impl RawShardId {
     pub(super) fn get(&self) -> ShardId {
-        let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
+        let segment = SegmentId {
+            volume: VolumeId(Uuid::from_bytes(self.volume)),
+            index: SegmentIndex(self.segment.get()),
+        };
         ShardId { segment, index: ShardIndex(self.shard.get()) }
     }
 }

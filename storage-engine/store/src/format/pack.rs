@@ -362,7 +362,7 @@ impl PackMap {
 }
 
 fn crc(tags: &[u8], pack: ExtentId) -> u32 {
-    let crc = crc32c::crc32c_append(crc32c::crc32c(tags), pack.segment.volume.as_bytes());
-    let crc = crc32c::crc32c_append(crc, &pack.segment.index.to_le_bytes());
+    let crc = crc32c::crc32c_append(crc32c::crc32c(tags), pack.segment.volume.0.as_bytes());
+    let crc = crc32c::crc32c_append(crc, &pack.segment.index.0.to_le_bytes());
     crc32c::crc32c_append(crc, &pack.index.0.to_le_bytes())
 }

@@ -1,6 +1,6 @@
 //! Encoding and decoding of journal records.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 use uuid::Uuid;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -418,8 +418,8 @@ impl<'a> Record<'a> {
             Record::Allocate { subject, extent_id } => {
                 let raw = RawAllocate {
                     extent: subject.extent.0.into(),
-                    volume: extent_id.segment.volume.into_bytes(),
-                    segment: extent_id.segment.index.into(),
+                    volume: extent_id.segment.volume.0.into_bytes(),
+                    segment: extent_id.segment.index.0.into(),
                     index: extent_id.index.0.into(),
                     shard: subject.shard.0.into(),
                     version: subject.version.into(),
@@ -557,8 +557,8 @@ fn encode_tagged(out: &mut [u8], blocks: &RawBlocks, tag: Tag, checksums: &Recor
 fn raw_shard(entry: &ShardEntry) -> RawShard {
     RawShard {
         slot: entry.slot.0.into(),
-        volume: entry.shard.segment.volume.into_bytes(),
-        segment: entry.shard.segment.index.into(),
+        volume: entry.shard.segment.volume.0.into_bytes(),
+        segment: entry.shard.segment.index.0.into(),
         shard: entry.shard.index.0.into(),
         flags: entry.flags().into(),
         committed: entry.committed.into(),
@@ -593,7 +593,10 @@ impl<'a> Body<'a, '_> {
             }
             kind::ALLOCATE => {
                 let raw: &RawAllocate = self.exact()?;
-                let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
+                let segment = SegmentId {
+                    volume: VolumeId(Uuid::from_bytes(raw.volume)),
+                    index: SegmentIndex(raw.segment.get()),
+                };
                 let subject = self.subject(raw.extent, raw.shard, raw.index, raw.version)?;
                 Record::Allocate { subject, extent_id: ExtentId { segment, index: subject.index } }
             }
@@ -731,7 +734,10 @@ impl<'a> Body<'a, '_> {
         let raw: &RawShard = self.exact()?;
         let flags = raw.flags.get();
         let (single, stage) = ShardEntry::decode_flags(flags).ok_or(BadRecord::Flags(flags as u8))?;
-        let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
+        let segment = SegmentId {
+            volume: VolumeId(Uuid::from_bytes(raw.volume)),
+            index: SegmentIndex(raw.segment.get()),
+        };
         Ok(Record::Shard(ShardEntry {
             slot: ShardSlot(raw.slot.get()),
             shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, SegmentIndex, VolumeId};
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -361,8 +361,8 @@ fn push_slab(body: &mut Vec<u8>, entry: &SlabEntry, pages: u32) {
 
 fn push_shard(body: &mut Vec<u8>, entry: &ShardEntry, counts: ExtentCounts) {
     let raw = RawShard {
-        volume: entry.shard.segment.volume.into_bytes(),
-        segment: entry.shard.segment.index.into(),
+        volume: entry.shard.segment.volume.0.into_bytes(),
+        segment: entry.shard.segment.index.0.into(),
         shard: entry.shard.index.0.into(),
         slot: entry.slot.0.into(),
         flags: entry.flags().into(),
@@ -508,7 +508,8 @@ fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
     let flags = raw.flags.get();
     let (single, stage) = ShardEntry::decode_flags(flags).ok_or_else(|| bad_field("shard flags", flags))?;
-    let segment = SegmentId { volume: Uuid::from_bytes(raw.volume), index: raw.segment.get() };
+    let segment =
+        SegmentId { volume: VolumeId(Uuid::from_bytes(raw.volume)), index: SegmentIndex(raw.segment.get()) };
     Ok(ShardEntry {
         slot: ShardSlot(raw.slot.get()),
         shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },

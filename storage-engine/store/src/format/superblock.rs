@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use ashlar_io::{NodeId, PoolId};
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -51,8 +52,8 @@ pub struct Superblock {
     pub device: DeviceId,
     /// Reserved for a cluster ID. Nodes leave it `None` and record their cluster in the catalog.
     pub cluster: Option<Uuid>,
-    pub node: Uuid,
-    pub pool: Uuid,
+    pub node: NodeId,
+    pub pool: PoolId,
     /// Device layout.
     pub layout: Layout,
     /// Unix time of formatting, in seconds.
@@ -136,8 +137,8 @@ impl Superblock {
             version: FORMAT_VERSION.into(),
             incompatible: if self.layers { FEATURE_LAYERS } else { 0 }.into(),
             cluster: self.cluster.unwrap_or(Uuid::nil()).into_bytes(),
-            node: self.node.into_bytes(),
-            pool: self.pool.into_bytes(),
+            node: self.node.0.into_bytes(),
+            pool: self.pool.0.into_bytes(),
             device_blocks: device_blocks.into(),
             extents_per_slab: extents_per_slab.into(),
             lanes: lanes.into(),
@@ -197,8 +198,8 @@ impl Superblock {
             generation: header.generation,
             device,
             cluster: (!cluster.is_nil()).then_some(cluster),
-            node: Uuid::from_bytes(raw.node),
-            pool: Uuid::from_bytes(raw.pool),
+            node: NodeId(Uuid::from_bytes(raw.node)),
+            pool: PoolId(Uuid::from_bytes(raw.pool)),
             layout,
             formatted_at: raw.formatted_at.get(),
             non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,

@@ -1,6 +1,6 @@
 //! Extent table pages, which map a slab's physical extents to logical extents.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -96,8 +96,8 @@ impl From<&Entry> for RawEntry {
         let mut raw = RawEntry::new_zeroed();
         raw.page_generation = entry.page_generation.into();
         if let Some(allocation) = &entry.allocation {
-            raw.volume = allocation.extent.segment.volume.into_bytes();
-            raw.segment = allocation.extent.segment.index.into();
+            raw.volume = allocation.extent.segment.volume.0.into_bytes();
+            raw.segment = allocation.extent.segment.index.0.into();
             raw.index = allocation.extent.index.0.into();
             raw.shard = allocation.shard.0.into();
             raw.epoch = allocation.last.epoch.0.into();
@@ -129,7 +129,10 @@ impl RawEntry {
                 if page_crc.is_some() && page_generation == 0 {
                     return Err(bad_field("entry checksum page generation", page_generation));
                 }
-                let segment = SegmentId { volume: Uuid::from_bytes(self.volume), index: self.segment.get() };
+                let segment = SegmentId {
+                    volume: VolumeId(Uuid::from_bytes(self.volume)),
+                    index: SegmentIndex(self.segment.get()),
+                };
                 let slot = if self.flags & FLAG_MAP_ODD != 0 { Slot::Odd } else { Slot::Even };
                 Some(Allocation {
                     extent: ExtentId { segment, index: ExtentIndex(self.index.get()) },

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use ashlar_io::{Bug, World};
-use uuid::Uuid;
+use ashlar_io::{Bug, VolumeId, World};
 
 use super::{Change, Inner, Lane, LaneError, Origin, ShardStage};
 
 /// The extents that some volumes may still allocate, in all lanes of a pool together.
 #[derive(Debug, Clone, Default)]
 pub struct SpaceLimit {
-    pub volumes: Arc<BTreeSet<Uuid>>,
+    pub volumes: Arc<BTreeSet<VolumeId>>,
     /// Lanes only take from this. Its owner adds what they have freed.
     pub remaining_extents: Arc<AtomicI64>,
 }

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use ashlar_io::{SegmentIndex, VolumeId};
 use rustc_hash::{FxHashMap, FxHashSet};
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -84,8 +85,10 @@ pub(super) struct ExtentInfo {
 
 impl ExtentInfo {
     fn from_entry(entry: &Entry) -> Self {
-        let nil_id =
-            ExtentId { segment: SegmentId { volume: Uuid::nil(), index: 0 }, index: ExtentIndex::FIRST };
+        let nil_id = ExtentId {
+            segment: SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST },
+            index: ExtentIndex::FIRST,
+        };
         let allocation = entry.allocation;
         Self {
             state: if allocation.is_some() { ExtentState::Allocated } else { ExtentState::Free },
@@ -836,7 +839,7 @@ mod tests {
 
     #[test]
     fn out_of_order_records_are_kept_until_committed() {
-        let segment = SegmentId { volume: Uuid::nil(), index: 0 };
+        let segment = SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST };
         let mut shard = ShardState::new(ShardId { segment, index: ShardIndex(0) });
         let version = |sequence| Version { epoch: PrimaryEpoch(1), sequence };
         for sequence in [1, 3, 4, 2] {

@@ -5,7 +5,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use uuid::Uuid;
+use ashlar_io::VolumeId;
 
 use super::{MILLISECOND_NS, SECOND_NS};
 
@@ -22,10 +22,10 @@ const EXTENSION_MIN_NS: u64 = 20 * MILLISECOND_NS;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct FlowId(pub u64);
 
-impl From<Uuid> for FlowId {
+impl From<VolumeId> for FlowId {
     #[inline]
-    fn from(id: Uuid) -> Self {
-        let (high, low) = id.as_u64_pair();
+    fn from(id: VolumeId) -> Self {
+        let (high, low) = id.0.as_u64_pair();
         Self(high ^ low)
     }
 }

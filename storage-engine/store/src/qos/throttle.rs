@@ -185,6 +185,44 @@ impl SharedTraffic {
     }
 }
 
+/// The traffic of a slot that has ended.
+struct Slot {
+    end_ns: u64,
+    /// At least 1.
+    elapsed_ns: u64,
+    hosts: Traffic,
+    background: Traffic,
+}
+
+impl Slot {
+    fn per_second(&self, count: u64) -> f64 {
+        count as f64 * SECOND_NS as f64 / self.elapsed_ns as f64
+    }
+
+    fn host_iops(&self) -> f64 {
+        self.per_second(self.hosts.requests)
+    }
+
+    /// Returns the bytes per second that were granted to background I/O.
+    fn used_rate(&self) -> f64 {
+        self.per_second(self.background.bytes)
+    }
+
+    /// Returns the mean number of host requests that were outstanding.
+    fn host_depth(&self) -> f64 {
+        self.hosts.latency_ns as f64 / self.elapsed_ns as f64
+    }
+
+    fn is_deep(&self) -> bool {
+        self.host_depth() >= DEEP_QUEUE
+    }
+
+    /// Returns whether a mean of at least `depth` background requests were in flight.
+    fn has_background_depth(&self, depth: f64) -> bool {
+        self.background.latency_ns as f64 >= depth * self.elapsed_ns as f64
+    }
+}
+
 /// A measured value, which is NaN while it is unknown.
 #[derive(Debug)]
 struct Estimate(AtomicU64);
@@ -220,10 +258,10 @@ struct Baseline {
 }
 
 impl Baseline {
-    fn update(&self, hosts: Traffic, host_iops: f64, background: Traffic) {
-        self.host_iops.update(host_iops);
-        self.host_latency_ns.update(hosts.mean_ns());
-        self.background_latency_ns.update(background.mean_ns());
+    fn update(&self, slot: &Slot) {
+        self.host_iops.update(slot.host_iops());
+        self.host_latency_ns.update(slot.hosts.mean_ns());
+        self.background_latency_ns.update(slot.background.mean_ns());
     }
 
     /// Returns false if the baseline is unknown, or is that of a workload with far fewer requests.
@@ -370,9 +408,7 @@ impl BackgroundThrottle {
         let next = |end_ns| (now_ns >= end_ns).then_some(next_end_ns);
         let Ok(end_ns) = self.slot_end_ns.fetch_update(Relaxed, Relaxed, next) else { return };
         let elapsed_ns = end_ns.saturating_sub(self.slot_start_ns.swap(end_ns, Relaxed)).max(1);
-        let hosts = self.hosts.take();
-        let background = self.background.take();
-        let per_second = |count: u64| count as f64 * SECOND_NS as f64 / elapsed_ns as f64;
+        let slot = Slot { end_ns, elapsed_ns, hosts: self.hosts.take(), background: self.background.take() };
         let was_unrestricted = self.was_unrestricted.swap(false, Relaxed);
         if end_ns == 0 || now_ns - end_ns > STALE_NS {
             self.slot_start_ns.store(now_ns, Relaxed);
@@ -385,80 +421,100 @@ impl BackgroundThrottle {
             self.slot_start_ns.store(now_ns, Relaxed);
             return;
         }
-        if background.latency_ns as f64 >= DEVICE_BOUND * elapsed_ns as f64 {
+        if slot.has_background_depth(DEVICE_BOUND) {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
         }
-        let used = per_second(background.bytes);
-        let host_iops = per_second(hosts.requests);
-        let probe_start_ns = self.probe_start_ns.load(Relaxed);
-        let probe_end_ns = self.probe_end_ns.load(Relaxed);
-        let allowance = &ALLOWANCES[usize::from(self.share.load(Relaxed))];
-        let depth = hosts.latency_ns as f64 / elapsed_ns as f64;
-        let is_deep = depth >= DEEP_QUEUE;
-        // Exact if bandwidth is the limit, and too low otherwise, because background requests are larger.
-        let initial_rate = (per_second(hosts.bytes) * (1.0 - 1.0 / allowance.saturated)).max(RATE_MIN);
         if self.classes.iter().all(|class| class.active_until_ns.load(Relaxed) <= end_ns) {
-            self.baseline.update(hosts, host_iops, background);
-            self.rate.set(if is_deep { initial_rate } else { f64::NAN });
-            self.cancel_probe();
+            self.end_idle_slot(&slot);
+        } else if self.is_probe(end_ns - 1) {
+            self.end_probe_slot(&slot, now_ns);
+        } else {
+            self.end_paced_slot(&slot, now_ns, next_end_ns);
+        }
+    }
+
+    fn allowance(&self) -> &'static Allowance {
+        &ALLOWANCES[usize::from(self.share.load(Relaxed))]
+    }
+
+    /// Returns the rate to start with beside a deep queue. It is exact if bandwidth is the limit, and too low
+    /// otherwise, because background requests are larger.
+    fn initial_rate(&self, slot: &Slot) -> f64 {
+        (slot.per_second(slot.hosts.bytes) * (1.0 - 1.0 / self.allowance().saturated)).max(RATE_MIN)
+    }
+
+    /// Takes the baseline from a slot without background I/O, which makes a probe unnecessary.
+    fn end_idle_slot(&self, slot: &Slot) {
+        self.baseline.update(slot);
+        self.rate.set(if slot.is_deep() { self.initial_rate(slot) } else { f64::NAN });
+        self.cancel_probe();
+    }
+
+    /// Extends the probe while the device has a backlog, and takes the baseline from its last slot.
+    fn end_probe_slot(&self, slot: &Slot, now_ns: u64) {
+        let probe_start_ns = self.probe_start_ns.load(Relaxed);
+        let duration_ns = slot.end_ns + PROBE_NS - probe_start_ns;
+        if slot.has_background_depth(BACKLOG) && duration_ns <= PROBE_MAX_NS {
+            self.schedule_probe(probe_start_ns, duration_ns);
             return;
         }
-        if self.is_probe(end_ns - 1) {
-            let duration_ns = end_ns + PROBE_NS - probe_start_ns;
-            if background.latency_ns as f64 >= BACKLOG * elapsed_ns as f64 && duration_ns <= PROBE_MAX_NS {
-                self.schedule_probe(probe_start_ns, duration_ns);
-                return;
-            }
-            if end_ns < probe_end_ns {
-                return;
-            }
-            if is_deep && !self.baseline.describes(host_iops) {
-                // The rate was chosen for a much lighter workload.
-                self.rate.set(initial_rate);
-            }
-            self.baseline.update(hosts, host_iops, background);
-            self.reserved_until_ns.fetch_min(now_ns, Relaxed);
+        if slot.end_ns < self.probe_end_ns.load(Relaxed) {
             return;
         }
+        if slot.is_deep() && !self.baseline.describes(slot.host_iops()) {
+            // The rate was chosen for a much lighter workload.
+            self.rate.set(self.initial_rate(slot));
+        }
+        self.baseline.update(slot);
+        self.reserved_until_ns.fetch_min(now_ns, Relaxed);
+    }
+
+    /// Schedules a probe if one is needed, and otherwise adjusts the rate. The next slot ends at `next_end_ns`.
+    fn end_paced_slot(&self, slot: &Slot, now_ns: u64, next_end_ns: u64) {
+        let used = slot.used_rate();
+        let has_baseline = self.baseline.describes(slot.host_iops());
         // Without a baseline, `used` may be several times what the device can serve.
-        let probe_rate = if self.baseline.describes(host_iops) { used * PROBE_FRACTION } else { 0.0 };
+        let probe_rate = if has_baseline { used * PROBE_FRACTION } else { 0.0 };
         self.probe_rate.set(probe_rate.max(RATE_MIN));
         if self.rate.get().is_nan() {
             self.rate.set((used * STEP_MIN).max(RATE_MIN));
             self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
-        } else if is_deep
-            && !self.baseline.describes(host_iops)
-            && now_ns >= self.next_early_probe_ns.load(Relaxed)
-        {
+        } else if slot.is_deep() && !has_baseline && now_ns >= self.next_early_probe_ns.load(Relaxed) {
             self.next_early_probe_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
             self.schedule_probe(next_end_ns - SLOT_NS, PROBE_NS);
-        } else if probe_end_ns < end_ns {
+        } else if self.probe_end_ns.load(Relaxed) < slot.end_ns {
             // Beside a light load, nothing else uses the time that a probe leaves.
-            let delay_ns = CYCLE_NS / 2 + if is_deep { 0 } else { CYCLE_NS };
+            let delay_ns = CYCLE_NS / 2 + if slot.is_deep() { 0 } else { CYCLE_NS };
             self.schedule_probe((now_ns + delay_ns).next_multiple_of(CYCLE_NS) - PROBE_NS, PROBE_NS);
         } else {
-            let allowed = allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + depth);
-            let slowdown = self.slowdown(hosts, host_iops, depth, background);
-            let factor = if !is_deep {
-                // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
-                (allowed / slowdown).sqrt()
-            } else if slowdown - 1.0 < (allowed - 1.0) / 8.0 {
-                STEP_MAX
-            } else {
-                allowed / slowdown
-            };
-            let rate = scale(self.rate.get(), used, factor);
-            debug_assert!(slowdown >= 1.0, "background I/O never counts as a speedup");
-            self.rate.set(rate.max(allowance.floor * per_second(hosts.bytes)).max(RATE_MIN));
+            self.adjust_rate(slot);
         }
     }
 
-    /// Returns how much slower than in the probes the device has been. `depth` is the mean number of host requests that
-    /// were outstanding.
-    fn slowdown(&self, hosts: Traffic, iops: f64, depth: f64, background: Traffic) -> f64 {
-        let by_throughput = self.baseline.host_iops.get() / iops;
-        let by_latency = (hosts.mean_ns() / self.baseline.host_latency_ns.get()).max(1.0);
-        let of_hosts = if depth < DEEP_QUEUE {
+    /// Scales the rate by the allowed slowdown divided by the measured one.
+    fn adjust_rate(&self, slot: &Slot) {
+        let allowance = self.allowance();
+        let allowed =
+            allowance.saturated + (allowance.light - allowance.saturated) / (1.0 + slot.host_depth());
+        let slowdown = self.slowdown(slot);
+        debug_assert!(slowdown >= 1.0, "background I/O never counts as a speedup");
+        let factor = if !slot.is_deep() {
+            // Without a deep queue, latency rises abruptly at saturation, and full steps would oscillate.
+            (allowed / slowdown).sqrt()
+        } else if slowdown - 1.0 < (allowed - 1.0) / 8.0 {
+            STEP_MAX
+        } else {
+            allowed / slowdown
+        };
+        let rate = scale(self.rate.get(), slot.used_rate(), factor);
+        self.rate.set(rate.max(allowance.floor * slot.per_second(slot.hosts.bytes)).max(RATE_MIN));
+    }
+
+    /// Returns how much slower than in the probes the device has been.
+    fn slowdown(&self, slot: &Slot) -> f64 {
+        let by_throughput = self.baseline.host_iops.get() / slot.host_iops();
+        let by_latency = (slot.hosts.mean_ns() / self.baseline.host_latency_ns.get()).max(1.0);
+        let of_hosts = if !slot.is_deep() {
             // A change of only one of them is a change of the workload.
             by_latency.min(by_throughput)
         } else if by_latency < CONSTANT_LATENCY {
@@ -467,7 +523,7 @@ impl BackgroundThrottle {
         } else {
             by_latency
         };
-        (background.mean_ns() / self.baseline.background_latency_ns.get()).max(of_hosts).max(1.0)
+        (slot.background.mean_ns() / self.baseline.background_latency_ns.get()).max(of_hosts).max(1.0)
     }
 }
 

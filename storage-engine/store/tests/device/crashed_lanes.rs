@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, PrimaryEpoch, World};
+use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_sim::disk::{Device, DeviceSettings, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -26,7 +26,7 @@ use uuid::Uuid;
 use crate::device::format::{BLOCKS, options};
 use ashlar_sim::Random;
 
-const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
+const SEGMENT: SegmentId = SegmentId { volume: VolumeId(Uuid::from_u128(5)), index: SegmentIndex::FIRST };
 /// Lanes that are used, each by its own shard.
 const LANES: u32 = 2;
 /// Tasks that write to a lane at the same time, each to an extent of its own.

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
+use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
@@ -24,7 +24,7 @@ const BLOCKS: u64 = 1 << 24;
 pub(crate) const LANE: u32 = 1;
 pub(crate) const SLAB: Slab = Slab(3);
 const SHARD: ShardSlot = ShardSlot(0);
-const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(0xabc), index: 2 };
+const SEGMENT: SegmentId = SegmentId { volume: VolumeId(Uuid::from_u128(0xabc)), index: SegmentIndex(2) };
 /// Journal blocks from the tail to the end.
 pub(crate) const JOURNAL: std::ops::RangeInclusive<u64> = 10..=13;
 

@@ -1,6 +1,6 @@
 //! Tests that formatting is atomic and does not overwrite existing data unless forced.
 
-use ashlar_io::{BLOCK_BYTES, Disk};
+use ashlar_io::{BLOCK_BYTES, Disk, NodeId, PoolId};
 use ashlar_sim::disk::SimDisk;
 use ashlar_store::device::{
     self, ExistingData, FormatError, FormatOptions, OpenError, Signature, TornBlocks, read_catalog,
@@ -17,8 +17,8 @@ pub(crate) fn options(id: u128) -> FormatOptions {
     FormatOptions {
         device: DeviceId(Uuid::from_u128(id)),
         cluster: None,
-        node: Uuid::from_u128(1),
-        pool: Uuid::from_u128(2),
+        node: NodeId(Uuid::from_u128(1)),
+        pool: PoolId(Uuid::from_u128(2)),
         lanes: 4,
         label: Label::new("bay 7").expect("valid label"),
         formatted_at: 1_800_000_000,

@@ -1,6 +1,6 @@
 //! Tests the encoding of pack maps, their summaries and layer records.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_store::format::pack::PACK_CELLS;
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::format::{golden, samples};
 
 const PACK: ExtentId = ExtentId {
-    segment: SegmentId { volume: Uuid::from_u128(0x1112_1314), index: 7 },
+    segment: SegmentId { volume: VolumeId(Uuid::from_u128(0x1112_1314)), index: SegmentIndex(7) },
     index: ExtentIndex(ExtentIndex::FIRST_PACK.0 + 5),
 };
 const CHECKSUMS: [Checksum; 2] = [Checksum(0xa1a2_a3a4), Checksum(0xb1b2_b3b4)];

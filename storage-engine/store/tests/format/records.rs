@@ -1,6 +1,6 @@
 //! Tests for journal record round trips and rejection of malformed records.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_store::format::journal::{MAX_WRITE_BLOCKS, RECORD_BYTES};
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
@@ -49,8 +49,8 @@ fn slab() -> impl Strategy<Value = Slab> {
 }
 
 fn segment() -> impl Strategy<Value = SegmentId> {
-    (any::<u128>(), any::<u32>())
-        .prop_map(|(volume, index)| SegmentId { volume: Uuid::from_u128(volume), index })
+    (any::<u128>(), any::<u32>().prop_map(SegmentIndex))
+        .prop_map(|(volume, index)| SegmentId { volume: VolumeId(Uuid::from_u128(volume)), index })
 }
 
 fn subject() -> impl Strategy<Value = ChangeSubject> {

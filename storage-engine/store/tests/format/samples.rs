@@ -1,6 +1,6 @@
 //! A fully populated sample of each on-disk structure.
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
@@ -19,8 +19,8 @@ pub(crate) fn layout() -> Layout {
 }
 
 pub(crate) const DEVICE: DeviceId = DeviceId(Uuid::from_u128(0x0102_0304_0506_4708_890a_0b0c_0d0e_0f10));
-const VOLUME: Uuid = Uuid::from_u128(0x1112_1314_1516_4718_991a_1b1c_1d1e_1f20);
-const SEGMENT: SegmentId = SegmentId { volume: VOLUME, index: 7 };
+const VOLUME: VolumeId = VolumeId(Uuid::from_u128(0x1112_1314_1516_4718_991a_1b1c_1d1e_1f20));
+const SEGMENT: SegmentId = SegmentId { volume: VOLUME, index: SegmentIndex(7) };
 const LANE: u32 = 2;
 
 fn block() -> Vec<u8> {
@@ -67,8 +67,8 @@ fn superblock() -> Superblock {
         generation: 3,
         device: DEVICE,
         cluster: Some(Uuid::from_u128(0x21)),
-        node: Uuid::from_u128(0x22),
-        pool: Uuid::from_u128(0x23),
+        node: NodeId(Uuid::from_u128(0x22)),
+        pool: PoolId(Uuid::from_u128(0x23)),
         layout: layout(),
         formatted_at: 1_800_000_000,
         non_atomic_writes: true,

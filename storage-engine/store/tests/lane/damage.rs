@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{SegmentIndex, World};
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{JournalBlock, PhysicalExtent, Record, Root, RootHeader, Slab, Slot};
@@ -20,7 +20,7 @@ const EXTENTS: std::ops::Range<u32> = 0..3;
 const EXPECTED: [Option<u8>; 3] = [Some(1), Some(0), Some(0)];
 
 fn shard(number: u32) -> ShardId {
-    ShardId { segment: SegmentId { index: number, ..extent(0).segment }, index: ShardIndex(0) }
+    ShardId { segment: SegmentId { index: SegmentIndex(number), ..extent(0).segment }, index: ShardIndex(0) }
 }
 
 fn id(number: u32, index: u32) -> ExtentId {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_sim::disk::{Content, Device, DeviceSettings, Faults, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::{Fault, Zone};
@@ -21,7 +21,7 @@ use ashlar_store::{
 use uuid::Uuid;
 
 pub(crate) const DEVICE: DeviceId = DeviceId(Uuid::from_u128(77));
-const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(5), index: 0 };
+const SEGMENT: SegmentId = SegmentId { volume: VolumeId(Uuid::from_u128(5)), index: SegmentIndex::FIRST };
 
 /// Device size in blocks (1 GiB).
 pub(crate) const DEVICE_BLOCKS: u64 = 1 << 18;

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_io::{BLOCK_BYTES, SegmentIndex, VolumeId, World};
 use ashlar_store::format::{Slab, Slot};
 use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, ShardIndex, Version};
@@ -571,7 +571,10 @@ fn shards_beyond_root_capacity_are_rejected() {
         let lane = fixture.open().await;
         let mut added = 0;
         let rejected = loop {
-            let segment = SegmentId { volume: Uuid::from_u128(1000 + u128::from(added)), index: 0 };
+            let segment = SegmentId {
+                volume: VolumeId(Uuid::from_u128(1000 + u128::from(added))),
+                index: SegmentIndex::FIRST,
+            };
             match lane.shard(ShardId { segment, index: ShardIndex(0) }).await {
                 Ok(_) => added += 1,
                 Err(rejected) => break rejected,

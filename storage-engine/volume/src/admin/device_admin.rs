@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
 
-use ashlar_io::{DeviceId, NodeId, PoolId};
+use ashlar_io::{DeviceId, PoolId};
 
 use crate::devices::{BUSY_TIMEOUT, Devices, Discovery, Pools, lock};
 use crate::error::{DeviceError, EngineError};
@@ -58,8 +58,8 @@ impl<P: Platform> DeviceAdmin<P> {
         };
         let Some(superblock) = superblock else { return Ok(()) };
         let state = self.metadata.state()?;
-        let pool = state.pool_name(PoolId(superblock.pool));
-        if NodeId(superblock.node) != state.node || pool == requested {
+        let pool = state.pool_name(superblock.pool);
+        if superblock.node != state.node || pool == requested {
             return Ok(());
         }
         Err(DeviceError::PoolMismatch { device: superblock.device, pool, requested: requested.to_owned() }

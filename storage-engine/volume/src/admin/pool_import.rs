@@ -109,10 +109,10 @@ impl<P: Platform> PoolImports<P> {
         let written = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let disk = core.platform.open_disk(&device)?;
             let superblock = open(core.world(), &disk).await?.superblock;
-            if (superblock.device, NodeId(superblock.node)) != expected {
-                return Err(DeviceError::OtherNode(superblock.device, NodeId(superblock.node)));
+            if (superblock.device, superblock.node) != expected {
+                return Err(DeviceError::OtherNode(superblock.device, superblock.node));
             }
-            restore(core.world(), &disk, &Superblock { node: node.0, ..superblock }).await?;
+            restore(core.world(), &disk, &Superblock { node, ..superblock }).await?;
             Ok(())
         });
         written.await?

@@ -100,8 +100,8 @@ pub(crate) async fn read_all<P: Platform>(
             Some(DeviceBackup {
                 path,
                 device: superblock.device,
-                node: NodeId(superblock.node),
-                pool: PoolId(superblock.pool),
+                node: superblock.node,
+                pool: superblock.pool,
                 state,
                 outdated_by,
             })

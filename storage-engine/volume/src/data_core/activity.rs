@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, DeviceId, DiskOperation, World};
+use ashlar_io::{BLOCK_BYTES, DeviceId, DiskOperation, Instance, World};
 use ashlar_replication::remote::SessionActivity;
-use uuid::Uuid;
 
 use super::platform::OperationCounts;
 use super::state::{Baseline, CoreCalls, DataCore};
@@ -30,7 +29,7 @@ pub struct CoreActivity {
     pub cpu_time: Duration,
     pub lanes: Vec<(DeviceId, LaneActivity)>,
     /// The sessions, with the instance IDs of their remote processes.
-    pub sessions: Vec<(Uuid, SessionActivity)>,
+    pub sessions: Vec<(Instance, SessionActivity)>,
 }
 
 /// Saturates, because the counters restart when a device is reattached.

@@ -12,13 +12,12 @@ use std::time::Duration;
 
 use ashlar_cipher::BlockCipher;
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, SegmentIndex, VolumeId, World};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
 use smallvec::SmallVec;
-use uuid::Uuid;
 
 use super::encryption::{GateCipher, Protection};
 use super::open_volume::OpenVolume;
@@ -65,7 +64,7 @@ pub trait GateCalls: ServerCalls {
     fn call_gate<T, F, Fut>(
         &self,
         core: CoreId,
-        volume: Uuid,
+        volume: VolumeId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<Self, T, F, Fut> + 'static
     where
@@ -84,7 +83,7 @@ pub(super) enum GateState<C: GateCalls> {
 
 /// See the [module documentation](self).
 pub struct IoGate<C: GateCalls> {
-    id: Uuid,
+    id: VolumeId,
     world: C::World,
     core_id: CoreId,
     platform: Rc<C>,
@@ -104,7 +103,7 @@ impl<C: GateCalls> IoGate<C> {
     pub(super) fn new(
         platform: Rc<C>,
         core_id: CoreId,
-        id: Uuid,
+        id: VolumeId,
         route: ShardRoute,
         protection: Protection,
     ) -> Self {
@@ -274,7 +273,7 @@ impl<C: GateCalls> IoGate<C> {
     async fn wait_for_retry(
         &self,
         error: IoError,
-        segment: u32,
+        segment: SegmentIndex,
         generation: u64,
         since: &mut Option<Instant>,
     ) -> Result<(), IoError> {
@@ -286,7 +285,11 @@ impl<C: GateCalls> IoGate<C> {
     }
 
     /// Delays the retry of a write that found no space (PROTOCOL V6).
-    async fn wait_for_space(&self, segment: u32, since: &mut Option<Instant>) -> Result<(), IoError> {
+    async fn wait_for_space(
+        &self,
+        segment: SegmentIndex,
+        since: &mut Option<Instant>,
+    ) -> Result<(), IoError> {
         if self.world.bug(Bug::FailWriteBeforeMove) {
             return Err(IoError::NoSpace);
         }

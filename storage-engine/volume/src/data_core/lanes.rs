@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, World};
+use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, VolumeId, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError};
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
@@ -15,7 +15,6 @@ use ashlar_store::lane::{
 use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
 use futures_util::future::join_all;
-use uuid::Uuid;
 
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
@@ -41,7 +40,7 @@ pub(crate) struct ShardSize {
 /// The shards to delete from a device.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Deletion {
-    Volume(Uuid),
+    Volume(VolumeId),
     Segment(SegmentId),
 }
 
@@ -249,19 +248,19 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Returns the number of extents that each replica of a volume has in this core's lanes.
-    pub fn extent_counts(&self, volume: Uuid) -> BTreeMap<ReplicaId, u64> {
+    pub fn extent_counts(&self, volume: VolumeId) -> BTreeMap<ReplicaId, u64> {
         self.server().map(|server| server.extent_counts(volume)).unwrap_or_default()
     }
 
     /// Stops serving one replica of a volume.
-    pub(crate) fn close_replica(&self, volume: Uuid, replica: ReplicaId) {
+    pub(crate) fn close_replica(&self, volume: VolumeId, replica: ReplicaId) {
         if let Ok(server) = self.server() {
             server.remove_replica(volume, replica);
         }
     }
 
     /// Stops serving all replicas of a deleted volume.
-    pub(crate) fn close_replicas(&self, volume: Uuid) {
+    pub(crate) fn close_replicas(&self, volume: VolumeId) {
         if let Ok(server) = self.server() {
             server.remove_volume(volume);
         }

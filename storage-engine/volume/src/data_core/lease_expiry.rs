@@ -9,12 +9,11 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{Instance, World};
 use ashlar_replication::remote::NodePeer;
 use ashlar_replication::{Peer as _, PeerError};
 use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
-use uuid::Uuid;
 
 use super::open_volume::{Eviction, OpenVolume, Peer};
 use super::state::{CoreCalls, DataCore};
@@ -29,7 +28,7 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 impl<C: CoreCalls> DataCore<C> {
     /// Closes the broken sessions of instances that are not `registered`, which fails their requests. A session cannot
     /// learn of a restart by reconnecting if the node now has another address.
-    pub fn close_stale_sessions(&self, registered: &BTreeSet<Uuid>) {
+    pub fn close_stale_sessions(&self, registered: &BTreeSet<Instance>) {
         self.sessions.borrow_mut().retain(|_, session| {
             let is_broken = !session.is_connected() && session.is_unreachable(self.world().now());
             let is_stale =

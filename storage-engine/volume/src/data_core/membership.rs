@@ -3,17 +3,16 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use ashlar_io::{CoreId, MembershipEpoch, PrimaryEpoch, ReplicaId};
+use ashlar_io::{CoreId, Instance, MembershipEpoch, PrimaryEpoch, ReplicaId, SegmentIndex};
 use ashlar_replication::{InSyncSet, Membership, MembershipError, RemovalReason};
 use ashlar_store::SegmentId;
 use tokio::sync::{mpsc, oneshot};
-use uuid::Uuid;
 
 /// A requested change to a replica's membership.
 #[derive(Debug, Clone)]
 pub enum MemberChange {
     /// The core has resynced its shards against the process with this instance ID.
-    Add(CoreId, Uuid),
+    Add(CoreId, Instance),
     /// The replica has failed.
     Remove(RemovalReason),
 }
@@ -21,7 +20,7 @@ pub enum MemberChange {
 /// A request to change the in-sync set of one segment.
 #[derive(Debug)]
 pub struct MembershipRequest {
-    pub segment: u32,
+    pub segment: SegmentIndex,
     /// The epoch of the set on which the request is based.
     pub expected_epoch: MembershipEpoch,
     pub replica: ReplicaId,
@@ -36,13 +35,13 @@ pub struct CoreMembership {
     pub(super) epoch: PrimaryEpoch,
     pub(super) requests: mpsc::Sender<MembershipRequest>,
     /// The instance against which each replica is being resynced.
-    pub(super) instances: RefCell<BTreeMap<ReplicaId, Uuid>>,
+    pub(super) instances: RefCell<BTreeMap<ReplicaId, Instance>>,
 }
 
 impl CoreMembership {
     async fn request(
         &self,
-        segment: u32,
+        segment: SegmentIndex,
         expected_epoch: MembershipEpoch,
         replica: ReplicaId,
         change: MemberChange,
@@ -79,4 +78,4 @@ impl Membership for CoreMembership {
 }
 
 /// The in-sync set of each segment.
-pub type InSyncSets = BTreeMap<u32, InSyncSet>;
+pub type InSyncSets = BTreeMap<SegmentIndex, InSyncSet>;

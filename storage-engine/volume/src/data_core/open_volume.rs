@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, World};
+use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, SegmentIndex, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
 use ashlar_replication::{InSyncSet, MembershipError, ResyncError, Volume};
@@ -32,7 +32,7 @@ pub type Peer<C> = NodePeer<<C as CorePlatform>::World, <C as CorePlatform>::Dia
 pub type Shards<C> = Volume<<C as CorePlatform>::World, Peer<C>, CoreMembership>;
 
 /// Segment index, replica ID and shard index.
-pub(super) type PeerKey = (u32, ReplicaId, ShardIndex);
+pub(super) type PeerKey = (SegmentIndex, ReplicaId, ShardIndex);
 
 /// A key can repeat, because a shard keeps its old peer until a resync replaces it.
 pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
@@ -40,7 +40,7 @@ pub(super) type TrackedPeers<C> = Vec<(PeerKey, Weak<Peer<C>>)>;
 /// A replica to stop using.
 #[derive(Debug, Clone)]
 pub struct Eviction {
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub replica: ReplicaId,
     /// The shards that are unavailable.
     pub shards: Vec<ShardIndex>,
@@ -74,7 +74,7 @@ pub struct OpenVolume<C: ServerCalls> {
 
 impl<C: ServerCalls> OpenVolume<C> {
     /// Applies a committed in-sync set.
-    pub fn apply_set(&self, segment: u32, set: InSyncSet) {
+    pub fn apply_set(&self, segment: SegmentIndex, set: InSyncSet) {
         self.shards.apply_set(segment, set);
     }
 
@@ -84,7 +84,7 @@ impl<C: ServerCalls> OpenVolume<C> {
     }
 
     /// Stops writing to an out-of-sync replica and resyncing it, until the next resync is started.
-    pub fn suspend_replica(&self, segment: u32, replica: ReplicaId, reason: &str) {
+    pub fn suspend_replica(&self, segment: SegmentIndex, replica: ReplicaId, reason: &str) {
         self.shards.suspend(segment, replica, reason);
     }
 
@@ -175,6 +175,6 @@ impl<C: ServerCalls> OpenVolume<C> {
 #[derive(Debug)]
 pub(super) struct FailedRequest {
     pub(super) at: Instant,
-    pub(super) segment: u32,
+    pub(super) segment: SegmentIndex,
     pub(super) cause: String,
 }

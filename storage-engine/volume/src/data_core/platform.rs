@@ -98,7 +98,7 @@ pub trait CorePlatform: Sized + 'static {
         identity: Identity,
         core: CoreId,
     ) -> Rc<Session<Self::World, Self::Dialer>> {
-        Session::new(self.world().clone(), dialer, identity, core.0)
+        Session::new(self.world().clone(), dialer, identity, core)
     }
 
     /// Returns the CPU time that this core's thread has used, if the platform measures it.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use ashlar_io::CoreId;
+use ashlar_io::{CoreId, SegmentIndex};
 use ashlar_replication::{AllocationCounter, DirtyFlag, Layout};
 use ashlar_store::ShardIndex;
 use smallvec::SmallVec;
@@ -68,7 +68,7 @@ impl ShardRoute {
 
     /// Returns the core that owns a shard.
     #[inline]
-    pub fn owner(&self, segment: u32, shard: ShardIndex) -> Option<CoreId> {
+    pub fn owner(&self, segment: SegmentIndex, shard: ShardIndex) -> Option<CoreId> {
         self.cores.get(self.layout.shard_position(segment, shard)).copied()
     }
 }

@@ -3,10 +3,9 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{CoreId, NodeId, PrimaryEpoch};
+use ashlar_io::{CoreId, PrimaryEpoch, VolumeId};
 use ashlar_replication::PeerError;
 use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
-use uuid::Uuid;
 
 use super::platform::CorePlatform;
 use crate::state::{MetadataStore, TakeoverState};
@@ -43,8 +42,8 @@ impl<C> Clone for CoreNode<C> {
 }
 
 impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
-    fn core(&self) -> u16 {
-        self.id.0
+    fn core(&self) -> CoreId {
+        self.id
     }
 
     fn core_count(&self) -> u16 {
@@ -53,7 +52,7 @@ impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
 
     fn call<T, F, Fut>(
         &self,
-        core: u16,
+        core: CoreId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
     where
@@ -61,26 +60,24 @@ impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
         F: FnOnce(Rc<ReplicaServer<C::World, Self>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
-        self.platform.call_server(CoreId(core), task)
+        self.platform.call_server(core, task)
     }
 }
 
 impl<C: CorePlatform> TakeoverLedger for CoreNode<C> {
-    fn last(&self, volume: Uuid) -> Option<TakeoverRecord> {
+    fn last(&self, volume: VolumeId) -> Option<TakeoverRecord> {
         let state = self.metadata.state().ok()?;
         state
             .takeovers
             .get(&volume)
-            .map(|takeover| TakeoverRecord { epoch: takeover.epoch, node: takeover.node.0 })
+            .map(|takeover| TakeoverRecord { epoch: takeover.epoch, node: takeover.node })
     }
 
-    async fn record(&self, volume: Uuid, takeover: TakeoverRecord) -> Result<(), PeerError> {
+    async fn record(&self, volume: VolumeId, takeover: TakeoverRecord) -> Result<(), PeerError> {
         let update = self.metadata.update(move |state| {
             let last = state.takeovers.get(&volume).map_or(PrimaryEpoch::ZERO, |last| last.epoch);
             if last < takeover.epoch {
-                state
-                    .takeovers
-                    .insert(volume, TakeoverState { epoch: takeover.epoch, node: NodeId(takeover.node) });
+                state.takeovers.insert(volume, TakeoverState { epoch: takeover.epoch, node: takeover.node });
             }
         });
         update.await.map_err(|error| PeerError::Stopped { cause: error.to_string() })

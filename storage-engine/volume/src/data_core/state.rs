@@ -6,14 +6,13 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{CoreId, Link, ReplicaId, World};
+use ashlar_io::{CoreId, Link, ReplicaId, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ResyncError};
 use ashlar_store::lane::Lane;
 use ashlar_store::{ShardId, ShardIndex};
 use futures_util::FutureExt as _;
 use futures_util::future::{OptionFuture, join_all};
-use uuid::Uuid;
 
 use super::encryption::Protection;
 use super::io_gate::{GateCalls, GateState, IoGate};
@@ -32,7 +31,7 @@ const VOLUMES_PER_YIELD: usize = 16;
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reachable replicas of each shard, by segment and shard index.
-pub(super) type ShardPeers<C> = BTreeMap<(u32, ShardIndex), Vec<(ReplicaId, Rc<Peer<C>>)>>;
+pub(super) type ShardPeers<C> = BTreeMap<(SegmentIndex, ShardIndex), Vec<(ReplicaId, Rc<Peer<C>>)>>;
 
 type PeerSession<C> = Rc<Session<<C as CorePlatform>::World, <C as CorePlatform>::Dialer>>;
 
@@ -105,7 +104,7 @@ impl<C: CoreCalls> GateCalls for C {
     fn call_gate<T, F, Fut>(
         &self,
         core: CoreId,
-        volume: Uuid,
+        volume: VolumeId,
         task: F,
     ) -> impl Future<Output = Option<T>> + Unpin + use<C, T, F, Fut> + 'static
     where
@@ -122,9 +121,9 @@ pub struct DataCore<C: CoreCalls> {
     pub(super) id: CoreId,
     pub(crate) platform: Rc<C>,
     pub(super) lanes: RefCell<BTreeMap<LaneId, Lane<C::World>>>,
-    pub(super) gates: RefCell<BTreeMap<Uuid, Rc<IoGate<C>>>>,
+    pub(super) gates: RefCell<BTreeMap<VolumeId, Rc<IoGate<C>>>>,
     pub(super) resources: Rc<CoreResources<C::World, Peer<C>>>,
-    pub(super) takeovers: RefCell<BTreeMap<Uuid, Takeover<C>>>,
+    pub(super) takeovers: RefCell<BTreeMap<VolumeId, Takeover<C>>>,
     pub(super) sessions: RefCell<BTreeMap<SocketAddr, PeerSession<C>>>,
     pub(super) baseline: RefCell<Baseline>,
     server: RefCell<Option<(Identity, Server<C>)>>,
@@ -231,7 +230,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Creates the gate of a volume that is not open, or updates its size.
-    pub fn create_gate(&self, volume: Uuid, layout: Layout, protection: Protection) {
+    pub fn create_gate(&self, volume: VolumeId, layout: Layout, protection: Protection) {
         let route = ShardRoute::new(layout, Vec::new());
         let new =
             || Rc::new(IoGate::new(Rc::clone(&self.platform), self.id, volume, route.clone(), protection));
@@ -241,23 +240,23 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Removes the gate of a volume that is closed and no longer exported.
-    pub fn remove_gate(&self, volume: Uuid) {
+    pub fn remove_gate(&self, volume: VolumeId) {
         debug_assert!(self.volume(volume).is_none(), "volume {volume} is closed before its gate is removed");
         self.gates.borrow_mut().remove(&volume);
     }
 
     /// Returns the gate of an exported volume.
-    pub fn gate(&self, volume: Uuid) -> Option<Rc<IoGate<C>>> {
+    pub fn gate(&self, volume: VolumeId) -> Option<Rc<IoGate<C>>> {
         self.gates.borrow().get(&volume).cloned()
     }
 
     /// Returns a volume if it is open. Closing it waits until the reference is dropped.
-    pub fn volume(&self, volume: Uuid) -> Option<Rc<OpenVolume<C>>> {
+    pub fn volume(&self, volume: VolumeId) -> Option<Rc<OpenVolume<C>>> {
         self.gate(volume)?.volume()
     }
 
     /// Applies `inspect` to every open volume.
-    pub async fn map_volumes<T>(&self, inspect: impl Fn(&OpenVolume<C>) -> T) -> BTreeMap<Uuid, T> {
+    pub async fn map_volumes<T>(&self, inspect: impl Fn(&OpenVolume<C>) -> T) -> BTreeMap<VolumeId, T> {
         let gates = Vec::from_iter(self.gates.borrow().iter().map(|(id, gate)| (*id, Rc::clone(gate))));
         let mut results = Vec::new();
         for (index, (id, gate)) in (1..).zip(gates) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_io::World;
+use ashlar_io::{SegmentIndex, World};
 use ashlar_replication::status::ReplicaSymptoms;
 use ashlar_replication::{PeerError, ShardError, VolumeError};
 
@@ -24,7 +24,7 @@ pub struct Symptoms {
     /// Problems of individual replicas.
     pub replicas: ReplicaSymptoms,
     /// The segment and the cause of a recently failed request.
-    pub error: Option<(u32, String)>,
+    pub error: Option<(SegmentIndex, String)>,
     /// Some blocks are known to have no valid replica.
     pub has_lost_blocks: bool,
 }
@@ -51,7 +51,7 @@ impl<C: ServerCalls> OpenVolume<C> {
     }
 
     /// Records that a write has been waiting for a shard move to free space, unless the wait is still brief.
-    pub(super) fn record_space_wait(&self, segment: u32, waited: Duration) {
+    pub(super) fn record_space_wait(&self, segment: SegmentIndex, waited: Duration) {
         if waited >= STALLED_AFTER {
             let cause = IoError::AwaitingSpace.to_string();
             self.last_error.replace(Some(FailedRequest { at: self.world.now(), segment, cause }));

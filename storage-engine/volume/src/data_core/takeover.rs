@@ -23,13 +23,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{CoreId, NodeId, PrimaryEpoch, ReplicaId, World};
+use ashlar_io::{CoreId, Instance, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{self, Identity, NodePeer, RemotePeer, Session, ShardLocation};
 use ashlar_replication::{OpenSegment, PeerError, Volume, VolumeSpec};
 use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
-use uuid::Uuid;
 
 use super::first_writes::FirstWrites;
 use super::io_gate::GateState;
@@ -48,7 +47,7 @@ const FENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 type ReplicaShard = (ReplicaId, ShardIndex);
 
 /// A fenced shard replica and the instance ID of the process that serves it.
-type FenceResult<C> = Result<(Uuid, Peer<C>), PeerError>;
+type FenceResult<C> = Result<(Instance, Peer<C>), PeerError>;
 
 /// Location of a shard replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +61,7 @@ pub enum ReplicaLocation {
 /// A shard to take over.
 #[derive(Debug, Clone)]
 pub struct ShardPlan {
-    pub segment: u32,
+    pub segment: SegmentIndex,
     pub shard: ShardIndex,
     /// The in-sync replicas that were located.
     pub replicas: Vec<(ReplicaId, ReplicaLocation)>,
@@ -72,7 +71,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Fences shard replicas, with one concurrent request per node so that a dead node costs only one timeout.
     pub(super) async fn fence_replicas(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         shards: impl Iterator<Item = (ReplicaShard, ReplicaLocation)>,
     ) -> BTreeMap<ReplicaShard, FenceResult<C>> {
@@ -82,7 +81,7 @@ impl<C: CoreCalls> DataCore<C> {
                 ReplicaLocation::Local(core) => (None, core),
                 ReplicaLocation::Remote(CoreAddress { address, core }) => (Some(address), core),
             };
-            by_node.entry(node).or_default().push(ShardLocation { replica, shard, core: core.0 });
+            by_node.entry(node).or_default().push(ShardLocation { replica, shard, core });
         }
         let calls = by_node.into_iter().map(|(node, shards)| async move {
             let results = self.fence_at(volume, epoch, node, &shards).await;
@@ -94,7 +93,7 @@ impl<C: CoreCalls> DataCore<C> {
 
     async fn fence_at(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         remote: Option<SocketAddr>,
         shards: &[ShardLocation],
@@ -122,10 +121,10 @@ impl<C: CoreCalls> DataCore<C> {
     /// Fails if a newer primary exists or the epoch cannot be persisted.
     pub async fn fence(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         plans: Vec<ShardPlan>,
-    ) -> Result<Vec<(u32, ReplicaId, Uuid)>, CoreError> {
+    ) -> Result<Vec<(SegmentIndex, ReplicaId, Instance)>, CoreError> {
         self.server()?.take_over(volume, epoch).await?;
         let requests = plans.iter().flat_map(|ShardPlan { shard, replicas, .. }| {
             replicas.iter().map(move |(replica, location)| ((*replica, *shard), *location))
@@ -143,7 +142,7 @@ impl<C: CoreCalls> DataCore<C> {
                     }
                     Err(error @ PeerError::Fenced { .. }) => return Err(error.into()),
                     Err(error) => {
-                        tracing::debug!(%volume, segment, %shard, %replica, %error, "failed to fence replica")
+                        tracing::debug!(%volume, %segment, %shard, %replica, %error, "failed to fence replica")
                     }
                 }
             }
@@ -152,7 +151,7 @@ impl<C: CoreCalls> DataCore<C> {
         Ok(fenced)
     }
 
-    fn advance_takeover(&self, volume: Uuid, next: Takeover<C>) -> Result<(), CoreError> {
+    fn advance_takeover(&self, volume: VolumeId, next: Takeover<C>) -> Result<(), CoreError> {
         self.server()?;
         self.takeovers.borrow_mut().insert(volume, next);
         Ok(())
@@ -165,10 +164,10 @@ impl<C: CoreCalls> DataCore<C> {
     /// Fails if a newer primary exists or the node does not respond in time.
     pub async fn fence_node(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         remote: Option<SocketAddr>,
-    ) -> Result<Uuid, PeerError> {
+    ) -> Result<Instance, PeerError> {
         let identity = self.identity().map_err(|_| PeerError::Detached)?;
         let server = self.server().map_err(|_| PeerError::Detached)?;
         let Some(to) = remote else {
@@ -181,7 +180,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     pub(crate) fn session(&self, identity: Identity, to: SocketAddr) -> Rc<Session<C::World, C::Dialer>> {
-        let key = ConnectionKey::new(NodeId(identity.node), self.id);
+        let key = ConnectionKey::new(identity.node, self.id);
         let new = || self.platform.start_session(self.platform.dialer(to, key), identity, self.id);
         Rc::clone(self.sessions.borrow_mut().entry(to).or_insert_with(new))
     }
@@ -189,7 +188,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Returns the fenced replicas that are in `sets`, and drops the others.
     pub(super) fn take_fenced(
         &self,
-        id: Uuid,
+        id: VolumeId,
         sets: &InSyncSets,
     ) -> (Vec<OpenSegment<Peer<C>>>, TrackedPeers<C>) {
         let fenced = match self.takeovers.borrow_mut().remove(&id) {
@@ -220,7 +219,7 @@ impl<C: CoreCalls> DataCore<C> {
         spec: VolumeSpec,
         sets: &InSyncSets,
         requests: mpsc::Sender<MembershipRequest>,
-        first_writes: mpsc::UnboundedSender<u32>,
+        first_writes: mpsc::UnboundedSender<SegmentIndex>,
     ) -> Result<(), CoreError> {
         let VolumeSpec { id, epoch, .. } = spec;
         let (segments, peers) = self.take_fenced(id, sets);
@@ -253,7 +252,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Fails if a local device has failed since the fence, because detaching it did not see this volume.
     pub fn admit_io(
         &self,
-        id: Uuid,
+        id: VolumeId,
         route: ShardRoute,
         sets: &InSyncSets,
         absent: Vec<ReplicaId>,
@@ -284,7 +283,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Abandons any takeover, redirects hosts to other paths and drains in-flight I/O.
-    pub async fn close(&self, volume: Uuid) {
+    pub async fn close(&self, volume: VolumeId) {
         self.takeovers.borrow_mut().remove(&volume);
         let was_open = self.gate(volume).and_then(|gate| gate.set_state(GateState::Standby));
         if let Some(open) = was_open {
@@ -296,7 +295,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     /// Releases a volume's leases for the whole node, so that the next primary need not wait for them to expire.
-    pub async fn release_leases(&self, volume: Uuid, epoch: PrimaryEpoch) {
+    pub async fn release_leases(&self, volume: VolumeId, epoch: PrimaryEpoch) {
         let sessions: Vec<_> = self.sessions.borrow().values().cloned().collect();
         let releases = join_all(sessions.iter().map(|session| session.release(volume, epoch)));
         // Best effort: an unreleased lease expires on its own.

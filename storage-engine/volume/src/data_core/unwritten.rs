@@ -4,8 +4,7 @@
 //! [`DataCore::fence`], [`DataCore::open_unwritten`] and [`super::IoGate::update_route`]. Each step must finish on all
 //! cores before the next starts, so that no core returns zeroes after another has accepted a write.
 
-use ashlar_io::{Bug, World as _};
-use uuid::Uuid;
+use ashlar_io::{Bug, SegmentIndex, VolumeId, World as _};
 
 use super::first_writes::FirstWrites;
 use super::io_gate::request_failed;
@@ -20,7 +19,7 @@ impl<C: ServerCalls> OpenVolume<C> {
     /// Executes a request whose shard is not open on this core. [`IoError::NotReady`] makes it wait for a new route.
     pub(crate) async fn execute_unwritten(
         &self,
-        segment: u32,
+        segment: SegmentIndex,
         request: &RequestOf<C>,
     ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
         let FirstWrites { open, requested, requests } = &self.first_writes;
@@ -42,7 +41,7 @@ impl<C: ServerCalls> OpenVolume<C> {
 
 impl<C: CoreCalls> DataCore<C> {
     /// Opens this core's shards of the unwritten segments in `sets`, all of whose members must have been fenced.
-    pub fn open_unwritten(&self, id: Uuid, sets: &InSyncSets) {
+    pub fn open_unwritten(&self, id: VolumeId, sets: &InSyncSets) {
         let (segments, peers) = self.take_fenced(id, sets);
         let Some(volume) = self.volume(id) else { return };
         volume.first_writes.open.borrow_mut().extend(sets.keys());

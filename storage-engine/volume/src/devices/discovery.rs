@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, NodeId, PoolId, World};
+use ashlar_io::{CoreId, DeviceId, Disk as _, Instant, PoolId, World};
 use ashlar_store::device::{GrowError, OpenError, grow, open, restore};
 use ashlar_store::format::Superblock;
 
@@ -142,7 +142,7 @@ impl<P: Platform> Discovery<P> {
         let mut candidates = Vec::new();
         for path in paths.keys() {
             if let Some(superblock) = self.platform.peek_superblock(path).await
-                && (superblock.node.is_nil() || NodeId(superblock.node) == rules.state.node)
+                && (superblock.node.0.is_nil() || superblock.node == rules.state.node)
             {
                 candidates.push((path.clone(), superblock.device));
             }
@@ -186,7 +186,7 @@ impl<P: Platform> Discovery<P> {
         let mut found = Vec::new();
         for path in paths.into_iter().filter(|path| !known.contains_key(path)) {
             if let Some(superblock) = self.platform.peek_superblock(&path).await
-                && NodeId(superblock.node) == state.node
+                && superblock.node == state.node
                 && missing.contains(&superblock.device)
             {
                 found.push((path, superblock.device));
@@ -251,26 +251,25 @@ async fn claim<W: World>(
     let mut superblock = opened.superblock;
     let id = superblock.device;
     if let Some(pool) = pool
-        && superblock.node.is_nil()
+        && superblock.node.0.is_nil()
     {
-        superblock =
-            restore(world, disk, &Superblock { node: state.node.0, pool: pool.0, ..superblock }).await?;
+        superblock = restore(world, disk, &Superblock { node: state.node, pool, ..superblock }).await?;
         tracing::info!(device = %id, %pool, "claimed new device");
-    } else if NodeId(superblock.node) != state.node {
-        return Err(DeviceError::OtherNode(id, NodeId(superblock.node)));
+    } else if superblock.node != state.node {
+        return Err(DeviceError::OtherNode(id, superblock.node));
     } else if removed.contains(&id) {
         return Err(DeviceError::Removed(id));
-    } else if !pools.contains(&PoolId(superblock.pool)) {
-        return Err(DeviceError::OtherPool(id, state.pool_name(PoolId(superblock.pool))));
+    } else if !pools.contains(&superblock.pool) {
+        return Err(DeviceError::OtherPool(id, state.pool_name(superblock.pool)));
     } else if needs_restoring {
         superblock = restore(world, disk, &superblock).await?;
         tracing::warn!(device = %id, "repaired corrupt superblock copies");
     }
     if let Some(configured) = pool
-        && configured != PoolId(superblock.pool)
+        && configured != superblock.pool
     {
         tracing::warn!(
-            device = %id, configured = state.pool_name(configured), pool = state.pool_name(PoolId(superblock.pool)),
+            device = %id, configured = state.pool_name(configured), pool = state.pool_name(superblock.pool),
             "ignoring configured pool: device already belongs to a different pool"
         );
     }

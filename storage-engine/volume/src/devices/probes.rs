@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer as _, CoreId, DeviceId, Disk as _, NodeId, World};
+use ashlar_io::{Buffer as _, CoreId, DeviceId, Disk as _, World};
 use ashlar_replication::remote::drops_large_messages;
 
 use super::registry::{Device, Devices};
@@ -102,8 +102,7 @@ impl<P: Platform> Prober<P> {
         let probe = self.platform.run_on(CoreId::FIRST, move |core| async move {
             let identity = core.identity().ok()?;
             // Checked first, because on such a link the pings below would block a session that carries I/O.
-            let dialer =
-                core.platform.dialer(address, ConnectionKey::new(NodeId(identity.node), CoreId::FIRST));
+            let dialer = core.platform.dialer(address, ConnectionKey::new(identity.node, CoreId::FIRST));
             if drops_large_messages(core.world(), dialer, identity).await {
                 return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
             }

@@ -30,7 +30,7 @@ impl<P: Platform> Device<P> {
     }
 
     pub(crate) fn pool(&self) -> PoolId {
-        PoolId(self.superblock.pool)
+        self.superblock.pool
     }
 
     /// Records a report of the drive. With failed power-loss protection, its cache counts as volatile from then on.

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use ashlar_cipher::{CipherError, DataKey};
-use ashlar_io::{Bug, CoreId, World as _};
+use ashlar_io::{Bug, CoreId, VolumeId, World as _};
 use ashlar_store::qos::{Contention, Scope};
 use futures_util::future::try_join_all;
-use uuid::Uuid;
 
 use crate::platform::{CoreStopped, Platform};
 use crate::rate_limiter::{RateLimit, RateLimiter};
@@ -29,7 +28,7 @@ impl<P: Platform> Gates<P> {
     /// Fails if the node is shutting down.
     pub async fn configure_qos(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         commands: RateLimit,
         bytes: RateLimit,
     ) -> Result<(), CoreStopped> {
@@ -50,7 +49,11 @@ impl<P: Platform> Gates<P> {
     ///
     /// # Errors
     /// Fails if the node is shutting down, or else if OpenSSL does.
-    pub async fn unlock(&self, volume: Uuid, key: &DataKey) -> Result<Result<(), CipherError>, CoreStopped> {
+    pub async fn unlock(
+        &self,
+        volume: VolumeId,
+        key: &DataKey,
+    ) -> Result<Result<(), CipherError>, CoreStopped> {
         let ciphers: Vec<_> = match CoreId::all(self.platform.core_count()).map(|_| key.cipher()).collect() {
             Ok(ciphers) => ciphers,
             Err(error) => return Ok(Err(error)),

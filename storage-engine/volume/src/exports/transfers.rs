@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, CoreId, PrimaryEpoch, World as _};
+use ashlar_io::{BLOCK_BYTES, CoreId, PrimaryEpoch, VolumeId, World as _};
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{SnapshotError, VolumeError};
 use ashlar_store::Layer;
@@ -16,7 +16,6 @@ use ashlar_store::lane::ReadData;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use uuid::Uuid;
 
 use crate::data_core::{
     CoreCalls, DataCore, Durability, IoError, IoGate, OpenVolume, ShardRequest, ShardResponse,
@@ -122,7 +121,7 @@ impl<C: CoreCalls> DataCore<C> {
     /// Runs `work` unless the volume is not open in `epoch`, or until it closes. The next epoch waits for that.
     async fn in_epoch<T>(
         &self,
-        id: Uuid,
+        id: VolumeId,
         epoch: PrimaryEpoch,
         work: impl AsyncFnOnce(&IoGate<C>, &OpenVolume<C>) -> Result<T, IoError>,
     ) -> Result<T, IoError> {
@@ -133,7 +132,7 @@ impl<C: CoreCalls> DataCore<C> {
 
     async fn transfer(
         self: Rc<Self>,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         transfer: Transfer,
         parts: Vec<Part>,
@@ -167,7 +166,7 @@ impl<P: Platform> Transfers<P> {
     /// Fails like host I/O. A snapshot that the primary does not know yet, or no longer, is [`IoError::NotReady`].
     pub async fn transfer(
         &self,
-        volume: Uuid,
+        volume: VolumeId,
         epoch: PrimaryEpoch,
         transfer: Transfer,
         ranges: Vec<DataRange>,
@@ -203,7 +202,7 @@ impl<P: Platform> Transfers<P> {
     ///
     /// # Errors
     /// Fails like a host's Flush.
-    pub async fn flush_transfers(&self, volume: Uuid, epoch: PrimaryEpoch) -> Result<(), IoError> {
+    pub async fn flush_transfers(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Result<(), IoError> {
         let flush = self.platform.run_on(CoreId::FIRST, move |core| async move {
             core.in_epoch(volume, epoch, async |gate, _| gate.flush().await).await
         });

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::DeviceId;
+use ashlar_io::{DeviceId, SegmentIndex};
 use ashlar_store::SegmentId;
 use ashlar_store::lane::ShardStage;
 
@@ -88,7 +88,7 @@ impl<P: Platform> Recovery<P> {
     async fn record_damage(&self, map: &mut PlacementMap) -> Result<(), EngineError> {
         let mut segments = BTreeMap::<DeviceId, Vec<SegmentId>>::new();
         for (&volume, replicas) in &self.metadata.state()?.replicas {
-            for (index, replicas) in (0..).zip(replicas) {
+            for (index, replicas) in (0..).map(SegmentIndex).zip(replicas) {
                 for device in replicas.iter().flat_map(|replica| &replica.devices) {
                     segments.entry(*device).or_default().push(SegmentId { volume, index });
                 }

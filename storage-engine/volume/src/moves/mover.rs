@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, DeviceId, PoolId};
+use ashlar_io::{Bug, DeviceId, Instant, PoolId};
 
 use super::executor::MoveExecutor;
 use super::family::{Families, complete_replica};
@@ -29,6 +29,64 @@ const PLAN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// After a plan without moves, wait this multiple of its duration, so that a large node does not plan all the time.
 const IDLE_FACTOR: u32 = 20;
+
+/// The moves that were planned for one pool, and what they were planned from.
+struct PoolPlan<'a> {
+    map: &'a PlacementMap,
+    policy: &'a MovePolicy,
+    planner: &'a Planner,
+    moves: &'a [PlannedMove],
+}
+
+/// What has yet to move off a device.
+struct Backlog {
+    reason: MoveReason,
+    /// Zero if the amount is unknown, because the plan has no move for the device.
+    extents: u64,
+}
+
+impl PoolPlan<'_> {
+    /// Returns `None` if nothing has to move off the device.
+    fn backlog(&self, device: DeviceId, previous: Option<&MoveProgress>) -> Option<Backlog> {
+        if self.policy.evacuating.contains(&device) {
+            let extents = self.map.devices()[&device].space.used();
+            return Some(Backlog { reason: MoveReason::Evacuation, extents });
+        }
+        let outgoing = self.moves.iter().filter(|planned| planned.shard.lane.device == device);
+        if let Some(reason) = outgoing.clone().map(|planned| planned.reason).min() {
+            let extents = if reason == MoveReason::Rebalance {
+                self.planner.excess(device)
+            } else {
+                outgoing.map(|planned| planned.shard.used).sum()
+            };
+            return Some(Backlog { reason, extents });
+        }
+        if self.planner.oversubscribed().any(|other| other == device) {
+            return Some(Backlog { reason: MoveReason::Capacity, extents: 0 });
+        }
+        if self.moves.is_empty() {
+            return None;
+        }
+        // A device keeps its progress for as long as others in its pool have moves.
+        previous.map(|previous| Backlog { reason: previous.reason, extents: 0 })
+    }
+}
+
+/// Returns the state of rebalancing in the pool of `devices`, given the progress under the `previous` plan.
+fn rebalancing_of(
+    devices: &BTreeSet<DeviceId>,
+    policy: &MovePolicy,
+    previous: &BTreeMap<DeviceId, MoveProgress>,
+) -> Rebalancing {
+    if policy.is_rebalance_paused || !policy.slow.is_disjoint(devices) {
+        return Rebalancing::Paused;
+    }
+    let was_rebalancing = devices
+        .iter()
+        .filter_map(|id| previous.get(id))
+        .any(|progress| progress.reason == MoveReason::Rebalance);
+    if was_rebalancing { Rebalancing::Running } else { Rebalancing::Idle }
+}
 
 /// Moves shards as the current [`MovePolicy`] and the usage of the devices require.
 pub struct Mover<P: Platform> {
@@ -174,61 +232,53 @@ impl<P: Platform> Mover<P> {
         let now = self.platform.now();
         let previous = self.tracker.move_progress();
         self.tracker.forget_old_failures(now);
-        let MovePolicy { destinations, evacuating, slow, is_rebalance_paused, .. } = &*self.policy.get();
+        let policy = self.policy.get();
         let mut moves = Vec::new();
         let mut progress = BTreeMap::new();
         let mut paused = BTreeMap::new();
         for (pool, mut devices) in map.usable_devices() {
-            devices.retain(|id| evacuating.contains(id) || destinations.contains(id));
-            let was_rebalancing = devices
-                .iter()
-                .filter_map(|id| previous.get(id))
-                .any(|progress| progress.reason == MoveReason::Rebalance);
-            let rebalancing = if *is_rebalance_paused || !slow.is_disjoint(&devices) {
-                Rebalancing::Paused
-            } else if was_rebalancing {
-                Rebalancing::Running
-            } else {
-                Rebalancing::Idle
-            };
+            devices.retain(|id| policy.evacuating.contains(id) || policy.destinations.contains(id));
+            let rebalancing = rebalancing_of(&devices, &policy, &previous);
             let spaces = devices.iter().map(|id| (*id, map.devices()[id].space.clone())).collect();
-            let planner = Planner::new(spaces, evacuating, rebalancing);
+            let planner = Planner::new(spaces, &policy.evacuating, rebalancing);
             if !planner.has_work() || self.platform.bug(Bug::NeverMoveShards) {
-                if *is_rebalance_paused && slow.is_disjoint(&devices) {
+                if policy.is_rebalance_paused && policy.slow.is_disjoint(&devices) {
                     paused.extend(self.paused_moves(map, pool, planner.resumed()).await?);
                 }
                 continue;
             }
             let planned = planner.clone().plan(self.candidates(map, pool).await?);
+            let plan = PoolPlan { map, policy: &policy, planner: &planner, moves: &planned };
             for id in devices {
-                let own = || planned.iter().filter(move |planned| planned.shard.lane.device == id);
-                let (reason, remaining) = match own().map(|planned| planned.reason).min() {
-                    _ if evacuating.contains(&id) => {
-                        (MoveReason::Evacuation, map.devices()[&id].space.used())
-                    }
-                    Some(MoveReason::Rebalance) => (MoveReason::Rebalance, planner.excess(id)),
-                    Some(reason) => (reason, own().map(|planned| planned.shard.used).sum()),
-                    None if planner.oversubscribed().any(|other| other == id) => (MoveReason::Capacity, 0),
-                    None if previous.contains_key(&id) && !planned.is_empty() => (previous[&id].reason, 0),
-                    None => continue,
-                };
-                let is_blocked = planned.is_empty() && map.has_shards_on(id);
-                let old = previous.get(&id);
-                let current = MoveProgress {
-                    reason,
-                    started: old.map_or(now, |old| old.started),
-                    done_bytes: old.map_or(0, |old| old.done_bytes),
-                    bytes_per_s: old.map_or(0, |old| old.bytes_per_s),
-                    remaining_bytes: remaining * EXTENT_BYTES,
-                    blocked: is_blocked.then(|| self.tracker.blocked_reason(id)),
-                };
-                progress.insert(id, current);
+                if let Some(current) = self.device_progress(&plan, id, previous.get(&id), now) {
+                    progress.insert(id, current);
+                }
             }
             moves.extend(planned);
         }
         self.tracker.record_plan(progress, paused);
         moves.sort_by_key(|planned| planned.reason);
         Ok(moves)
+    }
+
+    /// Returns the progress of a device under a new plan, or `None` if nothing has to move off it.
+    fn device_progress(
+        &self,
+        plan: &PoolPlan<'_>,
+        device: DeviceId,
+        previous: Option<&MoveProgress>,
+        now: Instant,
+    ) -> Option<MoveProgress> {
+        let Backlog { reason, extents } = plan.backlog(device, previous)?;
+        let is_blocked = plan.moves.is_empty() && plan.map.has_shards_on(device);
+        Some(MoveProgress {
+            reason,
+            started: previous.map_or(now, |previous| previous.started),
+            done_bytes: previous.map_or(0, |previous| previous.done_bytes),
+            bytes_per_s: previous.map_or(0, |previous| previous.bytes_per_s),
+            remaining_bytes: extents * EXTENT_BYTES,
+            blocked: is_blocked.then(|| self.tracker.blocked_reason(device)),
+        })
     }
 
     /// Returns what the `resumed` planner of a paused pool would move off each device.

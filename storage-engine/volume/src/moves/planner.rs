@@ -284,6 +284,7 @@ impl Planner {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_io::{SegmentIndex, VolumeId};
     use ashlar_store::ShardId;
     use ashlar_store::{SegmentId, ShardIndex};
 
@@ -304,7 +305,7 @@ mod tests {
             for number in 0..extents.div_ceil(8192) * 32 {
                 let quota = (extents - number / 32 * 8192).min(8192).saturating_sub(number % 32).div_ceil(32);
                 let id = ShardId {
-                    segment: SegmentId { volume: Uuid::nil(), index: 0 },
+                    segment: SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST },
                     index: ShardIndex(self.shards.len() as u32),
                 };
                 let lane = LaneId::new(

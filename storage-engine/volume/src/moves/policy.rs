@@ -4,10 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::{DeviceId, ReplicaId};
+use ashlar_io::{DeviceId, ReplicaId, VolumeId};
 use ashlar_replication::Layout;
 use ashlar_store::{SegmentId, ShardId};
-use uuid::Uuid;
 
 use crate::ids::LaneId;
 use crate::space::LayeredSpace;
@@ -27,7 +26,7 @@ pub enum MoveReason {
 #[derive(Debug, Clone, Default)]
 pub struct MovePolicy {
     /// The layout of each volume with local replicas.
-    pub layouts: BTreeMap<Uuid, Layout>,
+    pub layouts: BTreeMap<VolumeId, Layout>,
     /// The space of those segments that are provisioned with more or less than their size.
     pub layered: BTreeMap<SegmentId, LayeredSpace>,
     /// The devices that may receive shards.

@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_io::{DeviceId, DiskOperation, Instant};
+use ashlar_io::{DeviceId, DiskOperation, Instant, VolumeId};
 use ashlar_store::ShardId;
 use ashlar_store::lane::{LaneError, TransferError};
-use uuid::Uuid;
 
 use super::policy::{Candidate, MoveReason};
 use crate::error::MoveError;
@@ -64,7 +63,7 @@ pub struct MoveTracker {
     /// The last failed move, by source device and shard.
     failures: RefCell<BTreeMap<(DeviceId, ShardId), Failure>>,
     /// The volumes in which a move has come across damage, until their scrub has been requested.
-    due_scrubs: RefCell<BTreeSet<Uuid>>,
+    due_scrubs: RefCell<BTreeSet<VolumeId>>,
 }
 
 impl MoveTracker {
@@ -74,16 +73,16 @@ impl MoveTracker {
     }
 
     /// Returns the volumes with damage that stops a move. A scrub repairs it, or lists the blocks as lost.
-    pub fn due_scrubs(&self) -> BTreeSet<Uuid> {
+    pub fn due_scrubs(&self) -> BTreeSet<VolumeId> {
         self.due_scrubs.borrow().clone()
     }
 
     /// Removes a volume from [`Self::due_scrubs`].
-    pub fn forget_due_scrub(&self, volume: Uuid) {
+    pub fn forget_due_scrub(&self, volume: VolumeId) {
         self.due_scrubs.borrow_mut().remove(&volume);
     }
 
-    pub(super) fn add_due_scrubs(&self, volumes: impl Iterator<Item = Uuid>) {
+    pub(super) fn add_due_scrubs(&self, volumes: impl Iterator<Item = VolumeId>) {
         self.due_scrubs.borrow_mut().extend(volumes);
     }
 

@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{RangeBounds, RangeInclusive};
 
-use ashlar_io::{CoreId, DeviceId, PoolId, ReplicaId};
+use ashlar_io::{CoreId, DeviceId, PoolId, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_replication::Layout;
 use ashlar_store::lane::ShardStage;
 use ashlar_store::{EXTENT_BLOCKS, SegmentId, ShardId, ShardIndex};
-use uuid::Uuid;
 
 use crate::error::EngineError;
 use crate::ids::{LaneAddress, LaneId, LaneIndex};
@@ -33,16 +32,16 @@ pub(crate) struct DeviceCapacity {
 #[derive(Debug, Clone, Default)]
 pub struct Clones {
     /// The volumes that have such a replica in the same pool.
-    pub volumes: Vec<Uuid>,
+    pub volumes: Vec<VolumeId>,
     /// One of them whose replica is in sync, if any is.
-    pub in_sync: Option<Uuid>,
+    pub in_sync: Option<VolumeId>,
 }
 
 /// A replica to place, and the volumes with which it must share its lanes.
 #[derive(Debug, Clone)]
 pub(crate) struct LinkedReplica {
     pub(crate) record: ReplicaState,
-    pub(crate) ancestors: Vec<Uuid>,
+    pub(crate) ancestors: Vec<VolumeId>,
     pub(crate) clones: Clones,
 }
 
@@ -72,8 +71,11 @@ impl ShardCounts {
     }
 }
 
-fn shards_of(volume: Uuid) -> RangeInclusive<ShardId> {
-    let shard = |index| ShardId { segment: SegmentId { volume, index }, index: ShardIndex(index) };
+fn shards_of(volume: VolumeId) -> RangeInclusive<ShardId> {
+    let shard = |index| ShardId {
+        segment: SegmentId { volume, index: SegmentIndex(index) },
+        index: ShardIndex(index),
+    };
     shard(0)..=shard(u32::MAX)
 }
 
@@ -99,7 +101,7 @@ pub(crate) struct PlacementMap {
     /// The lanes that may have lost whole shards of a segment (PROTOCOL S22).
     incomplete: BTreeSet<(SegmentId, LaneId)>,
     /// Determines the quotas. A shard of an unknown volume has none.
-    layouts: BTreeMap<Uuid, Layout>,
+    layouts: BTreeMap<VolumeId, Layout>,
     /// Overrides the quotas of shards with snapshots or ancestors.
     layered_quotas: BTreeMap<ShardId, u64>,
     /// Devices that get new shards only as a last resort.
@@ -221,7 +223,7 @@ impl PlacementMap {
     }
 
     /// Updates the quotas of a volume's shards. Volumes never shrink, so a smaller layout is outdated.
-    pub(crate) fn set_layout(&mut self, volume: Uuid, layout: Layout) {
+    pub(crate) fn set_layout(&mut self, volume: VolumeId, layout: Layout) {
         if self.layouts.get(&volume).is_some_and(|known| known.bytes() >= layout.bytes()) {
             return;
         }
@@ -251,7 +253,7 @@ impl PlacementMap {
     }
 
     /// Updates the layouts of some volumes, and drops those of the others that have no shards.
-    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<Uuid, Layout>) {
+    pub(crate) fn set_layouts(&mut self, layouts: &BTreeMap<VolumeId, Layout>) {
         if self.layouts != *layouts {
             for (volume, layout) in layouts {
                 self.set_layout(*volume, *layout);
@@ -288,7 +290,7 @@ impl PlacementMap {
     }
 
     /// Counts the shards of one volume.
-    pub(crate) fn volume_counts(&self, volume: Uuid) -> ShardCounts {
+    pub(crate) fn volume_counts(&self, volume: VolumeId) -> ShardCounts {
         let mut counts = ShardCounts::default();
         for lane in self.lanes.range(shards_of(volume)).flat_map(|(_, lanes)| lanes) {
             counts.add(*lane);
@@ -343,7 +345,7 @@ impl PlacementMap {
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
-    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[Uuid], lane: LaneId) -> bool {
+    pub(crate) fn has_ancestors(&self, shard: ShardId, ancestors: &[VolumeId], lane: LaneId) -> bool {
         ancestors
             .iter()
             .all(|id| self.lanes.get(&shard_in(*id, shard)).is_some_and(|lanes| lanes.contains(&lane)))
@@ -468,7 +470,7 @@ impl PlacementMap {
     }
 
     /// Removes all placements of a volume.
-    pub(crate) fn remove_volume(&mut self, volume: Uuid) {
+    pub(crate) fn remove_volume(&mut self, volume: VolumeId) {
         self.remove(shards_of(volume), |_, _| true);
     }
 
@@ -517,13 +519,19 @@ impl PlacementMap {
 #[cfg(test)]
 mod tests {
 
+    use uuid::Uuid;
+
     use super::*;
 
-    const VOLUME: Uuid = Uuid::from_u128(9);
+    const VOLUME: VolumeId = VolumeId(Uuid::from_u128(9));
     const SHARDS_MAX: u64 = 32;
 
     fn id(number: u128) -> Uuid {
         Uuid::from_u128(number)
+    }
+
+    fn volume_id(number: u128) -> VolumeId {
+        VolumeId(id(number))
     }
 
     fn device_id(number: u128) -> DeviceId {
@@ -531,7 +539,10 @@ mod tests {
     }
 
     fn shard(index: u32) -> ShardId {
-        ShardId { segment: SegmentId { volume: VOLUME, index: 0 }, index: ShardIndex(index) }
+        ShardId {
+            segment: SegmentId { volume: VOLUME, index: SegmentIndex::FIRST },
+            index: ShardIndex(index),
+        }
     }
 
     /// Takes the pool, lane cores and free extents of devices 0, 1 and so on. Returns one replica per pool.
@@ -619,12 +630,12 @@ mod tests {
     fn clone_is_available_only_in_the_lane_of_all_its_ancestors() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
         let lane = LaneId::new(device_id(0), 1);
-        replicas[0].ancestors = vec![id(7), id(8)];
+        replicas[0].ancestors = vec![volume_id(7), volume_id(8)];
         for (volume, index) in [(7, 0), (8, 0), (7, 1)] {
-            map.record(shard_in(id(volume), shard(index)), lane);
+            map.record(shard_in(volume_id(volume), shard(index)), lane);
         }
         assert_eq!(place(&mut map, &replicas, 3), [vec![lane], vec![], vec![]]);
-        map.record_stage(shard_in(id(8), shard(0)), lane, ShardStage::Retired);
+        map.record_stage(shard_in(volume_id(8), shard(0)), lane, ShardStage::Retired);
         assert_eq!(place(&mut map, &replicas, 1), [vec![]]);
     }
 
@@ -632,9 +643,9 @@ mod tests {
     fn lost_ancestor_is_recreated_beside_its_clones_once_none_is_in_sync() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 10), (1, &[2], 1000)]);
         let lane = LaneId::new(device_id(0), 1);
-        map.record(shard_in(id(7), shard(0)), lane);
-        for (in_sync, expected) in [(Some(id(7)), vec![]), (None, vec![lane])] {
-            replicas[0].clones = Clones { volumes: vec![id(7)], in_sync };
+        map.record(shard_in(volume_id(7), shard(0)), lane);
+        for (in_sync, expected) in [(Some(volume_id(7)), vec![]), (None, vec![lane])] {
+            replicas[0].clones = Clones { volumes: vec![volume_id(7)], in_sync };
             assert_eq!(place(&mut map, &replicas, 1), [expected]);
         }
     }
@@ -643,9 +654,9 @@ mod tests {
     fn lost_clone_is_recreated_beside_its_ancestor_if_several_lanes_are_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
         let lane = LaneId::new(device_id(0), 1);
-        map.record(shard_in(id(7), shard(0)), lane);
+        map.record(shard_in(volume_id(7), shard(0)), lane);
         map.incomplete.extend([LaneId::new(device_id(0), 0), lane].map(|lane| (shard(0).segment, lane)));
-        replicas[0].ancestors = vec![id(7)];
+        replicas[0].ancestors = vec![volume_id(7)];
         assert_eq!(place(&mut map, &replicas, 1), [[lane]]);
     }
 
@@ -653,8 +664,8 @@ mod tests {
     fn ancestor_of_an_in_sync_clone_is_recreated_only_as_damaged() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
         let lane = LaneId::new(device_id(0), 1);
-        map.record(shard_in(id(7), shard(0)), lane);
-        replicas[0].clones = Clones { volumes: vec![id(7)], in_sync: Some(id(7)) };
+        map.record(shard_in(volume_id(7), shard(0)), lane);
+        replicas[0].clones = Clones { volumes: vec![volume_id(7)], in_sync: Some(volume_id(7)) };
         for (incomplete, expected) in [(LaneId::new(device_id(0), 0), vec![]), (lane, vec![lane])] {
             map.incomplete.insert((shard(0).segment, incomplete));
             assert_eq!(place(&mut map, &replicas, 1), [expected]);
@@ -665,9 +676,9 @@ mod tests {
     fn clone_is_refused_if_the_lane_of_its_family_is_full() {
         let (mut map, mut replicas) = node(&[(1, &[0, 1], 1000)]);
         for index in 0..SHARDS_MAX as u32 {
-            map.record(shard_in(id(7), shard(index)), LaneId::new(device_id(0), 0));
+            map.record(shard_in(volume_id(7), shard(index)), LaneId::new(device_id(0), 0));
         }
-        replicas[0].ancestors = vec![id(7)];
+        replicas[0].ancestors = vec![volume_id(7)];
         let placed = map.place(shard(0), &replicas, &mut ShardCounts::default());
         assert!(matches!(placed, Err(EngineError::LaneFull { max: SHARDS_MAX, .. })), "{placed:?}");
         assert!(!map.has_segment(shard(0).segment));

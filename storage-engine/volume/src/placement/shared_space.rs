@@ -9,9 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use ashlar_io::PoolId;
+use ashlar_io::{PoolId, VolumeId};
 use ashlar_store::lane::SpaceLimit;
-use uuid::Uuid;
 
 use super::lock::Placement;
 use super::map::PlacementMap;
@@ -24,7 +23,7 @@ use crate::space::EXTENT_BYTES;
 /// Volumes, and the bytes that are provisioned for them in one pool.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeSet {
-    pub volumes: BTreeSet<Uuid>,
+    pub volumes: BTreeSet<VolumeId>,
     /// The sum over their replicas in the pool.
     pub provisioned_bytes: u64,
 }
@@ -53,7 +52,7 @@ pub struct SharedUsage {
 
 impl SharingPolicy {
     /// Returns the volumes without a guarantee and their usage, given the bytes that each volume has allocated.
-    fn resolve(self, allocated: &BTreeMap<Uuid, u64>) -> (BTreeSet<Uuid>, SharedUsage) {
+    fn resolve(self, allocated: &BTreeMap<VolumeId, u64>) -> (BTreeSet<VolumeId>, SharedUsage) {
         let Self { mut limit_bytes, mut thin, formerly_thin } = self;
         let used = |set: &VolumeSet| set.volumes.iter().filter_map(|id| allocated.get(id)).sum::<u64>();
         if used(&thin) + formerly_thin.provisioned_bytes <= limit_bytes {
@@ -69,7 +68,7 @@ impl SharingPolicy {
 }
 
 /// Bytes by pool and volume.
-type Allocated = BTreeMap<PoolId, BTreeMap<Uuid, u64>>;
+type Allocated = BTreeMap<PoolId, BTreeMap<VolumeId, u64>>;
 
 /// Enforces the limit of each pool that has volumes without a guarantee.
 pub struct SharedSpace<P: Platform> {
@@ -153,12 +152,14 @@ impl<P: Platform> SharedSpace<P> {
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
 
     #[test]
     fn volume_regains_its_guarantee_only_if_the_space_is_still_there() {
-        let thin = Uuid::from_u128(1);
-        let former = Uuid::from_u128(2);
+        let thin = VolumeId(Uuid::from_u128(1));
+        let former = VolumeId(Uuid::from_u128(2));
         let set = |volume| VolumeSet { volumes: [volume].into(), provisioned_bytes: 40 };
         let policy = SharingPolicy { limit_bytes: 100, thin: set(thin), formerly_thin: set(former) };
         let resolve = |bytes| {

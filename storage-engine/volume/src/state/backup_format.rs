@@ -81,7 +81,7 @@ pub fn decode<T: DeserializeOwned>(mut backup: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_io::NodeId;
+    use ashlar_io::{NodeId, VolumeId};
     use ashlar_store::format::Layout;
     use uuid::Uuid;
 
@@ -104,11 +104,11 @@ mod tests {
     fn changes_apply_to_plain_and_compressed_states() {
         let record = |spec: &str| VolumeRecord { as_of: (1, 1), spec: spec.into() };
         let mut states = [(); 3].map(|()| State::new(NodeId(Uuid::nil())));
-        states[0].volume_records.extend((0..1000).map(|id| (Uuid::from_u128(id), record("a\nb"))));
+        states[0].volume_records.extend((0..1000).map(|id| (VolumeId(Uuid::from_u128(id)), record("a\nb"))));
         states[0].cluster = Some(Uuid::max());
-        states[1].volume_records = states[0].volume_records.update(Uuid::nil(), record("changed"));
+        states[1].volume_records = states[0].volume_records.update(VolumeId(Uuid::nil()), record("changed"));
         states[1].added_devices.insert("/dev/a".into(), "pool".to_owned());
-        states[2].volume_records = states[1].volume_records.without(&Uuid::from_u128(7));
+        states[2].volume_records = states[1].volume_records.without(&VolumeId(Uuid::from_u128(7)));
         let json = serde_json::to_vec(&states[0]).expect("encode state");
         for mut backup in [compress(&json), json] {
             for [old, new] in states.array_windows() {
@@ -135,7 +135,7 @@ mod tests {
             let spec = serde_json::Value::from_iter((volume * 1024..).take(1024).map(snapshot)).to_string();
             state
                 .volume_records
-                .insert(Uuid::from_u128(volume), VolumeRecord { as_of: (1, 1), spec: spec.into() });
+                .insert(VolumeId(Uuid::from_u128(volume)), VolumeRecord { as_of: (1, 1), spec: spec.into() });
         }
         let capacity = capacity_bytes(Layout::plan(1 << 18, 4).expect("plan layout").catalog(Slot::Even));
         let json = serde_json::to_vec(&state).expect("encode state");

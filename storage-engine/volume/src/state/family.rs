@@ -5,15 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{PoolId, ReplicaId};
+use ashlar_io::{PoolId, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_store::{SegmentId, ShardId};
-use uuid::Uuid;
 
 use super::schema::{ReplicaState, State};
 use super::updates::UsableDevices;
 
 /// Returns the shard of `volume` that covers the same addresses as `shard`.
-pub(crate) fn shard_in(volume: Uuid, shard: ShardId) -> ShardId {
+pub(crate) fn shard_in(volume: VolumeId, shard: ShardId) -> ShardId {
     ShardId { segment: SegmentId { volume, ..shard.segment }, ..shard }
 }
 
@@ -24,8 +23,8 @@ impl State {
     }
 
     /// Returns the volumes from which a segment's replica in `pool` inherits, nearest first.
-    pub(crate) fn ancestors(&self, segment: SegmentId, pool: PoolId) -> impl Iterator<Item = Uuid> {
-        let parent = move |&volume: &Uuid| self.replica_in(SegmentId { volume, ..segment }, pool)?.parent;
+    pub(crate) fn ancestors(&self, segment: SegmentId, pool: PoolId) -> impl Iterator<Item = VolumeId> {
+        let parent = move |&volume: &VolumeId| self.replica_in(SegmentId { volume, ..segment }, pool)?.parent;
         // The bound matters only if a corrupt state has a cycle.
         std::iter::successors(parent(&segment.volume), parent).take(self.replicas.len())
     }
@@ -52,12 +51,12 @@ impl State {
     /// outdated assignment cannot restore one that a flatten has ended.
     pub(crate) fn record_links(
         &mut self,
-        volume: Uuid,
+        volume: VolumeId,
         assigned: &[Vec<(ReplicaId, PoolId)>],
-        parents: &BTreeMap<u32, Uuid>,
+        parents: &BTreeMap<SegmentIndex, VolumeId>,
         attached: &UsableDevices,
     ) {
-        for (index, replicas) in (0..).zip(assigned) {
+        for (index, replicas) in (0..).map(SegmentIndex).zip(assigned) {
             let segment = SegmentId { volume, index };
             match parents.get(&index) {
                 Some(parent) => {
@@ -75,7 +74,7 @@ impl State {
         segment: SegmentId,
         id: ReplicaId,
         pool: PoolId,
-        parent: Uuid,
+        parent: VolumeId,
         attached: &UsableDevices,
     ) {
         let mut devices = attached.get(&pool).cloned().unwrap_or_default();
@@ -111,22 +110,28 @@ mod tests {
     use ashlar_io::DeviceId;
     use ashlar_io::NodeId;
     use ashlar_store::ShardIndex;
+    use uuid::Uuid;
 
     use super::*;
 
     const POOL: PoolId = PoolId(Uuid::max());
 
     fn shard(volume: u128) -> ShardId {
-        ShardId { segment: SegmentId { volume: Uuid::from_u128(volume), index: 0 }, index: ShardIndex(0) }
+        ShardId {
+            segment: SegmentId { volume: VolumeId(Uuid::from_u128(volume)), index: SegmentIndex::FIRST },
+            index: ShardIndex(0),
+        }
     }
 
     /// Records a volume while `devices` are attached. Returns the devices of its replica.
     fn open(state: &mut State, volume: u128, parent: Option<u128>, devices: &[u128]) -> Vec<u128> {
-        let volume = Uuid::from_u128(volume);
+        let volume = VolumeId(Uuid::from_u128(volume));
         let devices = devices.iter().copied().map(Uuid::from_u128).map(DeviceId);
-        let assigned = [vec![(ReplicaId(volume), POOL)]];
+        let assigned = [vec![(ReplicaId(volume.0), POOL)]];
         let attached = [(POOL, devices.collect())].into();
-        let parents = BTreeMap::from_iter(parent.map(|parent| (0, Uuid::from_u128(parent))));
+        let parents = BTreeMap::from_iter(
+            parent.map(|parent| (SegmentIndex::FIRST, VolumeId(Uuid::from_u128(parent)))),
+        );
         state.record_links(volume, &assigned, &parents, &attached);
         state.record_replicas(volume, &assigned, &attached)[0][0]
             .devices

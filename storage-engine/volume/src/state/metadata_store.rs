@@ -156,7 +156,7 @@ async fn run(
 
 #[cfg(test)]
 mod tests {
-    use ashlar_io::NodeId;
+    use ashlar_io::{NodeId, VolumeId};
     use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
     use std::pin::pin;
@@ -220,11 +220,14 @@ mod tests {
         with_metadata(&store, NodeId(id(1)), async |metadata| {
             let fill = |state: &mut State| {
                 state.added_devices.insert("/dev/disk/by-id/a".into(), "pool".to_owned());
-                state.foreign_volumes.extend((0..100).map(|volume| (id(volume), id(7))));
+                state.foreign_volumes.extend((0..100).map(|volume| (VolumeId(id(volume)), id(7))));
             };
             metadata.update(fill).await.expect("update");
             assert_durable(&store, &metadata);
-            assert_eq!(metadata.update(|state| state.foreign_volumes.remove(&id(5))).await, Ok(Some(id(7))));
+            assert_eq!(
+                metadata.update(|state| state.foreign_volumes.remove(&VolumeId(id(5)))).await,
+                Ok(Some(id(7)))
+            );
             assert_durable(&store, &metadata);
             assert!(store.last_batch_rows.get() < 10);
         });
@@ -234,7 +237,9 @@ mod tests {
     fn failed_update_is_not_published_and_is_undone_by_the_next() {
         let store = Rc::<FakeStore>::default();
         with_metadata(&store, NodeId(id(1)), async |metadata| {
-            let add = |volume| metadata.update(move |state| state.foreign_volumes.insert(id(volume), id(7)));
+            let add = |volume| {
+                metadata.update(move |state| state.foreign_volumes.insert(VolumeId(id(volume)), id(7)))
+            };
             store.failing.set(true);
             assert!(add(1).await.is_err() && add(2).await.is_err());
             assert_eq!(metadata.state(), Ok(Arc::new(State::new(NodeId(id(1))))));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ashlar_io::{DeviceId, NodeId, PoolId, PrimaryEpoch, ReplicaId};
+use ashlar_io::{DeviceId, NodeId, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_store::ExtentIndex;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -33,27 +33,27 @@ pub struct State {
     /// Tombstones of deleted volumes, with the devices that still hold their data. Space is never freed without a
     /// tombstone (PROTOCOL R10).
     #[serde(default)]
-    pub deleted: OrdMap<Uuid, BTreeSet<DeviceId>>,
+    pub deleted: OrdMap<VolumeId, BTreeSet<DeviceId>>,
     /// Segments (volume ID and index) rebuilt on other devices of the pool, by missing device. They are deleted from a
     /// returning device before it is used (PROTOCOL R4).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub stale_segments: BTreeMap<DeviceId, BTreeSet<(Uuid, u32)>>,
+    pub stale_segments: BTreeMap<DeviceId, BTreeSet<(VolumeId, SegmentIndex)>>,
     /// The cluster that owns all volumes except those in `foreign_volumes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Uuid>,
     /// Cluster ID by volume, for volumes of clusters this node has left. They are kept in case the node rejoins, and
     /// never reported to another cluster.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    pub foreign_volumes: OrdMap<Uuid, Uuid>,
+    pub foreign_volumes: OrdMap<VolumeId, Uuid>,
     /// Local replicas of volumes, by volume and segment. Their in-sync status is kept by the control plane.
     #[serde(default)]
-    pub replicas: OrdMap<Uuid, Vec<Vec<ReplicaState>>>,
+    pub replicas: OrdMap<VolumeId, Vec<Vec<ReplicaState>>>,
     /// The latest takeover of each volume.
     #[serde(default)]
-    pub takeovers: OrdMap<Uuid, TakeoverState>,
+    pub takeovers: OrdMap<VolumeId, TakeoverState>,
     /// The last observed control plane record of each volume, used to recover a restored control plane (PROTOCOL R10).
     #[serde(default)]
-    pub volume_records: OrdMap<Uuid, VolumeRecord>,
+    pub volume_records: OrdMap<VolumeId, VolumeRecord>,
     /// The last observed control plane revision. Updating it makes a rollback of the state directory detectable even if
     /// none of this node's volumes changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,7 +70,7 @@ pub struct State {
     pub evacuated_devices: BTreeSet<DeviceId>,
     /// Scrub progress of the volumes that this node has served or may serve as primary.
     #[serde(default)]
-    pub scrubs: OrdMap<Uuid, ScrubState>,
+    pub scrubs: OrdMap<VolumeId, ScrubState>,
 }
 
 /// The latest takeover of a volume's local replicas (PROTOCOL R1).
@@ -136,7 +136,7 @@ pub struct ScrubState {
     /// End time of the last completed pass.
     pub ended_s: Option<u64>,
     /// Segment and extent at which an unfinished pass resumes.
-    pub position: Option<(u32, ExtentIndex)>,
+    pub position: Option<(SegmentIndex, ExtentIndex)>,
 }
 
 /// A replica of a segment.
@@ -149,7 +149,7 @@ pub struct ReplicaState {
     pub devices: BTreeSet<DeviceId>,
     /// The volume whose replica in this pool the segment inherits from (SNAPSHOTS F2).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parent: Option<Uuid>,
+    pub parent: Option<VolumeId>,
 }
 
 impl State {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_io::{DeviceId, PoolId, ReplicaId};
+use ashlar_io::{DeviceId, PoolId, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_store::SegmentId;
 use uuid::Uuid;
 
@@ -23,7 +23,10 @@ impl State {
     /// Returns all local replicas.
     pub fn all_replicas(&self) -> impl Iterator<Item = (SegmentId, &ReplicaState)> {
         let segments = self.replicas.iter().flat_map(|(&volume, segments)| {
-            (0..).zip(segments).map(move |(index, replicas)| (SegmentId { volume, index }, replicas))
+            (0..)
+                .map(SegmentIndex)
+                .zip(segments)
+                .map(move |(index, replicas)| (SegmentId { volume, index }, replicas))
         });
         segments.flat_map(|(segment, replicas)| replicas.iter().map(move |replica| (segment, replica)))
     }
@@ -44,7 +47,7 @@ impl State {
     pub(crate) fn segment_replicas(&self, SegmentId { volume, index }: SegmentId) -> &[ReplicaState] {
         self.replicas
             .get(&volume)
-            .and_then(|segments| segments.get(index as usize))
+            .and_then(|segments| segments.get(index.position()))
             .map_or(&[], Vec::as_slice)
     }
 
@@ -85,7 +88,7 @@ impl State {
     /// until any obsolete replica of the same segment in that pool has been freed.
     pub(crate) fn record_replicas(
         &mut self,
-        volume: Uuid,
+        volume: VolumeId,
         assigned: &[Vec<(ReplicaId, PoolId)>],
         usable: &UsableDevices,
     ) -> Vec<Vec<ReplicaState>> {
@@ -120,12 +123,12 @@ impl State {
     /// Adds the record of a replica. Its pool must have no other replica of the segment.
     pub(crate) fn insert_replica(&mut self, SegmentId { volume, index }: SegmentId, replica: ReplicaState) {
         let segments = self.replicas.entry(volume).or_default();
-        segments.resize(segments.len().max(index as usize + 1), Vec::new());
-        segments[index as usize].push(replica);
+        segments.resize(segments.len().max(index.position() + 1), Vec::new());
+        segments[index.position()].push(replica);
     }
 
     /// Removes the records of obsolete replicas whose space has been freed.
-    pub(crate) fn remove_replicas(&mut self, volume: Uuid, ids: &BTreeSet<ReplicaId>) {
+    pub(crate) fn remove_replicas(&mut self, volume: VolumeId, ids: &BTreeSet<ReplicaId>) {
         let Some(segments) = self.replicas.get_mut(&volume) else { return };
         for replicas in segments.iter_mut() {
             replicas.retain(|stored| !ids.contains(&stored.id));
@@ -141,14 +144,14 @@ impl State {
     }
 
     /// Removes the remaining records of a deleted volume, once no node has a replica of it (PROTOCOL R10).
-    pub fn forget_volume(&mut self, id: Uuid) {
+    pub fn forget_volume(&mut self, id: VolumeId) {
         self.volume_records.remove(&id);
         self.takeovers.remove(&id);
         self.scrubs.remove(&id);
     }
 
     /// Replaces the replicas of a deleted volume with a tombstone that lists the devices to free (PROTOCOL R10).
-    pub(crate) fn delete_volume(&mut self, id: Uuid) {
+    pub(crate) fn delete_volume(&mut self, id: VolumeId) {
         if self.foreign_volumes.remove(&id).is_some() {
             self.forget_volume(id);
         }
@@ -159,7 +162,7 @@ impl State {
     }
 
     /// Records that a deleted volume's space has been freed on a device.
-    pub(crate) fn mark_freed(&mut self, volume: Uuid, device: DeviceId) {
+    pub(crate) fn mark_freed(&mut self, volume: VolumeId, device: DeviceId) {
         let Some(devices) = self.deleted.get_mut(&volume) else { return };
         if devices.remove(&device) && devices.is_empty() {
             self.deleted.remove(&volume);
@@ -183,7 +186,7 @@ impl State {
         device: DeviceId,
         lost: &LostReplicas,
         usable: &UsableDevices,
-    ) -> Option<BTreeSet<(Uuid, u32)>> {
+    ) -> Option<BTreeSet<(VolumeId, SegmentIndex)>> {
         if self.devices.get(&device)?.presence != lost.presence {
             return None;
         }
@@ -191,7 +194,7 @@ impl State {
             self.replicas_on(device).into_iter().partition(|(_, replica)| lost.replicas.contains(replica));
         for (segment, id) in &reassigned {
             let replicas =
-                self.replicas.get_mut(&segment.volume).and_then(|all| all.get_mut(segment.index as usize));
+                self.replicas.get_mut(&segment.volume).and_then(|all| all.get_mut(segment.index.position()));
             for replica in replicas.into_iter().flatten().filter(|replica| replica.id == *id) {
                 replica.devices.remove(&device);
                 replica.devices.extend(usable.get(&replica.pool).into_iter().flatten());
@@ -235,7 +238,7 @@ impl State {
     pub(crate) fn replica_mut(&mut self, segment: SegmentId, id: ReplicaId) -> Option<&mut ReplicaState> {
         self.replicas
             .get_mut(&segment.volume)?
-            .get_mut(segment.index as usize)?
+            .get_mut(segment.index.position())?
             .iter_mut()
             .find(|replica| replica.id == id)
     }
@@ -278,7 +281,7 @@ mod tests {
     use super::*;
 
     const POOL: PoolId = PoolId(id(1));
-    const VOLUME: Uuid = id(2);
+    const VOLUME: VolumeId = VolumeId(id(2));
     const DEVICE: DeviceId = DeviceId(id(11));
     const SPARE: DeviceId = DeviceId(id(12));
 
@@ -329,7 +332,7 @@ mod tests {
         );
         assert_eq!(state, degraded());
         state.reassign_replicas(DEVICE, &lost(100, &[21]), &only(SPARE));
-        assert_eq!(state.stale_segments[&DEVICE], [(VOLUME, 0)].into());
+        assert_eq!(state.stale_segments[&DEVICE], [(VOLUME, SegmentIndex::FIRST)].into());
         assert!(!state.devices[&DEVICE].presence.is_removed());
         state.reassign_replicas(DEVICE, &lost(100, &[22]), &only(SPARE));
         assert_eq!(state.devices[&DEVICE].presence, Presence::Lost);

@@ -9,6 +9,7 @@ use ashlar_backup::{BackupError, Location};
 use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;
@@ -67,7 +68,7 @@ impl Client for NodeClient {
         Ok(self.process.environment.read().await.map_err(no_leader)?.state)
     }
 
-    async fn wait_for_change(&self, revision: u64) {
+    async fn wait_for_change(&self, revision: StateRevision) {
         let environment = &self.process.environment;
         let seen = environment.raft.versioned_state().filter(|seen| seen.state.revision <= revision);
         environment.wait_for_change(seen.map(|seen| seen.revision)).await;

@@ -1,5 +1,6 @@
 //! The segment, extents and blocks that the lane scenario uses.
 
+use ashlar_io::{SegmentIndex, VolumeId};
 use ashlar_store::{Blocks, EXTENT_BLOCKS, SegmentId};
 use uuid::Uuid;
 
@@ -13,7 +14,8 @@ pub(super) const BLOCKS: u32 = 24;
 pub(super) const SHARDS: u32 = 2;
 
 /// The only segment.
-pub(super) const SEGMENT: SegmentId = SegmentId { volume: Uuid::from_u128(0x5e9), index: 7 };
+pub(super) const SEGMENT: SegmentId =
+    SegmentId { volume: VolumeId(Uuid::from_u128(0x5e9)), index: SegmentIndex(7) };
 
 /// Returns the model address of a block.
 pub(super) fn address(extent: u32, block: u32) -> u64 {

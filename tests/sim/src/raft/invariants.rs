@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use ashlar_control::State;
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::Role;
+use ashlar_control::revision::StateRevision;
 
 use super::driver::SimMember;
 
@@ -20,14 +21,14 @@ pub(crate) struct Invariants {
     /// Numbers of the acknowledged commands.
     pub(crate) acknowledged: BTreeSet<usize>,
     /// The newest revision that a read has seen.
-    pub(crate) revision: u64,
+    pub(crate) revision: StateRevision,
 }
 
 /// The minimum that a read must observe: everything acknowledged before it started.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadFloor {
     acknowledged: BTreeSet<usize>,
-    revision: u64,
+    revision: StateRevision,
 }
 
 /// Returns the name of the credential that command `number` adds. Its length makes snapshots span several chunks.

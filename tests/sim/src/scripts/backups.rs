@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use ashlar_control::ids::DeviceId;
+use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::state::{AbortCause, EventKind, SnapshotEvent};
-use ashlar_io::World;
+use ashlar_io::{SegmentIndex, World};
 use ashlar_sim::disk::Faults;
 use ashlar_sim::fault_matrix::{Fault, Zone};
 use ashlar_store::format::Slot;
@@ -32,7 +32,7 @@ pub(super) fn fail_backups(h: &Harness, drive: usize) {
 /// Pads the node state with `count` random IDs, and returns how long it took to back that up.
 async fn pad_state(h: &Harness, count: usize) -> Duration {
     let world = h.cluster.world.clone();
-    let padding = (0..count).map(|_| (new_id(&world), 0)).collect();
+    let padding = (0..count).map(|_| (VolumeId(new_id(&world)), SegmentIndex::FIRST)).collect();
     on_agent(h, 0, async move |agent| {
         // No drive has this ID, so the entry has no effect.
         let update = agent

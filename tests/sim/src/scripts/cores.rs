@@ -30,7 +30,7 @@ async fn write_all_shards(h: &Harness) {
 async fn ensure_spread(h: &Harness, node: usize, cores: u64) {
     let process = process(h, node);
     let counts =
-        process.platform.cores.iter().map(|core| core.extent_counts(h.volume_id().0).into_values().sum());
+        process.platform.cores.iter().map(|core| core.extent_counts(h.volume_id()).into_values().sum());
     let counts: Vec<u64> = counts.filter(|count| *count > 0).collect();
     let is_even = counts.iter().all(|count| 2 * count * cores <= 5 * counts.iter().sum::<u64>());
     h.ensure(counts.len() as u64 == cores && is_even, &format!("extents per core are {counts:?} (M1, M2)"))

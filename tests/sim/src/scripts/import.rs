@@ -146,7 +146,7 @@ pub(super) async fn pool_moves_away_and_back(h: &Harness) {
         h.operator.move_pool(&drive, &h.cluster.machine(from), &h.cluster.machine(to), Duration::ZERO).await;
         h.settle().await;
         h.ensure(
-            drive.superblock().is_some_and(|found| found.node == h.node_id(to).0),
+            drive.superblock().is_some_and(|found| found.node == h.node_id(to)),
             "the pool did not move",
         )
         .await;

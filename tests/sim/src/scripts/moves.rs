@@ -7,6 +7,7 @@ use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
+use ashlar_io::SegmentIndex;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
 use ashlar_store::lane::ShardStage;
@@ -101,7 +102,7 @@ pub(super) async fn fill(h: &Harness) {
 
 /// Returns the drive and the stage of each copy of a volume's first shard.
 pub(super) fn copies(h: &Harness, node: usize, volume: VolumeId) -> Vec<(DeviceId, ShardStage)> {
-    let shard = ShardId { segment: SegmentId { volume: volume.0, index: 0 }, index: ShardIndex(0) };
+    let shard = ShardId { segment: SegmentId { volume, index: SegmentIndex::FIRST }, index: ShardIndex(0) };
     let process = h.cluster.machine(node).process().expect("the node is running");
     process.platform.cores.iter().flat_map(|core| core.shard_stages(shard)).collect()
 }

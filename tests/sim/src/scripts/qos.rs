@@ -46,7 +46,7 @@ const WRITER: Load = Load { is_write: true, ..READER };
 type Latencies = Rc<RefCell<Vec<Duration>>>;
 
 fn primary_of(h: &Harness, volume: VolumeId) -> Rc<Process> {
-    let is_primary = |process: &Rc<Process>| process.platform.cores[0].volume(volume.0).is_some();
+    let is_primary = |process: &Rc<Process>| process.platform.cores[0].volume(volume).is_some();
     h.cluster.processes().into_iter().find(is_primary).expect("the volume is open")
 }
 
@@ -67,7 +67,7 @@ fn start(h: &Harness, volume: VolumeId, load: Load) -> Latencies {
         ShardRequest::Read
     };
     for first in 0..load.depth {
-        let gate = process.platform.cores[load.core].gate(volume.0).expect("the volume is exported");
+        let gate = process.platform.cores[load.core].gate(volume).expect("the volume is exported");
         let world = process.world.clone();
         let latencies = Rc::downgrade(&latencies);
         let controller = controller.clone();

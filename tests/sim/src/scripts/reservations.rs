@@ -109,7 +109,7 @@ async fn within_io_timeout<T>(h: &Harness, io: impl Future<Output = Option<Optio
 async fn write(h: &Harness, node: usize, host: HostId) -> bool {
     let Some(process) = process(h, node) else { return false };
     let id = h.volume_id();
-    let Some(gate) = h.random().pick(&process.platform.cores).gate(id.0) else { return false };
+    let Some(gate) = h.random().pick(&process.platform.cores).gate(id) else { return false };
     let mut buffer = process.world.spare_buffer(1);
     h.value().fill(OFFSET / BLOCK_BYTES as u64, &mut buffer);
     let request = ShardRequest::Write(buffer.freeze(), Durability::Cached);
@@ -136,7 +136,7 @@ async fn ensure_writes(h: &Harness, host: HostId, message: &str) {
 async fn read(h: &Harness) -> Vec<u8> {
     loop {
         let process = process(h, h.primary().await).expect("the primary is running");
-        let gate = process.platform.cores[0].gate(h.volume_id().0).expect("the primary has a gate");
+        let gate = process.platform.cores[0].gate(h.volume_id()).expect("the primary has a gate");
         let read = run_in(&process.world, async move {
             let piece = gate.layout().single_piece(OFFSET, BLOCK_BYTES as u64)?;
             match gate.submit(&piece, &ShardRequest::Read, None).await.ok()? {

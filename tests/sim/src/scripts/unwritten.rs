@@ -33,7 +33,7 @@ fn members(h: &Harness, segment: usize) -> usize {
 fn counts(h: &Harness) -> [u64; 3] {
     let writes =
         |node| h.drive(node, 0).device.counts().get(&Zone::Journal).map_or(0, |counts| counts.writes);
-    [h.cluster.network.sent_messages(), (0..3).map(writes).sum(), h.cluster.state().revision]
+    [h.cluster.network.sent_messages(), (0..3).map(writes).sum(), h.cluster.state().revision.0]
 }
 
 async fn cost(h: &Harness, action: impl Future<Output = ()>) -> [u64; 3] {

@@ -15,6 +15,27 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const LAST: u8 = 4;
 pub(crate) const SUCCESS: u8 = 8;
 
+/// Identifiers of SGL descriptors.
+pub(crate) const SGL_IN_CAPSULE: u8 = 0x01;
+pub(crate) const SGL_TRANSPORT: u8 = 0x5a;
+
+/// Opcodes.
+const IDENTIFY: u8 = 0x06;
+const SET_FEATURES: u8 = 0x09;
+const FABRICS: u8 = 0x7f;
+
+/// Values of FCTYPE.
+const CONNECT: u8 = 1;
+const PROPERTY_GET: u8 = 4;
+
+/// Offsets of controller properties.
+const CAP: u32 = 0x00;
+const VS: u32 = 0x08;
+const CSTS: u32 = 0x1c;
+
+/// A feature identifier.
+const NUMBER_OF_QUEUES: u32 = 7;
+
 /// A received command capsule.
 #[derive(Debug, Clone)]
 pub(crate) struct Command {
@@ -275,8 +296,8 @@ impl PeerConnection {
     pub(crate) fn accept_queue(&mut self) -> u16 {
         self.handshake();
         let command = self.command();
-        assert_eq!(command.opcode(), 0x7f, "Connect");
-        assert_eq!(command.sqe[4], 1, "Connect");
+        assert_eq!(command.opcode(), FABRICS);
+        assert_eq!(command.sqe[4], CONNECT);
         assert_eq!(command.data.len(), 1024, "Connect's data is in the capsule");
         let sqhd = if self.peer_config.disable_flow_control { 0xffff } else { 1 };
         let response = self.response(command.cid(), 7, sqhd, 0);
@@ -289,23 +310,23 @@ impl PeerConnection {
         loop {
             let command = self.command();
             match (command.opcode(), command.sqe[4]) {
-                (0x7f, 4) => {
+                (FABRICS, PROPERTY_GET) => {
                     let value = match command.dword(11) {
-                        // CAP: MQES 127, CQR, NVM command set; no ready timeouts.
-                        0 => 127 | 1 << 16 | 1 << 24 | 1 << 37,
-                        8 => 0x0001_0400,
-                        0x1c => 1,
+                        // MQES 127, CQR, NVM command set; no ready timeouts.
+                        CAP => 127 | 1 << 16 | 1 << 24 | 1 << 37,
+                        VS => 0x0001_0400,
+                        CSTS => 1,
                         _ => 0,
                     };
                     self.succeed(&command, value);
                 }
-                (0x06, _) => {
+                (IDENTIFY, _) => {
                     let data = self.identify_controller();
                     let pdu = self.data(command.cid(), 0, &data, LAST);
                     self.send(&pdu);
                     self.succeed(&command, 0);
                 }
-                (0x09, _) if command.dword(10) == 7 => {
+                (SET_FEATURES, _) if command.dword(10) == NUMBER_OF_QUEUES => {
                     self.succeed(&command, u64::from(command.dword(11)));
                     return;
                 }

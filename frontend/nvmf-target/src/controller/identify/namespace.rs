@@ -1,6 +1,6 @@
 //! Identify Namespace (CNS 00h, 03h, 05h, 08h); NVME N3, N8–N10, N28.
 
-use ashlar_backend::{Deallocated, Provisioning};
+use ashlar_backend::Provisioning;
 use ashlar_nvme::identify::independent::NSTAT_NRDY;
 use ashlar_nvme::identify::namespace::{NMIC_SHARED, NSATTR_WRITE_PROTECTED, dlfeat, nsfeat};
 use ashlar_nvme::identify::{
@@ -56,10 +56,7 @@ fn describe(namespace: &Namespace, provisioning: Provisioning) -> IdentifyNamesp
     }
     id.nmic = NMIC_SHARED;
     id.rescap = rescap(namespace);
-    id.dlfeat = match namespace.backend.deallocated {
-        Deallocated::Zeroes => dlfeat::READS_ZEROES | dlfeat::WRITE_ZEROES_DEALLOCATE,
-        Deallocated::Unspecified => 0,
-    };
+    id.dlfeat = dlfeat::READS_ZEROES | dlfeat::WRITE_ZEROES_DEALLOCATE;
     id.nawun = unit;
     id.nawupf = unit;
     id.nacwu = unit;

@@ -1,12 +1,21 @@
 //! Arbitrary commands must complete without a panic and return exactly the requested data length.
 
 use ashlar_nvme::Wire;
+use ashlar_nvme::opcode::AdminOpcode;
 use proptest::prelude::*;
 
 use super::*;
 
 /// Supported admin opcodes, so that generated commands reach their handlers.
-const OPCODES: [u8; 7] = [0x02, 0x06, 0x08, 0x09, 0x0A, 0x0C, 0x18];
+const OPCODES: [u8; 7] = [
+    AdminOpcode::GetLogPage.code(),
+    AdminOpcode::Identify.code(),
+    AdminOpcode::Abort.code(),
+    AdminOpcode::SetFeatures.code(),
+    AdminOpcode::GetFeatures.code(),
+    AdminOpcode::AsyncEventRequest.code(),
+    AdminOpcode::KeepAlive.code(),
+];
 
 fn check(fixture: &Fixture, sqe: &Sqe, data: &[u8]) -> Result<(), TestCaseError> {
     // Only an Asynchronous Event Request may stay pending.
@@ -16,7 +25,7 @@ fn check(fixture: &Fixture, sqe: &Sqe, data: &[u8]) -> Result<(), TestCaseError>
             prop_assert_eq!(data.len(), sqe.dptr.length.get() as usize);
         }
     } else {
-        prop_assert_eq!(sqe.opcode, 0x0C);
+        prop_assert_eq!(sqe.opcode, AdminOpcode::AsyncEventRequest.code());
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Get and Set Features: values, selectors and errors (NVME N7, N11).
 
+use ashlar_nvme::opcode::AdminOpcode;
 use ashlar_nvme::sgl::SglDescriptor;
 
 use super::*;
@@ -43,14 +44,14 @@ fn features_that_do_not_exist_are_invalid_fields() {
     for (fixture, supported) in [(Fixture::io(), supported_io.as_slice()), (discovery, &[0x0B, 0x0F, 0x81])] {
         let effects = fixture.log(LogId::FeatureEffects, 0, 1024).data.expect("response has data");
         for fid in 0..=0xFF_u8 {
-            let mut sqe = Sqe::new(0x0A, CommandId(1), Nsid(1));
+            let mut sqe = Sqe::new(AdminOpcode::GetFeatures.code(), CommandId(1), Nsid(1));
             sqe.cdw10 = (u32::from(fid) | 3 << 8).into();
             let exists = supported.contains(&fid);
             let expected = if exists { OK } else { Status::INVALID_FIELD };
             assert_eq!(fixture.execute(&sqe).status, expected, "get {fid:#04x}");
             assert_eq!(effects[usize::from(fid) * 4] & 1 == 1, exists, "effects of {fid:#04x}");
             if !exists {
-                sqe.opcode = 0x09;
+                sqe.opcode = AdminOpcode::SetFeatures.code();
                 sqe.cdw10 = u32::from(fid).into();
                 assert_eq!(fixture.execute(&sqe).status, Status::INVALID_FIELD, "set {fid:#04x}");
             }
@@ -61,13 +62,13 @@ fn features_that_do_not_exist_are_invalid_fields() {
 #[test]
 fn reserved_selector_save_and_wrong_scope_are_rejected() {
     let fixture = Fixture::io();
-    let mut sqe = Sqe::new(0x0A, CommandId(1), Nsid::NONE);
+    let mut sqe = Sqe::new(AdminOpcode::GetFeatures.code(), CommandId(1), Nsid::NONE);
     for sel in 4..8_u32 {
-        sqe.cdw10 = (0x01 | sel << 8).into();
+        sqe.cdw10 = (u32::from(FeatureId::Arbitration.code()) | sel << 8).into();
         assert_eq!(fixture.execute(&sqe).status, Status::INVALID_FIELD);
     }
-    let mut save = Sqe::new(0x09, CommandId(1), Nsid::NONE);
-    save.cdw10 = (0x01 | 1 << 31).into();
+    let mut save = Sqe::new(AdminOpcode::SetFeatures.code(), CommandId(1), Nsid::NONE);
+    save.cdw10 = (u32::from(FeatureId::Arbitration.code()) | 1 << 31).into();
     assert_eq!(fixture.execute(&save).status, Status::FEATURE_NOT_SAVEABLE);
     let status = set_for(&fixture, 1, FeatureId::Arbitration, 0);
     assert_eq!(status, Status::FEATURE_NOT_NAMESPACE_SPECIFIC);

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ashlar_backend::{BackendInfo, Deallocated, Provisioning};
+use ashlar_backend::{BackendInfo, Provisioning};
 use ashlar_nvme::admin::{GetFeaturesCommand, GetLogPageCommand, IdentifyCommand, SetFeaturesCommand};
 use ashlar_nvme::fabrics::{ConnectAttributes, ConnectCommand, ConnectData, PropertySize};
 use ashlar_nvme::feature::{FeatureId, Select};
@@ -71,12 +71,7 @@ pub(super) fn namespace(nsid: u32) -> Namespace {
         name: None,
         lba: if nsid % 2 == 1 { LbaSize::B512 } else { LbaSize::B4096 },
         blocks: 0x1_0000,
-        backend: BackendInfo {
-            bytes: 1 << 30,
-            access_bytes: 512,
-            volatile_cache: true,
-            deallocated: Deallocated::Zeroes,
-        },
+        backend: BackendInfo { bytes: 1 << 30, access_bytes: 512, volatile_cache: true },
         ana_group: nsid,
         supports_reservations: false,
         ana_state: AnaState::Optimized,

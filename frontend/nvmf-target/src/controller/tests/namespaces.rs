@@ -1,6 +1,5 @@
 //! Identify Namespace, byte by byte (NVME N3, N8–N10).
 
-use ashlar_backend::Deallocated;
 use ashlar_nvme::Wire;
 use ashlar_nvme::identify::IdentifyNamespace;
 
@@ -78,15 +77,6 @@ fn inaccessible_namespace_reports_its_size_but_no_usage() {
 fn name_starts_the_vendor_specific_area() {
     let id = identify(Namespace { name: Some("db".to_owned()), ..namespace(1) });
     assert_eq!(id.bytes()[384..388], *b"db\0\0");
-}
-
-#[test]
-fn dlfeat_reports_zeroes_only_if_backend_guarantees_them() {
-    let mut unspecified = namespace(1);
-    unspecified.backend.deallocated = Deallocated::Unspecified;
-    let data =
-        Fixture::with_namespaces([unspecified]).identify(Cns::Namespace, 1).data.expect("response has data");
-    assert_eq!(data[33], 0);
 }
 
 #[test]

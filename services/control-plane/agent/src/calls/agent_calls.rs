@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_control::ids::{NodeId, SnapshotId, VolumeId};
+use ashlar_control::revision::HistoryRevision;
 use ashlar_control::state::{State, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_store::ExtentIndex;
 use futures_util::future::join_all;
 
@@ -52,7 +54,7 @@ impl<E: Environment> AgentCalls<E> {
                 self.histories.persist(&history(volume, incarnation, revision).await?, volume).await
             }
             Operation::StoreKey { volume, incarnation } => {
-                self.store_key(&history(volume, incarnation, 0).await?, volume).await
+                self.store_key(&history(volume, incarnation, HistoryRevision::ZERO).await?, volume).await
             }
             Operation::Cut { snapshot, volumes, step } => {
                 let done = self.node.timeout(limit, self.perform_cut_step(snapshot, &volumes, step)).await;
@@ -69,7 +71,7 @@ impl<E: Environment> AgentCalls<E> {
         &self,
         id: VolumeId,
         incarnation: u64,
-        revision: u64,
+        revision: HistoryRevision,
     ) -> Result<VersionedState, AgentError> {
         let mut current = self.node.env().read_local().await?;
         while current.revision.incarnation != incarnation
@@ -185,7 +187,7 @@ async fn step_volume<E: Environment>(
 /// Verifies and repairs an extent of an open volume. Ignores one that does not exist.
 async fn verify_extent<E: Environment>(
     session: &Session<'_, E>,
-    segment: u32,
+    segment: SegmentIndex,
     extent: ExtentIndex,
 ) -> Result<(), AgentError> {
     let verified = session.on_cores(async move |shards| {

@@ -9,11 +9,11 @@ use std::path::Path;
 use std::rc::Rc;
 
 use ashlar_control::command::ITEMS_MAX;
-use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
+use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
 use ashlar_control::{ClusterView, Command};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, SegmentIndex};
 use ashlar_volume::state::LostReplicas;
 use ashlar_volume::{EngineError, OnOtherPool, Platform};
 
@@ -42,11 +42,14 @@ struct Assigned {
 }
 
 /// The part of a missing device that can be rebuilt within its pool.
-struct Rebuildable {
-    /// The replicas to invalidate first.
+#[derive(Default)]
+struct RebuildPlan {
+    /// The replicas to rebuild.
+    lost: Vec<SegmentReplica>,
+    /// Those of them to invalidate first.
     invalid: Vec<SegmentReplica>,
-    /// A segment that still needs the device for an in-sync replica.
-    user: Option<SegmentId>,
+    /// Set if a segment still needs the device for an in-sync replica.
+    blocker: Option<RebuildBlocker>,
 }
 
 /// Checks that the rest of a pool can take the data of a missing device.
@@ -213,7 +216,7 @@ impl<E: Environment> DeviceAdmin<E> {
     fn stored_on(&self, device: DeviceId) -> Result<Vec<SegmentReplica>, AgentError> {
         let stored = self.node.engine().state()?.replicas_on(device).into_iter();
         Ok(stored
-            .map(|(segment, id)| (SegmentId { volume: VolumeId(segment.volume), index: segment.index }, id))
+            .map(|(segment, id)| (SegmentId { volume: segment.volume, index: segment.index.0 }, id))
             .collect())
     }
 
@@ -245,28 +248,29 @@ impl<E: Environment> DeviceAdmin<E> {
         self.node.commit(operator::plan(view, &request, &mut ids)?).await
     }
 
-    /// Removes from `lost`, the replicas on a missing device, every family that needs that device for an in-sync
-    /// replica (SNAPSHOTS F3).
+    /// Plans to rebuild `lost`, the replicas on a missing device, except every family that needs that device for an
+    /// in-sync replica (SNAPSHOTS F3).
     async fn select_rebuildable(
         &self,
         state: &State,
         pool: PoolId,
-        lost: &mut Vec<SegmentReplica>,
-    ) -> Result<Rebuildable, AgentError> {
+        mut lost: Vec<SegmentReplica>,
+    ) -> Result<RebuildPlan, AgentError> {
         let local = self.node.engine().state()?;
-        let stored = |id: SegmentId| ashlar_store::SegmentId { volume: id.volume.0, index: id.index };
+        let stored =
+            |id: SegmentId| ashlar_store::SegmentId { volume: id.volume, index: SegmentIndex(id.index) };
         let root = |id: SegmentId| local.family_root(stored(id), pool);
         let volumes = BTreeSet::from_iter(lost.iter().map(|(segment, _)| segment.volume));
         let clones = BTreeMap::from_iter(volumes.into_iter().flat_map(|id| clones_by_replica(state, id)));
         let mut invalid = Vec::new();
         let mut kept = BTreeMap::new();
-        for &(segment, id) in lost.iter() {
+        for &(segment, id) in &lost {
             let Some(volume) = state.volumes.get(&segment.volume) else { continue };
             let Some(replica) = state.replica(segment, id) else { continue };
             let user = if replica.in_sync.is_some() {
                 segment.volume
             } else if let Some(clone) = clones.get(&id).and_then(|clones| clones.in_sync) {
-                VolumeId(clone)
+                clone
             } else {
                 invalid.push((segment, id));
                 continue;
@@ -281,7 +285,8 @@ impl<E: Environment> DeviceAdmin<E> {
             None => true,
         });
         invalid.retain(|(segment, _)| !kept.contains_key(&root(*segment)));
-        Ok(Rebuildable { invalid, user: kept.into_values().next() })
+        let blocker = kept.into_values().next().map(|user| explain_blocker(state, user, pool));
+        Ok(RebuildPlan { lost, invalid, blocker })
     }
 
     /// Marks a missing device as lost and rebuilds its data within its pool. If it holds in-sync replicas, rebuilds
@@ -291,43 +296,73 @@ impl<E: Environment> DeviceAdmin<E> {
         let record = record
             .filter(|record| !record.presence.is_removed())
             .ok_or(EngineError::UnknownDevice(device))?;
-        let mut lost = self.stored_on(device)?;
-        let mut outcome = Ok(());
-        if !lost.is_empty() {
-            let state = self.node.env().read().await?.state;
-            if state.node_of(record.pool).is_some_and(|owner| owner != self.node.id())
-                || lost.iter().any(|(segment, _)| state.may_be_stale(segment.volume, self.node.id()))
-            {
-                return Err(RebuildBlocker::NotReported.into());
-            }
-            let replica = |(segment, id): &SegmentReplica| state.replica(*segment, *id);
-            let is_assigned = lost.iter().any(|stored| replica(stored).is_some());
-            if is_assigned && !self.node.engine().placement().has_usable_device(record.pool).await {
-                return Err(RebuildBlocker::NoCapacity.into());
-            }
-            let Rebuildable { invalid, user } =
-                self.select_rebuildable(&state, record.pool, &mut lost).await?;
-            if let Some(segment) = user {
-                outcome = Err(explain_blocker(&state, segment, record.pool));
-            }
-            let capacity = if is_assigned { check_capacity(&state, device, record.pool) } else { Ok(()) };
-            if capacity.is_err() || lost.is_empty() {
-                return Ok(outcome.and(capacity)?);
-            }
-            for replicas in invalid.chunks(ITEMS_MAX) {
-                let command = Command::InvalidateReplicas { replicas: replicas.to_vec() };
-                let verdict = self.node.env().propose(command).await?;
-                // A rejection means that a replica rejoined its in-sync set after the check.
-                verdict.map_err(|_| RebuildBlocker::NotReported)?;
-            }
-        }
+        let stored = self.stored_on(device)?;
+        let RebuildPlan { lost, invalid, blocker } = self.plan_rebuild(device, record.pool, stored).await?;
+        self.invalidate(&invalid).await?;
         if !self.withdraw_capacity(device).await? {
             return Err(RebuildBlocker::NoCapacity.into());
         }
         let replicas = lost.into_iter().map(|(_, replica)| replica).collect();
         let lost = LostReplicas { presence: record.presence, replicas };
         self.node.engine().rebuilds().rebuild_device(device, lost).await?;
-        Ok(outcome?)
+        match blocker {
+            Some(blocker) => Err(blocker.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Decides which of the replicas that are `stored` on a missing device to rebuild. Fails if there are some, but
+    /// none can be rebuilt now.
+    async fn plan_rebuild(
+        &self,
+        device: DeviceId,
+        pool: PoolId,
+        stored: Vec<SegmentReplica>,
+    ) -> Result<RebuildPlan, AgentError> {
+        if stored.is_empty() {
+            return Ok(RebuildPlan::default());
+        }
+        let state = self.node.env().read().await?.state;
+        self.check_reported(&state, pool, &stored)?;
+        let is_assigned = stored.iter().any(|(segment, id)| state.replica(*segment, *id).is_some());
+        if is_assigned && !self.node.engine().placement().has_usable_device(pool).await {
+            return Err(RebuildBlocker::NoCapacity.into());
+        }
+        let plan = self.select_rebuildable(&state, pool, stored).await?;
+        if is_assigned && let Err(shortage) = check_capacity(&state, device, pool) {
+            return Err(plan.blocker.unwrap_or(shortage).into());
+        }
+        if plan.lost.is_empty() {
+            return Err(plan.blocker.expect("only a needed replica is left out of a rebuild").into());
+        }
+        Ok(plan)
+    }
+
+    /// Fails if `state` assigns the pool to another node, or may be outdated for one of the `stored` replicas.
+    fn check_reported(
+        &self,
+        state: &State,
+        pool: PoolId,
+        stored: &[SegmentReplica],
+    ) -> Result<(), RebuildBlocker> {
+        let node = self.node.id();
+        if state.node_of(pool).is_some_and(|owner| owner != node)
+            || stored.iter().any(|(segment, _)| state.may_be_stale(segment.volume, node))
+        {
+            return Err(RebuildBlocker::NotReported);
+        }
+        Ok(())
+    }
+
+    /// Has the control plane record that out-of-sync replicas have lost their data.
+    async fn invalidate(&self, replicas: &[SegmentReplica]) -> Result<(), AgentError> {
+        for batch in replicas.chunks(ITEMS_MAX) {
+            let command = Command::InvalidateReplicas { replicas: batch.to_vec() };
+            let verdict = self.node.env().propose(command).await?;
+            // A rejection means that a replica rejoined its in-sync set after the check.
+            verdict.map_err(|_| RebuildBlocker::NotReported)?;
+        }
+        Ok(())
     }
 
     /// Rebuilds overdue missing devices and advances drains. One device's failure does not block the others.

@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use ashlar_control::state::{ReportStatus, State};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::SegmentId;
 use ashlar_volume::state::{Presence, ReplicaState, State as NodeState};
 use ashlar_volume::{DeviceBackup, ImportedPool};
-use uuid::Uuid;
 
 use crate::error::ImportError;
 use crate::replicas::garbage_collection::exists;
@@ -53,8 +52,7 @@ impl ImportRequest<'_> {
         let mut replicas = self.replicas(&previous, &devices)?;
         // A restored control plane can revive a volume, whose data must then not be freed.
         let deleted = std::mem::take(&mut previous.deleted).into_iter();
-        previous.deleted =
-            deleted.filter(|(id, _)| !self.state.volumes.contains_key(&VolumeId(*id))).collect();
+        previous.deleted = deleted.filter(|(id, _)| !self.state.volumes.contains_key(id)).collect();
         let unfreed = self.unfreed_volumes(&previous, &replicas);
         replicas.retain(|segment, _| !unfreed.contains(&segment.volume));
         previous.deleted.extend(unfreed.into_iter().map(|volume| (volume, devices.clone())));
@@ -67,7 +65,7 @@ impl ImportRequest<'_> {
         &self,
         backup: &NodeState,
         replicas: &BTreeMap<SegmentId, ReplicaState>,
-    ) -> BTreeSet<Uuid> {
+    ) -> BTreeSet<VolumeId> {
         let tombstones = self.state.tombstones.get(&self.pool).into_iter().flatten();
         // The absence of a volume proves its deletion only if this control plane has known it (PROTOCOL R10). After a
         // restore, the pool's owner has reported every volume in the backup that it had not deleted already.
@@ -83,7 +81,7 @@ impl ImportRequest<'_> {
                     .get(volume)
                     .is_some_and(|record| was_reported || record.as_of.0 == self.incarnation)
         });
-        let candidates = tombstones.map(|(_, tombstone)| tombstone.volume.0).chain(recorded);
+        let candidates = tombstones.map(|(_, tombstone)| tombstone.volume).chain(recorded);
         candidates.filter(|volume| !exists(self.state, *volume)).collect()
     }
 
@@ -184,8 +182,8 @@ impl ImportRequest<'_> {
             (segment, ReplicaState { devices: possible.copied().collect(), ..*replica })
         }));
         for (volume, record) in &self.state.volumes {
-            for (index, segment) in (0..).zip(&record.segments) {
-                let key = SegmentId { volume: volume.0, index };
+            for (index, segment) in (0..).map(SegmentIndex).zip(&record.segments) {
+                let key = SegmentId { volume: *volume, index };
                 let assigned = segment.replicas.iter().find(|(_, replica)| replica.pool == self.pool);
                 let stored = replicas.get(&key).map(|stored| stored.id);
                 if stored == assigned.map(|(id, _)| *id) || (self.bug)(Bug::ImportTrustsBackup) {
@@ -196,7 +194,7 @@ impl ImportRequest<'_> {
                 if let Some((id, new)) = assigned
                     && (stored.is_none() || new.in_sync.is_some() || !new.is_blank)
                 {
-                    let parent = segment.parent().map(|parent| parent.0);
+                    let parent = segment.parent();
                     replicas.insert(key, ReplicaState { id: *id, pool, devices: devices.clone(), parent });
                 } else {
                     obsolete.insert(record.display_name(*volume));

@@ -170,7 +170,7 @@ impl<E: Environment> PoolImporter<E> {
         // The newest epoch that has no current primary. The import created one.
         let epoch = PrimaryEpoch(volume.primary_epoch.0.saturating_sub(volume.primary.is_some().into()));
         let fenced = self.node.platform().run_on(CoreId::FIRST, move |core| async move {
-            core.fence_node(id.0, epoch, Some(address)).await
+            core.fence_node(id, epoch, Some(address)).await
         });
         Ok(matches!(fenced.await?, Ok(_) | Err(PeerError::Fenced { .. })))
     }

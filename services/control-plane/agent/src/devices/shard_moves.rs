@@ -4,10 +4,10 @@ use ashlar_control::Command;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{Access, BackgroundPriority, CopyStage, EXTENT_BYTES, State, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_store::SegmentId;
 use ashlar_store::qos::BackgroundShare;
 use ashlar_volume::{HeadSpace, LayeredSpace, MovePolicy};
-use uuid::Uuid;
 
 use crate::conversions::layout;
 use crate::environment::Environment;
@@ -16,9 +16,9 @@ use crate::node::local_node::LocalNode;
 use crate::replicas::local::excluded_devices;
 
 /// Returns the space of a segment, unless it is provisioned like that of a plain volume (CONTROL C33).
-fn layered_space(volume: &Volume, index: u32) -> Option<LayeredSpace> {
+fn layered_space(volume: &Volume, index: SegmentIndex) -> Option<LayeredSpace> {
     let history = &volume.history;
-    let segment = volume.segments.get(index as usize)?;
+    let segment = volume.segments.get(index.position())?;
     let is_copying = history.flatten == Some(CopyStage::Copying) && segment.parent().is_some();
     let head = match history.access {
         Access::Hidden if is_copying => HeadSpace::Thin,
@@ -61,12 +61,13 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
             policy.slow.insert(*id);
         }
     }
-    let volume = |id: &Uuid| state.volumes.get(&VolumeId(*id));
+    let volume = |id: &VolumeId| state.volumes.get(id);
     policy.layouts = local.replicas.keys().filter_map(|id| Some((*id, layout(volume(id)?).ok()?))).collect();
     let space = |id: SegmentId| Some((id, layered_space(volume(&id.volume)?, id.index)?));
     policy.layered = local.all_replicas().filter_map(|(id, _)| space(id)).collect();
     for (segment, replica) in policy.evacuating.iter().flat_map(|device| local.replicas_on(*device)) {
-        let segment = volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index as usize));
+        let segment =
+            volume(&segment.volume).and_then(|volume| volume.segments.get(segment.index.position()));
         if segment.is_some_and(|segment| segment.in_sync().any(|other| other != replica)) {
             policy.redundant.insert(replica);
         }
@@ -79,11 +80,11 @@ pub(crate) async fn reconcile_moves<E: Environment>(node: &LocalNode<E>) -> Resu
 
 /// Has the volumes scrubbed whose damage stops a move (PROTOCOL V1).
 async fn start_due_scrubs<E: Environment>(node: &LocalNode<E>, state: &State) -> Result<(), AgentError> {
-    for volume in node.engine().move_tracker().due_scrubs().into_iter().map(VolumeId) {
+    for volume in node.engine().move_tracker().due_scrubs() {
         if state.volumes.contains_key(&volume) {
             node.commit(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume } }).await?;
         }
-        node.engine().move_tracker().forget_due_scrub(volume.0);
+        node.engine().move_tracker().forget_due_scrub(volume);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_control::ids::{PoolId, VolumeId};
+use ashlar_control::ids::PoolId;
 use ashlar_control::report::SharedSpace;
 use ashlar_control::state::State;
 use ashlar_volume::{SharedUsage, SharingPolicy};
@@ -46,7 +46,7 @@ pub(crate) async fn limit_shared_space<E: Environment>(
     let pools = node.pools()?;
     let mut policies = BTreeMap::<PoolId, SharingPolicy>::new();
     for id in local.replicas.keys() {
-        let Some(volume) = state.known_volume(VolumeId(*id)) else { continue };
+        let Some(volume) = state.known_volume(*id) else { continue };
         if !volume.history.uses_shared_space() {
             continue;
         }

@@ -8,6 +8,7 @@ use ashlar_cipher::{CipherError, KeyId, Keyring, MasterKey, Purpose, Wrapped, Ze
 use ashlar_control::command::{EncryptionChange, ITEMS_MAX};
 use ashlar_control::ids::NodeId;
 use ashlar_control::report::{KeyringReport, STALE_AFTER};
+use ashlar_control::revision::StateRevision;
 use ashlar_control::{Command, State};
 use ashlar_io::Bug;
 use tokio::sync::watch;
@@ -39,7 +40,7 @@ pub(crate) struct MasterKeys<E: Environment> {
     /// Other threads read it too.
     keyring: watch::Sender<Keyring>,
     /// The revision of the last rewrap whose volume records are in the node state.
-    saved_rewrap: Cell<Option<u64>>,
+    saved_rewrap: Cell<Option<StateRevision>>,
 }
 
 impl<E: Environment> MasterKeys<E> {

@@ -69,7 +69,7 @@ impl<E: Environment> Unlocker<E> {
             try_join_all(nodes.into_iter().map(|node| self.calls.call(&state, node, operation.clone())))
                 .await?;
         }
-        self.node.engine().gates().unlock(id.0, &key).await??;
+        self.node.engine().gates().unlock(id, &key).await??;
         Ok(LockState::Unlocked)
     }
 }

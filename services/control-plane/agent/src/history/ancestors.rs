@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use ashlar_control::command::SnapshotChange;
-use ashlar_control::ids::VolumeId;
 use ashlar_control::state::CopyStage;
 use ashlar_io::Bug;
 use ashlar_replication::history::CorruptAncestor;
@@ -84,7 +83,6 @@ async fn request_repair<E: Environment>(
         return Ok(());
     }
     let state = session.node().env().read_local().await?.state;
-    let volume = VolumeId(volume);
     let Some(primary) = state.volumes.get(&volume).and_then(|volume| volume.primary) else {
         return Ok(());
     };

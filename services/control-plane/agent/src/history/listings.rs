@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use ashlar_control::ids::Layer;
 use ashlar_control::state::EXTENT_BYTES;
-use ashlar_io::BLOCK_BYTES;
+use ashlar_io::{BLOCK_BYTES, SegmentIndex};
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_store::{ExtentIndex, ShardIndex};
 use futures_util::future::try_join_all;
@@ -96,9 +96,9 @@ pub(crate) async fn changed_ranges<E: Environment>(
         return Ok(ChangedRanges::new(Vec::new(), window));
     }
     // The offset is within the volume, so both indices fit.
-    let segment = (window.start / record.segment_bytes) as u32;
+    let segment = SegmentIndex((window.start / record.segment_bytes) as u32);
     let first = (window.start % record.segment_bytes / EXTENT_BYTES) as u32;
-    let base = u64::from(segment) * record.segment_bytes;
+    let base = u64::from(segment.0) * record.segment_bytes;
     let limit = (window.end - base).min(record.segment_bytes).div_ceil(EXTENT_BYTES) as u32;
     let last = limit.min(first.saturating_add(WINDOW_EXTENTS_MAX));
     let cores = session.on_cores(async move |shards| {

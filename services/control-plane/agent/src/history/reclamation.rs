@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::apply::Rejection;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::{History, Segment, SnapshotUsage, Volume};
-use ashlar_io::{BLOCK_BYTES, Bug, Instant};
+use ashlar_io::{BLOCK_BYTES, Bug, Instant, SegmentIndex};
 use ashlar_store::lane::Footprint;
 use ashlar_volume::Platform;
 
@@ -132,7 +132,7 @@ impl<E: Environment> Activity for Reclamation<'_, E> {
         let corrupt_blocks = results.iter().map(|result| result.corrupt_blocks).fold(0, u64::saturating_add);
         // Blocks that no replica can repair must not cause a scrub after every run.
         if corrupt_blocks > self.last_run.borrow().as_ref().map_or(0, |last| last.corrupt_blocks) {
-            self.session.node().engine().scrubber().request_scrub(self.session.id().0).await?;
+            self.session.node().engine().scrubber().request_scrub(self.session.id()).await?;
         }
         self.report_usage(&volume).await?;
         let delay = if let Some(last) = self.last_run.take()
@@ -190,7 +190,7 @@ pub(super) async fn measure<E: Environment>(
         let allocated = if is_thin { shards.allocation().await? } else { BTreeMap::new() };
         Ok((held, allocated))
     });
-    let mut segments = BTreeMap::<u32, SegmentFootprint>::new();
+    let mut segments = BTreeMap::<SegmentIndex, SegmentFootprint>::new();
     for (held, allocated) in cores.await? {
         for (index, found) in held {
             segments.entry(index).or_default().held += found;
@@ -199,5 +199,5 @@ pub(super) async fn measure<E: Environment>(
             segments.entry(index).and_modify(|sum| sum.allocated += found);
         }
     }
-    Ok(segments.into_iter().map(|(index, footprint)| (index, footprint.usage())).collect())
+    Ok(segments.into_iter().map(|(index, footprint)| (index.0, footprint.usage())).collect())
 }

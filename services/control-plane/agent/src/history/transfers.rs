@@ -79,7 +79,7 @@ pub(crate) async fn transfer<E: Environment>(
         DataRequest::Write(_, ranges) => (Transfer::Write, ranges, TRANSFER_SPAN_MAX),
         DataRequest::Flush(_) => {
             let _permits = history.exclude_writes().await;
-            session.node().engine().transfers().flush_transfers(volume.0, history.epoch()).await?;
+            session.node().engine().transfers().flush_transfers(volume, history.epoch()).await?;
             return Ok(Vec::new());
         }
     };
@@ -91,7 +91,7 @@ pub(crate) async fn transfer<E: Environment>(
         |ranges: &[DataRange]| ranges.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
     let expected = total(&ranges);
     let done =
-        session.node().engine().transfers().transfer(volume.0, history.epoch(), transfer, ranges).await?;
+        session.node().engine().transfers().transfer(volume, history.epoch(), transfer, ranges).await?;
     // The data cores omit what lies beyond the volume. The caller may know of a resize that they have yet to see.
     if total(&done) != expected {
         return Err(AgentError::NotPrimary);

@@ -16,6 +16,7 @@ use std::time::Duration;
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::Layer;
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
+use ashlar_io::SegmentIndex;
 use ashlar_replication::{LostRange as ExtentRange, ShardError, VolumeError};
 use ashlar_volume::Platform;
 
@@ -64,7 +65,7 @@ pub(super) fn is_due(history: &OpenHistory) -> bool {
 fn split(
     volume: &Volume,
     range: LostRange,
-) -> Result<impl Iterator<Item = (u32, ExtentRange)> + use<>, AgentError> {
+) -> Result<impl Iterator<Item = (SegmentIndex, ExtentRange)> + use<>, AgentError> {
     let bytes = range.bytes();
     let layer = ashlar_store::Layer(range.layer.0);
     Ok(layout(volume)?.pieces(bytes.start, bytes.end.saturating_sub(bytes.start)).map(move |piece| {
@@ -154,7 +155,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
                     return Some((part, None));
                 }
                 // If the source has left the in-sync set since the request, the blocks stay lost.
-                let mut replicas = volume.segments.get(index as usize)?.replicas.iter();
+                let mut replicas = volume.segments.get(index.position())?.replicas.iter();
                 let (source, _) =
                     replicas.find(|(_, item)| item.in_sync.is_some() && sources.contains(&item.pool))?;
                 Some((part, Some(*source)))

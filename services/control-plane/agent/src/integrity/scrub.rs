@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ashlar_control::command::IntegrityChange;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{Scrub, ScrubCounts};
 use ashlar_replication::scrub::Position;
 use ashlar_volume::task::until;
@@ -29,7 +30,7 @@ impl<'a, E: Environment> RequestedScrub<'a, E> {
     }
 
     /// Returns the scrub `id`, unless it has ended.
-    fn running_scrub(&self, id: u64) -> Option<Scrub> {
+    fn running_scrub(&self, id: StateRevision) -> Option<Scrub> {
         self.session.history().committed().integrity.running_scrub().filter(|scrub| scrub.id == id)
     }
 
@@ -89,7 +90,7 @@ impl<E: Environment> Activity for RequestedScrub<'_, E> {
                 tracing::debug!(volume = %self.session.id(), %error, "failed to record scrub progress");
             }
         };
-        match engine.scrubber().scrub(&permit, self.session.id().0, from, has_ended, checkpoint).await? {
+        match engine.scrubber().scrub(&permit, self.session.id(), from, has_ended, checkpoint).await? {
             PassEnd::Completed => drop(permit),
             PassEnd::Stopped(_) => return Ok(()),
             PassEnd::Interrupted => return Err(AgentError::NotPrimary),

@@ -97,7 +97,7 @@ impl<E: Environment> CorruptionMonitor<E> {
         // Fails only at shutdown.
         let cores = cores.await.unwrap_or_default();
         for (id, (counts, offset)) in cores.into_iter().flatten() {
-            let total = totals.entry(VolumeId(id)).or_default();
+            let total = totals.entry(id).or_default();
             *total = Findings { counts: total.counts + counts, lost_offset: total.lost_offset.or(offset) };
         }
         let mut log = self.log.borrow_mut();

@@ -89,7 +89,7 @@ impl Sample {
         for (instance, session) in cores.iter().flat_map(|core| &core.sessions) {
             measurements.load += per_second(session.blocks);
             let link = || {
-                let peer = state.nodes.iter().find(|(_, node)| node.instance.0 == *instance);
+                let peer = state.nodes.iter().find(|(_, node)| node.instance == *instance);
                 peer.map(|(id, _)| Subject::Link(*id))
             };
             // A stall has no measured duration, so only a probe can compare it with the threshold.
@@ -306,7 +306,7 @@ mod tests {
         };
         state.nodes.insert(NodeId(id), peer);
         let session = SessionActivity { stalls: STALLS_MIN, ..SessionActivity::default() };
-        let cores = [CoreActivity { sessions: vec![(id, session)], ..CoreActivity::default() }];
+        let cores = [CoreActivity { sessions: vec![(Instance(id), session)], ..CoreActivity::default() }];
         let suspicious = |threshold_ms| {
             Sample::new(&state, &cores, ROUND_INTERVAL, Duration::from_millis(threshold_ms)).suspicious
         };

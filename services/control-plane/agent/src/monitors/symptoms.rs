@@ -5,12 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::State;
-use ashlar_control::ids::{NodeId, VolumeId};
+use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::report::{NodeReport, ResyncReport, VolumeSymptoms};
 use ashlar_control::state::Volume;
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::Symptoms;
-use uuid::Uuid;
 
 use crate::environment::Environment;
 use crate::monitors::isolation::IsolationMonitor;
@@ -23,21 +22,21 @@ use crate::state::volume_table::{Phase, VolumeTable};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The volumes that are open on one core, with their symptoms if they have any.
-type CoreSymptoms = BTreeMap<Uuid, Option<Box<Symptoms>>>;
+type CoreSymptoms = BTreeMap<VolumeId, Option<Box<Symptoms>>>;
 
 /// Returns the instances of all nodes, or `None` during a recovery, when they may be outdated.
-fn registered_instances(state: &State) -> Option<BTreeSet<uuid::Uuid>> {
-    state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance.0).collect())
+fn registered_instances(state: &State) -> Option<BTreeSet<Instance>> {
+    state.pending_nodes().is_empty().then(|| state.nodes.values().map(|node| node.instance).collect())
 }
 
 /// Combines a volume's symptoms on all cores.
 fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> VolumeSymptoms {
-    let is_suspended = cores.iter().any(|core| !core.contains_key(&id.0));
+    let is_suspended = cores.iter().any(|core| !core.contains_key(&id));
     let mut merged = VolumeSymptoms { is_suspended, ..VolumeSymptoms::default() };
-    for core in cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()) {
+    for core in cores.iter().filter_map(|core| core.get(&id)?.as_deref()) {
         merged.is_suspended |= core.needs_takeover;
         merged.has_lost_blocks |= core.has_lost_blocks;
-        merged.error = merged.error.or_else(|| core.error.clone());
+        merged.error = merged.error.or_else(|| core.error.clone().map(|(segment, cause)| (segment.0, cause)));
         let segments = state.volumes.get(&id).into_iter().flat_map(|volume| &volume.segments);
         for (id, replica) in segments.flat_map(|segment| &segment.replicas) {
             let pool = replica.pool;
@@ -62,8 +61,7 @@ fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
     };
     let resyncs = cores.iter().flatten().filter_map(|(id, symptoms)| {
         let replicas = &symptoms.as_ref()?.replicas;
-        let is_repair =
-            !replicas.resyncing.is_empty() && state.volumes.get(&VolumeId(*id)).is_some_and(is_degraded);
+        let is_repair = !replicas.resyncing.is_empty() && state.volumes.get(id).is_some_and(is_degraded);
         is_repair.then_some(ResyncReport {
             remaining_bytes: replicas.resync_remaining_bytes,
             bytes_per_s: replicas.resync_bytes_per_s,
@@ -76,7 +74,7 @@ fn merge_resyncs(state: &State, cores: &[CoreSymptoms]) -> ResyncReport {
 /// Returns whether a volume's I/O waits for an in-sync replica on another node than `local`, or for its removal.
 fn is_blocked_by_peer(state: &State, id: VolumeId, local: NodeId, cores: &[CoreSymptoms]) -> bool {
     let Some(volume) = state.volumes.get(&id) else { return false };
-    for core in cores.iter().filter_map(|core| core.get(&id.0)?.as_deref()) {
+    for core in cores.iter().filter_map(|core| core.get(&id)?.as_deref()) {
         for (id, replica) in volume.segments.iter().flat_map(|segment| &segment.replicas) {
             let is_blocking = core.replicas.blocking.contains(id) || core.replicas.failures.contains_key(id);
             if is_blocking && replica.in_sync.is_some() && state.node_of(replica.pool) != Some(local) {
@@ -129,7 +127,7 @@ impl<E: Environment> SymptomMonitor<E> {
             let Ok(cores) = cores.await else { return };
             let Some(state) = self.dispatched.get() else { continue };
             self.reporter.update_lazily(|report| report.summary.resyncs = merge_resyncs(&state, &cores));
-            let has_symptoms = |id: &VolumeId| cores.iter().any(|core| core.get(&id.0) != Some(&None));
+            let has_symptoms = |id: &VolumeId| cores.iter().any(|core| core.get(id) != Some(&None));
             let current =
                 open.volumes.iter().filter(|(id, volume)| volume.open_epoch.is_some() && has_symptoms(id));
             let previous = std::mem::replace(&mut affected, current.map(|(id, _)| *id).collect());

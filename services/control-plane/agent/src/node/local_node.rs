@@ -79,7 +79,7 @@ impl<E: Environment> LocalNode<E> {
     }
 
     /// Flushes a volume that is open on this node, as a host's Flush command does.
-    pub(crate) async fn flush_volume(&self, VolumeId(id): VolumeId) -> Result<(), IoError> {
+    pub(crate) async fn flush_volume(&self, id: VolumeId) -> Result<(), IoError> {
         let flushed = self.platform().run_on(CoreId::FIRST, move |core| async move {
             core.gate(id).ok_or(IoError::NotPrimary)?.flush().await
         });

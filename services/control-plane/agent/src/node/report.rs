@@ -114,7 +114,7 @@ impl<E: Environment> Reporter<E> {
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
         for device in &devices {
             for volume in &device.damaged_volumes {
-                damaged.entry(VolumeId(*volume)).or_default().insert(device.pool_id);
+                damaged.entry(*volume).or_default().insert(device.pool_id);
             }
         }
         let local = self.node.engine().state()?;
@@ -124,7 +124,7 @@ impl<E: Environment> Reporter<E> {
                 continue;
             }
             for (segment, replica) in local.replicas_on(*device) {
-                missing.entry(VolumeId(segment.volume)).or_default().insert(replica);
+                missing.entry(segment.volume).or_default().insert(replica);
             }
         }
         let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use ashlar_control::Command;
 use ashlar_control::command::VolumeReport;
 use ashlar_control::ids::{DeviceId, VolumeId};
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{self as control, Revision, Volume};
-use ashlar_io::{Bug, PrimaryEpoch};
+use ashlar_io::{Bug, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::remote::Identity;
 use ashlar_volume::BackupCoverage;
 use ashlar_volume::state::{State as NodeState, VolumeRecord};
@@ -30,7 +31,7 @@ pub(crate) async fn enter_cluster<E: Environment>(
     node: &LocalNode<E>,
     cluster: Uuid,
 ) -> Result<(), AgentError> {
-    let identity = Identity { cluster, node: node.id().0, instance: node.instance().0 };
+    let identity = Identity { cluster, node: node.id(), instance: node.instance() };
     let metadata = node.engine().metadata().clone();
     node.engine().on_all_cores(move |core| async move { core.set_identity(identity, metadata) }).await?;
     if node.engine().state()?.cluster != Some(cluster) {
@@ -46,13 +47,13 @@ pub(crate) async fn enter_cluster<E: Environment>(
     Ok(())
 }
 
-fn is_newer(local: &NodeState, id: Uuid, new: &VolumeRecord) -> bool {
+fn is_newer(local: &NodeState, id: VolumeId, new: &VolumeRecord) -> bool {
     local.volume_records.get(&id).is_none_or(|old| old.as_of < new.as_of && old.spec != new.spec)
 }
 
-fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
+fn report(local: &NodeState, id: VolumeId) -> Result<VolumeReport, AgentError> {
     let decode = |&VolumeRecord { as_of: (incarnation, revision), ref spec }| {
-        let as_of = Revision { incarnation, revision };
+        let as_of = Revision { incarnation, revision: StateRevision(revision) };
         serde_json::from_str(spec).map(|volume| control::VolumeRecord { as_of, volume })
     };
     // A replica that never had a device has no data.
@@ -65,7 +66,7 @@ fn report(local: &NodeState, id: Uuid) -> Result<VolumeReport, AgentError> {
         epoch = PrimaryEpoch(epoch.max(recorded).0.saturating_add(RESTORED_EPOCH_MARGIN));
     }
     Ok(VolumeReport {
-        volume: VolumeId(id),
+        volume: id,
         epoch,
         fence: local
             .takeovers
@@ -85,15 +86,15 @@ pub(crate) async fn save_records<E: Environment>(
     volumes: impl IntoIterator<Item = VolumeId>,
 ) -> Result<(), AgentError> {
     let local = node.engine().state()?;
-    let as_of = (revision.incarnation, revision.revision);
+    let as_of = (revision.incarnation, revision.revision.0);
     let ancestors =
         |id| state.volumes.get(&id).into_iter().flat_map(Volume::ancestors).map(|item| item.volume);
     let ids = BTreeSet::from_iter(volumes.into_iter().flat_map(|id| ancestors(id).chain([id])));
     let mut records = Vec::new();
     for (id, volume) in ids.iter().filter_map(|id| Some((id, state.volumes.get(id)?))) {
         let record = VolumeRecord { as_of, spec: serde_json::to_string(volume)?.into() };
-        if is_newer(&local, id.0, &record) {
-            records.push((id.0, record));
+        if is_newer(&local, *id, &record) {
+            records.push((*id, record));
         }
     }
     if !records.is_empty() {
@@ -132,7 +133,7 @@ pub(crate) async fn back_up_record<E: Environment>(
 /// Persists the current revision, so that a rollback of the state directory is detected even if no volume changed.
 pub(crate) async fn save_revision<E: Environment>(node: &LocalNode<E>) {
     let Ok(versioned) = node.env().read_local().await else { return };
-    let observed = Some((versioned.revision.incarnation, versioned.revision.revision));
+    let observed = Some((versioned.revision.incarnation, versioned.revision.revision.0));
     if node.engine().state().is_ok_and(|local| local.observed_revision != observed) {
         // The metadata store logs write errors, and the next round tries again.
         let _ = node.engine().metadata().update(move |local| local.observed_revision = observed).await;
@@ -144,12 +145,12 @@ pub(crate) async fn save_revision<E: Environment>(node: &LocalNode<E>) {
 async fn discard_abandoned<E: Environment>(
     node: &LocalNode<E>,
     local: &NodeState,
-    id: Uuid,
+    id: VolumeId,
     volume: &Volume,
 ) -> Result<(), AgentError> {
-    let mut stale: Vec<(DeviceId, u32)> = Vec::new();
-    for (index, replicas) in (0_u32..).zip(local.replicas.get(&id).into_iter().flatten()) {
-        let Some(segment) = volume.segments.get(index as usize) else { continue };
+    let mut stale: Vec<(DeviceId, SegmentIndex)> = Vec::new();
+    for (index, replicas) in (0..).map(SegmentIndex).zip(local.replicas.get(&id).into_iter().flatten()) {
+        let Some(segment) = volume.segments.get(index.position()) else { continue };
         let is_local = segment.replicas.keys().all(|id| replicas.iter().any(|replica| replica.id == *id));
         let has_survivor = replicas.iter().any(|replica| {
             segment.in_sync().any(|id| id == replica.id)
@@ -183,7 +184,7 @@ pub(crate) async fn send_recovery_report<E: Environment>(node: &LocalNode<E>) ->
     if local.cluster != node.env().identity().map(|identity| identity.cluster) {
         return Err(ControlError::NotInCluster.into());
     }
-    let ids: BTreeSet<Uuid> = local.replicas.keys().chain(local.volume_records.keys()).copied().collect();
+    let ids: BTreeSet<VolumeId> = local.replicas.keys().chain(local.volume_records.keys()).copied().collect();
     let mut volumes = Vec::new();
     let mut segments = 0;
     for id in ids.into_iter().filter(|id| !local.foreign_volumes.contains_key(id)) {

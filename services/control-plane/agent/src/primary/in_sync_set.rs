@@ -11,14 +11,13 @@ use ashlar_control::apply::Rejection;
 use ashlar_control::command::{Command, InSyncChange};
 use ashlar_control::ids::{self, Instance, ReplicaId, VolumeId};
 use ashlar_control::state::Segment;
-use ashlar_io::{Bug, CoreId, MembershipEpoch, PrimaryEpoch};
+use ashlar_io::{Bug, CoreId, MembershipEpoch, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::{InSyncSet, MembershipError, RemovalReason};
 use ashlar_store::ShardIndex;
 use ashlar_volume::data_core::{MemberChange, MembershipRequest, ShardRoute};
 use ashlar_volume::task::CancelSignal;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
-use uuid::Uuid;
 
 use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
@@ -52,7 +51,7 @@ fn respond(replies: impl IntoIterator<Item = Reply>, result: &ChangeResult) {
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Basis {
     /// The instance of the replica's node.
-    instance: Uuid,
+    instance: Instance,
     epoch: MembershipEpoch,
 }
 
@@ -72,11 +71,17 @@ struct Ballot {
 
 /// Pending additions by segment and replica.
 #[derive(Default)]
-struct Ballots(BTreeMap<(u32, ReplicaId), Ballot>);
+struct Ballots(BTreeMap<(SegmentIndex, ReplicaId), Ballot>);
 
 impl Ballots {
     /// Adds a vote. Returns all replies once `required` cores have voted on the same basis.
-    fn vote(&mut self, segment: u32, replica: ReplicaId, vote: Vote, required: usize) -> Option<Vec<Reply>> {
+    fn vote(
+        &mut self,
+        segment: SegmentIndex,
+        replica: ReplicaId,
+        vote: Vote,
+        required: usize,
+    ) -> Option<Vec<Reply>> {
         let Vote { core, basis, reply } = vote;
         let key = (segment, replica);
         let ballot = self.0.entry(key).or_insert_with(|| Ballot { basis, votes: BTreeMap::new() });
@@ -95,7 +100,7 @@ impl Ballots {
     }
 
     /// Rejects the votes that are based on a set older than `set`.
-    fn invalidate(&mut self, segment: u32, set: &InSyncSet) {
+    fn invalidate(&mut self, segment: SegmentIndex, set: &InSyncSet) {
         let outdated =
             self.0.extract_if(.., |(index, _), ballot| *index == segment && ballot.basis.epoch < set.epoch);
         respond(
@@ -171,11 +176,11 @@ impl<E: Environment> Proposer<E> {
                 let vote = Vote { core, basis: Basis { instance, epoch: expected_epoch }, reply };
                 let replies = self.ballots.borrow_mut().vote(segment, replica, vote, required);
                 let Some(replies) = replies else { return };
-                (Some(Instance(instance)), replies)
+                (Some(instance), replies)
             }
         };
         let proposal = InSyncChange {
-            segment: ids::SegmentId { volume: self.volume, index: segment },
+            segment: ids::SegmentId { volume: self.volume, index: segment.0 },
             epoch: expected_epoch,
             primary_epoch: self.epoch,
             replica,
@@ -183,10 +188,10 @@ impl<E: Environment> Proposer<E> {
             is_incomplete: matches!(change, MemberChange::Remove(RemovalReason::Incomplete(_))),
         };
         let result = self.propose(proposal).await;
-        tracing::debug!(volume = %self.volume, segment, %replica, ?change, ?result, "proposed in-sync set change");
+        tracing::debug!(volume = %self.volume, %segment, %replica, ?change, ?result, "proposed in-sync set change");
         if let Ok(set) | Err(MembershipError::Stale(set)) = &result {
             self.ballots.borrow_mut().invalidate(segment, set);
-            let id = self.volume.0;
+            let id = self.volume;
             let set = set.clone();
             let broadcast = self.node.engine().on_all_cores(move |core| async move {
                 if let Some(volume) = core.volume(id) {
@@ -200,7 +205,7 @@ impl<E: Environment> Proposer<E> {
     }
 
     async fn propose(&self, change: InSyncChange) -> ChangeResult {
-        let index = change.segment.index;
+        let index = SegmentIndex(change.segment.index);
         let replica = change.replica;
         let identity = self.node.env().identity().ok_or_else(|| unavailable(ControlError::NotInCluster))?;
         let command = Command::ChangeInSyncSets { primary: self.node.as_primary(), changes: vec![change] };
@@ -217,7 +222,8 @@ impl<E: Environment> Proposer<E> {
             // The volume was deleted.
             return Err(MembershipError::NotPrimary { epoch: self.epoch.next() });
         };
-        let segment = volume.segments.get(index as usize).ok_or_else(|| unavailable("segment not found"))?;
+        let segment =
+            volume.segments.get(index.position()).ok_or_else(|| unavailable("segment not found"))?;
         let set = in_sync_set_of(segment);
         // Persist the new set before any write completes without a removed replica. Otherwise a later recovery report
         // could list that replica as in sync (PROTOCOL R10).
@@ -244,6 +250,8 @@ impl<E: Environment> Proposer<E> {
 
 #[cfg(test)]
 mod tests {
+    use uuid::Uuid;
+
     use super::*;
 
     /// Casts one of two required votes. Returns whether it completed the ballot, and the voter's end of the reply.
@@ -254,8 +262,13 @@ mod tests {
         epoch: u64,
     ) -> (bool, oneshot::Receiver<ChangeResult>) {
         let (reply, response) = oneshot::channel();
-        let basis = Basis { instance: Uuid::from_u128(instance), epoch: MembershipEpoch(epoch) };
-        let replies = ballots.vote(0, ReplicaId(Uuid::nil()), Vote { core: CoreId(core), basis, reply }, 2);
+        let basis = Basis { instance: Instance(Uuid::from_u128(instance)), epoch: MembershipEpoch(epoch) };
+        let replies = ballots.vote(
+            SegmentIndex::FIRST,
+            ReplicaId(Uuid::nil()),
+            Vote { core: CoreId(core), basis, reply },
+            2,
+        );
         (replies.is_some(), response)
     }
 
@@ -273,7 +286,7 @@ mod tests {
         let (_, mut response) = vote(&mut ballots, 0, 1, 5);
         let set =
             InSyncSet { epoch: MembershipEpoch(6), members: Default::default(), has_out_of_sync: false };
-        ballots.invalidate(0, &set);
+        ballots.invalidate(SegmentIndex::FIRST, &set);
         assert_eq!(response.try_recv(), Ok(Err(MembershipError::Stale(set))));
         assert!(!vote(&mut ballots, 1, 1, 5).0);
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_store::ShardIndex;
 use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
@@ -60,7 +61,7 @@ impl MissingStorage {
 /// Returns the in-sync replicas in `pool` that have shards missing from `stored`.
 fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Vec<Eviction> {
     let mut evictions = Vec::new();
-    for (index, segment) in (0..).zip(&volume.segments) {
+    for (index, segment) in (0..).map(SegmentIndex).zip(&volume.segments) {
         let in_pool =
             segment.replicas.iter().filter(|(_, replica)| replica.pool == pool && replica.in_sync.is_some());
         for (&replica, _) in in_pool {
@@ -78,7 +79,7 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
 /// Returns whether some segment has only in-sync replicas that lack shards or are on nodes that are down. The cluster
 /// state cannot answer this: it knows which pools have missing devices, but not which replicas use those devices.
 fn lacks_shards(state: &State, volume: &Volume, locations: &Locations) -> bool {
-    for (index, segment) in (0..).zip(&volume.segments) {
+    for (index, segment) in (0..).map(SegmentIndex).zip(&volume.segments) {
         let may_be_complete = |id: ReplicaId, pool: PoolId| {
             let is_located = |shard| locations.shards.contains_key(&(index, id, shard));
             if ShardIndex::all(volume.shards).all(is_located) || locations.unwritten.contains_key(&id) {
@@ -121,7 +122,7 @@ pub(super) async fn plan_resignation<E: Environment>(
     let local = node.engine().state()?;
     let devices = node.engine().devices();
     let mut incomplete = BTreeSet::new();
-    if let Some(segments) = local.replicas.get(&id.0) {
+    if let Some(segments) = local.replicas.get(&id) {
         for replica in segments.iter().flatten() {
             if !replica.devices.iter().all(|device| devices.is_attached(*device)) {
                 incomplete.insert(replica.id);
@@ -197,7 +198,9 @@ mod tests {
         let mut locations = Locations::default();
         for shard in ShardIndex::all(volume.shards) {
             assert!(lacks_shards(&state, &volume, &locations));
-            locations.shards.insert((0, ReplicaId(id), shard), ReplicaLocation::Local(CoreId::FIRST));
+            locations
+                .shards
+                .insert((SegmentIndex::FIRST, ReplicaId(id), shard), ReplicaLocation::Local(CoreId::FIRST));
         }
         assert!(!lacks_shards(&state, &volume, &locations));
     }
@@ -297,12 +300,13 @@ mod tests {
             });
         }
         let volume = volume(segments);
-        let stored = ShardCores::from([((0, ReplicaId(id(10)), ShardIndex(1)), CoreId::FIRST)]);
+        let stored =
+            ShardCores::from([((SegmentIndex::FIRST, ReplicaId(id(10)), ShardIndex(1)), CoreId::FIRST)]);
         let evictions = incomplete_replicas(&volume, PoolId(id(1)), &stored);
         let evictions: Vec<_> = evictions
             .iter()
             .map(|eviction| (eviction.segment, eviction.replica, &eviction.shards[..]))
             .collect();
-        assert_eq!(evictions, [(0, ReplicaId(id(10)), &[0, 2].map(ShardIndex)[..])]);
+        assert_eq!(evictions, [(SegmentIndex::FIRST, ReplicaId(id(10)), &[0, 2].map(ShardIndex)[..])]);
     }
 }

@@ -8,7 +8,7 @@ use ashlar_control::command::{Command, PrimaryChange};
 use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
-use ashlar_io::{Bug, CoreId, PrimaryEpoch};
+use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::InSyncSet;
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
@@ -24,13 +24,16 @@ use crate::primary::in_sync_set::{ProposerHandle, in_sync_set_of};
 use crate::primary::shard_owners::set_owners;
 
 /// Returns the replicas for which one instance accepted the fence on all `shards` shards (PROTOCOL R4).
-fn fully_fenced(fenced: impl Iterator<Item = (u32, ReplicaId, uuid::Uuid)>, shards: u32) -> ReachedReplicas {
+fn fully_fenced(
+    fenced: impl Iterator<Item = (SegmentIndex, ReplicaId, Instance)>,
+    shards: u32,
+) -> ReachedReplicas {
     let mut counts = BTreeMap::<_, u32>::new();
     for key in fenced {
         *counts.entry(key).or_default() += 1;
     }
     counts.retain(|_, count| *count == shards);
-    counts.into_keys().map(|(segment, id, instance)| ((segment, id), Instance(instance))).collect()
+    counts.into_keys().map(|(segment, id, instance)| ((segment.0, id), instance)).collect()
 }
 
 /// Requests a new primary epoch. Succeeds as well if the epoch has already changed, since the dispatcher is about to
@@ -104,7 +107,7 @@ impl<E: Environment> OpenVolume<E> {
         &self,
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
     ) -> Result<ReachedReplicas, AgentError> {
-        let id = self.id.0;
+        let id = self.id;
         let epoch = self.epoch;
         let calls = plans.into_iter().map(|(core, plans)| {
             self.node.platform().run_on(core, move |core| async move { core.fence(id, epoch, plans).await })
@@ -137,7 +140,7 @@ impl<E: Environment> OpenVolume<E> {
         let id = self.id;
         let route = self.route.clone();
         let updated = self.node.engine().on_all_cores(move |core| async move {
-            if let Some(gate) = core.gate(id.0) {
+            if let Some(gate) = core.gate(id) {
                 gate.update_route(route);
             }
         });
@@ -152,7 +155,9 @@ impl<E: Environment> OpenVolume<E> {
         let before = std::mem::replace(&mut self.spec, Rc::clone(volume));
         let mut evictions = Vec::new();
         let mut sets = Vec::new();
-        for (segment, (before, after)) in (0..).zip(before.segments.iter().zip(&volume.segments)) {
+        for (segment, (before, after)) in
+            (0..).map(SegmentIndex).zip(before.segments.iter().zip(&volume.segments))
+        {
             for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
                 let shards = ShardIndex::all(volume.shards).collect();
                 let reason = "replica was removed by the control plane".to_owned();
@@ -173,10 +178,10 @@ impl<E: Environment> OpenVolume<E> {
     /// Applies `sets` and starts evicting replicas on all cores. Does not wait, because an eviction needs a quorum.
     pub(crate) async fn evict(
         &self,
-        sets: Vec<(u32, InSyncSet)>,
+        sets: Vec<(SegmentIndex, InSyncSet)>,
         evictions: Vec<Eviction>,
     ) -> Result<(), AgentError> {
-        let id = self.id.0;
+        let id = self.id;
         if !evictions.is_empty() {
             let started = self.node.engine().on_all_cores(move |core| async move {
                 let Some(volume) = core.volume(id) else { return };
@@ -195,12 +200,12 @@ impl<E: Environment> OpenVolume<E> {
         let limits = self.spec.io_limits;
         let commands = RateLimit { per_s: limits.iops, burst: limits.burst_ios };
         let bytes = RateLimit { per_s: limits.bytes_per_s, burst: limits.burst_bytes };
-        Ok(self.node.engine().gates().configure_qos(self.id.0, commands, bytes).await?)
+        Ok(self.node.engine().gates().configure_qos(self.id, commands, bytes).await?)
     }
 
     /// Applies the volume's resync rate limit, which all cores share.
     pub(crate) async fn apply_resync_limit(&self) -> Result<(), AgentError> {
-        let id = self.id.0;
+        let id = self.id;
         let limit = self.spec.resync_limit.map(|limit| TokenBucket::from(limit.get()));
         let applied = self.node.engine().on_all_cores(move |core| async move {
             if let Some(volume) = core.volume(id) {
@@ -222,14 +227,14 @@ impl<E: Environment> OpenVolume<E> {
     pub(crate) async fn is_active(&self) -> Result<bool, AgentError> {
         let id = self.id;
         let cores = self.node.engine().on_all_cores(move |core| async move {
-            core.volume(id.0).is_some_and(|volume| !volume.needs_takeover())
+            core.volume(id).is_some_and(|volume| !volume.needs_takeover())
         });
         Ok(!cores.await?.contains(&false))
     }
 
     /// Redirects hosts to other paths, drains in-flight I/O and releases the volume's leases.
     pub(crate) async fn close(self) -> Result<(), AgentError> {
-        let id = self.id.0;
+        let id = self.id;
         let epoch = self.epoch;
         // Fails the writes that are waiting for an in-sync set change.
         drop(self.proposer);
@@ -254,7 +259,7 @@ mod tests {
         let id = Uuid::from_u128;
         // Replica 1 is complete, 2 has a shard on a missing device, and 3 restarted between two requests.
         let fenced = [(1, 7), (1, 7), (2, 7), (3, 7), (3, 8)]
-            .map(|(replica, instance)| (0, ReplicaId(id(replica)), id(instance)));
+            .map(|(replica, instance)| (SegmentIndex::FIRST, ReplicaId(id(replica)), Instance(id(instance))));
         assert_eq!(fully_fenced(fenced.into_iter(), 2), [((0, ReplicaId(id(1))), Instance(id(7)))].into());
     }
 }

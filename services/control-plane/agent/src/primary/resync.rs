@@ -6,7 +6,7 @@ use ashlar_control::Command;
 use ashlar_control::command::{IntegrityChange, Proposer};
 use ashlar_control::ids::{PoolId, ReplicaId};
 use ashlar_control::state::Replica;
-use ashlar_io::{Bug, CoreId};
+use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_replication::ResyncError;
 use ashlar_store::{SegmentId, ShardIndex};
 use ashlar_volume::Platform;
@@ -26,7 +26,12 @@ use crate::replicas::locator::{Locations, ReplicaLocator};
 type ResyncPlan = BTreeMap<CoreId, Vec<(ShardIndex, ReplicaLocation)>>;
 
 /// Returns `None` if some shard is unavailable (PROTOCOL R4).
-fn plan(route: &ShardRoute, locations: &Locations, segment: u32, replica: ReplicaId) -> Option<ResyncPlan> {
+fn plan(
+    route: &ShardRoute,
+    locations: &Locations,
+    segment: SegmentIndex,
+    replica: ReplicaId,
+) -> Option<ResyncPlan> {
     let mut by_core = ResyncPlan::new();
     for shard in ShardIndex::all(route.layout.shards()) {
         let location = *locations.shards.get(&(segment, replica, shard))?;
@@ -62,7 +67,7 @@ pub(crate) async fn start_resyncs<E: Environment>(
             if in_sync.is_some() || avoided.contains(&replica) {
                 continue;
             }
-            let id = SegmentId { volume: primary.id().0, index };
+            let id = SegmentId { volume: primary.id(), index };
             let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
             let starts = by_core.into_iter().map(|(core, shards)| {
                 let set = in_sync_set_of(segment);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ashlar_control::ids::{ReplicaId, VolumeId};
 use ashlar_control::state::Segment;
-use ashlar_io::CoreId;
+use ashlar_io::{CoreId, SegmentIndex};
 use ashlar_replication::Layout;
 use ashlar_store::ShardIndex;
 use ashlar_volume::data_core::{ReplicaLocation, ShardPlan, ShardRoute};
@@ -19,7 +19,7 @@ use crate::replicas::locator::Locations;
 pub(crate) fn assign_shards<'a>(
     id: VolumeId,
     layout: Layout,
-    segments: impl Iterator<Item = (u32, &'a Segment)>,
+    segments: impl Iterator<Item = (SegmentIndex, &'a Segment)>,
     locations: &Locations,
     cores: u16,
 ) -> BTreeMap<CoreId, Vec<ShardPlan>> {
@@ -56,7 +56,7 @@ pub(crate) fn set_owners(route: &mut ShardRoute, plans: &BTreeMap<CoreId, Vec<Sh
 pub(crate) fn initial_route(layout: Layout, plans: &BTreeMap<CoreId, Vec<ShardPlan>>) -> ShardRoute {
     let mut first = vec![CoreId::FIRST; layout.shards() as usize];
     for (core, plans) in plans {
-        for plan in plans.iter().filter(|plan| plan.segment == 0) {
+        for plan in plans.iter().filter(|plan| plan.segment == SegmentIndex::FIRST) {
             first[plan.shard.position()] = *core;
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, ReplicaId};
 use ashlar_control::state::State;
-use ashlar_io::{Bug, MembershipEpoch};
+use ashlar_io::{Bug, MembershipEpoch, SegmentIndex};
 use ashlar_replication::RemovalReason;
 use ashlar_volume::data_core::{MemberChange, MembershipRequest};
 use futures_util::future::join_all;
@@ -68,7 +68,7 @@ pub(super) async fn avoid_slow_replicas<E: Environment>(
         }
     }
     if !node.bug(Bug::AgentWritesToSlowReplica) {
-        let id = primary.id().0;
+        let id = primary.id();
         let suspended = node.engine().on_all_cores(move |core| async move {
             let Some(volume) = core.volume(id) else { return };
             for (segment, replica) in out_of_sync {
@@ -93,7 +93,7 @@ pub(super) async fn avoid_slow_replicas<E: Environment>(
 
 async fn remove<E: Environment>(
     primary: &OpenVolume<E>,
-    segment: u32,
+    segment: SegmentIndex,
     expected_epoch: MembershipEpoch,
     replica: ReplicaId,
 ) {

@@ -39,7 +39,7 @@ use ashlar_control::command::{Command, ITEMS_MAX, InSyncChange, PrimaryChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{PrimaryChangeCause, Volume};
 use ashlar_control::takeover::{self, ReachedReplicas};
-use ashlar_io::{Bug, CoreId, PrimaryEpoch};
+use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
 use ashlar_replication::VolumeSpec;
 use ashlar_volume::data_core::{InSyncSets, ShardPlan};
 use ashlar_volume::{EngineError, Platform};
@@ -166,7 +166,7 @@ impl<E: Environment> Takeover<E> {
         plans: BTreeMap<CoreId, Vec<ShardPlan>>,
         locations: &Locations,
     ) -> Result<(), AgentError> {
-        let id = primary.id().0;
+        let id = primary.id();
         let epoch = primary.epoch();
         let layout = primary.route().layout;
         let mut reached = primary.fence(plans).await?;
@@ -182,7 +182,7 @@ impl<E: Environment> Takeover<E> {
         let mut all_reached = reached.clone();
         all_reached.extend(unwritten.reached(&state, volume, locations));
         let mut removals = takeover::begin(&state, primary.id(), volume, &all_reached)?;
-        let is_unwritten = |removal: &InSyncChange| unwritten.contains(removal.segment.index);
+        let is_unwritten = |removal: &InSyncChange| unwritten.contains(SegmentIndex(removal.segment.index));
         // The sets of unwritten segments are replaced in bulk, unless the control plane must record a possible loss.
         removals.retain(|removal| {
             !is_unwritten(removal)

@@ -21,7 +21,7 @@ use ashlar_control::command::{Command, UnwrittenSet};
 use ashlar_control::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{Replica, Segment, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
-use ashlar_io::{Bug, CoreId};
+use ashlar_io::{Bug, CoreId, SegmentIndex};
 use ashlar_volume::Platform;
 use ashlar_volume::data_core::InSyncSets;
 use futures_util::future::join_all;
@@ -39,7 +39,7 @@ use crate::replicas::locator::{Locations, ReplicaLocator, Responder, UnwrittenRe
 /// How long an update of the in-sync sets waits for a quorum before it proposes anything. First writes wait meanwhile.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-fn has_shards(locations: &Locations, index: u32, segment: &Segment) -> bool {
+fn has_shards(locations: &Locations, index: SegmentIndex, segment: &Segment) -> bool {
     segment.replicas.keys().any(|id| locations.shard_count(index, *id) > 0)
 }
 
@@ -48,15 +48,15 @@ pub(crate) struct UnwrittenSegments<E: Environment> {
     node: Rc<LocalNode<E>>,
     locator: Rc<ReplicaLocator<E>>,
     /// The newest known description of each.
-    segments: BTreeMap<u32, Segment>,
+    segments: BTreeMap<SegmentIndex, Segment>,
     /// Those with a proposed in-sync set that may still commit. They must not open (PROTOCOL R2).
-    in_doubt: BTreeSet<u32>,
+    in_doubt: BTreeSet<SegmentIndex>,
     /// Those that a write or a resync is waiting for.
-    wanted: BTreeSet<u32>,
+    wanted: BTreeSet<SegmentIndex>,
     /// The instances that have accepted this primary's epoch and have not failed to open a segment since.
     fenced: BTreeSet<Instance>,
-    first_write_sender: mpsc::UnboundedSender<u32>,
-    first_writes: mpsc::UnboundedReceiver<u32>,
+    first_write_sender: mpsc::UnboundedSender<SegmentIndex>,
+    first_writes: mpsc::UnboundedReceiver<SegmentIndex>,
 }
 
 impl<E: Environment> UnwrittenSegments<E> {
@@ -79,7 +79,7 @@ impl<E: Environment> UnwrittenSegments<E> {
             first_writes,
         };
         let mut locations = unwritten.locate_fenced(id, volume).await?;
-        let segments = (0..).zip(&volume.segments).skip(1).filter(|(index, segment)| {
+        let segments = (0..).map(SegmentIndex).zip(&volume.segments).skip(1).filter(|(index, segment)| {
             segment.parent().is_none()
                 && segment.in_sync().any(|id| locations.unwritten.contains_key(&id))
                 && !has_shards(&locations, *index, segment)
@@ -89,17 +89,17 @@ impl<E: Environment> UnwrittenSegments<E> {
         Ok((unwritten, locations))
     }
 
-    pub(crate) fn contains(&self, segment: u32) -> bool {
+    pub(crate) fn contains(&self, segment: SegmentIndex) -> bool {
         self.segments.contains_key(&segment)
     }
 
     /// Returns the segments of `volume` that are not unwritten.
-    pub(crate) fn others<'a>(&self, volume: &'a Volume) -> impl Iterator<Item = (u32, &'a Segment)> {
-        (0..).zip(&volume.segments).filter(|(index, _)| !self.contains(*index))
+    pub(crate) fn others<'a>(&self, volume: &'a Volume) -> impl Iterator<Item = (SegmentIndex, &'a Segment)> {
+        (0..).map(SegmentIndex).zip(&volume.segments).filter(|(index, _)| !self.contains(*index))
     }
 
     /// Returns the channel on which data cores report first writes.
-    pub(crate) fn sender(&self) -> mpsc::UnboundedSender<u32> {
+    pub(crate) fn sender(&self) -> mpsc::UnboundedSender<SegmentIndex> {
         self.first_write_sender.clone()
     }
 
@@ -115,14 +115,14 @@ impl<E: Environment> UnwrittenSegments<E> {
     }
 
     pub(crate) fn ranges(&self) -> Vec<Range<u32>> {
-        let indices = Vec::from_iter(self.segments.keys().copied());
+        let indices = Vec::from_iter(self.segments.keys().map(|index| index.0));
         indices.chunk_by(|a, b| a + 1 == *b).map(|run| run[0]..run[0] + run.len() as u32).collect()
     }
 
     /// Adopts the in-sync sets in `volume` that are newer than the known ones.
     pub(crate) fn refresh(&mut self, volume: &Volume) {
         for (index, known) in &mut self.segments {
-            if let Some(newer) = volume.segments.get(*index as usize)
+            if let Some(newer) = volume.segments.get(index.position())
                 && newer.membership_epoch > known.membership_epoch
             {
                 known.clone_from(newer);
@@ -146,7 +146,7 @@ impl<E: Environment> UnwrittenSegments<E> {
 
     /// Returns the replicas that are available, empty, and served by a fenced and registered instance.
     pub(crate) fn reached(&self, state: &State, volume: &Volume, locations: &Locations) -> ReachedReplicas {
-        let instance = |index: u32, id: ReplicaId, replica: &Replica| {
+        let instance = |index: SegmentIndex, id: ReplicaId, replica: &Replica| {
             let node = state.node_of(replica.pool)?;
             let instance = locations.nodes.get(&node)?.instance;
             // A member has shards if an earlier attempt to open the segment failed.
@@ -159,7 +159,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         for (&index, segment) in &self.segments {
             for (id, replica) in &segment.replicas {
                 if let Some(instance) = instance(index, *id, replica) {
-                    reached.insert((index, *id), instance);
+                    reached.insert((index.0, *id), instance);
                 }
             }
         }
@@ -170,7 +170,7 @@ impl<E: Environment> UnwrittenSegments<E> {
     fn plan_sets(&self, reached: &ReachedReplicas) -> Vec<UnwrittenSet> {
         let mut sets = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (&index, segment) in &self.segments {
-            let instance = |id: &ReplicaId| reached.get(&(index, *id)).copied();
+            let instance = |id: &ReplicaId| reached.get(&(index.0, *id)).copied();
             // The blank mark of a member must be removed before the segment can be written (PROTOCOL R10).
             let is_current = segment.replicas.iter().all(|(id, replica)| {
                 replica.in_sync == instance(id) && !(replica.is_blank && replica.in_sync.is_some())
@@ -179,7 +179,7 @@ impl<E: Environment> UnwrittenSegments<E> {
                 segment.replicas.iter().filter_map(|(id, replica)| Some((replica.pool, instance(id)?)));
             let members: BTreeMap<_, _> = members.collect();
             if !members.is_empty() && (!is_current || self.in_doubt.contains(&index)) {
-                sets.entry(members).or_default().insert(index, segment.membership_epoch);
+                sets.entry(members).or_default().insert(index.0, segment.membership_epoch);
             }
         }
         sets.into_iter().map(|(members, segments)| UnwrittenSet { members, segments }).collect()
@@ -199,11 +199,11 @@ impl<E: Environment> UnwrittenSegments<E> {
         let calls = unfenced.into_iter().map(|&Responder { address, .. }| {
             self.node
                 .platform()
-                .run_on(CoreId::FIRST, move |core| async move { core.fence_node(id.0, epoch, address).await })
+                .run_on(CoreId::FIRST, move |core| async move { core.fence_node(id, epoch, address).await })
         });
         for result in join_all(calls).await {
             if let Ok(instance) = result? {
-                self.fenced.insert(Instance(instance));
+                self.fenced.insert(instance);
             }
         }
         if self.node.bug(Bug::ListUnwrittenBeforeFence) {
@@ -257,7 +257,8 @@ impl<E: Environment> UnwrittenSegments<E> {
         let volume = primary.record_in(state)?;
         self.refresh(volume);
         let sets = self.plan_sets(&self.reached(state, volume, locations));
-        let changed: BTreeSet<u32> = sets.iter().flat_map(|set| set.segments.keys()).copied().collect();
+        let changed: BTreeSet<SegmentIndex> =
+            sets.iter().flat_map(|set| set.segments.keys()).copied().map(SegmentIndex).collect();
         if changed.is_empty() {
             return Ok(());
         }
@@ -336,7 +337,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         &mut self,
         primary: &mut OpenVolume<E>,
         state: &State,
-        mut segments: BTreeMap<u32, Segment>,
+        mut segments: BTreeMap<SegmentIndex, Segment>,
     ) -> Result<(), AgentError> {
         let id = primary.id();
         let layout = primary.route().layout;
@@ -355,7 +356,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         // Continue after an error, because the next step releases the peers that some cores have obtained.
         let reached = primary.fence(plans.clone()).await;
         segments.retain(|index, segment| {
-            let instance = |id: &ReplicaId| reached.as_ref().ok()?.get(&(*index, *id)).copied();
+            let instance = |id: &ReplicaId| reached.as_ref().ok()?.get(&(index.0, *id)).copied();
             let failed = segment.replicas.iter().filter(|(id, replica)| instance(id) != replica.in_sync);
             let failed = Vec::from_iter(failed.filter_map(|(_, replica)| replica.in_sync));
             // A node that responds to calls but not on its replication connection must leave the in-sync sets too.
@@ -364,7 +365,7 @@ impl<E: Environment> UnwrittenSegments<E> {
         });
         let sets: InSyncSets =
             segments.iter().map(|(index, segment)| (*index, in_sync_set_of(segment))).collect();
-        self.node.engine().on_all_cores(move |core| async move { core.open_unwritten(id.0, &sets) }).await?;
+        self.node.engine().on_all_cores(move |core| async move { core.open_unwritten(id, &sets) }).await?;
         if segments.is_empty() {
             return reached.map(drop);
         }

@@ -15,7 +15,6 @@ use ashlar_control::state::{Revision, State};
 use ashlar_io::Bug;
 use ashlar_store::SegmentId;
 use ashlar_volume::state::{ReplicaState, State as NodeState};
-use uuid::Uuid;
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -24,8 +23,8 @@ use crate::replicas::local::LocalReplicas;
 use crate::state::volume_table::{Phase, VolumeTable};
 
 /// Returns whether a volume is in the state or awaits adoption.
-pub(crate) fn exists(state: &State, volume: Uuid) -> bool {
-    state.volumes.contains_key(&VolumeId(volume)) || state.adoptions.contains_key(&VolumeId(volume))
+pub(crate) fn exists(state: &State, volume: VolumeId) -> bool {
+    state.volumes.contains_key(&volume) || state.adoptions.contains_key(&volume)
 }
 
 fn has_tombstone(state: &State, replica: &ReplicaState) -> bool {
@@ -36,8 +35,9 @@ fn has_tombstone(state: &State, replica: &ReplicaState) -> bool {
 /// then rejoined. `state` must be newer than `local`.
 fn orphans(state: &State, local: &NodeState) -> BTreeSet<ReplicaId> {
     let is_orphan = |(segment, replica): &(SegmentId, &ReplicaState)| {
-        let id = VolumeId(segment.volume);
-        let assigned = state.volumes.get(&id).and_then(|volume| volume.segments.get(segment.index as usize));
+        let id = segment.volume;
+        let assigned =
+            state.volumes.get(&id).and_then(|volume| volume.segments.get(segment.index.position()));
         assigned.is_some_and(|segment| !segment.replicas.contains_key(&replica.id))
             && !state.may_be_stale(id, local.node)
     };
@@ -46,11 +46,11 @@ fn orphans(state: &State, local: &NodeState) -> BTreeSet<ReplicaId> {
 
 /// Returns the deleted volumes that have metadata on this node but no replica on any node. Until then, the metadata
 /// keeps a restored control plane from adopting another node's stale replica. `state` must be newer than `local`.
-fn stale_records(state: &State, local: &NodeState) -> BTreeSet<Uuid> {
+fn stale_records(state: &State, local: &NodeState) -> BTreeSet<VolumeId> {
     let unfreed = state.unfreed_volumes();
     let all = local.volume_records.keys().chain(local.takeovers.keys()).chain(local.scrubs.keys()).copied();
     all.filter(|id| !local.replicas.contains_key(id) && !local.foreign_volumes.contains_key(id))
-        .filter(|id| !exists(state, *id) && !unfreed.contains(&VolumeId(*id)))
+        .filter(|id| !exists(state, *id) && !unfreed.contains(id))
         .collect()
 }
 
@@ -60,7 +60,7 @@ fn flattened(state: &State, local: &NodeState) -> Vec<SegmentId> {
     let linked = local.all_replicas().filter(|(_, replica)| replica.parent.is_some());
     let is_flat = |id: &SegmentId| {
         let segment =
-            state.volumes.get(&VolumeId(id.volume)).and_then(|volume| volume.segments.get(id.index as usize));
+            state.volumes.get(&id.volume).and_then(|volume| volume.segments.get(id.index.position()));
         segment.is_some_and(|segment| segment.parent().is_none())
     };
     linked.map(|(id, _)| id).filter(is_flat).collect()
@@ -111,16 +111,6 @@ impl<E: Environment> GarbageCollector<E> {
     async fn free_obsolete(&mut self) -> Result<(), AgentError> {
         let before = self.node.engine().state()?;
         let pools = self.node.pools()?;
-        let has_garbage = |state: &State| {
-            let owns_pools =
-                pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.node.id()));
-            if before.cluster != Some(state.cluster) || state.awaits_report(self.node.id()) || !owns_pools {
-                return false;
-            }
-            pools.iter().any(|pool| state.tombstones.contains_key(pool))
-                || !orphans(state, &before).is_empty()
-                || !stale_records(state, &before).is_empty()
-        };
         let known = self.node.env().read_local().await?;
         let local = Arc::downgrade(&before);
         if let Some(searched) = &self.without_garbage
@@ -130,7 +120,7 @@ impl<E: Environment> GarbageCollector<E> {
             return Ok(());
         }
         self.node.engine().replicas().unlink_segments(flattened(&known.state, &before)).await?;
-        if !has_garbage(&known.state) {
+        if !self.has_garbage(&known.state, &before, &pools) {
             self.without_garbage = Some(SearchedStates { cluster: known.revision, local });
             return Ok(());
         }
@@ -139,12 +129,34 @@ impl<E: Environment> GarbageCollector<E> {
         self.replicas.wait_for_opens().await;
         let state = &versioned.state;
         let incarnation = self.node.env().identity().map(|identity| identity.incarnation);
-        if !has_garbage(state) || incarnation != Some(versioned.revision.incarnation) {
+        if !self.has_garbage(state, &before, &pools) || incarnation != Some(versioned.revision.incarnation) {
             return Ok(());
         }
+        self.free_garbage(state, &before, pools).await
+    }
+
+    /// Returns whether `state` applies to this node and shows that it has something to free.
+    fn has_garbage(&self, state: &State, local: &NodeState, pools: &BTreeSet<PoolId>) -> bool {
+        let owns_pools =
+            pools.iter().all(|pool| state.node_of(*pool).is_none_or(|owner| owner == self.node.id()));
+        if local.cluster != Some(state.cluster) || state.awaits_report(self.node.id()) || !owns_pools {
+            return false;
+        }
+        pools.iter().any(|pool| state.tombstones.contains_key(pool))
+            || !orphans(state, local).is_empty()
+            || !stale_records(state, local).is_empty()
+    }
+
+    /// Frees replicas and records. `state` must come from a linearizable read that started after `before` was taken.
+    async fn free_garbage(
+        &self,
+        state: &State,
+        before: &NodeState,
+        pools: BTreeSet<PoolId>,
+    ) -> Result<(), AgentError> {
         let local = self.node.engine().state()?;
-        let orphans = orphans(state, &before);
-        let mut forgotten = &stale_records(state, &before) & &stale_records(state, &local);
+        let orphans = orphans(state, before);
+        let mut forgotten = &stale_records(state, before) & &stale_records(state, &local);
         let mut deleted = forgotten.clone();
         let mut outcome = Ok(());
         let mut obsolete = Vec::new();
@@ -156,7 +168,7 @@ impl<E: Environment> GarbageCollector<E> {
         for (segment, replica) in garbage {
             if !exists(state, segment.volume) {
                 deleted.insert(segment.volume);
-            } else if !self.is_stale_primary(state, VolumeId(segment.volume))
+            } else if !self.is_stale_primary(state, segment.volume)
                 && !self.node.bug(Bug::AgentLeaksObsoleteReplicas)
             {
                 obsolete.push((segment, replica));
@@ -164,12 +176,12 @@ impl<E: Environment> GarbageCollector<E> {
         }
         for (segment, replica) in self.node.engine().replicas().free_unwritten(obsolete).await? {
             // Freeing takes time, so the volume may have started to open since the check above.
-            if !self.is_stale_primary(state, VolumeId(segment.volume)) {
+            if !self.is_stale_primary(state, segment.volume) {
                 let freed = self.node.engine().replicas().free_replica(segment, replica.id).await;
-                outcome = outcome.and(freed.map(drop));
+                outcome = outcome.and(freed);
             }
         }
-        deleted.retain(|id| !self.volumes.contains(VolumeId(*id)));
+        deleted.retain(|id| !self.volumes.contains(*id));
         self.node.engine().replicas().delete_volumes(deleted.clone()).await?;
         forgotten = if self.node.bug(Bug::ForgetDeletedVolumeEarly) {
             deleted.clone()
@@ -204,7 +216,7 @@ impl<E: Environment> GarbageCollector<E> {
         let may_forget = state.unreported_nodes().is_empty() || self.node.bug(Bug::ForgetDeletedVolumeEarly);
         for (&pool, tombstones) in state.tombstones.iter().filter(|(pool, _)| pools.contains(pool)) {
             let cleared = tombstones.iter().filter(|(id, tombstone)| {
-                !stored.contains(*id) && (may_forget || exists(state, tombstone.volume.0))
+                !stored.contains(*id) && (may_forget || exists(state, tombstone.volume))
             });
             let replicas = BTreeSet::from_iter(cleared.map(|(id, _)| *id));
             if !replicas.is_empty() {
@@ -219,8 +231,9 @@ impl<E: Environment> GarbageCollector<E> {
 mod tests {
     use ashlar_control::ids::NodeId;
     use ashlar_control::state::Tombstone;
-    use ashlar_io::PrimaryEpoch;
+    use ashlar_io::{PrimaryEpoch, SegmentIndex};
     use ashlar_volume::state::TakeoverState;
+    use uuid::Uuid;
 
     use super::*;
 
@@ -234,9 +247,10 @@ mod tests {
             parent,
         };
         let inherited = replica(source, None);
-        let inheriting = replica(clone, Some(source));
-        let all = [(&inherited, 0), (&inherited, 1), (&inheriting, 0)]
-            .map(|(replica, index)| (SegmentId { volume: replica.id.0, index }, replica));
+        let inheriting = replica(clone, Some(VolumeId(source)));
+        let all = [(&inherited, 0), (&inherited, 1), (&inheriting, 0)].map(|(replica, index)| {
+            (SegmentId { volume: VolumeId(replica.id.0), index: SegmentIndex(index) }, replica)
+        });
         for (mut garbage, expected) in [(all.to_vec(), &all[2..]), (all[..2].to_vec(), &all[..2])] {
             defer_ancestors(&State::new(Uuid::nil()), &mut garbage);
             assert_eq!(garbage, expected);
@@ -245,7 +259,8 @@ mod tests {
 
     #[test]
     fn unknown_volume_keeps_its_replicas_until_there_is_a_tombstone() {
-        let [with_replica, foreign, metadata_only, pool, id] = [1, 2, 3, 4, 5].map(Uuid::from_u128);
+        let [with_replica, foreign, metadata_only] = [1, 2, 3].map(Uuid::from_u128).map(VolumeId);
+        let [pool, id] = [4, 5].map(Uuid::from_u128);
         let mut state = State::new(Uuid::nil());
         let mut local = NodeState::new(NodeId(Uuid::nil()));
         for volume in [with_replica, foreign, metadata_only] {
@@ -259,10 +274,9 @@ mod tests {
         local.foreign_volumes.insert(foreign, Uuid::max());
         assert_eq!(stale_records(&state, &local), [metadata_only].into());
         assert!(orphans(&state, &local).is_empty() && !has_tombstone(&state, &replica));
-        state.tombstones.insert(
-            PoolId(pool),
-            [(ReplicaId(id), Tombstone { volume: VolumeId(with_replica), bytes: 1 })].into(),
-        );
+        state
+            .tombstones
+            .insert(PoolId(pool), [(ReplicaId(id), Tombstone { volume: with_replica, bytes: 1 })].into());
         assert!(has_tombstone(&state, &replica));
         assert!(!has_tombstone(&state, &ReplicaState { id: ReplicaId(Uuid::max()), ..replica }));
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, ReplicaId, SegmentId, VolumeId};
 use ashlar_control::state::{State, Volume};
+use ashlar_io::SegmentIndex;
 use ashlar_volume::{Assignment, Clones, OpenedReplicas};
 use tokio::sync::RwLock;
 
@@ -33,9 +34,9 @@ pub(crate) fn clones_by_replica(state: &State, id: VolumeId) -> BTreeMap<Replica
             for replica in own.replicas.values() {
                 let Some((inherited, _)) = source.replica_in(replica.pool) else { continue };
                 let clones = by_replica.entry(inherited).or_default();
-                clones.volumes.push(clone.0);
+                clones.volumes.push(clone);
                 if clones.in_sync.is_none() && replica.in_sync.is_some() {
-                    clones.in_sync = Some(clone.0);
+                    clones.in_sync = Some(clone);
                 }
             }
         }
@@ -92,7 +93,7 @@ impl<E: Environment> LocalReplicas<E> {
         };
         let known = current.or_else(|| self.volumes.get(id)?.desired().as_deref().map(layout));
         let layout = known.ok_or(AgentError::VolumeNotFound)??;
-        let shards = self.node.engine().replicas().create_shards(id.0, layout, &replicas).await?;
+        let shards = self.node.engine().replicas().create_shards(id, layout, &replicas).await?;
         Ok(OpenedReplicas { shards, unwritten: BTreeSet::new() })
     }
 
@@ -113,24 +114,26 @@ impl<E: Environment> LocalReplicas<E> {
             self.node.engine().layers().enable_layers().await?;
         }
         let assignment = self.assignment(&state, id, volume)?;
-        Ok(self.node.engine().replicas().open_replicas(id.0, assignment).await?)
+        Ok(self.node.engine().replicas().open_replicas(id, assignment).await?)
     }
 
     fn assignment(&self, state: &State, id: VolumeId, volume: &Volume) -> Result<Assignment, AgentError> {
         debug_assert!(self.open_barrier.try_write().is_err(), "an assignment is read under the open barrier");
         let mut pools = self.node.pools()?;
         pools.retain(|pool| state.node_of(*pool) == Some(self.node.id()));
-        let segments = (0..).zip(&volume.segments).map(|(index, segment)| {
+        let segments = (0..).map(SegmentIndex).zip(&volume.segments).map(|(index, segment)| {
             // Until its parent is in sync, a clone might get the lanes of an obsolete replica (SNAPSHOTS F3).
             let replicas = segment.replicas.iter().filter(|(_, replica)| {
                 pools.contains(&replica.pool)
                     && (replica.in_sync.is_some()
-                        || state.may_join(SegmentId { volume: id, index }, replica.pool))
+                        || state.may_join(SegmentId { volume: id, index: index.0 }, replica.pool))
             });
             replicas.map(|(id, replica)| (*id, replica.pool)).collect()
         });
-        let parents =
-            (0..).zip(&volume.segments).filter_map(|(index, segment)| Some((index, segment.parent()?.0)));
+        let parents = (0..)
+            .map(SegmentIndex)
+            .zip(&volume.segments)
+            .filter_map(|(index, segment)| Some((index, segment.parent()?)));
         Ok(Assignment {
             layout: layout(volume)?,
             segments: segments.collect(),

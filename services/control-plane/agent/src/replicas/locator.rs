@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::state::{State, Volume};
-use ashlar_io::Bug;
+use ashlar_io::{Bug, SegmentIndex};
 use ashlar_store::ShardIndex;
 use ashlar_volume::OpenedReplicas;
 use ashlar_volume::data_core::{CoreAddress, ReplicaLocation};
@@ -36,7 +36,7 @@ pub(crate) struct Responder {
 /// A replica whose shards are to be created.
 pub(crate) struct UnwrittenReplica {
     pub(crate) node: NodeId,
-    pub(crate) segment: u32,
+    pub(crate) segment: SegmentIndex,
     pub(crate) id: ReplicaId,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct UnwrittenReplica {
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     /// Keyed by (segment, replica, shard).
-    pub(crate) shards: BTreeMap<(u32, ReplicaId, ShardIndex), ReplicaLocation>,
+    pub(crate) shards: BTreeMap<(SegmentIndex, ReplicaId, ShardIndex), ReplicaLocation>,
     /// The node of each unwritten replica (PROTOCOL R21).
     pub(crate) unwritten: BTreeMap<ReplicaId, NodeId>,
     pub(crate) nodes: BTreeMap<NodeId, Responder>,
@@ -52,7 +52,7 @@ pub(crate) struct Locations {
 
 impl Locations {
     /// Returns the number of available shards of a replica.
-    pub(crate) fn shard_count(&self, segment: u32, replica: ReplicaId) -> u32 {
+    pub(crate) fn shard_count(&self, segment: SegmentIndex, replica: ReplicaId) -> u32 {
         self.shards.range((segment, replica, ShardIndex::FIRST)..=(segment, replica, ShardIndex::MAX)).count()
             as u32
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use ashlar_control::State;
 use ashlar_control::ids::DiskId;
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{CaGeneration, Holdings, Secret};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -44,7 +45,7 @@ pub(crate) struct Keyring {
     /// Whom to trust before the member has started, or if it has failed.
     pub(super) trust: Trust,
     /// The revision of the state from which `trust` was taken.
-    pub(super) trust_revision: u64,
+    pub(super) trust_revision: StateRevision,
     /// The CA keys, oldest first. Retired ones only cross-sign their successors.
     pub(super) ca_keys: Vec<CaKey>,
     /// A CA that this member has proposed, and has not seen committed.
@@ -99,7 +100,7 @@ impl Keyring {
             node_key,
             certificate: None,
             trust: Trust::default(),
-            trust_revision: 0,
+            trust_revision: StateRevision::ZERO,
             ca_keys: Vec::new(),
             candidate: None,
         }

@@ -152,7 +152,7 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
     let (mut closed_remote, _closed_socket, _closed_guard) = connect(&removed).await.expect("admit");
     let before = state.clone();
     state.members.remove(&MemberId(3));
-    state.revision += 1;
+    state.revision.advance();
     local.update(disk(1), move |keyring| keyring.follow(&state)).await.expect_err("the directory is missing");
     assert_eq!(closed_remote.read(&mut [0]).await.expect("read from closed connection"), 0);
     kept_socket.writable().await.expect("wait for the socket");

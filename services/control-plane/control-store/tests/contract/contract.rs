@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::storage::{LogEntry, LogWrite};
 use ashlar_control::raft::{Identity, Member, Role, Settings, Storage, bootstrap};
+use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{Changes, ControlMember, Row};
 use ashlar_control::{Command, Entry};
 use uuid::Uuid;
@@ -93,7 +94,7 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
             member.propose(&Entry { now_ms: 0, request: None, command }).expect("member is the leader");
             member.process().expect("process pending work");
         }
-        assert_eq!(member.state().revision, (restart + 1) * 50);
+        assert_eq!(member.state().revision, StateRevision((restart + 1) * 50));
         before = Some(member.state().clone());
     }
 }

@@ -251,7 +251,7 @@ fn abandon_attempt(series: &mut Series) {
     if let Some(first) = series.pending.first_mut().filter(|first| first.is_claimed) {
         first.is_claimed = false;
         series.abandoned_attempt = Some(series.next_attempt - 1);
-        series.garbage_revision += 1;
+        series.garbage_revision.advance();
     }
 }
 
@@ -272,7 +272,7 @@ fn abandon_chain(series: &mut Series, chain: u64) {
             pending.backup.upload = None;
         }
     }
-    series.garbage_revision += 1;
+    series.garbage_revision.advance();
 }
 
 pub(super) fn update_series(
@@ -317,7 +317,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             if !is_deleted {
                 state.backups.complete.remove(&(series.id, *number)).ok_or_else(|| not_found(number))?;
             }
-            series.garbage_revision += 1;
+            series.garbage_revision.advance();
         }
         SeriesChange::MarkDamaged { number, position } => {
             let head = state.backups.complete.get(&(series.id, *number)).and_then(VolumeBackup::head);
@@ -358,7 +358,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
     };
     if series.parent.as_ref().is_some_and(|parent| !has_backup_in(parent.chain.head.chain)) {
         series.parent = None;
-        series.garbage_revision += 1;
+        series.garbage_revision.advance();
     }
     Ok(())
 }
@@ -379,7 +379,7 @@ fn advance(
     let has_restarted = previous.is_none() && backup.upload.is_some();
     backup.upload = Some(upload.clone());
     if has_restarted {
-        series.garbage_revision += 1;
+        series.garbage_revision.advance();
     }
     series.failures.remove(&SeriesJob::Upload);
     Ok(())
@@ -404,7 +404,7 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
     let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
     let expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
     if !expired.is_empty() || (is_new_chain && replaced.is_some()) {
-        series.garbage_revision += 1;
+        series.garbage_revision.advance();
     }
     for number in expired {
         state.backups.complete.remove(&(series.id, number));

@@ -57,24 +57,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         let clone = name.to_owned();
         return Err(SnapshotError::SharedPlacement { volume, clone, access }.into());
     }
-    let max = match access {
-        Access::ReadWrite => SEGMENTS_MAX.saturating_mul(parent.segment_bytes),
-        Access::ReadOnly => snapshot.bytes,
-        Access::Hidden => return Err(Rejection::Invalid("a new clone cannot be hidden".to_owned())),
-    };
-    if bytes < snapshot.bytes {
-        return Err(Rejection::Invalid(format!(
-            "invalid size for clone {name}: must be at least {} ({} bytes), the size of its source",
-            Size(snapshot.bytes),
-            snapshot.bytes
-        )));
-    }
-    if bytes > max || !bytes.is_multiple_of(BLOCK_BYTES) {
-        return Err(Rejection::Invalid(format!(
-            "invalid size {bytes} for a clone of snapshot {}: must be a multiple of {} from {} to {max} bytes",
-            snapshot.name, BLOCK_BYTES, snapshot.bytes
-        )));
-    }
+    check_size(name, access, bytes, snapshot, parent.segment_bytes)?;
     let provisioning = Some(Provisioning::Thin);
     let mut segments = List::default();
     for index in 0..Volume::segment_count(bytes, parent.segment_bytes) {
@@ -114,6 +97,35 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         history: History { access, origin: Some(source), provisioning, ..History::default() },
         segments,
     })
+}
+
+/// Checks that a clone named `name` can have this size and access.
+fn check_size(
+    name: &str,
+    access: Access,
+    bytes: u64,
+    snapshot: &Snapshot,
+    segment_bytes: u64,
+) -> Result<(), Rejection> {
+    let max = match access {
+        Access::ReadWrite => SEGMENTS_MAX.saturating_mul(segment_bytes),
+        Access::ReadOnly => snapshot.bytes,
+        Access::Hidden => return Err(Rejection::Invalid("a new clone cannot be hidden".to_owned())),
+    };
+    if bytes < snapshot.bytes {
+        return Err(Rejection::Invalid(format!(
+            "invalid size for clone {name}: must be at least {} ({} bytes), the size of its source",
+            Size(snapshot.bytes),
+            snapshot.bytes
+        )));
+    }
+    if bytes > max || !bytes.is_multiple_of(BLOCK_BYTES) {
+        return Err(Rejection::Invalid(format!(
+            "invalid size {bytes} for a clone of snapshot {}: must be a multiple of {} from {} to {max} bytes",
+            snapshot.name, BLOCK_BYTES, snapshot.bytes
+        )));
+    }
+    Ok(())
 }
 
 /// Gives a draft its replicas, and adds it to the state. They are all empty, so they start in sync.
@@ -327,7 +339,7 @@ pub(crate) fn unlink(volume: &mut Volume) {
     volume.set_placement(volume.requested_placement());
     for_each_inheriting(volume, |segment| segment.history.ancestors.clear());
     volume.history.flatten = None;
-    volume.history.revision += 1;
+    volume.history.revision.advance();
 }
 
 pub(super) fn drop_ancestors(state: &mut State, proposer: Proposer) -> Result<(), Rejection> {

@@ -16,13 +16,31 @@ use ashlar_io::PrimaryEpoch;
 
 use super::records::{self, add_tombstone};
 use super::{Rejection, family, snapshots};
-use crate::ids::{NodeId, PoolId, SegmentId, VolumeId};
+use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
 
 enum Recovery {
     Unneeded,
     StopWaiting,
     UseStaleReplica,
+}
+
+/// What a recovery gives up.
+#[derive(Default)]
+struct Losses {
+    /// The pool of each replica that has left its in-sync set.
+    evicted: Vec<PoolId>,
+    discarded: Vec<DiscardedReplica>,
+    /// The first layer that each newly authoritative replica has missed.
+    missed: BTreeSet<Layer>,
+}
+
+struct DiscardedReplica {
+    segment: SegmentId,
+    pool: PoolId,
+    id: ReplicaId,
+    /// The capacity that its tombstone holds.
+    bytes: u64,
 }
 
 fn select_recovery(state: &State, segment: &Segment, is_usable: impl Fn(&Replica) -> bool) -> Recovery {
@@ -42,6 +60,35 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
         let is_rejected = replica.in_sync.is_none() && state.node_of(replica.pool) != Some(from);
         integrity.is_newer(replica) || (is_rejected && integrity.newer_pools.contains(&replica.pool))
     })
+}
+
+/// Removes the unusable replicas from the in-sync set, and returns their pools.
+fn evict_unusable(segment: &mut Segment, is_usable: impl Fn(&Replica) -> bool) -> Vec<PoolId> {
+    let mut evicted = Vec::new();
+    for replica in segment.replicas.values_mut().filter(|replica| !is_usable(replica)) {
+        if replica.in_sync.take().is_some() {
+            replica.is_blank = false;
+            evicted.push(replica.pool);
+        }
+    }
+    evicted
+}
+
+/// Returns the complete, usable replica on node `from` that becomes authoritative. A newer one is preferred.
+fn select_replica(
+    state: &State,
+    segment: &Segment,
+    integrity: &Integrity,
+    from: NodeId,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Option<(ReplicaId, Replica)> {
+    let candidates = segment.replicas.iter().filter(|(_, replica)| {
+        (!replica.is_blank || replica.in_sync.is_some())
+            && state.node_of(replica.pool) == Some(from)
+            && is_usable(replica)
+    });
+    let (id, replica) = candidates.min_by_key(|(_, replica)| !integrity.is_newer(replica))?;
+    Some((*id, *replica))
 }
 
 /// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
@@ -66,9 +113,7 @@ pub(super) fn accept(
         !failed.contains(&replica.pool)
             && state.node_of(replica.pool).is_some_and(|node| !lost.contains(&node))
     };
-    let mut evicted = Vec::new();
-    let mut discarded = Vec::new();
-    let mut missed = BTreeSet::new();
+    let mut losses = Losses::default();
     for index in 0..volume.segments.len() {
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
@@ -79,22 +124,11 @@ pub(super) fn accept(
         };
         match recovery {
             Recovery::Unneeded => continue,
-            Recovery::StopWaiting => {
-                for replica in segment.replicas.values_mut().filter(|replica| !is_usable(replica)) {
-                    if replica.in_sync.take().is_some() {
-                        replica.is_blank = false;
-                        evicted.push(replica.pool);
-                    }
-                }
-            }
+            Recovery::StopWaiting => losses.evicted.extend(evict_unusable(segment, is_usable)),
             Recovery::UseStaleReplica => {
-                let kept = segment.replicas.iter().filter(|(_, replica)| {
-                    (!replica.is_blank || replica.in_sync.is_some())
-                        && state.node_of(replica.pool) == Some(from)
-                        && is_usable(replica)
-                });
-                let kept = kept.min_by_key(|(_, replica)| !volume.integrity.is_newer(replica));
-                let Some((&kept, &replica)) = kept else {
+                let Some((kept, replica)) =
+                    select_replica(state, segment, &volume.integrity, from, is_usable)
+                else {
                     return Err(Rejection::Invalid(format!(
                         "node {name} has no complete replica of segment {index}"
                     )));
@@ -103,24 +137,29 @@ pub(super) fn accept(
                 family::check_recovery(state, segment_id, replica.pool)?;
                 if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
                     segment.history.written_since.take_if(|layer| *layer >= first);
-                    missed.insert(first);
+                    losses.missed.insert(first);
                 }
                 let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
-                discarded.extend(others.map(|(other, replica)| (segment_id, replica.pool, *other, bytes)));
+                losses.discarded.extend(others.map(|(other, replica)| DiscardedReplica {
+                    segment: segment_id,
+                    pool: replica.pool,
+                    id: *other,
+                    bytes,
+                }));
                 segment.replicas = BTreeMap::from([(kept, Replica { in_sync: Some(instance), ..replica })]);
             }
         }
         segment.membership_epoch.advance();
     }
     let newer_pools = std::mem::take(&mut volume.integrity.newer_pools);
-    if evicted.is_empty() && discarded.is_empty() && newer_pools.is_empty() {
+    if losses.evicted.is_empty() && losses.discarded.is_empty() && newer_pools.is_empty() {
         return Err(Rejection::InUse("the latest data is still available on reachable nodes".to_owned()));
     }
     // The next resync would stop the volume again.
     let is_incomplete = |replica: &Replica| {
         newer_pools.contains(&replica.pool) && state.node_of(replica.pool) == Some(from) && replica.is_blank
     };
-    if discarded.is_empty()
+    if losses.discarded.is_empty()
         && volume.segments.iter().flat_map(|segment| segment.replicas.values()).any(is_incomplete)
     {
         return Err(Rejection::Invalid(format!(
@@ -131,6 +170,13 @@ pub(super) fn accept(
     volume.primary_epoch.advance();
     volume.blocked_nodes.clear();
     state.volumes.insert(id, volume);
+    apply_losses(state, id, losses);
+    Ok(())
+}
+
+/// Records the events and tombstones of a recovered volume, and removes what depended on the lost data.
+fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
+    let Losses { mut evicted, discarded, mut missed } = losses;
     evicted.sort();
     for pool in evicted {
         state.record_possible_write_loss(id);
@@ -139,7 +185,7 @@ pub(super) fn accept(
     if !discarded.is_empty() {
         state.record_volume_event(id, VolumeChange::Recovered);
     }
-    for (segment, pool, replica, bytes) in discarded {
+    for DiscardedReplica { segment, pool, id: replica, bytes } in discarded {
         add_tombstone(state, id, pool, replica, bytes);
         state.record_replica_event(id, pool, ReplicaChange::Removed);
         family::remove_dependents(state, segment, pool);
@@ -148,5 +194,4 @@ pub(super) fn accept(
     if let Some(first) = missed.pop_first() {
         family::delete_missed(state, id, first);
     }
-    Ok(())
 }

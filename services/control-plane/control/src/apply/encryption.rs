@@ -9,13 +9,14 @@ use super::Rejection;
 use super::batches::check_count;
 use super::records::{find, invalid};
 use crate::command::EncryptionChange;
+use crate::revision::MasterKeyGeneration;
 use crate::state::{BackupTarget, ClusterChange, EncryptionSettings, EventKind, State, VolumeEncryption};
 
 pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), Rejection> {
     match change {
         EncryptionChange::Activate { key } => {
             if state.encryption.is_none_or(|settings| settings.current != *key) {
-                set_current(state, *key, state.encryption.map_or(1, |settings| settings.generation + 1));
+                set_current(state, *key, current_generation(state).next());
             }
         }
         EncryptionChange::SetDefault { is_default } => match &mut state.encryption {
@@ -56,7 +57,11 @@ pub(super) fn apply(state: &mut State, change: &EncryptionChange) -> Result<(), 
     Ok(())
 }
 
-fn set_current(state: &mut State, current: KeyId, generation: u64) {
+fn current_generation(state: &State) -> MasterKeyGeneration {
+    state.encryption.map_or(MasterKeyGeneration::ZERO, |settings| settings.generation)
+}
+
+fn set_current(state: &mut State, current: KeyId, generation: MasterKeyGeneration) {
     let is_default = state.encryption.is_some_and(|settings| settings.is_default);
     state.encryption =
         Some(EncryptionSettings { current, generation, rewrap_revision: state.revision, is_default });
@@ -64,10 +69,10 @@ fn set_current(state: &mut State, current: KeyId, generation: u64) {
 }
 
 /// Returns the generation of the current key, if that has wrapped the secret. Otherwise the proposer must wrap again.
-fn check_current(state: &State, secret: &Wrapped) -> Result<u64, Rejection> {
+fn check_current(state: &State, secret: &Wrapped) -> Result<MasterKeyGeneration, Rejection> {
     match state.encryption {
         Some(settings) if settings.current == secret.master_key => Ok(settings.generation),
-        settings => Err(Rejection::StaleEpoch { epoch: settings.map_or(0, |settings| settings.generation) }),
+        _ => Err(Rejection::StaleEpoch { epoch: current_generation(state).0 }),
     }
 }
 
@@ -75,7 +80,7 @@ fn check_current(state: &State, secret: &Wrapped) -> Result<u64, Rejection> {
 pub(super) fn check_target(state: &State, target: &BackupTarget) -> Result<(), Rejection> {
     let is_plain = target.secrets.as_ref().is_some_and(|secrets| !secrets.is_empty());
     if is_plain && let Some(settings) = state.encryption {
-        return Err(Rejection::StaleEpoch { epoch: settings.generation });
+        return Err(Rejection::StaleEpoch { epoch: settings.generation.0 });
     }
     if let Some(secrets) = &target.wrapped_secrets {
         check_current(state, secrets)?;
@@ -115,8 +120,7 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
 
 /// Makes a recovered control plane continue a rotation that its backup predates, instead of undoing it.
 pub(super) fn catch_up(state: &mut State, reported: &VolumeEncryption) {
-    let generation = state.encryption.map_or(0, |settings| settings.generation);
-    if reported.generation > generation && !state.has_bug(Bug::UndoRotationAtRecovery) {
+    if reported.generation > current_generation(state) && !state.has_bug(Bug::UndoRotationAtRecovery) {
         set_current(state, reported.data_key.master_key, reported.generation);
     }
 }

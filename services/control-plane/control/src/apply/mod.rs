@@ -101,7 +101,7 @@ fn apply_unchecked(state: &mut State, entry: &Entry) -> Result<Outcome, Rejectio
         Err(_) => false,
     };
     if changed {
-        state.revision += 1;
+        state.revision.advance();
     }
     if let Some(request) = &entry.request {
         state.requests.insert(request, state.now_ms, result.clone());

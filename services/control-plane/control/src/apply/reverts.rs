@@ -32,7 +32,7 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
     let volume = records::find(state, id)?;
     volume.format = format;
     volume.history.reverting = Some(Revert { layer, stage: CopyStage::Copying });
-    volume.history.revision += 1;
+    volume.history.revision.advance();
     // The takeover fences the last writes of hosts, and the copy of a revert that this one replaces.
     volume.primary_epoch.advance();
     snapshots::collect(state, [id]);
@@ -45,7 +45,7 @@ pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStag
     // Otherwise this is a retry after a lost response.
     let Some(revert) = revert.filter(|revert| revert.stage == completed) else { return Ok(()) };
     let history = &mut records::find(state, id)?.history;
-    history.revision += 1;
+    history.revision.advance();
     match completed {
         CopyStage::Copying => history.reverting = Some(Revert { stage: CopyStage::Copied, ..revert }),
         CopyStage::Copied => {

@@ -58,7 +58,7 @@ pub(super) fn hold(volume: &mut Volume, bytes: impl Fn(&Volume, u64) -> u64) {
             *held = held.saturating_add(bytes);
         }
     }
-    volume.history.revision += 1;
+    volume.history.revision.advance();
 }
 
 /// Rejects a report that no replica could have produced, so that sums cannot overflow.

@@ -9,6 +9,7 @@ use super::snapshot_space::update;
 use super::{Rejection, SnapshotError, records, snapshot_space as space};
 use crate::command::Proposer;
 use crate::ids::{Layer, SnapshotId, VolumeId};
+use crate::revision::HistoryRevision;
 use crate::state::{
     ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX,
     Schedule, SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState,
@@ -202,7 +203,7 @@ pub(super) fn seal(
         if let Some(cut) = &mut volume.history.cut {
             advance(cut);
         }
-        volume.history.revision += 1;
+        volume.history.revision.advance();
     });
     let is_sealed = |member: &VolumeId| cut_of(state, *member).is_some_and(|cut| cut.is_sealed);
     if cut.group.iter().all(is_sealed) || state.has_bug(Bug::ReadyBeforeGroupIsSealed) {
@@ -314,7 +315,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
         } else if !unused.is_empty() {
             update(state, id, |volume| {
                 Arc::make_mut(&mut volume.history.snapshots).retain(|layer, _| !unused.contains(layer));
-                volume.history.revision += 1;
+                volume.history.revision.advance();
             });
         }
     }
@@ -323,12 +324,12 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
 pub(super) fn report_usage(
     state: &mut State,
     proposer: Proposer,
-    revision: u64,
+    revision: HistoryRevision,
     segments: &BTreeMap<u32, SnapshotUsage>,
 ) -> Result<(), Rejection> {
     let volume = served_by(state, proposer)?;
     if volume.history.revision != revision {
-        return Err(Rejection::StaleEpoch { epoch: volume.history.revision });
+        return Err(Rejection::StaleEpoch { epoch: volume.history.revision.0 });
     }
     // The report may predate the cut.
     check_idle(volume)?;
@@ -353,7 +354,7 @@ pub(super) fn set_provisioning(
     space::try_update(state, id, |volume| {
         let has_changed = volume.history.provisioning.replace(provisioning) != Some(provisioning);
         if has_changed && !volume.history.is_plain() {
-            volume.history.revision += 1;
+            volume.history.revision.advance();
         }
     })
 }

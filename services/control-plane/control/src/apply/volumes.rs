@@ -37,19 +37,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         return Err(Rejection::AlreadyExists(format!("volume {id}")));
     }
     check_name(state, name)?;
-    if *bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
-        return invalid(format!("volume size {bytes} is not a positive multiple of {BLOCK_BYTES} bytes"));
-    }
-    if *segment_bytes == 0 || !segment_bytes.is_multiple_of(EXTENT_BYTES) {
-        return invalid(format!(
-            "segment size {segment_bytes} is not a positive multiple of the extent size"
-        ));
-    }
-    if *shards == 0 || u64::from(*shards) > segment_bytes / EXTENT_BYTES {
-        return invalid(format!(
-            "shard count {shards} must be between 1 and the number of extents per segment"
-        ));
-    }
+    check_geometry(*bytes, *segment_bytes, u64::from(*shards))?;
     check_replica_count(*replica_count)?;
     hosts::check_count(allowed_hosts.len())?;
     let mut volume = Volume {
@@ -86,6 +74,23 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     state.volumes.insert(id, volume);
     hosts::update_volume(state, id);
     state.record_volume_event(id, VolumeChange::Created);
+    Ok(())
+}
+
+fn check_geometry(bytes: u64, segment_bytes: u64, shards: u64) -> Result<(), Rejection> {
+    if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES) {
+        return invalid(format!("volume size {bytes} is not a positive multiple of {BLOCK_BYTES} bytes"));
+    }
+    if segment_bytes == 0 || !segment_bytes.is_multiple_of(EXTENT_BYTES) {
+        return invalid(format!(
+            "segment size {segment_bytes} is not a positive multiple of the extent size"
+        ));
+    }
+    if shards == 0 || shards > segment_bytes / EXTENT_BYTES {
+        return invalid(format!(
+            "shard count {shards} must be between 1 and the number of extents per segment"
+        ));
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{SeriesId, VolumeId};
+use crate::revision::GarbageRevision;
 use crate::state::{
     BackupTarget, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob, SeriesKey,
     SnapshotRef, Upload,
@@ -143,7 +144,7 @@ pub enum SeriesChange {
     /// Reports that garbage has been deleted.
     Collected {
         /// The garbage revision of the state that the collection used.
-        revision: u64,
+        revision: GarbageRevision,
         /// The abandoned attempt after whose last possible upload the collection began, if any.
         abandoned_attempt: Option<u64>,
     },

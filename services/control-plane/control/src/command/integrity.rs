@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Proposer;
 use crate::ids::{PoolId, VolumeId};
+use crate::revision::StateRevision;
 use crate::state::{LostRange, ScrubCounts};
 
 /// A change to what is known or requested about the integrity of a volume's data.
@@ -35,7 +36,7 @@ pub enum IntegrityChange {
         /// The primary.
         proposer: Proposer,
         /// The request.
-        id: u64,
+        id: StateRevision,
         /// Number of blocks that this primary has made readable.
         blocks: u64,
     },
@@ -55,7 +56,7 @@ pub enum IntegrityChange {
         /// The primary.
         proposer: Proposer,
         /// The request.
-        id: u64,
+        id: StateRevision,
         /// The byte offset at which to resume, or `None` if the pass has finished.
         offset: Option<u64>,
         /// The findings since the request.

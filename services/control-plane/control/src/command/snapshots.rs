@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Placement;
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
+use crate::revision::HistoryRevision;
 use crate::state::{
     AbortCause, Access, CopyStage, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage,
 };
@@ -99,7 +100,7 @@ pub enum SnapshotChange {
         /// The primary.
         proposer: Proposer,
         /// The history revision that was reclaimed and measured (compare-and-set).
-        revision: u64,
+        revision: HistoryRevision,
         /// The usage by segment index. Segments that are omitted use nothing.
         segments: BTreeMap<u32, SnapshotUsage>,
     },

@@ -5,6 +5,12 @@ use std::collections::BTreeSet;
 use super::Kind;
 use crate::state::{ConditionKey, Object};
 
+/// The texts for a [`Condition`] whose kind and object are chosen elsewhere.
+pub(super) struct Diagnosis {
+    pub(super) cause: String,
+    pub(super) remedy: String,
+}
+
 /// One problem of one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object, Observation};
 use crate::ids::MemberId;
-use crate::state::VoterSpread;
+use crate::state::{Domain, VoterSpread};
 use crate::{ClusterView, FeatureLevel};
 
 /// Maximum Raft log lag. Some lag is normal while entries are being proposed.
@@ -81,7 +81,7 @@ fn check_quorum(observation: &Observation, found: &mut Vec<Condition>) {
         let cause = format!("losing one more voter would block all changes; {count}");
         let remedy = "restore the missing voters before stopping another node";
         found.push(Kind::QuorumAtRisk.on(Object::Cluster, cause, remedy).caused_by(down));
-    } else if let Some((label, value)) = VoterSpread::new(state).critical_domains(voters).pop() {
+    } else if let Some(Domain { label, value }) = VoterSpread::new(state).critical_domains(voters).pop() {
         found.push(Kind::QuorumInOneDomain.on(
             Object::Cluster,
             format!("losing {label} {value} would block all changes and failovers, because it has most of the voters"),

@@ -1,5 +1,6 @@
 //! Conditions of nodes.
 
+use super::condition::Diagnosis;
 use super::{Condition, Kind, Object, Observation};
 use crate::MissingPath;
 use crate::reconcile::drain::{DrainProgress, node_progress};
@@ -51,7 +52,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             raise(Kind::NodeCordoned, &format!("in maintenance: {reason}"), &remedy);
         } else if node.scheduling != SchedulingState::Ready {
             let drain = view.state.is_draining(id).then(|| node_progress(view, id));
-            let (cause, remedy) = describe_cordon(name, drain);
+            let Diagnosis { cause, remedy } = describe_cordon(name, drain);
             raise(Kind::NodeCordoned, &cause, &remedy);
         }
         let failures = view.state.node_failures(id);
@@ -66,15 +67,17 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
 }
 
 /// Returns the cause and the remedy for a node that is cordoned, and possibly draining.
-pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> (String, String) {
+pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> Diagnosis {
     let uncordon = format!("run `ashlar node uncordon {name}`");
     let after_maintenance = format!("{uncordon} after the maintenance");
-    let Some(drain) = drain else { return ("cordoned".to_owned(), after_maintenance) };
+    let Some(drain) = drain else {
+        return Diagnosis { cause: "cordoned".to_owned(), remedy: after_maintenance };
+    };
     if drain.is_done {
-        ("drained".to_owned(), after_maintenance)
+        Diagnosis { cause: "drained".to_owned(), remedy: after_maintenance }
     } else if let Some(error) = &drain.blocked {
         let remedy = format!("provide capacity on other nodes, or {uncordon} to cancel the drain");
-        (format!("drain is blocked: {error}"), remedy)
+        Diagnosis { cause: format!("drain is blocked: {error}"), remedy }
     } else if let Some((first, others)) = drain.missing_paths.split_first() {
         let MissingPath { host, volume, node, command } = first;
         let more = match others.len() {
@@ -85,10 +88,16 @@ pub(super) fn describe_cordon(name: &str, drain: Option<DrainProgress>) -> (Stri
             format!("drain is waiting for host {host} to connect to volume {volume} on node {node}{more}");
         let remedy =
             format!("run `{command}` on the host, or `ashlar node drain {name} --force` to stall its I/O");
-        (cause, remedy)
+        Diagnosis { cause, remedy }
     } else if let Some(cause) = &drain.missing_key {
-        (format!("drain is blocked: {cause}"), "give them the key; see `ashlar key list`".to_owned())
+        Diagnosis {
+            cause: format!("drain is blocked: {cause}"),
+            remedy: "give them the key; see `ashlar key list`".to_owned(),
+        }
     } else {
-        ("draining".to_owned(), format!("wait; `ashlar node show {name}` shows the progress"))
+        Diagnosis {
+            cause: "draining".to_owned(),
+            remedy: format!("wait; `ashlar node show {name}` shows the progress"),
+        }
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn check(view: PkiView<'_>, now_ms: u64, found: &mut Vec<Condition>) 
     {
         let (cause, remedy) = view.blocker().map_or_else(
             || ("the leader has not taken the next step".to_owned(), "see the leader's log"),
-            |blocker| blocker.explain(view.state),
+            |blocker| (blocker.cause(view.state), blocker.remedy()),
         );
         let cause = format!("the previous CA is still trusted; {cause}");
         found.push(Kind::CaRotationStalled.on(Object::Cluster, cause, remedy));

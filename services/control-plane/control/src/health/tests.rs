@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_io::PrimaryEpoch;
 
+use super::condition::Diagnosis;
 use super::*;
 use crate::MissingPath;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
@@ -399,7 +400,7 @@ fn remedy_of_a_waiting_drain_connects_the_host() {
         }],
         is_done: false,
     };
-    let (cause, remedy) = nodes::describe_cordon("n1", Some(progress));
+    let Diagnosis { cause, remedy } = nodes::describe_cordon("n1", Some(progress));
     assert_eq!(cause, "drain is waiting for host h to connect to volume v1 on node n2");
     assert!(remedy.contains("`nvme connect`"), "{remedy}");
     assert!(remedy.contains("drain n1 --force"), "{remedy}");

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
+use super::condition::Diagnosis;
 use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
@@ -111,6 +112,13 @@ struct VolumeCheck<'a> {
     id: VolumeId,
     volume: &'a Volume,
     has_leader: bool,
+}
+
+/// How much longer absent replicas are awaited, ordered from shortest to longest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RemainingWait {
+    Seconds(u64),
+    Unlimited,
 }
 
 impl<'a> VolumeCheck<'a> {
@@ -228,7 +236,7 @@ impl<'a> VolumeCheck<'a> {
         let mut condition = self.condition(Kind::VolumeUnavailable, summary, faults, remedy);
         if !self.has_leader {
             condition.cause += "; failover is blocked because the control plane has no leader";
-        } else if let Some((wait, remedy)) = self.replica_wait() {
+        } else if let Some(Diagnosis { cause: wait, remedy }) = self.replica_wait() {
             return Condition { cause: format!("{}; {wait}", condition.cause), remedy, ..condition };
         }
         let is_reachable = |segment| state.latest_data(segment).is_available(|node| self.view.is_live(node));
@@ -240,8 +248,7 @@ impl<'a> VolumeCheck<'a> {
     }
 
     /// Describes the wait for absent replicas and how to end it, if nothing else blocks the volume (PROTOCOL R31).
-    fn replica_wait(&self) -> Option<(String, String)> {
-        const UNLIMITED_S: u64 = u64::MAX;
+    fn replica_wait(&self) -> Option<Diagnosis> {
         let state = self.view.state;
         let now_ms = self.view.now_ms;
         let faulty =
@@ -249,7 +256,7 @@ impl<'a> VolumeCheck<'a> {
         let is_failing = faulty.is_empty() && state.is_takeover_failing(self.id);
         let mut awaited = BTreeSet::new();
         let mut source = None;
-        let mut longest_s = 0;
+        let mut longest = RemainingWait::Seconds(0);
         for segment in &self.volume.segments {
             let members = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
             let (absent, present): (Vec<_>, Vec<_>) =
@@ -263,8 +270,10 @@ impl<'a> VolumeCheck<'a> {
                 let instance = state.nodes.get(&pool.node)?.instance;
                 pool.cache.as_ref().filter(|cache| cache.report.instance == instance)
             });
-            let wait_s = records.map(|cache| cache.remaining_s(now_ms).unwrap_or(UNLIMITED_S)).min()?;
-            longest_s = longest_s.max(wait_s);
+            let waits = records.map(|cache| {
+                cache.remaining_s(now_ms).map_or(RemainingWait::Unlimited, RemainingWait::Seconds)
+            });
+            longest = longest.max(waits.min()?);
             awaited.extend(absent.iter().map(|replica| state.pool_name(replica.pool)));
             source = source.or(pools().map(|pool| pool.node).next());
         }
@@ -275,9 +284,9 @@ impl<'a> VolumeCheck<'a> {
         } else {
             format!("the replicas in {}", Vec::from_iter(awaited).join(" and "))
         };
-        let (duration, alternative) = match longest_s {
-            UNLIMITED_S => ("indefinitely".to_owned(), ""),
-            seconds => (format!("up to {seconds} s more"), ", wait"),
+        let (duration, alternative) = match longest {
+            RemainingWait::Unlimited => ("indefinitely".to_owned(), ""),
+            RemainingWait::Seconds(seconds) => (format!("up to {seconds} s more"), ", wait"),
         };
         let cause = format!(
             "waiting {duration} (`cluster.replica_wait_s`) for {awaited}, which may have unflushed writes that were \
@@ -287,7 +296,7 @@ impl<'a> VolumeCheck<'a> {
             "restore these nodes, their devices and their links{alternative}, or give up the unflushed writes with \
              `ashlar volume recover {volume} --from {source} --accept-data-loss`"
         );
-        Some((cause, remedy))
+        Some(Diagnosis { cause, remedy })
     }
 
     fn io(&self, symptoms: &VolumeSymptoms, found: &mut Vec<Condition>) {

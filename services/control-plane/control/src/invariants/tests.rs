@@ -7,6 +7,7 @@ use crate::Command;
 use crate::command::PrimaryChange;
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId};
+use crate::revision::StateRevision;
 use crate::state::{Ancestor, Primary, PrimaryChangeCause, Replica, ReportStatus, Segment};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -36,7 +37,7 @@ fn replica(state: &mut State, number: u128) -> &mut Replica {
 /// Checks an accepted command that has the effect `change`.
 fn check(before: &State, change: impl FnOnce(&mut State)) -> Result<(), Violation> {
     let mut after = before.clone();
-    after.revision += 1;
+    after.revision.advance();
     change(&mut after);
     check_change(before, &after)
 }
@@ -49,10 +50,10 @@ fn assert_violation(expected: &str, change: impl FnOnce(&mut State)) {
 
 #[test]
 fn revision_advances_by_one_with_every_change() {
-    assert_violation("the revision has changed", |state| state.revision += 1);
-    assert_violation("the revision has changed", |state| state.revision = 0);
+    assert_violation("the revision has changed", |state| state.revision.advance());
+    assert_violation("the revision has changed", |state| state.revision = StateRevision::ZERO);
     assert_violation("a rejected command", |state| {
-        state.revision -= 1;
+        state.revision.0 -= 1;
         volume(state).name.push('2');
     });
 }

@@ -15,7 +15,7 @@ pub(super) fn check_revised(before: &State, after: &State) -> Result<(), Violati
 /// Checks the counters of the state, and the IDs of its members.
 pub(super) fn check_counters(before: &State, after: &State) -> Result<(), Violation> {
     ensure!(
-        matches!(after.revision.checked_sub(before.revision), Some(0 | 1)),
+        after.revision == before.revision || after.revision == before.revision.next(),
         "the revision has changed from {} to {} (C12)",
         before.revision,
         after.revision

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::health::{LISTED_PER_KIND_MAX, Observation};
 use crate::ids::VolumeId;
 use crate::raft::{Member, Storage};
+use crate::revision::{ReportsRevision, StateRevision};
 use crate::state::ConditionKey;
 use crate::{Command, Entry};
 
@@ -25,8 +26,8 @@ const RECORD_AFTER: Duration = Duration::from_secs(4);
 #[derive(Debug, Clone, Copy)]
 struct Visit {
     at: Duration,
-    state_revision: u64,
-    reports_revision: u64,
+    state_revision: StateRevision,
+    reports_revision: ReportsRevision,
 }
 
 #[derive(Debug, Default)]

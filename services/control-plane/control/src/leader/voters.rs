@@ -12,6 +12,7 @@ use ashlar_io::Bug;
 use crate::ids::MemberId;
 use crate::raft::{FollowerStatus, Member, MemberChange, Storage};
 use crate::reconcile::runner::Timers;
+use crate::revision::StateRevision;
 use crate::state::{State, VoterSpread};
 
 /// Maximum number of voters. More would slow every commit, and three simultaneous failures are rare.
@@ -28,7 +29,7 @@ const REPLACE_AFTER: Duration = Duration::from_secs(30);
 pub(super) struct VoterSelection {
     unreachable: Timers<MemberId>,
     /// The revision and candidates for which the voters were last found to be the best.
-    settled: Option<(u64, Candidates)>,
+    settled: Option<(StateRevision, Candidates)>,
 }
 
 /// The members that can be chosen.

@@ -104,24 +104,29 @@ pub enum Blocker {
 }
 
 impl Blocker {
-    /// Returns the cause and the remedy.
-    pub fn explain(&self, state: &State) -> (String, &'static str) {
+    /// Describes what the rotation is waiting for.
+    pub fn cause(&self, state: &State) -> String {
         match self {
-            Self::Recovery(nodes) => (
-                format!(
-                    "these nodes have not rejoined: {}",
-                    Vec::from_iter(nodes.iter().cloned()).join(", ")
-                ),
-                "rejoin them, or run `ashlar node mark-lost` for any that are permanently lost",
-            ),
-            Self::Members(members) => (
-                format!("waiting for the new certificate or key to reach {}", describe(state, members)),
-                "check their logs, state disks and links to the voters, or run `ashlar cluster remove` for them",
-            ),
-            Self::TooFewHolders => (
-                "fewer than a majority of the voters have the new key".to_owned(),
-                "start or reconnect the voters",
-            ),
+            Self::Recovery(nodes) => {
+                format!("these nodes have not rejoined: {}", Vec::from_iter(nodes.iter().cloned()).join(", "))
+            }
+            Self::Members(members) => {
+                format!("waiting for the new certificate or key to reach {}", describe(state, members))
+            }
+            Self::TooFewHolders => "fewer than a majority of the voters have the new key".to_owned(),
+        }
+    }
+
+    /// Returns what the operator should do, in the imperative.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Recovery(_) => {
+                "rejoin them, or run `ashlar node mark-lost` for any that are permanently lost"
+            }
+            Self::Members(_) => {
+                "check their logs, state disks and links to the voters, or run `ashlar cluster remove` for them"
+            }
+            Self::TooFewHolders => "start or reconnect the voters",
         }
     }
 }

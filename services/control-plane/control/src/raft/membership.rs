@@ -234,7 +234,7 @@ impl<S: Storage> Member<S> {
             // The removed node could have created a token with which to join again (CONTROL C28).
             self.state.tokens.retain(|_, token| token.disk.is_some());
         }
-        self.state.revision += 1;
+        self.state.revision.advance();
         Ok(Completion::MembersChanged(ids))
     }
 }

@@ -69,7 +69,7 @@ pub(super) fn salvage_with<S: Storage>(storage: &mut S, bugs: Bugs) -> Result<Sa
                 };
                 state.last_member = joining.into_keys().chain([state.last_member]).max().unwrap_or_default();
                 // Match the normal apply path: nodes order their volume records by revision (PROTOCOL R10).
-                state.revision += 1;
+                state.revision.advance();
             }
         }
     }

@@ -13,6 +13,13 @@ use crate::ids::MemberId;
 /// Ticks after which a vote transfer is abandoned. It normally takes five.
 const VOTE_TRANSFER_TICKS_MAX: usize = 30;
 
+/// How unsuitable a member's node is for the leader. Lower is better, and maintenance weighs most.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LeaderRank {
+    is_in_maintenance: bool,
+    is_impaired: bool,
+}
+
 impl<S: Storage> Member<S> {
     /// Returns the best reachable member to take over the leadership. It is a learner only if this member is the only
     /// voter.
@@ -25,10 +32,10 @@ impl<S: Storage> Member<S> {
         eligible.map(|(id, _)| id).min_by_key(|id| self.leader_rank(*id))
     }
 
-    /// Returns whether a member's node is in maintenance, and whether it is impaired. Lower is better.
-    pub(crate) fn leader_rank(&self, member: MemberId) -> (bool, bool) {
-        let node = self.state.node_of_member(member);
-        node.map(|(id, node)| (node.maintenance.is_some(), self.state.is_impaired(id))).unwrap_or_default()
+    /// Returns the best rank for a member without a node.
+    pub(crate) fn leader_rank(&self, member: MemberId) -> LeaderRank {
+        let Some((id, node)) = self.state.node_of_member(member) else { return LeaderRank::default() };
+        LeaderRank { is_in_maintenance: node.maintenance.is_some(), is_impaired: self.state.is_impaired(id) }
     }
 
     /// Starts a leadership transfer, unless one is in progress. This member remains the leader if it times out.

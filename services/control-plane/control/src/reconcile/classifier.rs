@@ -28,6 +28,15 @@ pub struct DrainSet {
     pub(super) replicas: BTreeSet<ReplicaId>,
 }
 
+/// The replicas of a [`DrainSet`] that still have to move.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DrainBacklog {
+    /// Their number.
+    pub replicas: u64,
+    /// The total size of their segments, whether written or not.
+    pub replica_bytes: u64,
+}
+
 impl DrainSet {
     /// Selects everything on a node.
     pub fn node(node: NodeId) -> Self {
@@ -39,8 +48,8 @@ impl DrainSet {
         Self { replicas, ..Self::default() }
     }
 
-    /// Returns the number and total bytes of the replicas that still have to move.
-    pub fn remaining(&self, state: &State) -> (u64, u64) {
+    /// Counts the replicas that still have to move.
+    pub fn remaining(&self, state: &State) -> DrainBacklog {
         let mut replicas = 0;
         let mut bytes = 0;
         for volume in state.volumes.values() {
@@ -54,7 +63,7 @@ impl DrainSet {
                 bytes += count * volume.segment_len(index);
             }
         }
-        (replicas, bytes)
+        DrainBacklog { replicas, replica_bytes: bytes }
     }
 
     pub(super) fn contains(&self, state: &State, id: ReplicaId, replica: &Replica) -> bool {

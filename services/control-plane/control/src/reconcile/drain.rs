@@ -2,8 +2,8 @@
 //!
 //! A drain is a flag in the state. The `rebuild` reconciler moves the replicas, and `failover` moves the primaries.
 
-pub use super::classifier::DrainSet;
 use super::classifier::{Classifier, PlacementError, parents_first};
+pub use super::classifier::{DrainBacklog, DrainSet};
 use crate::ids::{NodeId, PoolId, SegmentId};
 use crate::state::Volume;
 use crate::{ClusterView, MissingPath};
@@ -58,7 +58,7 @@ pub fn node_progress(view: ClusterView<'_>, node: NodeId) -> DrainProgress {
     let draining = DrainSet::node(node);
     let primaries = state.volumes.values().filter_map(|volume| volume.primary);
     let primary_volumes = primaries.filter(|primary| primary.node == node).count() as u64;
-    let (replicas, replica_bytes) = draining.remaining(state);
+    let DrainBacklog { replicas, replica_bytes } = draining.remaining(state);
     // A down node or a missing device never reports its space as freed.
     let has_missing_device =
         |pool: &PoolId| state.devices.values().any(|device| device.pool == *pool && device.is_missing);
@@ -108,7 +108,7 @@ mod tests {
         assert!(third.is_done, "node 3 is empty");
         assert_eq!(third.blocked, None);
         let device = DrainSet::replicas([ReplicaId(id(12))].into());
-        assert_eq!(device.remaining(&state), (1, 64 << 20));
+        assert_eq!(device.remaining(&state), DrainBacklog { replicas: 1, replica_bytes: 64 << 20 });
         let error = check_capacity(view(&state, &live_nodes), &device).expect_err("no node is left");
         assert!(error.to_string().contains("volume v1"), "{error}");
     }

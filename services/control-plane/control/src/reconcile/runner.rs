@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::ids::{IdGenerator, NodeId, VolumeId};
 use crate::raft::{Completion, Member, Storage, Ticket};
+use crate::revision::{ReportsRevision, StateRevision};
 use crate::state::{FailureKey, State};
 use crate::{ClusterView, Command, Entry, Outcome};
 
@@ -80,7 +81,7 @@ pub(crate) trait Reconciler {
 #[derive(Debug, PartialEq, Eq)]
 enum PassOutcome {
     /// There was nothing to do at these revisions of the state and the reports.
-    Idle { state_revision: u64, reports_revision: u64 },
+    Idle { state_revision: StateRevision, reports_revision: ReportsRevision },
     /// No command has completed.
     Waiting,
     /// At least one command was applied.

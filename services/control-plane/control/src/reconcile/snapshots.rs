@@ -97,7 +97,7 @@ impl Snapshots {
         let temporary = state
             .find_snapshots(SnapshotKey::Temporary)
             .filter(|(.., item)| item.state == SnapshotState::Ready);
-        let (unused, bases) = backup_snapshots(view);
+        let ExpendableSnapshots { unused, bases } = backup_snapshots(view);
         let temporary = temporary.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
         let temporary = Vec::from_iter(temporary.chain(unused));
         plan.is_waiting |= !temporary.is_empty();
@@ -160,9 +160,16 @@ impl Snapshots {
     }
 }
 
-/// Returns the snapshots of backups that nothing needs, and the bases of future backups in pools that are about to fill
-/// up. Without its base, the next backup is full (BACKUP B6).
-fn backup_snapshots(view: ClusterView<'_>) -> (Vec<SnapshotRef>, Vec<SnapshotRef>) {
+/// The snapshots of backups that can be deleted.
+struct ExpendableSnapshots {
+    /// Nothing needs these.
+    unused: Vec<SnapshotRef>,
+    /// The bases of future backups in pools that are about to fill up. Without its base, the next backup is full
+    /// (BACKUP B6).
+    bases: Vec<SnapshotRef>,
+}
+
+fn backup_snapshots(view: ClusterView<'_>) -> ExpendableSnapshots {
     let state = view.state;
     let ready =
         state.find_snapshots(SnapshotKey::Backup).filter(|(.., item)| item.state == SnapshotState::Ready);
@@ -179,7 +186,7 @@ fn backup_snapshots(view: ClusterView<'_>) -> (Vec<SnapshotRef>, Vec<SnapshotRef
     bases.retain(|base| {
         state.volumes.get(&base.volume).is_some_and(|volume| volume.pools().into_iter().any(is_filling))
     });
-    (unused, bases)
+    ExpendableSnapshots { unused, bases }
 }
 
 /// Names a scheduled snapshot. Every leader derives the same name, so a repeated proposal takes no second snapshot.

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Volume;
 use crate::ids::{NodeId, PoolId, ReplicaId};
+use crate::revision::StateRevision;
 
 /// A state revision that is ordered across cluster incarnations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -20,7 +21,7 @@ pub struct Revision {
     /// The cluster's incarnation.
     pub incarnation: u64,
     /// The state's revision.
-    pub revision: u64,
+    pub revision: StateRevision,
 }
 
 /// A volume's configuration at a given revision.

@@ -3,6 +3,8 @@
 use ashlar_cipher::{KeyId, Wrapped};
 use serde::{Deserialize, Serialize};
 
+use crate::revision::{MasterKeyGeneration, StateRevision};
+
 /// The cluster's settings, from the activation of its first master key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -10,9 +12,9 @@ pub struct EncryptionSettings {
     /// The master key that wraps all new secrets, and to which the others are rewrapped.
     pub current: KeyId,
     /// Incremented whenever another key becomes current.
-    pub generation: u64,
+    pub generation: MasterKeyGeneration,
     /// The revision of the last change to wrapped keys. Nodes report it once their devices have that change.
-    pub rewrap_revision: u64,
+    pub rewrap_revision: StateRevision,
     /// Whether new volumes are encrypted unless their request says otherwise.
     pub is_default: bool,
 }
@@ -23,7 +25,7 @@ pub struct EncryptionSettings {
 pub struct VolumeEncryption {
     pub data_key: Wrapped,
     /// The [`EncryptionSettings::generation`] in which it was wrapped.
-    pub generation: u64,
+    pub generation: MasterKeyGeneration,
     /// Whether it has reached the devices of the replicas. No data is written before (ENCRYPTION E8).
     pub is_stored: bool,
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::snapshot::AbortCause;
 use super::{ConditionKey, IntegrityEvent, SchedulingState, Volume};
 use crate::ids::{DeviceId, VolumeId};
+use crate::revision::StateRevision;
 
 /// Number of events retained (about 2 MB). The oldest are dropped first.
 pub const EVENTS_MAX: usize = 10_000;
@@ -16,7 +17,7 @@ pub const EVENTS_MAX: usize = 10_000;
 #[serde(deny_unknown_fields)]
 pub struct Event {
     /// The state revision after the event. Events from one command share a revision.
-    pub revision: u64,
+    pub revision: StateRevision,
     /// Timestamp in milliseconds since the Unix epoch.
     pub timestamp_ms: u64,
     /// The event type and details.
@@ -534,20 +535,20 @@ mod tests {
     #[test]
     fn oldest_events_are_dropped_and_gaps_are_detected() {
         let mut state = State::new(Uuid::nil());
-        assert_eq!(state.event_after(0), Some(1));
+        assert_eq!(state.event_after(StateRevision::ZERO), Some(1));
         for revision in 0..EVENTS_MAX as u64 + 5 {
-            state.revision = revision;
+            state.revision = StateRevision(revision);
             state.record_event(replica("db", ReplicaChange::OutOfSync));
         }
         assert_eq!(state.events.len(), EVENTS_MAX);
         let last = EVENTS_MAX as u64 + 5;
         assert_eq!(
-            state.event_after(5),
+            state.event_after(StateRevision(5)),
             None,
             "events up to the oldest retained revision may have been dropped"
         );
         assert_eq!(
-            [6, last - 1, last].map(|revision| state.event_after(revision)),
+            [6, last - 1, last].map(|revision| state.event_after(StateRevision(revision))),
             [Some(7), Some(last), Some(last + 1)]
         );
     }
@@ -562,7 +563,7 @@ mod tests {
         ] {
             state.record_event(replica(name, change));
         }
-        state.revision += 1;
+        state.revision.advance();
         state.record_event(replica("db", ReplicaChange::InSync));
         let texts: Vec<_> = state.events.values().map(|event| event.kind.to_string()).collect();
         let [one, two, three] = <[String; 3]>::try_from(texts).expect("three events");

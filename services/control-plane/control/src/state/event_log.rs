@@ -5,12 +5,13 @@ use super::{
     VolumeRef,
 };
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
+use crate::revision::StateRevision;
 
 impl State {
     /// Records an event for the command being applied.
     pub(crate) fn record_event(&mut self, kind: EventKind) {
         // The revision is incremented after the command completes.
-        let revision = self.revision + 1;
+        let revision = self.revision.next();
         let timestamp_ms = self.now_ms;
         let last = self.events.get_max().map(|(number, event)| (*number, event.revision));
         if let Some((number, last_revision)) = last
@@ -29,7 +30,7 @@ impl State {
     }
 
     /// Returns the sequence number of the first event after `revision`, or `None` if such events may have been dropped.
-    pub fn event_after(&self, revision: u64) -> Option<u64> {
+    pub fn event_after(&self, revision: StateRevision) -> Option<u64> {
         let Some((first, oldest)) = self.events.get_min() else { return Some(1) };
         if *first > 1 && revision < oldest.revision {
             return None;

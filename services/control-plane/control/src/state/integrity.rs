@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::BLOCK_BYTES;
 use crate::ids::{Layer, PoolId};
+use crate::revision::StateRevision;
 
 /// Number of lost ranges in a record beyond which neighbors are merged. They take about 6 KB.
 pub const LOST_RANGES_MAX: usize = 256;
@@ -52,8 +53,8 @@ pub struct LostRange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Acceptance {
-    /// Distinguishes the request from an earlier one that it has replaced.
-    pub id: u64,
+    /// The revision at the time of the request, which distinguishes it from an earlier one that it has replaced.
+    pub id: StateRevision,
     /// The requested part of the ranges that were lost at the time. Blocks that are lost later elsewhere stay lost.
     pub ranges: Vec<LostRange>,
     /// The pools whose replicas may supply the data, or none to leave the choice to the primary.
@@ -65,8 +66,8 @@ pub struct Acceptance {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scrub {
-    /// Distinguishes the request from an earlier one.
-    pub id: u64,
+    /// The revision at the time of the request, which distinguishes it from an earlier one.
+    pub id: StateRevision,
     /// Whether it has ended, and how.
     pub stage: ScrubStage,
     /// Time of the request, in milliseconds since the Unix epoch.

@@ -48,6 +48,7 @@ use uuid::Uuid;
 
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, ReplicaId, SegmentId, StartToken, VolumeId};
+use crate::revision::StateRevision;
 
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
@@ -102,7 +103,7 @@ pub use volume_backup::{
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
 pub use volume_settings::{BlockSize, FailureDomain, PlacementSettings};
-pub(crate) use voter_spread::VoterSpread;
+pub(crate) use voter_spread::{Domain, VoterSpread};
 
 /// How far the state's time may be ahead of the cluster time. Successive leaders differ by much less.
 const TIME_AHEAD_MS_MAX: u64 = 10_000;
@@ -114,7 +115,7 @@ pub struct State {
     /// The feature level that all members support.
     pub feature_level: FeatureLevel,
     /// Incremented by every accepted command. Watches resume from a revision (CONTROL C12).
-    pub revision: u64,
+    pub revision: StateRevision,
     /// The latest command timestamp, in milliseconds since the Unix epoch. Only [`crate::Command::RewindTime`] moves it
     /// back (CONTROL C8).
     pub now_ms: u64,
@@ -191,7 +192,7 @@ impl State {
         Self {
             cluster,
             feature_level: FeatureLevel::NEWEST,
-            revision: 0,
+            revision: StateRevision::ZERO,
             now_ms: 0,
             members: Table::default(),
             start_tokens: Table::default(),

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
+use crate::revision::StateRevision;
 
 /// A key-value pair in the state store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +63,7 @@ pub const HEADER_KEY: &str = "state";
 struct Header {
     cluster: Uuid,
     level: FeatureLevel,
-    revision: u64,
+    revision: StateRevision,
     now_ms: u64,
     last_member: MemberId,
     #[serde(default, skip_serializing_if = "BackgroundPriority::is_default")]

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Format, PlacementSettings, Population};
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
+use crate::revision::HistoryRevision;
 
 /// Maximum number of snapshots per volume, including hidden ones. Bounds the size of its record.
 pub const SNAPSHOTS_MAX: usize = 1024;
@@ -54,9 +55,9 @@ pub struct History {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_removal: Option<(SnapshotId, AbortCause)>,
     /// Incremented by every change that can affect the set of views or the space that they hold.
-    pub revision: u64,
+    pub revision: HistoryRevision,
     /// The revision of the last usage report. While it differs, the primary must reclaim and report (CONTROL C33).
-    pub reported_revision: u64,
+    pub reported_revision: HistoryRevision,
     /// The snapshot from which the volume was cloned. It may no longer exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<SnapshotRef>,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BlockSize, JobFailure, RunLink, Schedule, Secret, SnapshotRef, Table};
 use crate::ids::{SeriesId, VolumeId};
+use crate::revision::GarbageRevision;
 
 /// Starts the names of the snapshots that backups and standbys take. Clients cannot choose such a name.
 pub const BACKUP_PREFIX: &str = "backup:";
@@ -102,9 +103,9 @@ pub struct Series {
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
     pub covered_ms: u64,
     /// Incremented whenever objects become garbage, or the volume is renamed.
-    pub garbage_revision: u64,
+    pub garbage_revision: GarbageRevision,
     /// The revision of the last collection.
-    pub collected_revision: u64,
+    pub collected_revision: GarbageRevision,
     /// The attempt that was abandoned last, until a collection has followed its last possible upload.
     pub abandoned_attempt: Option<u64>,
     /// The errors of the jobs that are being retried.
@@ -223,8 +224,8 @@ impl Series {
             damaged: BTreeSet::new(),
             schedules: BTreeMap::new(),
             covered_ms: now_ms,
-            garbage_revision: 0,
-            collected_revision: 0,
+            garbage_revision: GarbageRevision::ZERO,
+            collected_revision: GarbageRevision::ZERO,
             abandoned_attempt: None,
             failures: BTreeMap::new(),
         }
@@ -264,7 +265,7 @@ impl Backups {
         for key in Vec::from_iter(outdated.map(|(key, _)| key.clone())) {
             if let Some(series) = self.series.get_mut(&key) {
                 series.renamed_to = Some(name.to_owned());
-                series.garbage_revision += 1;
+                series.garbage_revision.advance();
             }
         }
     }

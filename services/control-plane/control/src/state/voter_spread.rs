@@ -12,6 +12,12 @@ pub(crate) struct VoterSpread<'a> {
     labels: Vec<(&'a str, BTreeMap<MemberId, &'a str>)>,
 }
 
+/// A failure domain, such as the rack `r1`.
+pub(crate) struct Domain<'a> {
+    pub(crate) label: &'a str,
+    pub(crate) value: &'a str,
+}
+
 impl<'a> VoterSpread<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
         let mut labels = BTreeMap::<&str, BTreeMap<MemberId, &str>>::new();
@@ -45,15 +51,15 @@ impl<'a> VoterSpread<'a> {
         (0..self.labels.len()).map(|label| each.iter().map(|counts| counts[label]).sum()).collect()
     }
 
-    /// Returns the label and value of each domain without which `voters` have no quorum.
-    pub(crate) fn critical_domains(&self, voters: &BTreeSet<MemberId>) -> Vec<(&'a str, &'a str)> {
+    /// Returns each domain without which `voters` have no quorum.
+    pub(crate) fn critical_domains(&self, voters: &BTreeSet<MemberId>) -> Vec<Domain<'a>> {
         let mut critical = Vec::new();
         for (label, values) in &self.labels {
             let domains: Vec<&'a str> =
                 voters.iter().filter_map(|voter| values.get(voter)).copied().collect();
             let voters_in = |domain: &str| domains.iter().filter(|other| **other == domain).count();
             if let Some(domain) = domains.iter().find(|domain| voters_in(domain) * 2 >= voters.len()) {
-                critical.push((*label, *domain));
+                critical.push(Domain { label, value: domain });
             }
         }
         critical

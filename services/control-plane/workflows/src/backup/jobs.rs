@@ -94,7 +94,7 @@ fn live_objects(state: &State, series: &Series) -> LiveObjects {
         next_number: series.next_number,
         heads: heads.into_iter().map(stored_link).collect(),
         open_attempt: if is_uploading { series.next_attempt - 1 } else { series.next_attempt },
-        name_revision: series.garbage_revision,
+        name_revision: series.garbage_revision.0,
     }
 }
 

@@ -209,9 +209,9 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut verified_bytes = 0;
         let verification = async {
             while let Some(link) = next.clone() {
-                let (bytes, previous) = repository.verify_run(&name.series, &link).await?;
-                verified_bytes += bytes;
-                next = previous;
+                let run = repository.verify_run(&name.series, &link).await?;
+                verified_bytes += run.stored_bytes;
+                next = run.previous;
                 if self.0.now() >= deadline {
                     break;
                 }

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::pin::pin;
 
-use ashlar_backup::{BackupName, Chunk, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
+use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
 use ashlar_control::command::SeriesChange;
 use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
 use ashlar_proto::reason::Reason;
@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
-use crate::transfer::Batch;
+use crate::transfer::{Batch, RangePage};
 
 /// Number of chunks that are compressed and uploaded at a time.
 const UPLOADS_MAX: u64 = 16;
@@ -40,6 +40,23 @@ struct Attempt<'a, B> {
     backup: &'a VolumeBackup,
 }
 
+/// The data for one chunk.
+struct ChunkContents {
+    ranges: Vec<DataRange>,
+    /// The part of the volume that the chunk covers, including the gaps between its ranges.
+    covered: Range<u64>,
+}
+
+/// The chunks that have been stored since the last commit.
+#[derive(Default)]
+struct Run {
+    chunks: Vec<ChunkEntry>,
+    /// The size of their volume data, without zeroes.
+    data_bytes: u64,
+    /// The size of their objects, after compression and encryption.
+    stored_bytes: u64,
+}
+
 /// Returns the size of a snapshot, unless it has been deleted.
 fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
     let volume = state.known_volume(snapshot.volume)?;
@@ -47,12 +64,12 @@ fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
     Some(found.bytes)
 }
 
-/// Groups batches into the contents of chunks, and adds the part of the volume that each covers.
+/// Groups batches into the contents of chunks.
 fn group(
     batches: impl Stream<Item = Result<Batch, Status>> + Unpin,
     remaining: Range<u64>,
     chunk_bytes: u64,
-) -> impl Stream<Item = Result<(Vec<DataRange>, Range<u64>), Status>> {
+) -> impl Stream<Item = Result<ChunkContents, Status>> {
     let size = remaining.end;
     stream::try_unfold((batches, None, remaining.start), move |(mut batches, mut next, start)| async move {
         if start >= size {
@@ -74,7 +91,7 @@ fn group(
                 end = batch.end;
             }
         }
-        let chunk = (ranges, start..end);
+        let chunk = ChunkContents { ranges, covered: start..end };
         Ok(Some((chunk, (batches, next, end))))
     })
 }
@@ -179,8 +196,8 @@ impl<C: DataClient> Workflows<'_, C> {
         // Measuring reads all checksums, so it is done only if the last result no longer suffices.
         if is_too_long(&chain) {
             let pages = self.list_ranges(state, job.backup.snapshot, None, 0);
-            let add = |sum: u64, (ranges, _): (Vec<Range<u64>>, u64)| {
-                future::ok(sum + ranges.iter().map(|range| range.end - range.start).sum::<u64>())
+            let add = |sum: u64, page: RangePage| {
+                future::ok(sum + page.ranges.iter().map(|range| range.end - range.start).sum::<u64>())
             };
             chain.live_bytes = pages.try_fold(0, add).await?;
         }
@@ -214,62 +231,72 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut begun = self.0.now();
         let batches = pin!(self.read_ranges(state, job.backup.snapshot, base, offset));
         let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
-        let uploads = group(batches, offset..size, chunk_bytes).map_ok(|(ranges, covered)| {
-            let id = ChunkId { run: next, number: count };
-            let end = covered.end;
-            let now = self.0.now();
-            count += 1;
-            let ends_run =
-                end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
-            if ends_run {
-                next.position += 1;
-                count = 0;
-                begun = now;
-            }
-            async move {
-                let range = covered.clone();
-                let build = move || build_chunk(ranges, covered, base.is_none());
-                let stored = job.repository.put_chunk(&job.name, id, range, build).await.map_err(failed)?;
-                Ok::<_, Status>((stored, ends_run.then_some((id.run, end))))
-            }
-        });
+        let uploads =
+            group(batches, offset..size, chunk_bytes).map_ok(|ChunkContents { ranges, covered }| {
+                let id = ChunkId { run: next, number: count };
+                let end = covered.end;
+                let now = self.0.now();
+                count += 1;
+                let ends_run =
+                    end == size || count >= limits.run_chunks || now.since(begun) >= limits.commit_interval;
+                if ends_run {
+                    next.position += 1;
+                    count = 0;
+                    begun = now;
+                }
+                async move {
+                    let range = covered.clone();
+                    let build = move || build_chunk(ranges, covered, base.is_none());
+                    let stored =
+                        job.repository.put_chunk(&job.name, id, range, build).await.map_err(failed)?;
+                    Ok::<_, Status>((stored, ends_run.then_some((id.run, end))))
+                }
+            });
         let mut uploads =
             pin!(uploads.try_buffered((UPLOAD_BYTES_MAX / chunk_bytes).clamp(1, UPLOADS_MAX) as usize));
-        let mut chunks = Vec::new();
-        let mut data_bytes = 0;
-        let mut stored_bytes = 0;
+        let mut run = Run::default();
         while let Some((stored, completed)) = uploads.try_next().await? {
-            chunks.push(stored.entry);
-            data_bytes += stored.data_bytes;
-            stored_bytes += stored.stored_bytes;
-            let Some((run, offset)) = completed else { continue };
-            let previous = upload.as_ref().map(|upload| upload.chain.head.clone());
-            let index = Index { previous: previous.as_ref().map(stored_link), chunks };
-            let head = recorded_link(job.repository.put_index(&job.name, run, &index).await.map_err(failed)?);
-            let before = upload.as_ref().map(|upload| &upload.chain);
-            let cost_bytes = before.map_or(0, |chain| chain.cost_bytes) + data_bytes;
-            let chain = Chain {
-                head,
-                stored_bytes: before.map_or(0, |chain| chain.stored_bytes) + stored_bytes,
-                cost_bytes,
-                live_bytes: match before {
-                    Some(chain) if base.is_some() => chain.live_bytes,
-                    _ => cost_bytes,
-                },
-            };
-            let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
-            let new = Upload { base, offset, stored_bytes: own_bytes, chain };
-            upload = Some(new.clone());
-            self.change_series(
-                job.series,
-                SeriesChange::Advance { attempt: job.number, previous, upload: new },
-            )
-            .await?;
-            chunks = Vec::new();
-            data_bytes = 0;
-            stored_bytes = 0;
+            run.chunks.push(stored.entry);
+            run.data_bytes += stored.data_bytes;
+            run.stored_bytes += stored.stored_bytes;
+            if let Some((id, end)) = completed {
+                upload = Some(self.commit_run(job, upload, id, std::mem::take(&mut run), end).await?);
+            }
         }
         upload.ok_or_else(|| Status::internal("the snapshot is empty"))
+    }
+
+    /// Stores the index of a run that follows `upload` and ends at `offset`. Commits and returns the new progress.
+    async fn commit_run(
+        &self,
+        job: &Attempt<'_, C::Bucket>,
+        upload: Option<Upload>,
+        id: RunId,
+        run: Run,
+        offset: u64,
+    ) -> Result<Upload, Status> {
+        let Run { chunks, data_bytes, stored_bytes } = run;
+        let failed = target_status(&job.series.key.target);
+        let base = upload.as_ref().and_then(|upload| upload.base);
+        let before = upload.as_ref().map(|upload| &upload.chain);
+        let previous = before.map(|chain| chain.head.clone());
+        let index = Index { previous: previous.as_ref().map(stored_link), chunks };
+        let head = recorded_link(job.repository.put_index(&job.name, id, &index).await.map_err(failed)?);
+        let cost_bytes = before.map_or(0, |chain| chain.cost_bytes) + data_bytes;
+        let chain = Chain {
+            head,
+            stored_bytes: before.map_or(0, |chain| chain.stored_bytes) + stored_bytes,
+            cost_bytes,
+            live_bytes: match before {
+                Some(chain) if base.is_some() => chain.live_bytes,
+                _ => cost_bytes,
+            },
+        };
+        let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
+        let new = Upload { base, offset, stored_bytes: own_bytes, chain };
+        let change = SeriesChange::Advance { attempt: job.number, previous, upload: new.clone() };
+        self.change_series(job.series, change).await?;
+        Ok(new)
     }
 
     /// Stores the manifest. It depends only on the committed state, so a fenced attempt can write nothing else.
@@ -313,7 +340,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let name = BackupName { series: job.name.clone(), number, name: backup.name };
         let target = &job.series.key.target;
         let revision = job.series.find(state)?.garbage_revision;
-        job.repository.put_name(&job.name, revision).await.map_err(target_status(target))?;
+        job.repository.put_name(&job.name, revision.0).await.map_err(target_status(target))?;
         job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;
         self.change_series(job.series, SeriesChange::Complete { attempt: job.number }).await?;
         tracing::info!(backup = %name, target, bytes = upload.stored_bytes, "completed backup");

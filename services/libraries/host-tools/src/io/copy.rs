@@ -20,7 +20,7 @@ use ashlar_reactor::{IoBuf, Reply};
 use clap::Args;
 use serde::Serialize;
 
-use super::session::{PathStats, SessionArgs, SessionHandle, current};
+use super::session::{PathStats, SessionArgs, SessionHandle, Span, current};
 use super::verify::is_unused;
 use crate::data_cores::core_failure;
 
@@ -113,7 +113,7 @@ pub(crate) fn read(args: &ReadArgs, format: Format) -> Outcome {
 }
 
 fn read_all(args: &ReadArgs, attached: &SessionHandle) -> Outcome<TransferStats> {
-    let (offset, length) = attached.range(&args.session, args.session.length)?;
+    let Span { offset, length } = attached.range(&args.session, args.session.length)?;
     let name = if is_stdio(&args.to) { "standard output".to_owned() } else { args.to.display().to_string() };
     let failed = |error: io::Error| Failure::file(format!("writing to {name}"), &error);
     let mut out: Box<dyn Write> = if is_stdio(&args.to) {
@@ -201,21 +201,34 @@ fn open_input(args: &WriteArgs) -> Outcome<(Box<dyn Read>, Option<u64>)> {
     Ok((Box::new(file), Some(bytes.saturating_sub(args.skip))))
 }
 
+/// Returns the number of bytes to write, if known. Fails if `--length` exceeds the `available` input.
+fn requested_length(args: &WriteArgs, available: Option<u64>) -> Outcome<Option<u64>> {
+    if let (Some(length), Some(available)) = (args.session.length, available)
+        && available < length
+    {
+        let reason = format!("input has only {available} of the {length} bytes requested");
+        return Err(Failure::new(Exit::Precondition, format!("reading {}", args.from.display()), reason));
+    }
+    Ok(args.session.length.or(available))
+}
+
+/// Fails if `head`, the start of the input, is the header of an image format such as qcow2.
+fn check_not_an_image(args: &WriteArgs, head: &[u8]) -> Outcome {
+    let Some(name) = image_probe::container(head) else { return Ok(()) };
+    let action = format!("reading {}", args.from.display());
+    let reason = format!("this is a {name} image, not the bytes of a disk");
+    Err(Failure::usage(action, reason).hint("run `ashlar volume import`, or use --raw"))
+}
+
 fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStats> {
+    let refuse =
+        |reason: String| Failure::new(Exit::Precondition, format!("writing to {}", attached.name), reason);
     let (source, available) = open_input(args)?;
-    let requested = match (args.session.length, available) {
-        (Some(length), Some(available)) if available < length => {
-            let reason = format!("input has only {available} of the {length} bytes requested");
-            return Err(Failure::new(Exit::Precondition, format!("reading {}", args.from.display()), reason));
-        }
-        (Some(length), _) => Some(length),
-        (None, available) => available,
-    };
-    let (offset, capacity) = attached.range(&args.session, requested)?;
+    let requested = requested_length(args, available)?;
+    let Span { offset, length: capacity } = attached.range(&args.session, requested)?;
     if !args.yes && !is_unused(attached, offset, capacity)? {
-        let reason = "the range contains data, which would be destroyed";
-        return Err(Failure::new(Exit::Precondition, format!("writing to {}", attached.name), reason)
-            .hint("use --yes to overwrite it"));
+        let reason = "the range contains data, which would be destroyed".to_owned();
+        return Err(refuse(reason).hint("use --yes to overwrite it"));
     }
     // If the input length is unknown, read one extra byte to detect input that does not fit.
     let mut source = source.take(if requested.is_some() { capacity } else { capacity.saturating_add(1) });
@@ -233,25 +246,13 @@ fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStat
             if bytes.is_empty() {
                 break;
             }
-            if offset + submitted == 0
-                && !args.raw
-                && let Some(name) = image_probe::container(&bytes)
-            {
-                let action = format!("reading {}", args.from.display());
-                return Err(Failure::usage(
-                    action,
-                    format!("this is a {name} image, not the bytes of a disk"),
-                )
-                .hint("run `ashlar volume import`, or use --raw"));
+            if offset + submitted == 0 && !args.raw {
+                check_not_an_image(args, &bytes)?;
             }
             if submitted + bytes.len() as u64 > capacity {
                 let reason =
                     format!("input is larger than the {capacity} bytes available from offset {offset}");
-                return Err(Failure::new(
-                    Exit::Precondition,
-                    format!("writing to {}", attached.name),
-                    reason,
-                ));
+                return Err(refuse(reason));
             }
             window.push_back((bytes.len() as u64, start_write(attached, offset + submitted, &bytes, fua)));
             submitted += bytes.len() as u64;
@@ -265,7 +266,7 @@ fn write_all(args: &WriteArgs, attached: &SessionHandle) -> Outcome<TransferStat
         && written < length
     {
         let reason = format!("input ended after {written} of the {length} bytes requested");
-        return Err(Failure::new(Exit::Precondition, format!("writing to {}", attached.name), reason));
+        return Err(refuse(reason));
     }
     attached.flush()?;
     drop(progress);

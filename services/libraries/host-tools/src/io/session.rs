@@ -214,13 +214,20 @@ impl SessionHandle {
         ErrorContext::new(format!("{action} {}", self.name))
     }
 
-    /// Validates the requested range against the namespace and returns its offset and length.
-    pub(crate) fn range(&self, args: &SessionArgs, length: Option<u64>) -> Outcome<(u64, u64)> {
+    /// Validates the requested range against the namespace. Without `length`, it extends to the end.
+    pub(crate) fn range(&self, args: &SessionArgs, length: Option<u64>) -> Outcome<Span> {
         range(&self.info, &self.name, args.offset, length)
     }
 }
 
-fn range(info: &NamespaceInfo, name: &str, offset: u64, length: Option<u64>) -> Outcome<(u64, u64)> {
+/// A part of a namespace, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) offset: u64,
+    pub(crate) length: u64,
+}
+
+fn range(info: &NamespaceInfo, name: &str, offset: u64, length: Option<u64>) -> Outcome<Span> {
     let action = || format!("selecting a range of {name}");
     if !offset.is_multiple_of(info.block_bytes.max(1)) {
         let reason =
@@ -239,7 +246,7 @@ fn range(info: &NamespaceInfo, name: &str, offset: u64, length: Option<u64>) -> 
             format!("{length} bytes at offset {offset} exceed the namespace size ({} bytes)", info.bytes);
         return Err(Failure::usage(action(), reason));
     }
-    Ok((offset, length))
+    Ok(Span { offset, length })
 }
 
 #[cfg(test)]
@@ -250,10 +257,10 @@ mod tests {
     fn ranges_stay_within_the_namespace() {
         let info = NamespaceInfo { block_bytes: 4096, bytes: 65536, transfer_max: 1 << 20, nguid: [0; 16] };
         let range = |offset, length| range(&info, "namespace 1", offset, length).map_err(|f| f.exit());
-        assert_eq!(range(0, None), Ok((0, 65536)));
-        assert_eq!(range(4096, None), Ok((4096, 61440)));
-        assert_eq!(range(4096, Some(100)), Ok((4096, 100)));
-        assert_eq!(range(65536, None), Ok((65536, 0)));
+        assert_eq!(range(0, None), Ok(Span { offset: 0, length: 65536 }));
+        assert_eq!(range(4096, None), Ok(Span { offset: 4096, length: 61440 }));
+        assert_eq!(range(4096, Some(100)), Ok(Span { offset: 4096, length: 100 }));
+        assert_eq!(range(65536, None), Ok(Span { offset: 65536, length: 0 }));
         for (offset, length) in [(1, None), (69632, None), (4096, Some(61441)), (0, Some(u64::MAX))] {
             assert_eq!(range(offset, length), Err(Exit::Usage), "{offset} {length:?}");
         }

@@ -244,15 +244,14 @@ fn measure(args: &PerfArgs, data_cores: &DataCores, plan: &Plan, cpus: &[Option<
     let window = Window { start, measure: start + args.warmup, end: start + args.warmup + args.time };
     let live: Vec<Arc<LiveCounters>> = cpus.iter().map(|_| Arc::default()).collect();
     let (stats, counters) = drive(data_cores, plan, range, window, &live)?;
-    let (header_digest, data_digest) = args.connection.digests();
     let target = TargetInfo {
         address: setup.address.to_string(),
         subsystem,
         nsid: range.nsid.0,
         block_bytes: u64::from(range.block_bytes),
         namespace_bytes: setup.namespace.blocks * u64::from(range.block_bytes),
-        header_digest,
-        data_digest,
+        header_digest: args.connection.header_digest,
+        data_digest: args.connection.data_digest,
         sq_flow_control: flow_control == Switch::On,
     };
     let run = RunInfo {
@@ -267,11 +266,15 @@ fn measure(args: &PerfArgs, data_cores: &DataCores, plan: &Plan, cpus: &[Option<
 /// Delay between attempts to find a volume's primary.
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
+/// A connected path on which the namespace is accessible.
+struct AccessiblePath {
+    address: SocketAddr,
+    controller: Controller,
+    namespace: Namespace,
+}
+
 /// Connects to the first path on which the namespace is accessible. A run uses a single path.
-async fn connect_accessible_path(
-    target: &Target,
-    config: &HostConfig,
-) -> Outcome<(SocketAddr, Controller, Namespace)> {
+async fn connect_accessible_path(target: &Target, config: &HostConfig) -> Outcome<AccessiblePath> {
     let Target { addresses, subsystem, nsid, .. } = target;
     let mut first_failure = None;
     for &address in addresses {
@@ -288,7 +291,7 @@ async fn connect_accessible_path(
         };
         let failure = match probe.await {
             Ok((controller, namespace, AnaState::Optimized | AnaState::NonOptimized)) => {
-                return Ok((address, controller, namespace));
+                return Ok(AccessiblePath { address, controller, namespace });
             }
             Ok((controller, _, access)) => {
                 // No I/O used this controller, so errors during shutdown are ignored.
@@ -324,7 +327,7 @@ fn attach(args: &PerfArgs, target: Target, data_cores: &DataCores, plan: &Plan) 
     };
     data_cores.run(move || async move {
         let start = now();
-        let (address, controller, namespace) = loop {
+        let AccessiblePath { address, controller, namespace } = loop {
             match connect_accessible_path(&target, &config).await {
                 // A volume that was just created or moved may not be accessible yet.
                 Err(failure)

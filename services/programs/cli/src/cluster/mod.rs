@@ -9,15 +9,14 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::requests::fetch_health;
+use ashlar_client::requests::{fetch_health, fetch_nodes};
 use ashlar_client::units::{InvalidValue, parse_duration};
 use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
-use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{
     Cluster, CreateClusterRequest, CreateJoinTokenRequest, FinalizeUpgradeRequest, GetClusterRequest,
-    JoinClusterRequest, ListNodesRequest, Member, MemberRole, RecoverClusterRequest, RemoveMemberRequest,
+    JoinClusterRequest, Member, MemberRole, RecoverClusterRequest, RemoveMemberRequest,
 };
 use clap::{Args, Subcommand};
 
@@ -231,7 +230,7 @@ fn remove(args: &RemoveArgs) -> Outcome {
             client.remove_member(RemoveMemberRequest { member_id: id }).await?;
             return Ok(Removal::Done);
         }
-        let nodes = NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
+        let nodes = fetch_nodes(channel).await?.nodes;
         // Skip reachable nodes: they are about to register their new member ID.
         let former_members =
             nodes.into_iter().filter(|node| node.unreachable && !members.contains(&node.member_id));

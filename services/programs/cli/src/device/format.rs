@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::units::{format_bytes, parse_size};
+use ashlar_io::{NodeId, PoolId};
 use ashlar_reactor::world::{FileDevice, ReactorWorld};
 use ashlar_store::device::{ExistingData, FormatError, FormatOptions, TornBlocks, format};
 use ashlar_store::format::{DeviceId, Label};
@@ -95,8 +96,8 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         device: DeviceId(Uuid::new_v4()),
         cluster: None,
         // Assigned by the first node that uses the device.
-        node: Uuid::nil(),
-        pool: Uuid::nil(),
+        node: NodeId(Uuid::nil()),
+        pool: PoolId(Uuid::nil()),
         lanes: args.lanes,
         label,
         formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_io::{SegmentIndex, VolumeId};
 use ashlar_reactor::world::ReactorWorld;
 use ashlar_store::device::inspect::{BlockHistory, EventKind, LaneReport};
 use ashlar_store::device::{DeviceReport, history, inspect};
@@ -38,7 +39,7 @@ pub(crate) struct InspectArgs {
 pub(crate) fn run(args: &InspectArgs, format: Format) -> Outcome {
     let action = format!("inspecting {}", args.path.display());
     if let (Some(volume), Some(block)) = (args.volume, args.block) {
-        let segment = SegmentId { volume, index: args.segment };
+        let segment = SegmentId { volume: VolumeId(volume), index: SegmentIndex(args.segment) };
         let extent = ExtentId { segment, index: ExtentIndex(block / EXTENT_BLOCKS) };
         let found = {
             let action = action.clone();

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_cipher::Wrapped;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_io::{NodeId, PoolId, VolumeId};
 use ashlar_store::device::{SalvagePlan, SegmentPlan};
 use ashlar_store::format::Superblock;
 use ashlar_store::{EXTENT_BLOCKS, Layer};
@@ -24,13 +25,13 @@ const SHARDS: u32 = 32;
 #[serde(default)]
 struct NodeState {
     revision: u64,
-    replicas: BTreeMap<Uuid, Vec<Vec<LocalReplica>>>,
-    volume_records: BTreeMap<Uuid, Record>,
+    replicas: BTreeMap<VolumeId, Vec<Vec<LocalReplica>>>,
+    volume_records: BTreeMap<VolumeId, Record>,
 }
 
 #[derive(Deserialize)]
 struct LocalReplica {
-    pool: Uuid,
+    pool: PoolId,
     devices: BTreeSet<Uuid>,
 }
 
@@ -80,7 +81,7 @@ struct Segment {
 
 #[derive(Deserialize)]
 struct Replica {
-    pool: Uuid,
+    pool: PoolId,
     in_sync: Option<IgnoredAny>,
 }
 
@@ -92,7 +93,7 @@ struct SegmentHistory {
 
 #[derive(Deserialize)]
 struct Ancestor {
-    volume: Uuid,
+    volume: VolumeId,
     layer: u32,
 }
 
@@ -108,7 +109,7 @@ pub(super) struct Selection<'a> {
 /// The newest backup of each node, and the devices that have been given.
 #[derive(Default)]
 pub(super) struct Backups {
-    nodes: BTreeMap<Uuid, NodeState>,
+    nodes: BTreeMap<NodeId, NodeState>,
     devices: BTreeSet<Uuid>,
 }
 
@@ -127,7 +128,7 @@ impl Backups {
     }
 
     /// Returns the newest record of each volume.
-    fn volumes(&self) -> BTreeMap<Uuid, Volume> {
+    fn volumes(&self) -> BTreeMap<VolumeId, Volume> {
         let mut records = Vec::from_iter(self.nodes.values().flat_map(|state| &state.volume_records));
         records.sort_by_key(|(_, record)| record.as_of);
         records
@@ -137,7 +138,7 @@ impl Backups {
     }
 
     /// Returns the key and the logical block size of a volume, if it is encrypted.
-    pub(super) fn data_key(&self, id: Uuid) -> Option<(Wrapped, u32)> {
+    pub(super) fn data_key(&self, id: VolumeId) -> Option<(Wrapped, u32)> {
         let Volume { encryption, block_size, .. } = self.volumes().remove(&id)?;
         let data_key = encryption?.data_key;
         let block_size = block_size.and_then(|bytes| bytes.parse().ok()).unwrap_or(BLOCK_BYTES as u32);
@@ -145,7 +146,11 @@ impl Backups {
     }
 
     /// Describes the selected volume. `stored` are the volumes that have shards on the devices.
-    pub(super) fn plan(&self, selection: &Selection<'_>, stored: &BTreeSet<Uuid>) -> Outcome<SalvagePlan> {
+    pub(super) fn plan(
+        &self,
+        selection: &Selection<'_>,
+        stored: &BTreeSet<VolumeId>,
+    ) -> Outcome<SalvagePlan> {
         let action = format!("salvaging volume {}", selection.volume);
         let volumes = self.volumes();
         let snapshot_of = |volume: &Volume| {
@@ -153,7 +158,7 @@ impl Backups {
             let (layer, snapshot) = snapshots.find(|(_, found)| Some(&*found.name) == selection.snapshot)?;
             Some((Layer(*layer), snapshot.bytes))
         };
-        let wanted = Uuid::parse_str(selection.volume).ok();
+        let wanted = Uuid::parse_str(selection.volume).ok().map(VolumeId);
         // A deleted volume stays hidden while it has snapshots (CONTROL C35).
         let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
             let has_name = volume.name == selection.volume;
@@ -203,7 +208,7 @@ impl Backups {
         })
     }
 
-    fn segment(&self, volume: Uuid, index: usize, segment: &Segment) -> SegmentPlan {
+    fn segment(&self, volume: VolumeId, index: usize, segment: &Segment) -> SegmentPlan {
         let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
         let pools = BTreeSet::from_iter(in_sync.map(|replica| replica.pool));
         let mut local =
@@ -218,8 +223,8 @@ impl Backups {
 }
 
 /// Lists the volumes that can be selected.
-fn describe(volumes: &BTreeMap<Uuid, Volume>, stored: &BTreeSet<Uuid>) -> String {
-    let describe = |id: &Uuid| {
+fn describe(volumes: &BTreeMap<VolumeId, Volume>, stored: &BTreeSet<VolumeId>) -> String {
+    let describe = |id: &VolumeId| {
         let Some(Volume { name, history, .. }) = volumes.get(id) else { return format!("\n  {id}") };
         let snapshots = history.snapshots.values().map(|snapshot| format!(", snapshot {}", snapshot.name));
         format!("\n  {id} ({name}{})", String::from_iter(snapshots))
@@ -239,7 +244,9 @@ mod tests {
 
     #[test]
     fn name_selects_the_visible_volume_or_the_one_with_the_snapshot() {
-        let [old, new, pool, device] = [1, 2, 3, 4].map(Uuid::from_u128);
+        let [old, new] = [1, 2].map(Uuid::from_u128).map(VolumeId);
+        let pool = PoolId(Uuid::from_u128(3));
+        let device = Uuid::from_u128(4);
         let record = |history, ancestors| {
             let replicas = json!({ pool.to_string(): { "pool": pool, "in_sync": {} } });
             let segments = json!([{ "replicas": replicas, "history": { "ancestors": ancestors } }]);
@@ -255,7 +262,8 @@ mod tests {
             },
         });
         let state = serde_json::from_value(state).expect("decode state");
-        let backups = Backups { nodes: [(pool, state)].into(), devices: [device].into() };
+        let backups =
+            Backups { nodes: [(NodeId(Uuid::from_u128(5)), state)].into(), devices: [device].into() };
         let plan =
             |volume, snapshot| backups.plan(&Selection { volume, snapshot, bytes: None }, &[old, new].into());
         let head = plan("db", None).expect("find volume");

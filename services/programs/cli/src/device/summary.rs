@@ -32,8 +32,8 @@ impl DeviceSummary {
         Self {
             device: superblock.device.to_string(),
             label: superblock.label.to_string(),
-            node: non_nil(superblock.node),
-            pool: non_nil(superblock.pool),
+            node: non_nil(superblock.node.0),
+            pool: non_nil(superblock.pool.0),
             cluster: superblock.cluster.map(|id| id.to_string()),
             bytes: layout.device_blocks() * BLOCK_BYTES,
             lanes: layout.lanes(),

@@ -40,7 +40,7 @@ pub(super) fn run(args: &DrainArgs) -> Outcome {
             && (operation.node == *name || operation.name == format!("operations/drain-{name}"))
     };
     let moved = operation::wait(node, &action, "draining", is_this_drain)?;
-    let nodes = fetch_nodes(node, &action)?.nodes;
+    let nodes = node.call(&action, fetch_nodes)?.nodes;
     let mut named = nodes.iter().filter(|node| node.display_name == *name || node.uid == *name);
     if !named.any(|node| node.drain.is_some()) {
         return Err(Failure::new(Exit::Conflict, &action, "the drain was canceled"));

@@ -8,7 +8,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::Node;
 
 pub(super) fn run(node: &ApiArgs, format: Format) -> Outcome<String> {
-    format.render(&fetch_nodes(node, "listing nodes")?, |all| render(&all.nodes))
+    format.render(&node.call("listing nodes", fetch_nodes)?, |all| render(&all.nodes))
 }
 
 /// Renders one row per pool, or a single row for a node without pools.

@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::output::message;
-use ashlar_client::requests::{all_snapshots, all_volumes};
+use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
-use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
-    CheckMembersRequest, GetClusterRequest, GetHealthRequest, ListDevicesRequest, ListNodesRequest,
-    ListOperationsRequest, ListSnapshotsRequest, ListVolumesResponse,
+    CheckMembersRequest, GetClusterRequest, GetHealthRequest, ListDevicesRequest, ListOperationsRequest,
+    ListSnapshotsRequest, ListVolumesResponse,
 };
 use tonic::Status;
 
@@ -90,9 +89,7 @@ fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
         api_collector(node, "versions", async |channel| {
             Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())
         }),
-        api_collector(node, "nodes", async |channel| {
-            Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
-        }),
+        api_collector(node, "nodes", fetch_nodes),
         api_collector(node, "volumes", async |channel| {
             Ok(ListVolumesResponse { volumes: all_volumes(channel).await?, ..Default::default() })
         }),

@@ -21,7 +21,8 @@ pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
 
 /// Returns a volume's Kubernetes claim as `NAMESPACE/NAME`.
 fn claim(volume: &Volume) -> Option<String> {
-    volume_claim(|key| volume.labels.get(key)).map(|(namespace, name)| format!("{namespace}/{name}"))
+    let claim = volume_claim(|key| volume.labels.get(key).cloned())?;
+    Some(format!("{}/{}", claim.namespace, claim.name))
 }
 
 /// Returns what keeps hosts from a volume, if anything does.

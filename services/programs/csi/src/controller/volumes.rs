@@ -11,7 +11,7 @@ use super::clones::{ContentSource, is_clone};
 use super::names::volume_name;
 use crate::access;
 use crate::attachment::Attachment;
-use crate::capacity::{self, bounds, signed};
+use crate::capacity::{self, Bounds, bounds, signed};
 use crate::cluster::optional;
 use crate::condition::condition;
 use crate::fields::required;
@@ -105,7 +105,7 @@ impl Controller {
             let is_compatible = settings.matches(&existing) && !is_clone(&existing);
             (existing, is_compatible)
         };
-        let (min, max) = bounds(request.capacity_range)?;
+        let Bounds { min, max } = bounds(request.capacity_range)?;
         let sizes = min.unwrap_or(0).max(min_bytes)..=max.unwrap_or(u64::MAX);
         if !is_compatible || !sizes.contains(&volume.size_bytes) {
             return Err(Status::already_exists(format!(
@@ -152,7 +152,7 @@ impl Controller {
     ) -> Result<ControllerExpandVolumeResponse, Status> {
         let id = required("volume_id", &request.volume_id)?;
         let range = request.capacity_range.filter(|range| *range != csi::CapacityRange::default());
-        let (min, max) = bounds(Some(required("capacity_range", range)?))?;
+        let Bounds { min, max } = bounds(Some(required("capacity_range", range)?))?;
         if let Some(capability) = &request.volume_capability {
             access::sharing(capability)?;
         }

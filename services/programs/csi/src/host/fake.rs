@@ -47,8 +47,8 @@ pub(crate) struct FakeState {
     pub(crate) flush_timeouts: usize,
     /// Total simulated time spent in operations that timed out.
     pub(crate) waited: Duration,
-    /// Number of side effects before the simulated crash.
-    pub(crate) effects_left: usize,
+    /// Number of side effects before the simulated crash, or `None` for no crash.
+    pub(crate) effects_left: Option<usize>,
 }
 
 /// The state of the overlay on the disk.
@@ -111,7 +111,7 @@ impl FakeHost {
             missing_option: None,
             flush_timeouts: 0,
             waited: Duration::ZERO,
-            effects_left: usize::MAX,
+            effects_left: None,
         })
     }
 
@@ -121,11 +121,11 @@ impl FakeHost {
 
     fn apply_effect<T>(&self, change: impl FnOnce(&mut FakeState) -> T) -> io::Result<T> {
         let mut state = self.state();
-        if state.effects_left == 0 {
+        if state.effects_left == Some(0) {
             // Every later side effect fails too.
             return Err(io::Error::other("the plugin was killed"));
         }
-        state.effects_left -= 1;
+        state.effects_left = state.effects_left.map(|left| left - 1);
         Ok(change(&mut state))
     }
 

@@ -25,7 +25,7 @@ use tonic::Status;
 
 use super::client::{Client, Kind, KubernetesArgs};
 use super::control_loop::repeat;
-use super::drain_guard::DrainGuard;
+use super::drain_guard::{DrainActivity, DrainGuard};
 use super::events::Events;
 use super::membership::{self, CONFIG_MAP, Local, ObservedState, Record, Step};
 use super::readiness::{self, Stability};
@@ -243,7 +243,7 @@ impl BootstrapArgs {
             }
             let mut guard = DrainGuard { kubernetes, api: &self.api, events: &mut drains.events };
             match guard.reconcile(&self.labels) {
-                Ok(is_active) => drains.is_active = is_active,
+                Ok(activity) => drains.is_active = activity == DrainActivity::Active,
                 Err(failure) => outcomes.push(Err(failure)),
             }
         }

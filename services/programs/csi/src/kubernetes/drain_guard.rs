@@ -174,15 +174,23 @@ pub(super) struct DrainGuard<'a> {
     pub(super) events: &'a mut Events,
 }
 
+/// What a pass found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DrainActivity {
+    Idle,
+    /// A drain is in progress or has just ended, so the next pass should follow soon.
+    Active,
+}
+
 impl DrainGuard<'_> {
-    /// Returns whether a drain is in progress or has just ended, so that the next pass should follow soon.
-    pub(super) fn reconcile(&mut self, labels: &[String]) -> Outcome<bool> {
+    /// Makes one pass over the storage nodes that have `labels`.
+    pub(super) fn reconcile(&mut self, labels: &[String]) -> Outcome<DrainActivity> {
         let template = self.kubernetes.get(Kind::PodTemplate, TEMPLATE)?;
         let label = format!("{COMPONENT_LABEL}={COMPONENT}");
         // A drain cordons before it evicts, so a node that is read after its pods is cordoned if its canary is gone.
         let pods = self.kubernetes.list(Kind::Pod, &label)?;
         let budgets = self.kubernetes.list(Kind::PodDisruptionBudget, &label)?;
-        let storage = fetch_nodes(self.api, "listing nodes")?.nodes;
+        let storage = self.api.call("listing nodes", fetch_nodes)?.nodes;
         let nodes = self.kubernetes.nodes(labels)?;
         let mut outcomes = Vec::new();
         let mut wanted = BTreeSet::<String>::new();
@@ -193,7 +201,7 @@ impl DrainGuard<'_> {
             let Some(own) = storage.iter().find(|other| other.display_name == name) else { continue };
             let Some(template) = &template else {
                 if own.maintenance_reason == REASON && !node.is_cordoned {
-                    outcomes.push(end_maintenance(self.api, &name).map(|()| false));
+                    outcomes.push(end_maintenance(self.api, &name).map(|()| DrainActivity::Idle));
                 }
                 continue;
             };
@@ -212,16 +220,18 @@ impl DrainGuard<'_> {
             for object in objects {
                 let name = text(&object["metadata"]["name"]);
                 if !wanted.contains(name) {
-                    outcomes.push(self.kubernetes.delete(kind, name).map(|()| false));
+                    outcomes.push(self.kubernetes.delete(kind, name).map(|()| DrainActivity::Idle));
                 }
             }
         }
         // One failure does not prevent the other changes.
-        let mut is_active = false;
+        let mut activity = DrainActivity::Idle;
         for outcome in outcomes {
-            is_active |= outcome?;
+            if outcome? == DrainActivity::Active {
+                activity = DrainActivity::Active;
+            }
         }
-        Ok(is_active)
+        Ok(activity)
     }
 
     /// Returns whether the node is in maintenance, or else what its drain has to wait for.
@@ -238,7 +248,7 @@ impl DrainGuard<'_> {
         node: &Node,
         own: &v1::Node,
         observed: Observed<'_>,
-    ) -> Outcome<bool> {
+    ) -> Outcome<DrainActivity> {
         let drain = if observed.is_draining() { Some(self.start_maintenance(own)) } else { None };
         if drain == Some(Readiness::Ready(())) {
             if let [.., Presence::Active | Presence::Useless] = observed.parts {
@@ -251,7 +261,7 @@ impl DrainGuard<'_> {
                     message,
                 )?;
             }
-            return Ok(true);
+            return Ok(DrainActivity::Active);
         }
         for (part, presence) in observed.missing() {
             if presence != Presence::Absent {
@@ -271,7 +281,8 @@ impl DrainGuard<'_> {
             end_maintenance(self.api, &own.uid)?;
             self.events.forget(&node.name);
         }
-        Ok(drain.is_some() || observed.maintenance == REASON)
+        let is_active = drain.is_some() || observed.maintenance == REASON;
+        Ok(if is_active { DrainActivity::Active } else { DrainActivity::Idle })
     }
 }
 

@@ -85,7 +85,7 @@ fn attachments<'a>(node: &Node, volumes: &'a [Volume]) -> Vec<(&'a Volume, &'a S
     let mut attached = Vec::new();
     for volume in volumes {
         for host in volume.host_nqns.iter().chain(&volume.revoking_host_nqns) {
-            if parse_csi_host_nqn(host).is_some_and(|(name, _)| name == node.name) {
+            if parse_csi_host_nqn(host).is_some_and(|parts| parts.node_id == node.name) {
                 attached.push((volume, host));
             }
         }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::attachment::SUBSYSTEM_NQN_PREFIX;
-use crate::capacity::{bounds, signed};
+use crate::capacity::{Bounds, bounds, signed};
 use crate::condition::condition;
 use crate::fields::required;
 use crate::host::{Disk, FilesystemUsage, Host, Mount, Usage};
@@ -98,7 +98,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
     ) -> Result<NodeExpandVolumeResponse, Status> {
         required("volume_path", &request.volume_path)?;
         let id = volume_id(&request.volume_id)?;
-        let (min, max) = bounds(request.capacity_range)?;
+        let Bounds { min, max } = bounds(request.capacity_range)?;
         let _guard = self.locks.try_acquire(&id.to_string())?;
         let (mut disk, mount) = self.mounted_volume(id, &request.volume_path)?;
         if max.is_some_and(|max| disk.bytes > max) {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use tonic::Status;
+use uuid::Uuid;
 
 use super::{Cluster, Node, SHORT_TIMEOUT, find_mount, io_error, volume_id};
 use crate::access;
@@ -11,7 +12,9 @@ use crate::fields::required;
 use crate::host::{Host, Mount, MountPointKind};
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
-use ashlar_csi::v1::{NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest};
+use ashlar_csi::v1::{
+    NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, VolumeCapability,
+};
 
 /// Returns whether this is one of the kubelet's own bind mounts of a published volume, for `subPath` or a raw device
 /// (kubernetes/kubernetes, pkg/volume/util/subpath and pkg/volume/csi/csi_block.go). These do not count as other users,
@@ -23,10 +26,26 @@ fn is_kubelet_mount(mount_point: &Path) -> bool {
         || raw.is_some_and(|raw| components.get(raw + 1) != Some(&"publish"))
 }
 
+/// Fails if a single-writer volume, which is staged at `staged`, is already published.
+fn check_no_other_workload(
+    mounts: &[Mount],
+    staged: &Path,
+    is_this_volume: impl Fn(&Mount) -> bool,
+) -> Result<(), Status> {
+    let is_for_workload =
+        |mount: &Mount| mount.mount_point != staged && !is_kubelet_mount(&mount.mount_point);
+    if let Some(other) = mounts.iter().find(|mount| is_for_workload(mount) && is_this_volume(mount)) {
+        let other = other.mount_point.display();
+        let reason = format!("single-writer volume is already published at {other}");
+        return Err(Status::failed_precondition(reason));
+    }
+    Ok(())
+}
+
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(super) async fn publish(&self, request: NodePublishVolumeRequest) -> Result<(), Status> {
         let target = self.resolve_path("target_path", &request.target_path)?;
-        let capability = required("volume_capability", request.volume_capability)?;
+        let capability = required("volume_capability", request.volume_capability.clone())?;
         let id = volume_id(&request.volume_id)?;
         if request.staging_target_path.is_empty() {
             return Err(Status::failed_precondition(
@@ -38,21 +57,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let mode = capability.access_mode.map(|mode| mode.mode());
         let mut is_read_only = request.readonly || access::is_read_only(&capability);
         let _guard = self.locks.try_acquire(&id.to_string())?;
-        if let Ok(attachment) = Attachment::from_context(&request.publish_context)
-            && !self.has_path(id, &attachment)?
-        {
-            // The volume was force-detached while in use and has been attached again. The kubelet does not restage a
-            // volume that it never unstaged (kubernetes/kubernetes, pkg/volume/util/operationexecutor), and the old
-            // paths are fenced, so stage it here.
-            let stage = NodeStageVolumeRequest {
-                volume_id: request.volume_id.clone(),
-                publish_context: request.publish_context.clone(),
-                staging_target_path: request.staging_target_path.clone(),
-                volume_capability: Some(capability.clone()),
-                volume_context: request.volume_context.clone(),
-            };
-            self.stage_locked(id, &stage, &capability).await?;
-        }
+        self.restage_if_reattached(id, &request, &capability).await?;
         let not_staged = || Status::failed_precondition(format!("volume {id} is not staged"));
         let disk = self.disk(id)?.ok_or_else(not_staged)?;
         self.remove_stale_mount(&target).await?;
@@ -70,13 +75,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
             |mount: &Mount| if is_raw { mount.is_raw(&disk) } else { mount.device == disk.number };
         let existing = find_mount(&mounts, &target);
         if mode == Some(Mode::SingleNodeSingleWriter) && existing.is_none() {
-            let is_for_workload =
-                |mount: &Mount| mount.mount_point != staged && !is_kubelet_mount(&mount.mount_point);
-            if let Some(other) = mounts.iter().find(|mount| is_for_workload(mount) && is_this_volume(mount)) {
-                let other = other.mount_point.display();
-                let reason = format!("single-writer volume is already published at {other}");
-                return Err(Status::failed_precondition(reason));
-            }
+            check_no_other_workload(&mounts, &staged, is_this_volume)?;
         }
         match existing {
             Some(mount) if !is_this_volume(mount) => {
@@ -100,6 +99,29 @@ impl<M: Host, C: Cluster> Node<M, C> {
             self.run("mount", &["-o", "remount,bind,ro", &target.to_string_lossy()], SHORT_TIMEOUT).await?;
         }
         Ok(())
+    }
+
+    /// Stages a volume that was force-detached while in use and has been attached again. The kubelet does not restage a
+    /// volume that it never unstaged (kubernetes/kubernetes, pkg/volume/util/operationexecutor), and the old paths are
+    /// fenced. The caller holds the volume's lock.
+    async fn restage_if_reattached(
+        &self,
+        id: Uuid,
+        request: &NodePublishVolumeRequest,
+        capability: &VolumeCapability,
+    ) -> Result<(), Status> {
+        let Ok(attachment) = Attachment::from_context(&request.publish_context) else { return Ok(()) };
+        if self.has_path(id, &attachment)? {
+            return Ok(());
+        }
+        let stage = NodeStageVolumeRequest {
+            volume_id: request.volume_id.clone(),
+            publish_context: request.publish_context.clone(),
+            staging_target_path: request.staging_target_path.clone(),
+            volume_capability: Some(capability.clone()),
+            volume_context: request.volume_context.clone(),
+        };
+        self.stage_locked(id, &stage, capability).await
     }
 
     pub(super) async fn unpublish(&self, request: NodeUnpublishVolumeRequest) -> Result<(), Status> {

@@ -86,7 +86,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 _ => Ok(()),
             };
         };
-        let (filesystem, _) = access::filesystem(mount)?;
+        let filesystem = access::filesystem(mount)?.name;
         let is_read_only = volume.read_only || volume.read_only_host_nqns.contains(&attachment.host_nqn());
         self.remove_stale_mount(&mount_point).await?;
         match find_mount(&self.mounts()?, &mount_point) {

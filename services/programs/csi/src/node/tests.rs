@@ -119,20 +119,25 @@ async fn call_on(
     }
 }
 
-/// Calls `method`, simulates a crash after `effects` side effects, and retries. Returns the final state and whether the
-/// crash occurred.
-async fn killed_after(state: &FakeState, effects: usize, method: &str, access: Access) -> (FakeState, bool) {
+struct CrashRun {
+    final_state: FakeState,
+    /// False if the call completed before the crash was due.
+    was_killed: bool,
+}
+
+/// Calls `method`, simulates a crash after `effects` side effects, if given, and retries.
+async fn killed_after(state: &FakeState, effects: Option<usize>, method: &str, access: Access) -> CrashRun {
     let fake = FakeHost::from(FakeState { effects_left: effects, ..state.clone() });
     let was_killed = call(&fake, method, ID, access).await.is_err();
-    fake.state().effects_left = usize::MAX;
+    fake.state().effects_left = None;
     if was_killed {
         call(&fake, method, ID, access).await.expect("retry after crash");
     }
     // Missing paths are connected in the background.
     node(&fake).reconcile_all().await.expect("reconcile paths");
     tokio::task::yield_now().await;
-    let state = FakeState { effects_left: usize::MAX, ..fake.state().clone() };
-    (state, was_killed)
+    let final_state = fake.state().clone();
+    CrashRun { final_state, was_killed }
 }
 
 #[tokio::test]
@@ -152,11 +157,14 @@ async fn retry_after_crash_at_any_point_reaches_same_state() {
             if method == "NodeExpandVolume" {
                 state.volume.size_bytes *= 2;
             }
-            let (expected, _) = killed_after(&state, usize::MAX - 1, method, access).await;
+            let expected = killed_after(&state, None, method, access).await.final_state;
             for effects in 0.. {
-                let (after, was_killed) = killed_after(&state, effects, method, access).await;
-                assert_eq!(after, expected, "{method} for {access:?}, killed after {effects} effects");
-                if !was_killed {
+                let run = killed_after(&state, Some(effects), method, access).await;
+                assert_eq!(
+                    run.final_state, expected,
+                    "{method} for {access:?}, killed after {effects} effects"
+                );
+                if !run.was_killed {
                     break;
                 }
                 kills += 1;
@@ -518,7 +526,7 @@ async fn volume_is_not_found_at_a_path_where_it_is_not_mounted() {
 async fn node_info_registers_the_node_but_does_not_depend_on_the_cluster() {
     let fake = FakeHost::new(ID);
     for (effects_left, is_registered) in [(0, false), (1, true)] {
-        fake.state().effects_left = effects_left;
+        fake.state().effects_left = Some(effects_left);
         Service(node(&fake)).node_get_info(Request::new(NodeGetInfoRequest {})).await.expect("get node info");
         assert_eq!(fake.state().registered.contains("here"), is_registered);
     }
@@ -563,10 +571,10 @@ async fn journal_of_a_read_only_attachment_is_replayed_in_an_overlay_that_no_cra
         fake.state().volume.read_only_host_nqns = vec![HOST_NQN.to_owned()];
         fake.state().content = Some(("ext4".to_owned(), FormatProgress::Finished));
         fake.state().needs_recovery = true;
-        fake.state().effects_left = effects;
+        fake.state().effects_left = Some(effects);
         let staged = call(&fake, "NodeStageVolume", ID, EXT4).await;
         assert!(staged.is_ok() || effects < 7, "staging has more side effects than are tested");
-        fake.state().effects_left = usize::MAX;
+        fake.state().effects_left = None;
         if is_retried {
             call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
             call(&fake, "NodePublishVolume", ID, EXT4).await.expect("publish volume");
@@ -595,7 +603,7 @@ async fn failed_mount_does_not_reveal_its_flags() {
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
     fake.state().mounts.clear();
     // The check of the file system and the creation of the mount point succeed.
-    fake.state().effects_left = 2;
+    fake.state().effects_left = Some(2);
     let mount = MountVolume { mount_flags: vec!["secret".to_owned()], ..MountVolume::default() };
     let request = NodeStageVolumeRequest {
         volume_id: ID.to_string(),

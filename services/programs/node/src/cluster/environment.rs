@@ -20,6 +20,7 @@ use ashlar_control::raft::Identity;
 use ashlar_control::report::{BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
+use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::control::v1::{CallAgentRequest, OpenReplicasRequest, ShardLocation};
@@ -115,7 +116,7 @@ impl Environment for NodeEnvironment {
         let resolved = self.resolve(address).await?;
         let mut request = OpenReplicasRequest { volume: volume.to_string(), ..Default::default() };
         if let OpenScope::Listed(replicas) = scope {
-            request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment)));
+            request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment.0)));
         }
         let client = ReplicaServiceClient::new(self.plane.channel(address)?);
         let mut client = client.max_decoding_message_size(LOCATIONS_BYTES_MAX);
@@ -123,7 +124,7 @@ impl Environment for NodeEnvironment {
         let decode = |ShardLocation { segment, replica, shard, core }| {
             let replica = ReplicaId(replica.parse().ok()?);
             let core = CoreId(core.try_into().ok()?);
-            Some(((segment, replica, ShardIndex(shard)), core))
+            Some(((SegmentIndex(segment), replica, ShardIndex(shard)), core))
         };
         let unwritten =
             response.unwritten_replicas.iter().filter_map(|id| id.parse().ok().map(ReplicaId)).collect();

@@ -16,7 +16,7 @@ use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_nvme::reservation::{Effects, Reservations};
 use ashlar_target::Target;
 use ashlar_target::inventory::{AnaState, LbaSize};
-use ashlar_target::target::{ChangeError, Direction, NewNamespace, NewSubsystem};
+use ashlar_target::target::{BlockedPath, ChangeError, ConnectedHost, Direction, NewNamespace, NewSubsystem};
 
 use super::identity;
 use super::security::volume_access;
@@ -110,7 +110,7 @@ impl Exports {
         let lba = lba(export.block_size);
         let ana_state = ana_state(export);
         let namespace = NewNamespace { nsid: NSID, uuid, nguid, lba, blocks: None, ana_state };
-        let opener = VolumeOpener::new(id.0, &export.name, export.bytes, self.reservations.clone());
+        let opener = VolumeOpener::new(id, &export.name, export.bytes, self.reservations.clone());
         let mut added = self.target.add_namespace(&nqn, namespace, opener.clone()).await;
         if added.is_ok() {
             added = self.target.enable_reservations(&nqn, NSID).await;
@@ -150,7 +150,7 @@ impl Exports {
 
     pub(super) fn black_holes(&self) -> BTreeMap<VolumeId, BTreeMap<String, BlackHole>> {
         let mut volumes = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (subsystem, host, direction) in self.target.black_holes() {
+        for BlockedPath { subsystem, host, direction } in self.target.black_holes() {
             let direction = match direction {
                 Direction::FromHost => BlackHole::FromHost,
                 Direction::ToHost => BlackHole::ToHost,
@@ -168,8 +168,8 @@ impl Exports {
         let is_current = self.connected.borrow().generation == generation;
         if !is_current {
             let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
-            let pairs = self.target.connected().await;
-            for (subsystem, host) in pairs.unwrap_or_default() {
+            let connected = self.target.connected().await;
+            for ConnectedHost { subsystem, host } in connected.unwrap_or_default() {
                 if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
                     hosts.entry(*id).or_default().insert(host.as_str().to_owned());
                 }

@@ -7,7 +7,7 @@ use ashlar_control::ids::{NodeId, PoolId};
 use ashlar_control::state::{
     AbortCause, EventKind, Pool, PrimaryChangeCause, SchedulingState, SnapshotEvent, SnapshotState, State,
 };
-use ashlar_proto::volume_claim;
+use ashlar_proto::{VolumeClaim, volume_claim};
 use uuid::Uuid;
 
 /// Summary of the cluster as seen by this node. Volumes are keyed by their metric label.
@@ -27,8 +27,8 @@ pub struct ClusterStatus {
     pub backups: BTreeMap<(String, String), u64>,
     /// The Unix time of the backup that each standby whose primary is this node has applied, or 0.
     pub standbys: BTreeMap<String, u64>,
-    /// The namespace and name of the Kubernetes claim of each volume whose primary is this node.
-    pub claims: BTreeMap<String, (String, String)>,
+    /// The Kubernetes claim of each volume whose primary is this node.
+    pub claims: BTreeMap<String, VolumeClaim>,
     /// Number of primary changes caused by a node failure.
     pub failovers: u64,
     /// Number of snapshots aborted by a fault, counting each volume of a group.

@@ -56,8 +56,8 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     )?;
     let healthy = status.volumes.values().filter(|health| **health == VolumeHealth::Healthy).count() as u64;
     gauge(encoder, &DEGRADED, available - healthy)?;
-    let claims = status.claims.iter().map(|(id, (namespace, name))| {
-        [("volume", id.clone()), ("pvc_namespace", namespace.clone()), ("pvc_name", name.clone())]
+    let claims = status.claims.iter().map(|(id, claim)| {
+        [("volume", id.clone()), ("pvc_namespace", claim.namespace.clone()), ("pvc_name", claim.name.clone())]
     });
     infos(encoder, &CLAIM, claims)?;
     counter(encoder, &FAILOVERS, status.failovers)?;

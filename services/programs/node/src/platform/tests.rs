@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::reactor_core::{current_core, start};
-use ashlar_io::{LinkSecurity, PrimaryEpoch};
+use ashlar_io::{LinkSecurity, PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_reactor::world::{AnyDevice, MemoryDisk, ReactorWorld};
 use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_replication::ReplicaId;
@@ -39,11 +39,11 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
                 core: CoreId::FIRST,
             });
             let plan = ShardPlan {
-                segment: 0,
+                segment: SegmentIndex::FIRST,
                 shard: ShardIndex(0),
                 replicas: vec![(ReplicaId(Uuid::nil()), remote)],
             };
-            assert!(core.fence(Uuid::nil(), PrimaryEpoch(1), vec![plan]).await.is_err());
+            assert!(core.fence(VolumeId(Uuid::nil()), PrimaryEpoch(1), vec![plan]).await.is_err());
         });
     };
     cores.handle().run_on(CoreId(0), run).await.expect("run on core");

@@ -13,12 +13,12 @@ use crate::volumes::temp_dir;
 fn metrics_and_health_are_served() {
     let directory = temp_dir();
     let daemon = Daemon::start(&empty_node(directory.path()));
-    let (head, body) = daemon.get("/healthz");
-    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    assert_eq!(body, "ok\n");
-    let (head, _) = daemon.get("/metrics");
+    let health = daemon.get("/healthz");
+    assert!(health.head.starts_with("HTTP/1.1 200"), "{}", health.head);
+    assert_eq!(health.body, "ok\n");
+    let head = daemon.get("/metrics").head;
     assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0"), "{head}");
-    let (head, _) = daemon.get("/elsewhere");
+    let head = daemon.get("/elsewhere").head;
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
     assert_eq!(daemon.metric("ashlar_config_applied", &[]), Some(1.0));
     assert!(daemon.metric("ashlar_core_iterations_total", &[("core", "1")]) > Some(0.0));
@@ -31,7 +31,7 @@ fn idle_connections_do_not_block_health_checks() {
     let daemon = Daemon::start(&empty_node(directory.path()));
     let before = daemon.descriptors();
     let idle: Vec<TcpStream> = (0..IDLE_CONNECTIONS).map(|_| daemon.connect_to_metrics()).collect();
-    let (head, _) = daemon.get("/healthz");
+    let head = daemon.get("/healthz").head;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let held = daemon.descriptors() - before;
     assert!(held < IDLE_CONNECTIONS / 4, "idle connections hold {held} descriptors");

@@ -50,6 +50,12 @@ pub(crate) struct Daemon {
     ready: Value,
 }
 
+pub(crate) struct HttpResponse {
+    /// The status line and the headers.
+    pub(crate) head: String,
+    pub(crate) body: String,
+}
+
 impl Daemon {
     /// Starts a daemon and waits until it is ready.
     pub(crate) fn start(text: &str) -> Daemon {
@@ -137,8 +143,8 @@ impl Daemon {
         fs::read_dir(directory).expect("list file descriptors").count()
     }
 
-    /// Sends a GET request to the metrics server and returns the response headers and body.
-    pub(crate) fn get(&self, path: &str) -> (String, String) {
+    /// Sends a GET request to the metrics server.
+    pub(crate) fn get(&self, path: &str) -> HttpResponse {
         let address = text(&self.ready, "metrics");
         let mut stream = self.connect_to_metrics();
         stream.set_read_timeout(Some(TIMEOUT)).expect("set read timeout");
@@ -147,12 +153,12 @@ impl Daemon {
         let mut response = String::new();
         stream.read_to_string(&mut response).expect("read response");
         let (head, body) = response.split_once("\r\n\r\n").expect("response has headers and a body");
-        (head.to_owned(), body.to_owned())
+        HttpResponse { head: head.to_owned(), body: body.to_owned() }
     }
 
     /// Scrapes and parses the metrics.
     pub(crate) fn metrics(&self) -> Page {
-        let (_, body) = self.get("/metrics");
+        let body = self.get("/metrics").body;
         parse(&body).expect("valid OpenMetrics text")
     }
 

@@ -15,6 +15,7 @@ use ashlar_node::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
+use ashlar_proto::VolumeClaim;
 use ashlar_reactor::CoreCounters;
 use ashlar_reactor::latency::{BUCKETS, Histogram};
 use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
@@ -166,7 +167,8 @@ pub(crate) fn cluster() -> ClusterStatus {
         nodes: NodeCount { ready: 2, unreachable: 1, ..NodeCount::default() },
         volumes: [(VOLUME.to_string(), VolumeHealth::Resyncing), ("other".to_owned(), VolumeHealth::Unknown)]
             .into(),
-        claims: [(VOLUME.to_string(), ("shop".to_owned(), "data".to_owned()))].into(),
+        claims: [(VOLUME.to_string(), VolumeClaim { namespace: "shop".to_owned(), name: "data".to_owned() })]
+            .into(),
         hidden_volumes: [("hidden".to_owned(), VolumeHealth::Unavailable)].into(),
         snapshots: [(VOLUME.to_string(), SNAPSHOTS)].into(),
         backups: [((VOLUME.to_string(), "s3".to_owned()), 1_740_000_000)].into(),

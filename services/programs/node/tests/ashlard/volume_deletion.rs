@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ashlar_io::VolumeId;
 use ashlar_node::state_directory::StateDirectory;
 use ashlar_proto::v1::DeleteVolumeRequest;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_volume::state::{self, State};
 use tonic::Status;
-use uuid::Uuid;
 
 use crate::cluster::Member;
 use crate::devices::api;
@@ -38,8 +38,8 @@ fn load_state(member: &Member) -> Option<State> {
 }
 
 /// Returns the volumes referenced by each non-empty table of the node state.
-fn volumes(state: &State) -> BTreeMap<&'static str, BTreeSet<Uuid>> {
-    let all: [(_, BTreeSet<Uuid>); _] = [
+fn volumes(state: &State) -> BTreeMap<&'static str, BTreeSet<VolumeId>> {
+    let all: [(_, BTreeSet<VolumeId>); _] = [
         ("replicas", state.replicas.keys().copied().collect()),
         ("records", state.volume_records.keys().copied().collect()),
         ("takeovers", state.takeovers.keys().copied().collect()),

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_initiator::{Controller, Fua, HostConfig, HostError, IoQueue, Payload};
+use ashlar_io::{NodeId, PoolId};
 use ashlar_nvme::identify::namespace::nsfeat;
 use ashlar_nvme::ids::{HostId, Lba, Nqn, Nsid, Qid};
 use ashlar_nvme::nvm::DsmRange;
@@ -120,8 +121,8 @@ pub(crate) fn sized_device(directory: &Path, name: &str, bytes: u64) -> PathBuf 
         let options = FormatOptions {
             device: DeviceId(Uuid::new_v4()),
             cluster: None,
-            node: Uuid::nil(),
-            pool: Uuid::nil(),
+            node: NodeId(Uuid::nil()),
+            pool: PoolId(Uuid::nil()),
             lanes: 4,
             label: Label::default(),
             formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs(),

@@ -16,6 +16,7 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 
 use super::index::ShardCells;
+use super::maps::MapLoad;
 use crate::ids::{ExtentId, Layer};
 use crate::lane::concurrency::try_for_each_concurrent;
 use crate::lane::journal::SpaceClass;
@@ -199,7 +200,7 @@ impl<W: World> Inner<W> {
         let find = || self.tables.borrow().find(pack);
         let Some(extent) = find() else { return Ok(()) };
         let _guard = self.io_guard(extent);
-        let is_lost = !self.load_map(extent).await?;
+        let is_lost = self.load_map(extent).await? == MapLoad::Lost;
         if is_lost {
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
         }

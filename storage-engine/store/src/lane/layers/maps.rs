@@ -19,6 +19,14 @@ use crate::lane::{Inner, Lane, LaneError, ShardSlot, retry};
 /// Reads of each copy before a map counts as lost. A probe after each error shows that the device works.
 const READ_ATTEMPTS: usize = 2;
 
+/// The outcome of loading the map of a pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MapLoad {
+    InMemory,
+    /// Both copies are damaged.
+    Lost,
+}
+
 impl Tables {
     /// Notes tags from the journal, if `extent` is a pack.
     pub(in crate::lane) fn replay_tags(&mut self, extent: PhysicalExtent, cells: Blocks, tag: Tag) {
@@ -102,7 +110,7 @@ impl<W: World> Inner<W> {
         let packs =
             extents.into_iter().filter(|extent| self.tables.borrow().maps.states.contains_key(extent));
         try_for_each_concurrent(packs, async |pack: PhysicalExtent| {
-            if !self.load_map(pack).await? {
+            if self.load_map(pack).await? == MapLoad::Lost {
                 lost.borrow_mut().push(self.tables.borrow().info(pack).shard);
                 self.give_up_map(pack);
             }
@@ -197,10 +205,10 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Reads the map of a pack unless it is in memory. Returns false if both copies are damaged.
-    pub(super) async fn load_map(&self, extent: PhysicalExtent) -> Result<bool, LaneError> {
+    /// Reads the map of a pack unless it is in memory.
+    pub(super) async fn load_map(&self, extent: PhysicalExtent) -> Result<MapLoad, LaneError> {
         if self.tables.borrow().maps.get(extent).is_some() {
-            return Ok(true);
+            return Ok(MapLoad::InMemory);
         }
         let set = |tags, is_dirty| {
             self.tables.borrow_mut().maps.update(extent, |state| {
@@ -210,19 +218,19 @@ impl<W: World> Inner<W> {
         };
         let &ExtentInfo { id: pack, map: Some(expected), .. } = self.tables.borrow().info(extent) else {
             set(PackMap::default(), false);
-            return Ok(true);
+            return Ok(MapLoad::InMemory);
         };
         let copies = [PackMap::addresses(&self.site.layout, extent, expected.slot); READ_ATTEMPTS];
         for (attempt, address) in copies.into_iter().flatten().enumerate() {
             match self.read_map(address, pack, expected).await? {
                 Ok(tags) => {
                     set(tags, attempt > 0);
-                    return Ok(true);
+                    return Ok(MapLoad::InMemory);
                 }
                 Err(error) => tracing::debug!(%pack, address, %error, "failed to read a copy of a pack map"),
             }
         }
-        Ok(false)
+        Ok(MapLoad::Lost)
     }
 
     /// Replaces a lost map with an empty one. The caller must mark its shard as damaged.

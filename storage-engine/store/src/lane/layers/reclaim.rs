@@ -65,6 +65,28 @@ struct Plan {
     others: Vec<Entry>,
 }
 
+/// The changes that a step makes, in their order.
+#[derive(Default)]
+struct Actions {
+    /// Data to copy, with its new location. What has been copied is released too.
+    moves: Vec<(Entry, Location)>,
+    /// Placements that must precede the releases.
+    marks: Vec<Mark>,
+    released: Vec<Entry>,
+}
+
+impl Actions {
+    /// Moves an entry of the logical extent `index` to another cell.
+    fn relocate(&mut self, index: ExtentIndex, entry: Entry, cell: Location) {
+        if entry.kind == TagKind::Data {
+            self.moves.push((entry, cell));
+        } else {
+            self.marks.push(Mark::cell(cell, entry.tag(index)));
+            self.released.push(entry);
+        }
+    }
+}
+
 /// Announces a step to exports, and reserves the drained pack, until dropped.
 struct StepGuard<'a, W: World> {
     inner: &'a Inner<W>,
@@ -333,10 +355,7 @@ impl<W: World> Reclaimer<'_, W> {
         let _step = StepGuard::new(inner, self.shard, slot, draining);
         let mut plan = self.plan(slot, index);
         let change = self.change(slot, index);
-        let mut released = std::mem::take(&mut plan.dead);
-        // Placements that must precede the releases.
-        let mut marks = Vec::new();
-        let mut moves: Vec<(Entry, Location)> = Vec::new();
+        let mut actions = Actions { released: std::mem::take(&mut plan.dead), ..Actions::default() };
         let can_write = inner.check_staging(change).await.is_ok();
         self.has_waited |= !can_write;
         if self.is_base_empty(change, &plan).await? {
@@ -344,36 +363,45 @@ impl<W: World> Reclaimer<'_, W> {
                 lane.free_unreported(change).await?;
                 self.result.freed_extents += 1;
             }
-            released.append(&mut plan.base_ranges);
+            actions.released.append(&mut plan.base_ranges);
         } else if can_write && self.ensure_home(change, &plan).await? {
-            let tag = Tag { kind: TagKind::Zero, layer: Layer::BASE, index, blocks: Blocks::ALL };
-            for &blocks in &plan.base_zeroes {
-                Mark { index, blocks, tag }.push_to(&mut marks);
-            }
-            released.append(&mut plan.base_ranges);
-            let intact = plan.base_data.drain(..).filter(|entry| !self.corrupt.contains(&entry.cell));
-            let home = |entry: Entry| (entry, Location { index, block: entry.blocks.first() });
-            moves.extend(intact.map(home).take(MOVES_PER_STEP));
+            self.fold_base(index, &mut plan, &mut actions);
         }
         let mut drained: Vec<_> = [plan.base_data, plan.base_ranges, plan.others].concat();
         drained.retain(|entry| {
             can_write && Some(entry.cell.index) == draining && !self.corrupt.contains(&entry.cell)
         });
-        drained.truncate(MOVES_PER_STEP - moves.len());
+        drained.truncate(MOVES_PER_STEP - actions.moves.len());
         let reservation = inner.try_reserve_cells(change, drained.len());
         for (entry, cell) in drained.into_iter().zip(reservation.iter().flat_map(|all| &all.cells)) {
-            if entry.kind == TagKind::Data {
-                moves.push((entry, *cell));
-            } else {
-                marks.push(Mark::cell(*cell, entry.tag(index)));
-                released.push(entry);
-            }
+            actions.relocate(index, entry, *cell);
         }
-        debug_assert!(moves.len() <= MOVES_PER_STEP, "the blocks of a step fit in one buffer");
         debug_assert!(
-            moves.iter().all(|(_, target)| Some(target.index) != draining),
+            actions.moves.iter().all(|(_, target)| Some(target.index) != draining),
             "no cell moves into the pack that is being drained"
         );
+        self.execute(change, actions).await
+    }
+
+    /// Transfers the base delta from `plan` to the actions that fold it into the home. Data beyond the limit of one
+    /// step is left for the next.
+    fn fold_base(&self, index: ExtentIndex, plan: &mut Plan, actions: &mut Actions) {
+        let tag = Tag { kind: TagKind::Zero, layer: Layer::BASE, index, blocks: Blocks::ALL };
+        for &blocks in &plan.base_zeroes {
+            Mark { index, blocks, tag }.push_to(&mut actions.marks);
+        }
+        actions.released.append(&mut plan.base_ranges);
+        let intact = plan.base_data.drain(..).filter(|entry| !self.corrupt.contains(&entry.cell));
+        let home = |entry: Entry| (entry, Location { index, block: entry.blocks.first() });
+        actions.moves.extend(intact.map(home).take(MOVES_PER_STEP));
+    }
+
+    /// Copies data, waits until it has landed, and then releases cells. The caller holds the locks of a step.
+    async fn execute(&mut self, change: Change, actions: Actions) -> Result<(), LaneError> {
+        let lane = self.lane;
+        let inner = &lane.0;
+        let Actions { moves, mut marks, mut released } = actions;
+        debug_assert!(moves.len() <= MOVES_PER_STEP, "the blocks of a step fit in one buffer");
         released.extend(self.copy(change, &moves).await?);
         if released.is_empty() {
             return Ok(());

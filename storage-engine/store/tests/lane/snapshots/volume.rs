@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::{BLOCK_BYTES, Buffer, NodeId, PoolId, SegmentIndex, VolumeId, World};
 use ashlar_sim::disk::Content;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::device::{self, Depth, Finding, Severity};
@@ -53,8 +53,8 @@ impl Fixture {
                 generation,
                 device: DEVICE,
                 cluster: None,
-                node: Uuid::nil(),
-                pool: Uuid::nil(),
+                node: NodeId(Uuid::nil()),
+                pool: PoolId(Uuid::nil()),
                 layout: self.layout,
                 formatted_at: 0,
                 non_atomic_writes: false,
@@ -136,7 +136,8 @@ pub(super) struct Volume {
 
 impl Volume {
     pub(super) fn new(number: usize) -> Self {
-        let segment = SegmentId { volume: Uuid::from_u128(100 + number as u128), index: 0 };
+        let segment =
+            SegmentId { volume: VolumeId(Uuid::from_u128(100 + number as u128)), index: SegmentIndex::FIRST };
         let retention = Retention {
             snapshots: BTreeSet::new(),
             head: Head::Live(Layer::BASE),

@@ -13,14 +13,12 @@ use crate::reconcile::classifier::{ClassifiedSegment, Classifier};
 use crate::reconcile::dependents::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
+use crate::revision::StateRevision;
 use crate::state::{MoveStage, MoveStatus, ReplicaMove, State};
 use crate::{ClusterView, Command};
 
 /// A byte count for each pool that takes part.
 type PoolBytes = BTreeMap<PoolId, u64>;
-
-/// Precedes the revision of every command.
-const NO_REVISION: u64 = 0;
 
 /// The reason that no replica is moving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -187,8 +185,8 @@ pub(crate) struct ReplicaBalancer {
     last_change: Duration,
     /// The loads in which the current plan ends. `None` if it was made for other pools or by another leader.
     expected: Option<PoolBytes>,
-    /// The revision at which a plan was last considered, or [`NO_REVISION`] if one must be considered again.
-    revision: u64,
+    /// The revision at which a plan was last considered, or zero if one must be considered again.
+    revision: StateRevision,
 }
 
 impl Reconciler for ReplicaBalancer {
@@ -238,7 +236,7 @@ impl Reconciler for ReplicaBalancer {
         if !is_recorded(state, &moves) {
             tracing::info!(replicas = moves.len(), "updating rebalance plan");
             // Plan again if the command is lost.
-            self.revision = NO_REVISION;
+            self.revision = StateRevision::ZERO;
             plan.commands.push(Command::SetReplicaMoves { moves });
         } else if !is_paused && self.expected.is_some() {
             for status in select(view, pending, headroom, observed.free_slots) {

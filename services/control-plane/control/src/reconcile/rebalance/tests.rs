@@ -84,7 +84,7 @@ impl Model {
     }
 
     fn execute(&mut self, request: &Request) -> bool {
-        let mut ids = IdGenerator::new(self.state.revision + 2);
+        let mut ids = IdGenerator::new(self.state.revision.0 + 2);
         let Ok(command) = operator::plan(self.view(), request, &mut ids) else { return false };
         apply_ok(&mut self.state, command);
         true

@@ -36,7 +36,7 @@ fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u12
 }
 
 fn plan_pass(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOutages) -> Vec<Command> {
-    plan_replicas(view(state, live_nodes), expired.clone(), &mut IdGenerator::new(state.revision)).commands
+    plan_replicas(view(state, live_nodes), expired.clone(), &mut IdGenerator::new(state.revision.0)).commands
 }
 
 fn check_update(

@@ -340,7 +340,7 @@ impl Model {
         let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
         self.state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
         // One incarnation is enough, since the model's nodes keep no records between restores.
-        self.state.revision += last.revision;
+        self.state.revision.0 += last.revision.0;
         for (node, info) in &last.nodes {
             start(&mut self.state, node.0.as_u128(), info.instance.0.as_u128());
         }

@@ -11,6 +11,7 @@ use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, set_scheduling, vi
 use crate::health::{self, Kind, adoption_condition};
 use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
+use crate::revision::HistoryRevision;
 use crate::state::{
     ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, Impairment, PathPolicy,
     PrimaryChangeCause, SNAPSHOTS_MAX, SchedulePolicy, SchedulingState, SnapshotRef, SnapshotUsage,
@@ -136,7 +137,10 @@ fn snapshot_reserves_the_worst_case_until_the_primary_reports() {
         revision,
         segments: [(0, SnapshotUsage { held_bytes, cells, allocated_bytes: 0 })].into(),
     };
-    assert!(matches!(model.change(report(revision - 1, 0, 0)), Err(Rejection::StaleEpoch { .. })));
+    assert!(matches!(
+        model.change(report(HistoryRevision(revision.0 - 1), 0, 0)),
+        Err(Rejection::StaleEpoch { .. })
+    ));
     assert!(matches!(model.change(report(revision, u64::MAX, 0)), Err(Rejection::Invalid(_))));
     model.change(report(revision, SEGMENT_BYTES, 0)).expect("report usage");
     let text = refusal(model.request(&[volume])).to_string();

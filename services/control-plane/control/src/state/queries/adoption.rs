@@ -47,7 +47,7 @@ impl State {
         }
         self.node_reports = Some(BTreeMap::new());
         self.record_event(EventKind::Cluster { change });
-        self.revision += 1;
+        self.revision.advance();
     }
 
     /// Returns the node expected to report for a pool. A node that joined after the backup is identified by the pool's

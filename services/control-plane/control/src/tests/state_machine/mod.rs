@@ -166,7 +166,7 @@ fn entry(command: Command) -> Entry {
 
 /// Skips some flushes, so that a write batch can cover several commands.
 fn should_flush(state: &State) -> bool {
-    !state.revision.is_multiple_of(3)
+    !state.revision.0.is_multiple_of(3)
 }
 
 proptest! {

@@ -8,6 +8,7 @@ use crate::backup::{Backup, BackupError};
 use crate::command::VolumeReport;
 use crate::feature_level::FeatureLevel;
 use crate::ids::{DiskId, SeriesId};
+use crate::revision::StateRevision;
 use crate::state::{
     ClusterChange, ControlMember, List, Node, Pool, Replica, Revision, Segment, Series, SeriesKey, Volume,
     VolumeRecord,
@@ -184,8 +185,16 @@ proptest! {
     }
 }
 
+struct StaleBackup {
+    backup: State,
+    /// The state just before the control plane was lost.
+    last: State,
+    nodes: NodeModel,
+    volume: VolumeId,
+}
+
 /// Builds a backup that predates a primary epoch change and a replica falling out of sync.
-fn stale_backup() -> (State, State, NodeModel, VolumeId) {
+fn stale_backup() -> StaleBackup {
     let (mut state, volume, [_, second], primary) = fixture();
     let backup = state.clone();
     let mut nodes = NodeModel::default();
@@ -199,12 +208,12 @@ fn stale_backup() -> (State, State, NodeModel, VolumeId) {
     let command = Command::ChangePrimaries { moves };
     apply(&mut state, &entry(command.clone())).expect("volume exists");
     nodes.observe(&backup, &state, &command);
-    (backup, state, nodes, volume)
+    StaleBackup { backup, last: state, nodes, volume }
 }
 
 #[test]
 fn replica_removed_after_the_backup_gets_a_tombstone() {
-    let (backup, last, mut nodes, volume) = stale_backup();
+    let StaleBackup { backup, last, mut nodes, volume } = stale_backup();
     let removed = ReplicaId(uuid(5, 99));
     let (&pool, info) = last.pools.iter().next().expect("a pool exists");
     nodes.stored_replicas.entry((info.node, volume)).or_default().insert(removed, pool);
@@ -215,7 +224,7 @@ fn replica_removed_after_the_backup_gets_a_tombstone() {
 
 #[test]
 fn ignoring_node_records_is_detected() {
-    let (backup, last, nodes, _) = stale_backup();
+    let StaleBackup { backup, last, nodes, .. } = stale_backup();
     let none = BTreeSet::new();
     assert_eq!(check(&last, &restored(&backup, &last, &nodes, Bug::None), &none), Ok(()));
     let violation = check(&last, &restored(&backup, &last, &nodes, Bug::LowerEpochAtRestore), &none);
@@ -225,7 +234,7 @@ fn ignoring_node_records_is_detected() {
 
 #[test]
 fn adoption_waits_until_nodes_report_or_are_marked_lost() {
-    let (backup, last, nodes, volume) = stale_backup();
+    let StaleBackup { backup, last, nodes, volume } = stale_backup();
     let mut state = backup;
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
@@ -254,7 +263,7 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
 
 #[test]
 fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
-    let (mut state, last, nodes, volume) = stale_backup();
+    let StaleBackup { backup: mut state, last, nodes, volume } = stale_backup();
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let key = SeriesKey { volume, target: "offsite".to_owned() };
@@ -306,7 +315,10 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
     }
     let report =
         |state: &mut State, node, (revision, known): (u64, &Volume), stored_replicas: Option<ReplicaId>| {
-            let record = VolumeRecord { as_of: Revision { incarnation: 0, revision }, volume: known.clone() };
+            let record = VolumeRecord {
+                as_of: Revision { incarnation: 0, revision: StateRevision(revision) },
+                volume: known.clone(),
+            };
             let with_pool = |id| (id, known.segments[0].replicas[&id].pool);
             let epoch = known.primary_epoch;
             let stored_replicas = stored_replicas.into_iter().map(with_pool).collect();
@@ -339,7 +351,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
 
 #[test]
 fn node_missing_from_backup_is_marked_lost_by_pool_id() {
-    let (_, last, nodes, volume) = stale_backup();
+    let StaleBackup { last, nodes, volume, .. } = stale_backup();
     let mut state = State::new(Uuid::nil());
     let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
@@ -381,7 +393,7 @@ fn node_missing_from_backup_is_marked_lost_by_pool_id() {
 
 #[test]
 fn volume_without_replicas_is_not_recreated() {
-    let (backup, last, _, volume) = stale_backup();
+    let StaleBackup { backup, last, volume, .. } = stale_backup();
     let mut state = restored(&backup, &last, &NodeModel::default(), Bug::None);
     assert!(state.volumes.is_empty());
     assert!(state.pending_nodes().is_empty());

@@ -35,7 +35,7 @@ use self::order::{Order, PassOrder};
 use self::pattern::{BLOCK_BYTES, Generation};
 use self::state::{Identity, State, StateFile};
 use self::worker::{CheckMode, CountAfter, PassResult, WorkerConfig};
-use super::session::{PathStats, SessionArgs, SessionHandle, current};
+use super::session::{PathStats, SessionArgs, SessionHandle, Span, current};
 use crate::data_cores::core_failure;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -191,7 +191,7 @@ impl VerifyArgs {
         }
         // Default to the state file's length, because the namespace may have grown.
         let requested = self.session.length.or(self.saved_identity()?.map(|saved| saved.length));
-        let (offset, length) = attached.range(&self.session, requested)?;
+        let Span { offset, length } = attached.range(&self.session, requested)?;
         let length = match requested {
             // Without an explicit length, skip a trailing partial block.
             None => length - length % BLOCK,

@@ -18,7 +18,7 @@ use super::order::PassOrder;
 use super::pattern::{self, BLOCK_BYTES, Expect, Generation, Mismatch, Verdict};
 use super::state::CHUNK;
 use crate::connect::ErrorContext;
-use crate::io::session::current;
+use crate::io::session::{Span, current};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
@@ -272,14 +272,14 @@ impl Worker {
         }
     }
 
-    /// Returns a unit's byte offset and length. The last unit may be shorter.
-    fn span(&self, unit: u64) -> (u64, u64) {
+    /// Returns the part of the namespace that a unit covers. The last unit may be shorter.
+    fn span(&self, unit: u64) -> Span {
         let at = unit * self.config.unit;
-        (self.config.offset + at, self.config.unit.min(self.config.length - at))
+        Span { offset: self.config.offset + at, length: self.config.unit.min(self.config.length - at) }
     }
 
     async fn write_unit(&self, unit: u64, generation: Generation) -> Outcome {
-        let (offset, bytes) = self.span(unit);
+        let Span { offset, length: bytes } = self.span(unit);
         let mut buffer = IoBuf::take(bytes as usize).unwrap_or_else(|| IoBuf::heap(bytes as usize));
         for (index, block) in (0_u64..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             pattern::fill(block, self.config.seed, offset + index * BLOCK, generation);
@@ -300,7 +300,7 @@ impl Worker {
     }
 
     async fn check_unit(&self, unit: u64) -> Outcome {
-        let (offset, bytes) = self.span(unit);
+        let Span { offset, length: bytes } = self.span(unit);
         let slba = Lba(offset / self.config.lba_bytes);
         // The cast is lossless: the maximum transfer size is below 4 GiB.
         let read = current()?.read(slba, bytes as u32).await;
