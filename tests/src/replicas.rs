@@ -1,4 +1,4 @@
-//! Offline check that a volume's replicas are intact and identical.
+//! Checks offline that a volume's replicas are intact and identical, and damages them.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -39,6 +39,30 @@ pub fn assert_intact_and_identical(devices: &[PathBuf], volume: &str, extents: u
             }
         }
     }
+}
+
+/// Damages every block of a device that is filled with `byte`, by writing the path over its start, and
+/// returns their number.
+///
+/// # Panics
+/// On an I/O error.
+#[must_use]
+pub fn corrupt(device: &str, byte: u8) -> usize {
+    let file = File::options().read(true).write(true).open(device).expect("open device");
+    let mut piece = vec![0; 1 << 20];
+    let content = [byte; 4096];
+    let mut found = 0;
+    for start in (0..file.metadata().expect("get device size").len()).step_by(piece.len()) {
+        file.read_exact_at(&mut piece, start).expect("read device");
+        for (at, block) in (start..).step_by(4096).zip(piece.chunks(4096)) {
+            if block == content {
+                file.write_all_at(device.as_bytes(), at).expect("write device");
+                found += 1;
+            }
+        }
+    }
+    file.sync_all().expect("flush device");
+    found
 }
 
 /// Returns the `device inspect` output for a block on an offline device, or `None` if the block is unallocated.

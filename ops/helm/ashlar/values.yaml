@@ -20,7 +20,7 @@ storage:
   seeds: []
   # Make `kubectl drain` wait while stopping the node would cost a volume or the quorum.
   drainGuard: true
-  # Write every block twice even if a device reports power-fail atomic 4 KiB writes.
+  # Always log an overwrite even if a device reports power-fail atomic 4 KiB writes.
   nonAtomicWrites: false
   # Number of data cores. They are not pinned to CPUs.
   cores: 2

@@ -49,26 +49,18 @@ bugs! {
     HideInvalidTail = "S1",
     /// The landed watermark passes in-doubt records although recovery has not journaled which of them did not land.
     ForgetRecoveryResult = "S1",
-    /// Extents that were open at a crash are not marked suspect.
-    ForgetSuspect = "S2",
-    /// Suspect marks do not survive a second crash.
-    SuspectInMemoryOnly = "S2",
-    /// Reads after a crash are served from one replica without reconciling the others.
-    ReadSuspectFromOneReplica = "S2",
-    /// A suspect block that matches no checksum is accepted from one replica.
-    AcceptWithoutEvidence = "R26",
-    /// Data that looks like an erased block is written in parallel with its record.
-    WriteErasedInParallel = "R26",
+    /// A block that matches no checksum is accepted as it is.
+    AcceptWithoutEvidence = "R27",
     /// A lost block is healed from a returning replica that may have missed a write to it.
     TrustOutdatedReplica = "R27",
     /// An unreadable block of the source fails the resync.
     StopResyncAtBadSector = "R27",
     /// Scrub verifies each replica, but does not compare them.
     ScrubSkipsComparison = "R28",
-    /// A block is overwritten in parallel although the record of its previous write is not durable.
-    OverwriteUnflushedRecord = "S20",
-    /// With a single in-sync replica, data is written before its record is durable.
-    RecordAfterDataWhenSingle = "S2",
+    /// Recovery takes any data with a record's checksum for the data of that record.
+    TrustEqualChecksum = "S20",
+    /// A block that has data is overwritten in parallel with its record.
+    OverwriteInParallel = "S2",
     /// Resync copies and repairs are applied without a shard version.
     AdoptWithoutVersion = "S3",
     /// An assigned but unused sequence number leaves a gap.
@@ -101,10 +93,12 @@ bugs! {
     IgnoreJournalPosition = "S25",
     /// FUA does not flush a volatile cache.
     FuaWithoutFlush = "S6",
-    /// An extent is closed, or the tail moves, before the data is flushed.
-    CloseBeforeDataDurable = "S6",
-    /// Data is written before the extent's open record is flushed.
-    OpenNotFlushed = "S6",
+    /// The tail moves before the data is flushed.
+    RootBeforeDataDurable = "S6",
+    /// An overwrite starts while its record is only in a volatile cache.
+    DataBeforeRecordFlushed = "S6",
+    /// A freed extent is reused while logged data is still on its way there.
+    FreeBeforeWriteBack = "S7",
     /// An extent is reused before its free record is durable.
     ReuseBeforeFreeDurable = "S7",
     /// An extent is reused while I/O or discards on it are in flight.
@@ -119,18 +113,24 @@ bugs! {
     ShowChecksumEarly = "S8",
     /// Repair and scrub rewrite after one mismatch, without a confirming read.
     RepairWithoutReread = "S8",
-    /// A device without atomic block writes is written in place without staging the data first.
-    SkipStaging = "S9",
+    /// A device that tears blocks overwrites them without a logged copy.
+    OverwriteTearingBlock = "S9",
+    /// Logged data is written in place before its record and copy are durable.
+    WriteBackBeforeDurable = "S9",
+    /// A logged copy is overwritten before its data is durable in place.
+    ReuseLogBeforeFlush = "S9",
+    /// A block that waits for write-back is overwritten in place.
+    BypassLoggedBlock = "S9",
+    /// Reads do not see logged data until it is in place.
+    ReadIgnoresLog = "S9",
     /// An overwrite reads its checksum page.
     ReadPageOnOverwrite = "S10",
     /// Group commit is disabled: each record gets its own journal block.
     DisableGroupCommit = "S10",
     /// A cold read waits for the checksum page before it reads data.
     SerializeColdRead = "S11",
-    /// An extent with old data is written without an open record.
-    SkipOpenRecord = "S12",
-    /// A previously zero block whose first write may not have landed is overwritten before the new record is durable.
-    OverwriteFreshUnrecorded = "S12",
+    /// A block counts as fresh while the record that has cleared it is only in a volatile cache.
+    FreshBeforeZeroDurable = "S2",
     /// Blocks that resync skipped because their CRCs match are not verified by hash.
     SkipHashProof = "S13",
     /// Resync relies on change tracking that began after the returning replica had missed updates.
@@ -139,8 +139,6 @@ bugs! {
     ForgetDeallocations = "S14",
     /// Ordinary records use the journal's reserve.
     FillJournalReserve = "S15",
-    /// An open extent is not marked in the table when the tail passes its record.
-    DropOpenWithTail = "S15",
     /// Capacity Exceeded is returned while another lane has free extents.
     CapacityBeforeHandover = "S16",
     /// Growing writes the front copies of the superblock first.
@@ -325,8 +323,6 @@ bugs! {
     DiscardExposesInherited = "L2",
     /// Recovery keeps the tag of a cell whose first write did not land.
     KeepUnlandedCell = "L3",
-    /// A cell is reused before its release is flushed.
-    ReuseCellBeforeFlush = "L4",
     /// Only the newest version of a block in a delta is removed.
     RemoveNewestVersionOnly = "L5",
     /// A pack map is overwritten in place.
@@ -365,8 +361,6 @@ bugs! {
     ResyncHeadOnly = "H7",
     /// Reclamation starts while requests still use the deltas from before a deletion.
     ReclaimBeforeDrain = "H8",
-    /// A suspect block of a sealed snapshot is arbitrated.
-    ArbitrateSnapshot = "H9",
     /// Corruption that a clone finds in an ancestor is not reported to the ancestor's primary.
     AgentSkipsAncestorRepair = "H9",
     /// A revert keeps the blocks that were first written after the snapshot.
@@ -381,8 +375,6 @@ bugs! {
     ReadyBeforeSealIsPersisted = "A3",
     /// The space of deleted snapshots is never reclaimed.
     AgentSkipsReclaim = "A4",
-    /// Reclamation does not verify suspect extents first.
-    ReclaimUnverifiedSuspects = "A4",
     /// A flatten is reported without copying the inherited blocks.
     AgentSkipsFlattenCopy = "A5",
     /// A deleted volume that still has snapshots or clones is exported again.

@@ -13,6 +13,16 @@ impl BlockSet {
         }
     }
 
+    pub(crate) fn remove(&mut self, blocks: Blocks) {
+        for block in blocks.indices() {
+            self.0[block / 64] &= !(1 << (block % 64));
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|word| *word == 0)
+    }
+
     pub(crate) fn contains(&self, block: u32) -> bool {
         self.0.get(block as usize / 64).is_some_and(|word| word & (1 << (block % 64)) != 0)
     }

@@ -115,8 +115,7 @@ pub(crate) struct HistoryState {
     /// The views that exist on this core. The head is the layer being written, which is below the committed head until
     /// the cut of a pending snapshot.
     views: RefCell<Retention>,
-    /// The layer that was being written when the volume opened. Only its delta can have suspect blocks. Above all
-    /// snapshots if the head was already deleted.
+    /// The layer that was being written when the volume opened. Above all snapshots if the head was already deleted.
     pub(crate) opened_in: Layer,
     pub(crate) ancestry: RefCell<Ancestry>,
     pub(crate) cut: Cell<Cut>,

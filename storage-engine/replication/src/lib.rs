@@ -48,6 +48,7 @@ mod sequence;
 pub mod shard;
 mod slots;
 pub mod snapshots;
+mod standing;
 pub mod status;
 mod trace;
 pub mod volume;

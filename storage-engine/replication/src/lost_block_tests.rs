@@ -1,8 +1,8 @@
-//! Tests of blocks that no in-sync replica can verify (PROTOCOL R26-R29).
+//! Tests of blocks that no in-sync replica can verify (PROTOCOL R27-R29).
 
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, World};
+use ashlar_io::World;
 use ashlar_sim::SimWorld;
 use ashlar_store::{ExtentIndex, Layer, Version};
 use futures_util::future::{Either, select};
@@ -10,9 +10,8 @@ use futures_util::future::{Either, select};
 use crate::fake::{
     Behavior, Mirror, TestVolume, assert_holds, blocks, first_byte, replica, run, shard, write,
 };
-use crate::peer::Provenance;
+use crate::peer::Condition;
 use crate::scrub::Position;
-use crate::shard::EVIDENCE_WAIT;
 use crate::{LostRange, ShardError};
 
 /// The block of extent 0 that the tests damage. All of the first 8 are written.
@@ -31,26 +30,25 @@ async fn degraded(world: &SimWorld, block: u32) -> (Mirror, TestVolume) {
     let (mirror, volume) = written(world, 2).await;
     mirror.peers[1].set_behavior(Behavior::Stopped);
     write(world, &shard(&volume), ExtentIndex(0), blocks(block, 1), 2).await;
-    shard(&volume).0.wait_for_tracking().await;
+    shard(&volume).0.tracking.wait_for_change().await;
     mirror.peers[1].set_behavior(Behavior::Healthy);
     (mirror, volume)
 }
 
-/// Restarts both replicas after a crash, and opens the volume on the first alone.
-async fn crash(mirror: &Mirror) -> TestVolume {
-    for peer in &mirror.peers {
-        peer.suspect.set(true);
-        peer.provenance.set(Some(Provenance { committed: peer.committed.get(), update: None }));
-    }
-    mirror.open_with(&[0]).await.expect("open with one replica")
+/// Opens the volume on the first replica alone, as after a power cut from which the second returns later.
+async fn open_alone(mirror: &Mirror) -> TestVolume {
+    let volume = mirror.open_with(&[0]).await.expect("open with one replica");
+    volume.set_absent_at_open([replica(1)]);
+    volume
 }
 
-/// Returns the first byte of [`BLOCK`], or whether the error is temporary.
-async fn read(volume: &TestVolume) -> Result<u8, bool> {
-    shard(volume).read(ExtentIndex(0), blocks(BLOCK, 1)).await.map(first_byte).map_err(|error| match error {
-        ShardError::Unrecovered { is_temporary, .. } => is_temporary,
-        error => panic!("{error}"),
-    })
+/// Returns the first byte of [`BLOCK`], or `None` if it is lost.
+async fn read(volume: &TestVolume) -> Option<u8> {
+    match shard(volume).read(ExtentIndex(0), blocks(BLOCK, 1)).await {
+        Ok(data) => Some(first_byte(data)),
+        Err(ShardError::Unrecovered { .. }) => None,
+        Err(error) => panic!("{error}"),
+    }
 }
 
 async fn scrub(volume: &TestVolume) {
@@ -61,39 +59,58 @@ async fn scrub(volume: &TestVolume) {
 fn rot_on_the_only_replica_after_a_crash_fails_until_the_other_returns() {
     assert_holds(async |world| {
         let (mirror, _) = written(world, 2).await;
-        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 9);
-        let volume = crash(&mirror).await;
-        if read(&volume).await != Err(true) {
+        mirror.peers[0].replace_bytes(ExtentIndex(0), BLOCK, 9);
+        let volume = open_alone(&mirror).await;
+        if read(&volume).await.is_some() {
             return false;
         }
-        assert_eq!(volume.lost_ranges(), [], "the other replica may still be booting");
-        world.sleep(EVIDENCE_WAIT + Duration::from_secs(2)).await;
         assert_eq!(volume.lost_ranges(), [LOST]);
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
         shard(&volume).read(ExtentIndex(0), blocks(0, BLOCK)).await.expect("read the other blocks");
         mirror.resync(&volume, 1).await;
-        assert_eq!(volume.lost_ranges(), []);
-        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(read(&volume).await, Some(1));
+        while volume.has_lost_blocks() {
+            world.sleep(Duration::from_millis(100)).await;
+        }
         mirror.agreed_byte(ExtentIndex(0), BLOCK) == 1
     });
 }
 
+/// Returns a mirror that has crashed during a write of 2 to [`BLOCK`]. The block is unreadable on the first replica,
+/// and the second has gone on to a write of 3.
+async fn crashed_with_bad_sector(world: &SimWorld) -> (Mirror, TestVolume) {
+    let (mirror, volume) = written(world, 2).await;
+    let committed = shard(&volume).committed();
+    write(world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 2).await;
+    for peer in &mirror.peers {
+        peer.committed.set(committed);
+    }
+    mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
+    mirror.peers[1].roll_back(ExtentIndex(0), BLOCK, 3);
+    let volume = open_alone(&mirror).await;
+    (mirror, volume)
+}
+
 #[test]
-fn replica_that_boots_later_confirms_an_unrecorded_write() {
+fn replica_that_boots_later_heals_a_damaged_in_doubt_block() {
     run(async |world| {
-        let (mirror, _) = written(&world, 2).await;
-        for peer in &mirror.peers {
-            peer.write_unjournaled(ExtentIndex(0), BLOCK, 9);
-        }
-        let volume = crash(&mirror).await;
-        assert_eq!(read(&volume).await, Err(true));
-        // The equal checksums show that the second replica is current, even if the first has restarted again.
-        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
-        mirror.peers[0].provenance.set(None);
+        let (mirror, volume) = crashed_with_bad_sector(&world).await;
+        assert_eq!(read(&volume).await, None);
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 4).await;
         mirror.resync(&volume, 1).await;
-        assert_eq!(read(&volume).await, Ok(9));
-        assert_eq!(volume.counts().arbitrated, 1);
-        assert_eq!(volume.counts().lost, 0);
+        assert_eq!(read(&volume).await, Some(3));
+    });
+}
+
+#[test]
+fn replica_that_boots_later_does_not_change_a_block_that_a_host_has_read() {
+    run(async |world| {
+        let (mirror, volume) = crashed_with_bad_sector(&world).await;
+        let bad_sectors = mirror.peers[0].bad_sectors.take();
+        assert_eq!(read(&volume).await, Some(2));
+        mirror.peers[0].bad_sectors.replace(bad_sectors);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, None);
     });
 }
 
@@ -102,41 +119,37 @@ fn outdated_replica_does_not_heal_a_block() {
     assert_holds(async |world| {
         let (mirror, _) = degraded(world, BLOCK).await;
         // The device has lost the write, so both replicas have the same bytes, and the second has their checksum.
-        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 1);
-        let volume = crash(&mirror).await;
+        mirror.peers[0].replace_bytes(ExtentIndex(0), BLOCK, 1);
+        let volume = mirror.open().await;
         mirror.resync(&volume, 1).await;
-        read(&volume).await == Err(false)
+        read(&volume).await.is_none()
     });
 }
 
 #[test]
-fn uncommitted_update_that_the_returning_replica_missed_makes_it_outdated() {
+fn replica_that_boots_later_does_not_undo_a_write() {
     run(async |world| {
-        let (mirror, _) = written(&world, 2).await;
-        mirror.peers[0].lose_record(ExtentIndex(0), BLOCK);
-        let volume = crash(&mirror).await;
-        let committed = mirror.peers[1].committed.get();
-        let update = Some(Version { sequence: committed.sequence + 1, ..committed });
-        mirror.peers[0].provenance.set(Some(Provenance { committed, update }));
-        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
+        let (mirror, volume) = crashed_with_bad_sector(&world).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 4).await;
+        mirror.peers[0].corrupt(ExtentIndex(0), BLOCK);
         mirror.resync(&volume, 1).await;
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
     });
 }
 
 #[test]
-fn record_without_its_data_does_not_make_the_returning_replica_current() {
+fn committed_record_without_its_data_does_not_make_the_returning_replica_current() {
     run(async |world| {
         let (mirror, volume) = written(&world, 2).await;
-        let committed = mirror.peers[1].committed.get();
         write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 2).await;
-        // The second replica loses the data of the write and the watermark, and the data rots on the first.
-        mirror.peers[1].roll_back(ExtentIndex(0), BLOCK, 1);
-        mirror.peers[1].committed.set(committed);
-        mirror.peers[0].write_unjournaled(ExtentIndex(0), BLOCK, 9);
-        let volume = crash(&mirror).await;
+        mirror.peers[1].revert_writes();
+        mirror.peers[1].committed.set(Version { sequence: 1, ..shard(&volume).committed() });
+        mirror.peers[0].lose_checksum(ExtentIndex(0), BLOCK);
+        mirror.peers[0].condition.set(Condition::Damaged);
+        mirror.peers[0].needs_comparison.set(true);
+        let volume = open_alone(&mirror).await;
         mirror.resync(&volume, 1).await;
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
     });
 }
 
@@ -144,16 +157,13 @@ fn record_without_its_data_does_not_make_the_returning_replica_current() {
 fn copies_of_corrupt_data_are_no_evidence() {
     run(async |world| {
         let (mirror, volume) = degraded(&world, 100).await;
-        mirror.peers[0].write_unjournaled(ExtentIndex(0), 100, 9);
+        mirror.peers[0].replace_bytes(ExtentIndex(0), 100, 9);
         mirror.resync(&volume, 1).await;
         assert_eq!(
             mirror.agreed_byte(ExtentIndex(0), 100),
             9,
             "the block can still be accepted from either replica"
         );
-        for peer in &mirror.peers {
-            peer.suspect.set(true);
-        }
         let volume = mirror.open().await;
         shard(&volume).read(ExtentIndex(0), blocks(100, 1)).await.expect_err("the block is lost");
     });
@@ -164,11 +174,11 @@ fn bad_sector_is_replaced_from_the_returning_replica() {
     run(async |world| {
         let (mirror, volume) = degraded(&world, 0).await;
         mirror.peers[0].bad_sectors.borrow_mut().insert((ExtentIndex(0), BLOCK));
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
         assert_eq!(volume.lost_ranges(), [LOST]);
         mirror.resync(&volume, 1).await;
         assert_eq!(volume.lost_ranges(), []);
-        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(read(&volume).await, Some(1));
         assert!(mirror.peers[0].bad_sectors.borrow().is_empty());
     });
 }
@@ -184,11 +194,11 @@ fn bad_sector_costs_one_block_and_keeps_its_older_version() {
         if let Either::Right(_) = select(resync, std::pin::pin!(timeout)).await {
             return false;
         }
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
         assert_eq!(volume.lost_ranges(), [LOST]);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK + 1), 3);
         assert_eq!(volume.accept(LostRange { first_block: 0, blocks: 5000, ..LOST }, None).await, Ok(1));
-        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(read(&volume).await, Some(1));
         assert_eq!(volume.lost_ranges(), []);
         mirror.agreed_byte(ExtentIndex(0), BLOCK + 1) == 3
     });
@@ -203,16 +213,96 @@ fn lost_checksum_is_restored_only_if_the_extent_has_not_changed() {
         // The bytes stay on the device, and equal those of the other replica.
         shard(&volume).clear(ExtentIndex(1), blocks(BLOCK, 1)).await.expect("discard");
         mirror.peers[1].set_behavior(Behavior::Healthy);
-        mirror.peers[1].suspect.set(true);
         for extent in 0..2 {
             mirror.peers[0].lose_checksum(ExtentIndex(extent), BLOCK);
         }
         mirror.resync(&volume, 1).await;
-        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(read(&volume).await, Some(1));
         shard(&volume)
             .read(ExtentIndex(1), blocks(BLOCK, 1))
             .await
             .expect_err("discarded data must not reappear");
+    });
+}
+
+#[test]
+fn lost_checksum_is_restored_if_tracking_shows_that_the_block_has_not_changed() {
+    run(async |world| {
+        let (mirror, _) = degraded(&world, 0).await;
+        mirror.peers[0].lose_checksum(ExtentIndex(0), 0);
+        mirror.peers[0].lose_checksum(ExtentIndex(0), BLOCK);
+        let volume = mirror.open().await;
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Some(1));
+        assert_eq!(volume.lost_ranges(), [LostRange { first_block: 0, ..LOST }]);
+    });
+}
+
+#[test]
+fn lost_checksum_is_restored_if_the_returning_replica_has_only_missed_the_watermark() {
+    run(async |world| {
+        let (mirror, volume) = written(&world, 2).await;
+        let committed = shard(&volume).committed();
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
+        mirror.peers[1].committed.set(committed);
+        mirror.peers[0].lose_checksum(ExtentIndex(0), BLOCK);
+        let volume = mirror.open_with(&[0]).await.expect("open with one replica");
+        shard(&volume).0.tracking.wait_for_change().await;
+        mirror.peers[0].changes.take();
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, Some(1));
+    });
+}
+
+#[test]
+fn equal_checksum_does_not_heal_a_block_that_tracking_shows_as_written() {
+    run(async |world| {
+        let (mirror, volume) = degraded(&world, 0).await;
+        // Stands for a new version of a block that contains its own CRC.
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 1).await;
+        mirror.peers[0].corrupt(ExtentIndex(0), BLOCK);
+        mirror.resync(&volume, 1).await;
+        assert_eq!(read(&volume).await, None);
+    });
+}
+
+#[test]
+fn read_that_finds_lost_checksums_has_the_rest_of_the_extent_repaired() {
+    run(async |world| {
+        let (mirror, volume) = written(&world, 2).await;
+        for block in 0..8 {
+            mirror.peers[0].lose_checksum(ExtentIndex(0), block);
+        }
+        // One read for each replica.
+        for _ in 0..2 {
+            assert_eq!(read(&volume).await, Some(1));
+        }
+        volume.repair_damage().await.expect("repair damage");
+        assert_eq!(volume.counts().repaired, 8);
+    });
+}
+
+#[test]
+fn extent_with_a_lost_block_is_verified_again_only_after_new_damage() {
+    run(async |world| {
+        let (mirror, volume) = written(&world, 2).await;
+        for peer in &mirror.peers {
+            peer.corrupt(ExtentIndex(0), BLOCK);
+        }
+        let damaged = &mirror.peers[0];
+        damaged.condition.set(Condition::Damaged);
+        let find_and_repair = async || {
+            damaged.needs_comparison.set(true);
+            volume.find_damage().await;
+            volume.repair_damage().await.expect("repair damage");
+            volume.counts()
+        };
+        let first = find_and_repair().await;
+        assert_eq!(first.lost, 1);
+        assert_eq!(find_and_repair().await, first);
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
+        damaged.lose_checksum(ExtentIndex(0), 0);
+        assert_eq!(find_and_repair().await.repaired, 1);
     });
 }
 
@@ -228,7 +318,7 @@ fn lost_block_is_listed_again_after_a_takeover_and_healed_by_a_write() {
         assert_eq!(volume.lost_ranges(), [LOST]);
         write(&world, &shard(&volume), ExtentIndex(0), blocks(BLOCK, 1), 4).await;
         assert_eq!(volume.lost_ranges(), []);
-        assert_eq!(read(&volume).await, Ok(4));
+        assert_eq!(read(&volume).await, Some(4));
     });
 }
 
@@ -257,27 +347,9 @@ fn divergent_block_without_a_majority_is_lost_until_one_version_is_accepted() {
         let (mirror, volume) = diverged(&world, 2).await;
         scrub(&volume).await;
         assert_eq!(volume.lost_ranges(), [LOST]);
-        assert_eq!(read(&volume).await, Err(false));
+        assert_eq!(read(&volume).await, None);
         assert_eq!(volume.accept(LOST, Some(replica(1))).await, Ok(1));
-        assert_eq!(read(&volume).await, Ok(1));
+        assert_eq!(read(&volume).await, Some(1));
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), BLOCK), 1);
-    });
-}
-
-#[test]
-fn zeroes_within_a_write_need_no_record_first_order() {
-    run(async |world| {
-        let (mirror, volume) = written(&world, 2).await;
-        let mut buffer = world.buffer(4).await;
-        let before = mirror.peers[0].record_first_writes.get();
-        for (block, fill) in buffer.chunks_exact_mut(BLOCK_BYTES).zip([0, 7, 0, 8]) {
-            block.fill(fill);
-        }
-        shard(&volume).write(ExtentIndex(0), blocks(1, 4), buffer.freeze()).await.expect("write blocks");
-        assert_eq!(
-            [0, 1, 2, 3, 4, 5].map(|block| mirror.agreed_byte(ExtentIndex(0), block)),
-            [1, 0, 7, 0, 8, 1]
-        );
-        assert_eq!(mirror.peers[0].record_first_writes.get(), before);
     });
 }

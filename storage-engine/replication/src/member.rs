@@ -1,18 +1,15 @@
 //! Per-shard state of one replica.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::sync::Notify;
-use ashlar_store::lane::LayerUpdate;
-use ashlar_store::{Checksum, Delta, ExtentIndex, Version};
 
-use crate::history::DeltaExtent;
 use crate::membership::ReplicaId;
-use crate::peer::{Location, PeerError, Provenance};
+use crate::peer::{Location, PeerError};
 use crate::read_balance::ReadQueue;
 use crate::slots::MemberSlot;
+use crate::standing::Proofs;
 
 /// The role of a replica in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,65 +38,6 @@ impl Role {
     }
 }
 
-/// What a replica had when it returned, which tells for which blocks it is still current (PROTOCOL R27).
-#[derive(Debug, Default)]
-pub(crate) struct ReplicaHistory {
-    /// The replica had every update up to this version, if that is known.
-    pub(crate) end: Option<Version>,
-    /// The updates that it had beyond `end`.
-    pub(crate) later: BTreeSet<Version>,
-    /// Its uncommitted updates. A power loss may have kept their records but not their data.
-    pub(crate) uncommitted: Vec<LayerUpdate>,
-    /// The extents that had changed on neither side when the running resync listed them.
-    pub(crate) unchanged: BTreeSet<(Delta, ExtentIndex)>,
-    /// The damaged extents that had not been written since the takeover, if the replica was in sync until then.
-    pub(crate) unwritten_since_open: BTreeSet<(Delta, ExtentIndex)>,
-}
-
-impl ReplicaHistory {
-    /// Forgets what holds only while the replica receives every write of the running resync.
-    pub(crate) fn forget_extents(&mut self) {
-        self.unchanged.clear();
-        self.unwritten_since_open.clear();
-    }
-
-    /// Returns whether the replica had all updates that another replica's block reflects.
-    pub(crate) fn covers(&self, provenance: &Provenance) -> bool {
-        let Some(end) = self.end else { return false };
-        let has_update = |update: Version| update <= end || self.later.contains(&update);
-        provenance.committed <= end && provenance.update.is_none_or(has_update)
-    }
-
-    /// Returns whether the replica has the record of an update that another replica's block reflects, but has neither
-    /// its data nor that of a later one. `stored` is the replica's checksum of the block.
-    pub(crate) fn lacks_data(
-        &self,
-        provenance: &Provenance,
-        extent: DeltaExtent,
-        block: u32,
-        stored: Checksum,
-    ) -> bool {
-        let updates = self.uncommitted.iter().filter(|LayerUpdate { tag, .. }| {
-            tag.index == extent.index
-                && tag.blocks.indices().contains(&(block as usize))
-                && extent.delta.is_none_or(|delta| delta.contains(tag.layer))
-        });
-        let newest = provenance.update.unwrap_or(provenance.committed).max(provenance.committed);
-        let reflected =
-            updates.clone().map(|update| update.version).filter(|version| *version <= newest).max();
-        let Some(reflected) = reflected else { return false };
-        let has_landed = |update: &LayerUpdate| {
-            let offset = (block - update.tag.blocks.first()) as usize;
-            match update.checksums.get(offset) {
-                Some(written) => *written == stored,
-                // Only writes have checksums.
-                None => !stored.has_data(),
-            }
-        };
-        !updates.filter(|update| update.version >= reflected).any(has_landed)
-    }
-}
-
 /// A replica of a shard, with its role and in-flight request counts.
 #[derive(Debug)]
 pub(crate) struct Member<P> {
@@ -115,9 +53,7 @@ pub(crate) struct Member<P> {
     /// Set if the replica was joining and accepted an update that the last in-sync replica rejected. It serves no reads
     /// while a replica without that update is in sync, because a takeover could undo the update (PROTOCOL R5).
     pub(crate) is_ahead: Cell<bool>,
-    /// Set once a resync has marked a block as lost on this replica.
-    pub(crate) has_marks: Cell<bool>,
-    pub(crate) history: RefCell<ReplicaHistory>,
+    pub(crate) proofs: RefCell<Proofs>,
     /// Reads in flight on the replica's device or node.
     pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
     /// Updates in flight, including those that the shard no longer waits for.
@@ -144,8 +80,7 @@ impl<P> Member<P> {
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
             is_ahead: Cell::new(false),
-            has_marks: Cell::new(false),
-            history: RefCell::default(),
+            proofs: RefCell::default(),
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use ashlar_io::{Buffer, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, Footprint, LayerUpdate, Order, Origin, ReadData, Reclaimed, Retention,
-    TailKind, TailRecord, ViewUsage,
+    BufferSource, ExtentReport, Footprint, LayerUpdate, Origin, ReadData, Reclaimed, Retention, TailKind,
+    TailRecord, ViewUsage,
 };
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
@@ -114,8 +114,6 @@ pub struct Update<D> {
     pub version: Version,
     /// Whether the update goes to all replicas, or to only one for repair or resync.
     pub origin: Origin,
-    /// Whether the journal record is written before the data or in parallel with it.
-    pub order: Order,
     pub kind: UpdateKind<D>,
 }
 
@@ -140,7 +138,8 @@ pub enum Condition {
     Intact,
     /// A device that stores part of the replica is missing (PROTOCOL R4).
     Incomplete,
-    /// The replica has lost metadata. Its uncertain blocks appear as lost, and their extents as suspect (PROTOCOL S22).
+    /// The replica has lost metadata. Its uncertain blocks appear as lost, and their extents need a comparison
+    /// (PROTOCOL S22).
     Damaged,
 }
 
@@ -153,8 +152,6 @@ pub struct ReplicaReport {
     /// Set during an unfinished resync. Only updates up to this version are known to be present (PROTOCOL R5). See
     /// [`Peer::set_base`].
     pub base: Option<Version>,
-    /// Whether the single-replica mode marker is set (PROTOCOL S2).
-    pub single: bool,
     /// Records applied above `committed`. Unordered, because old records are carried forward in the journal (PROTOCOL
     /// S1).
     pub tail: Vec<TailRecord>,
@@ -169,10 +166,13 @@ impl ReplicaReport {
             condition: Condition::Intact,
             committed: Version::ZERO,
             base: None,
-            single: false,
             tail: Vec::new(),
             extents: Vec::new(),
         }
+    }
+
+    pub(crate) fn extents_to_compare(&self) -> impl Iterator<Item = ExtentIndex> {
+        self.extents.iter().filter(|extent| extent.needs_comparison).map(|extent| extent.index)
     }
 
     /// Returns the highest epoch and sequence number that appear anywhere in the report.
@@ -233,15 +233,6 @@ impl Inventory {
             None => Ok(()),
         }
     }
-}
-
-/// The updates that a block reflected when its lane was last recovered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Provenance {
-    /// The shard's commit watermark at that time.
-    pub committed: Version,
-    /// The newest update of the block above it, in any layer.
-    pub update: Option<Version>,
 }
 
 /// Whether a replica records which blocks change (PROTOCOL R34).
@@ -310,12 +301,7 @@ pub enum PeerError {
         extent: ExtentIndex,
         /// Indices of the affected blocks in the extent.
         blocks: Vec<u32>,
-        /// Whether the extent is suspect, so that a crash may explain the mismatch (PROTOCOL S2).
-        suspect: bool,
     },
-    /// The checksums of an extent are lost (PROTOCOL S4).
-    #[error("the checksums of extent {extent} are lost")]
-    BadPage { extent: ExtentIndex },
     /// The replica has failed permanently and must be reopened.
     #[error("replica stopped: {cause}")]
     Stopped { cause: String },
@@ -363,7 +349,7 @@ impl PeerError {
         match self {
             PeerError::Mismatch { blocks, .. } => Some(blocks.clone()),
             // Rewriting a bad sector makes it readable again.
-            PeerError::BadPage { .. } | PeerError::Device { .. } | PeerError::InheritedMismatch { .. } => {
+            PeerError::Device { .. } | PeerError::InheritedMismatch { .. } => {
                 Some((requested.first()..requested.end()).collect())
             }
             _ => None,
@@ -411,7 +397,7 @@ pub trait Peer<W: World>: 'static {
         async { Ok(Reservation::IMMEDIATE) }
     }
 
-    /// Reads blocks without verifying them, and returns the data with its stored checksums (PROTOCOL S2).
+    /// Reads blocks without verifying them, and returns the data with its stored checksums (PROTOCOL R27).
     fn read_unverified(
         &self,
         scope: Scope,
@@ -433,14 +419,6 @@ pub trait Peer<W: World>: 'static {
         extent: ExtentIndex,
         blocks: Blocks,
     ) -> impl Future<Output = Result<Digest, PeerError>>;
-
-    /// Returns the provenance of a block, or `None` if the shard has arrived in its lane since the recovery. It still
-    /// applies if the block is suspect, because a write ends that state (PROTOCOL R27). Performs no device I/O.
-    fn provenance(
-        &self,
-        extent: ExtentIndex,
-        block: u32,
-    ) -> impl Future<Output = Result<Option<Provenance>, PeerError>>;
 
     /// Starts or stops tracking which blocks change (PROTOCOL R34). Starting again keeps what has been tracked.
     fn track_changes(&self, tracking: Tracking) -> impl Future<Output = Result<(), PeerError>>;
@@ -480,8 +458,9 @@ pub trait Peer<W: World>: 'static {
     /// durable on return.
     fn set_base(&self, base: Option<Version>) -> impl Future<Output = Result<(), PeerError>>;
 
-    /// Sets or clears the single-replica mode marker (PROTOCOL S2). Durable on return.
-    fn set_single(&self, single: bool) -> impl Future<Output = Result<(), PeerError>>;
+    /// Reports that the extents which version 0.4 left flagged have been compared with the in-sync replicas (PROTOCOL
+    /// S23). A crash may bring the flags back. Extents with uncertain blocks keep needing a comparison.
+    fn mark_compared(&self) -> impl Future<Output = Result<(), PeerError>>;
 
     /// Flushes the device's volatile write cache, making all accepted updates durable.
     fn flush(&self) -> impl Future<Output = Result<(), PeerError>>;
@@ -514,8 +493,11 @@ mod tests {
     #[test]
     fn report_with_numbers_out_of_range_is_invalid() {
         let validate = |index, sequence| {
-            let extent =
-                ExtentReport { index, last: Version { epoch: PrimaryEpoch(1), sequence }, suspect: false };
+            let extent = ExtentReport {
+                index,
+                last: Version { epoch: PrimaryEpoch(1), sequence },
+                needs_comparison: false,
+            };
             ReplicaReport { extents: vec![extent], ..ReplicaReport::blank() }.validate(8)
         };
         assert_eq!(validate(ExtentIndex(7), COUNTER_MAX), Ok(()));

@@ -80,50 +80,37 @@ fn transient_mismatch_is_not_repaired() {
 }
 
 #[test]
-fn arbitration_prefers_data_matching_another_replicas_checksum() {
+fn block_is_reconstructed_from_the_data_of_one_replica_and_the_checksum_of_another() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         let shard = shard(&volume);
         write(&world, &shard, ExtentIndex(0), blocks(0, 1), 7).await;
-        // Replica 0 has the new record and old data. Replica 1 has the new data and the old record.
-        mirror.peers[0].write_unjournaled(ExtentIndex(0), 0, 5);
-        mirror.peers[1].lose_record(ExtentIndex(0), 0);
-        for peer in &mirror.peers {
-            peer.suspect.set(true);
-        }
-        assert_eq!(
-            first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read arbitrated block")),
-            7
-        );
+        mirror.peers[0].replace_bytes(ExtentIndex(0), 0, 5);
+        mirror.peers[1].corrupt_checksum(ExtentIndex(0), 0);
+        assert_eq!(first_byte(shard.read(ExtentIndex(0), blocks(0, 1)).await.expect("read block")), 7);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
-        assert_eq!(shard.counters().arbitrated.get(), 1);
+        assert_eq!(shard.counters().repaired.get(), 2);
     });
 }
 
 #[test]
-fn suspect_block_is_stable_after_first_read() {
-    assert_holds(async |world| {
-        let mirror = Mirror::new(world, 2);
+fn flagged_extents_are_repaired_and_compared_once_after_a_takeover() {
+    run(async |world| {
+        let mirror = Mirror::new(&world, 3);
         let volume = mirror.open().await;
-        write(world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
+        write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 2), 7).await;
         drop(volume);
-        // A later write reached this replica's device, but no journal recorded it.
-        mirror.peers[1].write_unjournaled(ExtentIndex(0), 0, 5);
-        for peer in &mirror.peers {
-            peer.suspect.set(true);
-        }
-        for peer in &mirror.peers {
-            peer.is_volatile.set(true);
-        }
+        mirror.peers[1].replace_bytes(ExtentIndex(0), 0, 5);
+        mirror.peers[2].roll_back(ExtentIndex(0), 1, 5);
+        mirror.peers[1].needs_comparison.set(true);
         let volume = mirror.open().await;
-        let before = mirror.peers[1].flushes.get();
-        let read =
-            first_byte(shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.expect("read from replica 0"));
-        assert_eq!(read, 7, "replica 0 is read first and is intact");
-        let is_durable = mirror.peers[1].flushes.get() > before;
-        mirror.peers[0].set_behavior(Behavior::Stopped);
-        is_durable && shard(&volume).read(ExtentIndex(0), blocks(0, 1)).await.map(first_byte) == Ok(read)
+        volume.repair_damage().await.expect("repair damage");
+        assert_eq!([0, 1].map(|block| mirror.agreed_byte(ExtentIndex(0), block)), [7, 7]);
+        assert_eq!(volume.counts().corrupted, 1);
+        let reads = mirror.peers[1].reads.get();
+        mirror.open().await.repair_damage().await.expect("repair damage");
+        assert_eq!(mirror.peers[1].reads.get(), reads);
     });
 }
 

@@ -148,8 +148,6 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Makes the snapshot complete, identical and durable on all in-sync and joining replicas of this core's shards
     /// (SNAPSHOTS H3). Host I/O continues. Can be repeated or dropped.
     ///
-    /// Suspect extents are verified first, under the background throttle, so this can take long after a crash.
-    ///
     /// # Errors
     /// Fails if the core has not switched, the snapshot is aborted, the last replica fails or the primary is demoted.
     pub async fn seal(&self, layer: Layer) -> Result<(), SnapshotError> {
@@ -171,15 +169,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// result is deferred, and scrub if it has corrupt blocks. Sends no request for a volume without a history.
     ///
     /// # Errors
-    /// Fails if the primary is demoted, or the last replica fails while suspect extents are verified.
+    /// Fails if the primary is demoted.
     pub async fn reclaim(&self) -> Result<Reclaimed, ShardError> {
         let mut replicas = Vec::new();
         for Shard(shard) in self.shards().into_iter().filter(|shard| !shard.0.is_plain()) {
-            // A block that a crash has torn would count as corrupt, and stay where it is (SNAPSHOTS L11).
-            if !shard.world.bug(Bug::ReclaimUnverifiedSuspects) {
-                shard.verify_suspects().await?;
-            }
-            let members = shard.members.borrow().clone();
+            let members = shard.members.all();
             let members = members.into_iter().filter(|member| member.role().receives_writes());
             replicas.extend(members.map(|member| (Rc::clone(&shard), member)));
         }
@@ -355,7 +349,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         };
         let mut footprints = Vec::new();
         let mut cause = PeerError::Detached;
-        for member in shard.in_sync() {
+        for member in shard.members.in_sync() {
             match shard.call(&member, &lock, member.peer.footprint(excluded)).await {
                 Ok(footprint) => footprints.push(footprint),
                 Err(error) => cause = error,

@@ -27,15 +27,12 @@ impl Counter {
 /// Data integrity counters of the shards that one core owns in a volume, in blocks.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// Blocks that failed their checksum or were unreadable, counted per replica.
+    /// Blocks with data that failed their checksum, had lost it or were unreadable, counted per replica.
     pub corrupted: Counter,
     /// Corrupt blocks rewritten from another replica.
     pub repaired: Counter,
     /// Reads of blocks that are corrupt on every replica.
     pub lost: Counter,
-    /// Suspect blocks that failed their checksum on every in-sync replica after a crash, and were reconstructed from
-    /// the evidence of several replicas (PROTOCOL R26). No data was lost.
-    pub arbitrated: Counter,
     /// In-doubt blocks rewritten to all replicas when the shard opened (PROTOCOL R8).
     pub equalized: Counter,
     /// Blocks copied by resync or rebuild. Excludes blocks that were skipped as identical.
@@ -62,8 +59,6 @@ pub struct Counts {
     pub repaired: u64,
     /// See [`Counters::lost`].
     pub lost: u64,
-    /// See [`Counters::arbitrated`].
-    pub arbitrated: u64,
     /// See [`Counters::equalized`].
     pub equalized: u64,
     /// See [`Counters::copied`].
@@ -78,7 +73,6 @@ impl std::ops::Add for Counts {
             corrupted: self.corrupted + other.corrupted,
             repaired: self.repaired + other.repaired,
             lost: self.lost + other.lost,
-            arbitrated: self.arbitrated + other.arbitrated,
             equalized: self.equalized + other.equalized,
             copied: self.copied + other.copied,
         }
@@ -91,7 +85,6 @@ impl Counters {
             corrupted: self.corrupted.get(),
             repaired: self.repaired.get(),
             lost: self.lost.get(),
-            arbitrated: self.arbitrated.get(),
             equalized: self.equalized.get(),
             copied: self.copied.get(),
         }

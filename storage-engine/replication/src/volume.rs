@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::qos::TokenBucket;
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, SegmentId, ShardId, ShardIndex};
+use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex};
 use futures_util::future::select;
 use futures_util::stream::{self, FuturesUnordered, StreamExt, TryStreamExt};
 
@@ -43,6 +43,7 @@ const CONCURRENT_SEGMENTS: usize = 8;
 /// Delay after the first failed resync attempt. It doubles with each further one.
 const RESYNC_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(10);
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The replicas of one shard that this core can reach.
 pub type Peers<P> = Vec<(ReplicaId, Rc<P>)>;
@@ -303,8 +304,9 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         // A resync that kept retrying would attach the replica again.
         segment.members.suspended.borrow_mut().insert(replica);
         let affected_shards = || shards.iter().filter_map(|shard| segment.shards.get(shard));
-        let is_required =
-            |shard: &Shard<W, P>| shard.0.member(replica).is_some_and(|member| member.role().is_required());
+        let is_required = |shard: &Shard<W, P>| {
+            shard.0.members.get(replica).is_some_and(|member| member.role().is_required())
+        };
         // The replica may have resynced while the removal was pending. Remove it again to cancel its pending addition.
         while segment.members.set().contains(replica) || affected_shards().any(is_required) {
             segment.members.remove(replica, RemovalReason::Failed(reason.to_owned())).await?;
@@ -322,7 +324,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         segment.members.suspended.borrow_mut().insert(replica);
         segment.members.record_resync_failure(replica, reason.to_owned());
         for shard in segment.shards.values() {
-            if let Some(member) = shard.0.member(replica)
+            if let Some(member) = shard.0.members.get(replica)
                 && member.role() != Role::Out
             {
                 shard.0.member_failed(&member, PeerError::TimedOut);
@@ -336,11 +338,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     pub async fn drained(&self, failure: impl AsyncFn(&P)) {
         for shard in self.open_segments().flat_map(|(_, segment)| segment.shards.values()) {
             // Updates sent to a dead last replica never complete.
-            let in_sync = shard.0.in_sync();
+            let in_sync = shard.0.members.in_sync();
             let mut failures: FuturesUnordered<_> =
                 in_sync.iter().map(|member| failure(&member.peer)).collect();
             select(pin!(shard.0.wait_complete()), failures.next()).await;
-            let members = shard.0.members.borrow().clone();
+            let members = shard.0.members.all();
             for member in &members {
                 select(pin!(member.drained()), pin!(failure(&member.peer))).await;
             }
@@ -350,7 +352,16 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// Names the replicas that were in sync until this takeover removed them for being absent. They have every write
     /// of earlier epochs, so they can heal blocks whose metadata the others have lost (PROTOCOL R27).
     pub fn set_absent_at_open(&self, replicas: impl IntoIterator<Item = ReplicaId>) {
-        self.group.absent_at_open.replace(replicas.into_iter().collect());
+        let mut absences = self.group.absences.borrow_mut();
+        for replica in replicas {
+            absences.entry(replica).or_default().began_at_open = true;
+        }
+    }
+
+    /// Tells the next resync of `replica` that it had all snapshots up to the layer `newest` when it left the in-sync
+    /// set, so that it can heal them (PROTOCOL R27). No earlier primary may have flattened the volume since.
+    pub fn set_snapshots_of(&self, replica: ReplicaId, newest: Option<Layer>) {
+        self.group.absences.borrow_mut().entry(replica).or_default().snapshots = newest;
     }
 
     /// Limits the resync rate, in bytes per second. With `None`, only the throttles of the devices apply.
@@ -401,7 +412,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         }
         for (index, segment) in self.open_segments() {
             let first_extent = u64::from(index.0) * u64::from(self.layout.extents_per_segment());
-            for run in segment.shards.values().flat_map(|shard| shard.0.lost_runs()) {
+            for run in segment.shards.values().flat_map(|shard| shard.0.lost.runs()) {
                 let extent_start = (first_extent + u64::from(run.extent.0)) * u64::from(EXTENT_BLOCKS);
                 let first_block = extent_start + u64::from(run.blocks.first());
                 ranges.push(LostRange { layer: run.layer, first_block, blocks: run.blocks.count() });
@@ -415,7 +426,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         self.group.has_listed_loss.get()
             && self
                 .open_segments()
-                .any(|(_, segment)| segment.shards.values().any(|shard| shard.0.has_lost_blocks()))
+                .any(|(_, segment)| segment.shards.values().any(|shard| !shard.0.lost.is_empty()))
     }
 
     /// Returns the pieces of `range` that are on this core, each with its shard.
@@ -429,8 +440,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// are still lost.
     ///
     /// # Errors
-    /// Fails if the last replica has failed, this node is no longer the primary, or a block cannot be judged until
-    /// another replica has returned.
+    /// Fails if the last replica has failed or this node is no longer the primary.
     pub async fn recheck(&self, range: LostRange) -> Result<(), VolumeError> {
         for (shard, piece) in self.local_pieces(range) {
             shard.0.recheck(range.layer, piece.extent, piece.range.blocks).await?;
@@ -452,31 +462,48 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         Ok(accepted)
     }
 
-    /// Verifies the extents that were open during a crash on any in-sync replica (PROTOCOL S2). Lost blocks are counted
-    /// and listed, and a replica that fails is verified by its resync.
-    pub async fn verify_suspects(&self) {
+    /// Verifies, repairs and compares the extents that are known to need it (PROTOCOL S23). Lost blocks are counted
+    /// and listed, and a replica that fails is verified by its resync. Must not be called concurrently.
+    ///
+    /// # Errors
+    /// Fails, after trying all shards, if a repair has failed like a write. The next call continues with that extent.
+    pub async fn repair_damage(&self) -> Result<(), VolumeError> {
+        let mut outcome = Ok(());
         for shard in self.shards() {
-            self.verify_suspects_of(&shard).await;
+            outcome = outcome.and(shard.0.repair_damage().await);
+        }
+        Ok(outcome?)
+    }
+
+    /// Calls [`Self::repair_damage`] now, whenever more damage has been found, and again after a failure.
+    pub async fn keep_repairing_damage(&self) {
+        while !self.is_demoted() {
+            match self.repair_damage().await {
+                Ok(()) => self.group.damage_found.notified().await,
+                Err(error) => {
+                    tracing::debug!(volume = %self.id, %error, "failed to repair damaged replicas; retrying");
+                    self.world.sleep(REPAIR_RETRY_DELAY).await;
+                }
+            }
         }
     }
 
-    /// Repairs the damaged replicas of a segment that [`Self::open_unwritten`] has opened. A lane that has lost
-    /// metadata cannot tell that the segment was never written (PROTOCOL S23).
+    /// Asks the in-sync replicas for metadata that they have lost since the takeover, and schedules the repair.
+    pub async fn find_damage(&self) {
+        for shard in self.shards() {
+            shard.0.find_damage().await;
+        }
+    }
+
+    /// Schedules the repair of the damaged replicas of a segment that [`Self::open_unwritten`] has opened.
+    /// A lane that has lost metadata cannot tell that the segment was never written (PROTOCOL S23).
     pub async fn repair_unwritten(&self, segment: SegmentIndex) {
         if self.world.bug(Bug::SkipUnwrittenRepair) {
             return;
         }
         let Some(segment) = self.segment(segment) else { return };
         for shard in segment.shards.values() {
-            shard.0.find_damage().await;
-            self.verify_suspects_of(shard).await;
-        }
-    }
-
-    async fn verify_suspects_of(&self, shard: &Shard<W, P>) {
-        for extent in shard.suspects() {
-            let _ = shard.verify(extent).await;
-            self.world.yield_now().await;
+            shard.0.find_initial_damage().await;
         }
     }
 
@@ -588,7 +615,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         peers: &[(ShardIndex, Rc<P>)],
     ) -> Result<(), ResyncError> {
         let shards = peers.iter().filter_map(|(index, _)| segment.shards.get(index));
-        let allocated_bytes = shards.map(|shard| shard.0.allocated_bytes()).sum();
+        let allocated_bytes = shards.map(|shard| shard.0.present.bytes()).sum();
         let progress = Rc::new(Progress::new(self.world.now(), peers.len() as u64, allocated_bytes));
         segment.resyncing.borrow_mut().insert(replica, Rc::clone(&progress));
         let mut joining = Vec::new();
@@ -602,7 +629,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
                 }
                 shard.0.add_member(replica, Rc::clone(peer), Role::Out).ok_or(ResyncError::TooManyReplicas)
             };
-            let member = match shard.0.member(replica) {
+            let member = match shard.0.members.get(replica) {
                 Some(member) if Rc::ptr_eq(&member.peer, peer) => member,
                 // The replica was reopened. An update through the old peer could still overwrite a copy (PROTOCOL R6).
                 Some(previous) if previous.role() == Role::Out => {
@@ -631,7 +658,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             async move {
                 if member.role() == Role::Joining {
                     // This shard finished in an earlier attempt, which failed on another shard.
-                    progress.skip_shard(shard.allocated_bytes());
+                    progress.skip_shard(shard.present.bytes());
                     return Ok(());
                 }
                 let _guard = ReturningGuard(member);

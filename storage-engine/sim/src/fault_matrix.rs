@@ -2,10 +2,6 @@
 //! with two.
 //!
 //! The injector draws only from this table, because faults outside the guarantees would produce false failures.
-//!
-//! Two replicas tolerate one failure. A crash during a write can leave unjournaled data on the healthy replica, so the
-//! block has no redundancy until it is next read or written. If the other device corrupts it in that window, its reads
-//! fail (PROTOCOL R26).
 
 use std::fmt;
 
@@ -223,8 +219,8 @@ pub const FAULT_MATRIX: &[Entry] = &[
         faults: &[ReadErrorUntilWritten, BitRot],
         one_replica: Reported,
         two_replicas: Masked,
-        reason: "detected by checksum and repaired from the other replica (D4); after a crash, a corrupt \
-             first write above the landed watermark looks incomplete, but the other replica has it",
+        reason: "detected by checksum and repaired from the other replica (D4); after a crash, damage to \
+             the only copy of an uncommitted write looks like a write that did not land, but the other replica has it",
     },
     Entry {
         zones: &[Data],

@@ -396,18 +396,6 @@ impl Model {
         }
     }
 
-    /// Like [`Self::lose_cache`], but only for blocks with a write that is in flight or in doubt. Unjournaled data from
-    /// that write may have replaced the last surviving copy of an unflushed one (PROTOCOL R19).
-    pub fn lose_overwritten_cache(&mut self) {
-        let now = self.tick();
-        for register in self.blocks.values_mut() {
-            let is_in_doubt = register.current.iter().any(|candidate| !candidate.certain);
-            if is_in_doubt || !register.pending.is_empty() {
-                register.lose_cache(now);
-            }
-        }
-    }
-
     /// Like [`Self::lose_cache`], but only for `blocks`.
     pub fn lose_cache_of(&mut self, blocks: &[u64]) {
         let now = self.tick();

@@ -17,18 +17,38 @@ const MAGIC: u64 = 0x414c_5352_5345_4544;
 /// Write ID flag: the last four bytes of each block are patched to force a checksum (see [`crate::forge`]) and are not
 /// verified.
 const FORGED: u64 = 2;
+/// Write ID flag: the last four bytes of each block are the CRC-32C of the others.
+const SELF_CHECKSUMMED: u64 = 4;
 /// Set in every write ID so that none is 0.
 const NONZERO: u64 = 1;
+
+/// Length of the field that [`FORGED`] and [`SELF_CHECKSUMMED`] values have at the end of each block.
+const TRAILER_BYTES: usize = size_of::<u32>();
 
 impl Value {
     /// Returns a value with a new random write ID.
     pub fn new(random: &mut Random) -> Self {
-        Value::Write(random.bits() & !FORGED | NONZERO)
+        Self::with_flags(0, random)
     }
 
     /// Returns a new value for blocks whose checksums will be forged.
     pub fn forged(random: &mut Random) -> Self {
-        Value::Write(random.bits() | FORGED | NONZERO)
+        Self::with_flags(FORGED, random)
+    }
+
+    /// Returns a new value whose blocks end with their own CRC-32C, like the metadata of many file systems and
+    /// databases. At a given address, the store computes the same checksum for all such blocks (PROTOCOL S20).
+    pub fn self_checksummed(random: &mut Random) -> Self {
+        Self::with_flags(SELF_CHECKSUMMED, random)
+    }
+
+    fn with_flags(flags: u64, random: &mut Random) -> Self {
+        Value::Write(random.bits() & !(FORGED | SELF_CHECKSUMMED) | flags | NONZERO)
+    }
+
+    /// Returns whether this is a result of [`Self::self_checksummed`].
+    pub fn is_self_checksummed(self) -> bool {
+        matches!(self, Value::Write(id) if id & SELF_CHECKSUMMED != 0)
     }
 
     /// Fills `block` with this value's pattern for the model address `address`.
@@ -40,6 +60,10 @@ impl Value {
                     word.copy_from_slice(&expected.to_le_bytes());
                 }
             }
+        }
+        if self.is_self_checksummed() {
+            let (body, trailer) = block.split_at_mut(block.len() - TRAILER_BYTES);
+            trailer.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
         }
     }
 
@@ -59,8 +83,12 @@ impl Value {
         if block[..16].iter().all(|byte| *byte == 0) {
             return block.iter().all(|byte| *byte == 0).then_some(Self::Zero);
         }
-        let verified_len = block.len() - if id & FORGED == 0 { 0 } else { size_of::<u32>() };
-        let is_intact = block[..verified_len]
+        let (body, trailer) = block.split_at(block.len() - TRAILER_BYTES);
+        if id & SELF_CHECKSUMMED != 0 && *trailer != crc32c::crc32c(body).to_le_bytes() {
+            return None;
+        }
+        let pattern = if id & (FORGED | SELF_CHECKSUMMED) == 0 { block } else { body };
+        let is_intact = pattern
             .chunks(8)
             .zip(words(id, address))
             .all(|(word, expected)| *word == expected.to_le_bytes()[..word.len()]);
@@ -76,15 +104,33 @@ fn words(id: u64, address: u64) -> impl Iterator<Item = u64> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_io::BLOCK_BYTES;
+    use ashlar_io::{BLOCK_BYTES, SegmentIndex, VolumeId};
+    use ashlar_store::{Checksummer, ExtentId, ExtentIndex, SegmentId};
 
     use super::*;
+
+    #[test]
+    fn self_checksummed_versions_differ_but_have_the_same_checksum() {
+        let mut random = Random::new(1);
+        let segment = SegmentId { volume: VolumeId(uuid::Uuid::from_u128(9)), index: SegmentIndex(3) };
+        let checksummer = Checksummer::new(ExtentId { segment, index: ExtentIndex(4) });
+        let mut old = vec![0; BLOCK_BYTES];
+        let mut new = vec![0; BLOCK_BYTES];
+        Value::self_checksummed(&mut random).fill(3, &mut old);
+        Value::self_checksummed(&mut random).fill(3, &mut new);
+        assert_ne!(old, new);
+        assert_eq!(checksummer.checksum(3, &old), checksummer.checksum(3, &new));
+    }
 
     #[test]
     fn value_is_read_back_at_its_own_address_only() {
         let mut block = vec![0; BLOCK_BYTES];
         let mut random = Random::new(1);
-        for (value, verifies_tail) in [(Value::new(&mut random), true), (Value::forged(&mut random), false)] {
+        for (value, verifies_tail) in [
+            (Value::new(&mut random), true),
+            (Value::self_checksummed(&mut random), true),
+            (Value::forged(&mut random), false),
+        ] {
             value.fill(3, &mut block);
             assert_eq!(Value::decode(3, &block), Some(value));
             assert_eq!(Value::decode(4, &block), None);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, Bugs, PrimaryEpoch, SegmentIndex, VolumeId, World};
 use ashlar_store::format::Layout;
 use ashlar_store::format::layout::{AreaArray, Geometry};
-use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write};
+use ashlar_store::lane::{Change, Lane, LaneConfig, LaneLocation, Origin, ShardSlot, SlabMap, Write};
 use ashlar_store::{
     Blocks, Checksummer, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version,
 };
@@ -81,7 +81,6 @@ impl Shard {
             blocks: Blocks::new(block, 1).expect("block lies within the extent"),
             checksums: &[Checksummer::new(extent).checksum(block, data)],
             data,
-            order: Order::Parallel,
         };
         self.lane.write(&write).await.expect("write to a healthy device");
         let mut in_flight = self.in_flight.borrow_mut();

@@ -1,4 +1,5 @@
-//! Per-block checksums: CRC-32C seeded with the block's logical address (PROTOCOL S4, S7).
+//! Per-block checksums: CRC-32C seeded with the block's logical address (PROTOCOL S4, S7), and the fingerprints that
+//! tell versions with the same checksum apart (S20).
 
 use ashlar_io::{BLOCK_BYTES, World};
 
@@ -26,6 +27,82 @@ impl Checksum {
     /// Returns whether the block must be read from the device, as opposed to reading as zeroes.
     pub const fn has_data(self) -> bool {
         self.0 > Self::ZERO.0
+    }
+}
+
+impl From<u32> for Checksum {
+    fn from(value: u32) -> Self {
+        Self(value)
+    }
+}
+
+impl From<Checksum> for u32 {
+    fn from(checksum: Checksum) -> Self {
+        checksum.0
+    }
+}
+
+/// A second digest of a block, by which recovery recognizes the data of a journal record (PROTOCOL S20).
+///
+/// A block that embeds its own CRC-32C, such as the superblock of ext4, has the same [`Checksum`] in every version. The
+/// fingerprint is a Fletcher sum, whose integer additions are unrelated to the polynomial arithmetic of a CRC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fingerprint(pub u32);
+
+impl Fingerprint {
+    /// Interleaved sums, which lets the compiler use vector instructions.
+    const COLUMNS: usize = 4;
+    /// 2^64 divided by the golden ratio: an odd multiplier that spreads each bit over all higher ones.
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+
+    /// Computes the fingerprint of one block.
+    pub fn of(bytes: &[u8]) -> Self {
+        debug_assert_eq!(bytes.len(), BLOCK_BYTES);
+        let mut columns = [FletcherSum::default(); Self::COLUMNS];
+        let (words, _) = bytes.as_chunks::<8>();
+        let (rows, _) = words.as_chunks::<{ Self::COLUMNS }>();
+        // An inner loop would not be unrolled in test builds, and would take most of a simulation's time.
+        for row in rows {
+            columns[0].add(row[0]);
+            columns[1].add(row[1]);
+            columns[2].add(row[2]);
+            columns[3].add(row[3]);
+        }
+        let sums = columns.map(|column| column.sum);
+        let weighted = columns.map(|column| column.weighted);
+        let mut mixed = 0u64;
+        for sum in sums.into_iter().chain(weighted) {
+            mixed = (mixed ^ sum).wrapping_mul(Self::MULTIPLIER).rotate_left(u32::BITS);
+        }
+        Self(mixed as u32)
+    }
+}
+
+/// One column of a [`Fingerprint`].
+#[derive(Debug, Clone, Copy, Default)]
+struct FletcherSum {
+    sum: u64,
+    /// The sum of all values of `sum`, which depends on the order of the words.
+    weighted: u64,
+}
+
+impl FletcherSum {
+    #[inline(always)]
+    fn add(&mut self, word: [u8; 8]) {
+        self.sum = self.sum.wrapping_add(u64::from_le_bytes(word));
+        self.weighted = self.weighted.wrapping_add(self.sum);
+    }
+}
+
+impl From<u32> for Fingerprint {
+    fn from(value: u32) -> Self {
+        Self(value)
+    }
+}
+
+impl From<Fingerprint> for u32 {
+    fn from(fingerprint: Fingerprint) -> Self {
+        fingerprint.0
     }
 }
 

@@ -13,7 +13,7 @@ use crate::data_core::DataCore;
 use crate::devices::{Devices, Discovery, Pools, Prober};
 use crate::error::EngineError;
 use crate::exports::{Gates, Transfers};
-use crate::hotplug::{Attacher, DevicePoller, Recovery};
+use crate::hotplug::{Attacher, DevicePoller, Recovery, Upgrade};
 use crate::lanes::{Lanes, PositionRecorder};
 use crate::layers::Layers;
 use crate::moves::{MoveTracker, Mover};
@@ -47,6 +47,7 @@ pub struct Engine<P: Platform> {
     move_tracker: Rc<MoveTracker>,
     mover: Rc<Mover<P>>,
     reporter: Rc<StatusReporter<P>>,
+    attacher: Rc<Attacher<P>>,
     device_admin: DeviceAdmin<P>,
     rebuilds: Rebuilds<P>,
     pool_imports: PoolImports<P>,
@@ -160,12 +161,13 @@ impl<P: Platform> Engine<P> {
             move_tracker,
             mover,
             reporter,
+            attacher,
         });
 
         for name in settings.pools.keys() {
             engine.pools.register(name, PoolId(engine.platform.new_id())).await?;
         }
-        attacher.attach_devices(discovery.discover().await?).await?;
+        engine.attacher.attach_devices(discovery.discover().await?).await?;
         if let Some(interval) = settings.scrub.interval {
             engine.spawn(engine.scrubber.clone().run(interval));
         }
@@ -188,6 +190,19 @@ impl<P: Platform> Engine<P> {
     /// Cancels all background tasks. The data cores are shut down separately.
     pub fn stop(&self) {
         self.stopped.cancel();
+    }
+
+    /// Converts and attaches the devices of version 0.4, from now on. Call this once the cluster can no longer go back
+    /// to that version. A device that is refused counts as failed. Idempotent.
+    ///
+    /// # Errors
+    /// Fails if the node state cannot be written, or the node is shutting down.
+    pub async fn finalize_upgrade(&self) -> Result<(), EngineError> {
+        self.attacher.finalize_upgrade().await
+    }
+
+    pub fn upgrade(&self) -> &Upgrade<P> {
+        self.attacher.upgrade()
     }
 
     pub fn platform(&self) -> &P {

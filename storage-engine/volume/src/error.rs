@@ -105,6 +105,9 @@ pub enum DeviceError {
     /// The device has grown, but its layout could not be extended.
     #[error(transparent)]
     Grow(#[from] GrowError),
+    /// The device is from version 0.4 and could not be converted.
+    #[error(transparent)]
+    Conversion(#[from] ashlar_store::device::ConversionError),
     /// The superblock could not be written.
     #[error("failed to write superblock: {0}")]
     Restore(#[from] ashlar_io::DiskError),
@@ -138,6 +141,11 @@ pub enum DeviceError {
         /// The pool in the request.
         requested: String,
     },
+    /// The device is held by [`crate::Upgrade`].
+    #[error(
+        "device {0} is from version 0.4, and stays closed until this node is in a cluster whose upgrade is finalized"
+    )]
+    Held(DeviceId),
     /// The device's lanes could not be opened.
     #[error("device {0} cannot be used: {1}")]
     Unusable(DeviceId, String),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use ashlar_replication::Layout;
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use ashlar_store::format::Superblock;
-use ashlar_store::lane::{Occupancy, STAGING_EXTENTS};
+use ashlar_store::lane::{LOG_EXTENTS, Occupancy};
 use ashlar_store::{SegmentId, ShardId, ShardIndex};
 
 pub(crate) const EXTENT_BYTES: u64 = ashlar_store::EXTENT_BLOCKS as u64 * ashlar_io::BLOCK_BYTES as u64;
@@ -90,8 +90,8 @@ pub(crate) struct LaneSpace {
 pub(crate) struct DeviceSpace {
     pub(crate) slabs: u64,
     pub(crate) slab_extents: u64,
-    /// Extents that each lane sets aside for staged writes (PROTOCOL S9).
-    pub(crate) staging: u64,
+    /// Extents that each lane sets aside for its write log (PROTOCOL S9).
+    pub(crate) log_extents: u64,
     pub(crate) lanes: Vec<LaneSpace>,
 }
 
@@ -101,7 +101,7 @@ impl DeviceSpace {
         Self {
             slabs: layout.slabs().into(),
             slab_extents: layout.extents_per_slab().into(),
-            staging: if *non_atomic_writes { STAGING_EXTENTS as u64 } else { 0 },
+            log_extents: if *non_atomic_writes { LOG_EXTENTS as u64 } else { 0 },
             lanes: vec![LaneSpace::default(); layout.lanes() as usize],
         }
     }
@@ -121,20 +121,20 @@ impl DeviceSpace {
             slab => (self.extents() / LANE_RESERVE_DIVISOR).min(QUOTA_MAX - 1).max(slab - 1),
         };
         let lanes = self.lanes.len() as u64;
-        self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.staging)
+        self.extents().saturating_sub((lanes - 1) * stranded + lanes * self.log_extents)
     }
 
     /// Returns whether at most `percent` of the slabs are empty.
     pub(crate) fn is_nearly_full(&self, percent: u64) -> bool {
         let slabs = |lane: &LaneSpace| {
-            lane.used.slabs.max((lane.used.extents + self.staging).div_ceil(self.slab_extents))
+            lane.used.slabs.max((lane.used.extents + self.log_extents).div_ceil(self.slab_extents))
         };
         let empty_slabs = self.slabs.saturating_sub(self.lanes.iter().map(slabs).sum());
         empty_slabs * 100 <= self.slabs * percent
     }
 
     fn demand(&self, lane: &LaneSpace) -> u64 {
-        lane.quota.max(lane.used.extents) + self.staging
+        lane.quota.max(lane.used.extents) + self.log_extents
     }
 
     /// Returns the number of slabs that a lane has once its shards are fully written.

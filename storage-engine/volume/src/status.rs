@@ -66,8 +66,6 @@ pub struct VolumeStatus {
     pub lost_blocks: u64,
     /// Size of the blocks that are recorded as lost, including those in snapshots.
     pub lost_bytes: u64,
-    /// Blocks reconstructed from the evidence of several replicas after a crash (PROTOCOL R26).
-    pub arbitrated_blocks: u64,
     /// Blocks copied by resyncs and rebuilds.
     pub copied_blocks: u64,
     pub scrub: ScrubProgress,
@@ -140,7 +138,7 @@ pub struct DeviceStatus {
     pub damaged_volumes: BTreeSet<VolumeId>,
     /// The latest report of the drive, if it is attached and gives any.
     pub drive: Option<DriveInfo>,
-    /// Whether each block is written twice, because the device could tear it (PROTOCOL S9).
+    /// Whether every overwrite is logged, because the device could tear a block (PROTOCOL S9).
     pub non_atomic_writes: bool,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
@@ -394,7 +392,6 @@ impl VolumeSpec {
             repaired_blocks: counts.repaired,
             lost_blocks: counts.lost,
             lost_bytes: self.lost_bytes,
-            arbitrated_blocks: counts.arbitrated,
             copied_blocks: counts.copied,
             scrub: scrub(self, saved_scrub, &statuses),
         }

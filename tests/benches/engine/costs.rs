@@ -25,8 +25,7 @@ struct CpuRound {
 /// Mean write latencies in one round of the latency benchmark, in microseconds.
 struct Latencies {
     raw: f64,
-    open: f64,
-    cold: f64,
+    mirrored: f64,
 }
 
 /// Compares CPU time with that of two raw writes issued by fio.
@@ -69,24 +68,19 @@ async fn latency_us(fixture: &Fixture<SlowWorld>, work: Workload) -> Result<f64,
     Ok((now() - start_time).as_secs_f64() * 1e6 / EXTENTS as f64)
 }
 
-/// Measures depth 1 latency for cold extents (not written since the volume was opened) and open extents.
+/// Compares the latency of a mirrored overwrite at depth 1 with that of raw writes.
 pub(crate) async fn latency(settings: Settings) -> Result<(), String> {
     let mut shape = FixtureConfig::mirror(vec![fixture::memory(20), fixture::memory(20)], 4, 0);
     shape.span = Span { blocks: EXTENTS, stride: 1024 };
     let fixture = Fixture::open(&shape, PrimaryEpoch(1)).await?;
     fixture.fill().await?;
     latency_us(&fixture, Workload::RawWrites).await?;
-    fixture.close().await?;
-    drop(fixture);
     let mut points = Vec::new();
     // Rounds are short and noisy, so run more of them.
-    for epoch in (2..).map(PrimaryEpoch).take(settings.rounds * 5) {
-        let fixture = Fixture::open(&shape, epoch).await?;
+    for _ in 0..settings.rounds * 5 {
         let raw = latency_us(&fixture, Workload::RawWrites).await?;
-        let cold = latency_us(&fixture, Workload::MirroredWrites).await?;
-        let open = latency_us(&fixture, Workload::MirroredWrites).await?;
-        points.push(Latencies { raw, open, cold });
-        fixture.close().await?;
+        let mirrored = latency_us(&fixture, Workload::MirroredWrites).await?;
+        points.push(Latencies { raw, mirrored });
     }
     let latency_micros = LATENCY.as_micros();
     println!(
@@ -95,15 +89,10 @@ pub(crate) async fn latency(settings: Settings) -> Result<(), String> {
     println!("| write | latency | ratio |");
     println!("|---|---|---|");
     println!("| raw, to both devices | {:.1} µs | |", median(&points, |point| point.raw));
-    let row = |name, value: fn(&Latencies) -> f64| {
-        println!(
-            "| mirrored, {name} | {:.1} µs | {:.2} |",
-            median(&points, value),
-            median(&points, |point| value(point) / point.raw)
-        );
-    };
-    row("open extents", |point| point.open);
-    row("cold extents", |point| point.cold);
-    println!();
-    Ok(())
+    println!(
+        "| mirrored | {:.1} µs | {:.2} |\n",
+        median(&points, |point| point.mirrored),
+        median(&points, |point| point.mirrored / point.raw)
+    );
+    fixture.close().await
 }

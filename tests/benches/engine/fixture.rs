@@ -148,7 +148,7 @@ async fn format<W: OpenDevice>(disk: &W::Disk, lanes: u32) -> Result<(), String>
         lanes,
         label: Label::new("bench").ok_or("invalid label")?,
         formatted_at: 1,
-        torn: TornBlocks::Stage,
+        torn: TornBlocks::Assume,
         existing: ExistingData::Overwrite,
     };
     device::format(&W::default(), disk, &options).await.map(drop).map_err(error_context("format a device"))

@@ -38,7 +38,7 @@ pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     resync(&mut pair, &devices, "an orderly restart", Goal::AtMost(32.0));
     pair.volume.perf(MISSED_WRITES);
     pair.secondary.node.crash().expect("kill the secondary");
-    resync(&mut pair, &devices, "a crash", Goal::None);
+    resync(&mut pair, &devices, "a crash", Goal::AtMost(8.0));
 
     let report = thread::scope(|scope| {
         let written_bytes = || {

@@ -13,7 +13,7 @@ use ashlar_sim::tiny_layout::zone;
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
 use ashlar_store::format::{DeviceId, Label, Layout, Root, Superblock};
-use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Order, Origin, SlabMap};
+use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, Origin, SlabMap};
 use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
@@ -55,6 +55,7 @@ pub(crate) fn superblock() -> Superblock {
         formatted_at: 0,
         non_atomic_writes: false,
         layers: false,
+        write_log: true,
         label: Label::default(),
     }
 }
@@ -123,13 +124,6 @@ pub(crate) async fn apply(
     kind: UpdateKind<DataOf<SimWorld>>,
 ) -> Result<(), PeerError> {
     let version = Version { epoch: PrimaryEpoch(1), sequence };
-    peer.apply(&Update {
-        extent: ExtentIndex(extent),
-        delta: None,
-        version,
-        origin: Origin::Shard,
-        order: Order::Parallel,
-        kind,
-    })
-    .await
+    peer.apply(&Update { extent: ExtentIndex(extent), delta: None, version, origin: Origin::Shard, kind })
+        .await
 }

@@ -88,7 +88,7 @@ async fn crash(simulation: Simulation) -> Image {
         apply(&peer, sequence, extent, kind).await.expect("update");
         peer.set_committed(Version { epoch: PrimaryEpoch(1), sequence: sequence.min(5) });
     }
-    peer.set_single(true).await.expect("set marker");
+    // The first overwrite has made the lane take a write log, so this one is logged.
     apply(&peer, 10, 0, write(&world, 0, blocks(2, 1), 5)).await.expect("overwrite");
     simulation.kill(world.process());
     let layout = superblock.layout;

@@ -84,6 +84,7 @@ impl Drive {
                 formatted_at: 0,
                 non_atomic_writes: false,
                 layers: false,
+                write_log: true,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| layout.superblocks()[copy]) {
@@ -122,7 +123,8 @@ impl Drive {
         move |address| self.device.peek(address).bytes().is_some_and(&is_match)
     }
 
-    /// Returns the address at which the drive stores a write of `value` to `block` of a volume.
+    /// Returns the address at which the drive stores a write of `value` to `block` of a volume. It must not have
+    /// been an overwrite, which may have left another copy in the write log.
     pub(crate) fn locate(&self, block: u64, value: Value) -> u64 {
         self.find(block, value).expect("the drive has the block")
     }

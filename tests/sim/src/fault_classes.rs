@@ -39,6 +39,8 @@ pub enum FaultClass {
     FullPool,
     /// Volumes take a snapshot every minute, and keep one.
     Schedules,
+    /// Most blocks embed their own CRC-32C, so that their versions have the same checksum.
+    SelfChecksums,
 }
 
 impl fmt::Display for FaultClass {

@@ -15,7 +15,7 @@ use crate::fault_classes::FaultClass;
 use crate::gray_faults::GrayFault;
 use crate::media_faults::Media;
 use crate::rpc::{run_in, timeout};
-use crate::{full_pools, multipath};
+use crate::{full_pools, host, multipath};
 
 /// Time after which the service manager kills a node that is shutting down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,6 +70,47 @@ pub(crate) async fn shut_down(cluster: &Cluster, machine: &Machine) {
         }
     });
     timeout(&cluster.world, SHUTDOWN_TIMEOUT, shutdown).await;
+}
+
+/// Cuts the power of all machines while hosts are writing.
+pub(crate) async fn cut_all_power(cluster: &Rc<Cluster>, random: &mut Random) {
+    host::submit(cluster, 12, random);
+    let max_us = *random.pick(&[500, 5_000]);
+    cluster.world.sleep(Duration::from_micros(random.below(max_us))).await;
+    for machine in cluster.machines() {
+        cluster.cut_power(&machine);
+    }
+}
+
+/// Starts all machines after a power cut. The first one crashes up to three times, during its recovery or after its
+/// takeover. The last one returns only after that, and the others at any time, so that there is often a quorum.
+pub(crate) async fn restart_unsteadily(cluster: &Rc<Cluster>, random: &mut Random) {
+    let mut down = cluster.machines();
+    let first = down.swap_remove(random.index(down.len()));
+    cluster.start(&first);
+    for _ in 0..random.below(4) {
+        while down.len() > 1 && !random.one_in(4) {
+            cluster.start(&down.swap_remove(random.index(down.len())));
+        }
+        let max_ms = *random.pick(&[20, 3_000, 10_000]);
+        let delay = Duration::from_millis(random.below(max_ms));
+        if random.coin() {
+            cluster.world.sleep(delay).await;
+        } else {
+            timeout(&cluster.world, delay, cluster.changed.notified()).await;
+        }
+        cluster.simulation.cover("restarts of the first node after a power cut");
+        if random.coin() {
+            cluster.kill(&first)
+        } else {
+            cluster.cut_power(&first)
+        }
+        cluster.start(&first);
+    }
+    while !down.is_empty() {
+        cluster.world.sleep(Duration::from_millis(random.below(1_000))).await;
+        cluster.start(&down.swap_remove(random.index(down.len())));
+    }
 }
 
 /// The traffic of a machine that a partition blocks.
@@ -158,7 +199,7 @@ impl Faults {
             cluster.world.sleep(if random.one_in(4) { DETECTION_TIME + duration } else { duration }).await;
             return end();
         }
-        match random.below(18) {
+        match random.below(19) {
             0..4 => self.crash(&[machine], duration, random).await,
             4 => self.crash(&cluster.machines(), duration, random).await,
             5 | 6 => {
@@ -188,6 +229,10 @@ impl Faults {
                 drive.device.set_faults(disk::Faults::random(TRANSIENT_ERRORS));
                 cluster.world.sleep(duration).await;
                 drive.device.set_faults(disk::Faults::NONE);
+            }
+            16 => {
+                cut_all_power(cluster, random).await;
+                restart_unsteadily(cluster, random).await;
             }
             _ => self.stop_drive(&machine, duration, random).await,
         }

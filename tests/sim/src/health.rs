@@ -30,6 +30,9 @@ const GRACE: Duration = Duration::from_secs(2);
 /// How long after a fault its machine may still be blamed.
 const BLAME_TIME: Duration = Duration::from_secs(20);
 
+/// The process of each node that has one.
+type Processes = BTreeMap<NodeId, Rc<Process>>;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Down(NodeId),
@@ -65,6 +68,7 @@ impl Fault {
     }
 }
 
+/// Returns the current faults. Clears the `has_ticked` flag of each process.
 fn active_faults(cluster: &Cluster, state: &State) -> Vec<Fault> {
     let machines = cluster.machines();
     let nodes: BTreeMap<_, _> =
@@ -117,9 +121,11 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
     let reported = processes
         .filter_map(|process| conditions(&process))
         .flatten()
-        .map(|found| (found.key(), found.cause));
+        .map(|condition| (condition.key(), condition.cause));
     let state = cluster.state();
-    let mut all = reported.chain(state.conditions.keys().map(|key| (key.clone(), "not cleared".to_owned())));
+    let recorded = state.conditions.keys().map(|key| (key.clone(), "not cleared".to_owned()));
+    let mut all = reported.chain(recorded);
+
     // Hosts and snapshots may really have filled a pool.
     let is_half_provisioned = |object: &Object| {
         let Object::Pool(id) = object else { return false };
@@ -146,18 +152,28 @@ fn track<K: Ord + Copy>(
     *since = present.into_iter().map(|key| (key, since.get(&key).copied().unwrap_or(now))).collect();
 }
 
+/// An outage that a member's conditions do not account for.
+struct UnexplainedOutage {
+    description: &'static str,
+    /// All conditions that the member reports.
+    reported: Vec<Condition>,
+}
+
+/// What the checks have seen so far. Unless noted otherwise, an `Instant` is the time at which its key appeared.
 #[derive(Default)]
 struct Monitor {
     faults: BTreeMap<Fault, Instant>,
+    /// The last time at which each node was involved in a fault.
     last_faulty: BTreeMap<NodeId, Instant>,
     /// Members that are running. One that was suspended needs time to notice what it has missed.
     running: BTreeMap<NodeId, Instant>,
+    /// Volumes that their primary does not export.
     without_path: BTreeMap<VolumeId, Instant>,
-    /// Working paths of hosts that cannot reach the primary, as (volume, host, machine). Tracked only while all nodes
-    /// can report them.
+    /// Working paths of hosts that cannot reach the primary. Tracked only while all nodes can report them.
     stranded: BTreeMap<VolumePath, Instant>,
     /// The broken links of each host at the last check.
     host_links: Vec<BTreeSet<usize>>,
+    /// Outages that a member fails to explain, by the node of that member and the volume.
     unexplained: BTreeMap<(NodeId, VolumeId), Instant>,
 }
 
@@ -174,15 +190,28 @@ impl Monitor {
     fn check(&mut self, cluster: &Cluster) {
         let state = cluster.state();
         let now = cluster.world.now();
-        let processes: BTreeMap<_, _> = cluster
+        let processes: Processes = cluster
             .machines()
             .iter()
             .filter_map(|machine| Some((machine.node(&state)?, machine.process()?)))
             .collect();
+        self.track_faults(cluster, &state, &processes, now);
+        self.track_missing_paths(cluster, &state, &processes, now);
+        self.track_stranded_hosts(cluster, &state, now);
+        self.check_explanations(cluster, &state, &processes, now);
+    }
+
+    fn track_faults(&mut self, cluster: &Cluster, state: &State, processes: &Processes, now: Instant) {
+        // Read `has_ticked` before `active_faults` clears it.
         let ticking = processes.iter().filter(|(_, process)| process.environment.raft.has_ticked.get());
         track(&mut self.running, ticking.map(|(node, _)| *node), now);
-        track(&mut self.faults, active_faults(cluster, &state), now);
-        self.last_faulty.extend(self.faults.keys().flat_map(|fault| fault.nodes()).map(|node| (node, now)));
+        track(&mut self.faults, active_faults(cluster, state), now);
+        for node in self.faults.keys().flat_map(|fault| fault.nodes()) {
+            self.last_faulty.insert(node, now);
+        }
+    }
+
+    fn track_missing_paths(&mut self, cluster: &Cluster, state: &State, processes: &Processes, now: Instant) {
         let has_path = |id: &VolumeId| {
             let process = state.volumes[id].primary.and_then(|primary| processes.get(&primary.node));
             process.is_some_and(|process| {
@@ -193,6 +222,9 @@ impl Monitor {
         let new_paths = cluster.host_log.new_paths.take();
         self.without_path.retain(|id, _| !new_paths.contains(id));
         track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
+    }
+
+    fn track_stranded_hosts(&mut self, cluster: &Cluster, state: &State, now: Instant) {
         // A host can be served and lose another link between two checks, which starts a new outage.
         let links: Vec<_> = cluster.hosts.borrow().iter().map(|host| host.blocked.borrow().clone()).collect();
         self.stranded.retain(|path, _| links.get(path.host) == self.host_links.get(path.host));
@@ -200,14 +232,18 @@ impl Monitor {
         let can_report = self.faults.is_empty() && state.adoptions.is_empty();
         let stranded = if can_report { multipath::stranded_paths(cluster) } else { Vec::new() };
         track(&mut self.stranded, stranded, now);
+    }
+
+    /// Fails the run if a running member has left an outage unexplained for [`GRACE`].
+    fn check_explanations(&mut self, cluster: &Cluster, state: &State, processes: &Processes, now: Instant) {
         let mut unexplained = BTreeMap::new();
-        for (id, outage) in self.outages(cluster, &state) {
+        for (id, description) in self.outages(cluster, state) {
             for (node, _) in self.running.iter().filter(|(_, since)| now.since(**since) >= CHECK_AFTER) {
-                if let Some(found) = conditions(&processes[node])
+                if let Some(reported) = conditions(&processes[node])
                     && let Some(member) = processes[node].environment.raft.member()
-                    && !self.explains(&found, *node, member.identity().id, id, &state, now)
+                    && !self.explains(&reported, *node, member.identity().id, id, state, now)
                 {
-                    unexplained.insert((*node, id), (outage, found));
+                    unexplained.insert((*node, id), UnexplainedOutage { description, reported });
                 }
             }
         }
@@ -215,15 +251,16 @@ impl Monitor {
         if let Some((key, _)) = self.unexplained.iter().find(|(_, since)| now.since(**since) >= GRACE) {
             let (node, volume) = *key;
             let node = state.node_name(node);
-            let volume = describe(&state, volume);
-            let (outage, found) = &unexplained[key];
+            let volume = describe(state, volume);
+            let UnexplainedOutage { description, reported } = &unexplained[key];
             cluster.simulation.fail(format!(
-                "{node} does not explain {outage} (C16): {volume}; faults: {:?}; {found:?}",
+                "{node} does not explain {description} (C16): {volume}; faults: {:?}; {reported:?}",
                 self.faults
             ));
         }
     }
 
+    /// Describes the outage of each volume that has had one for at least [`CHECK_AFTER`].
     fn outages(&self, cluster: &Cluster, state: &State) -> BTreeMap<VolumeId, &'static str> {
         let now = cluster.world.now();
         let log = &cluster.host_log;
@@ -245,9 +282,10 @@ impl Monitor {
             .collect()
     }
 
+    /// Returns whether the conditions that `member` reports on node `observer` explain an outage of volume `id`.
     fn explains(
         &self,
-        found: &[Condition],
+        reported: &[Condition],
         observer: NodeId,
         member: MemberId,
         id: VolumeId,
@@ -269,15 +307,15 @@ impl Monitor {
         let has_lasting_fault = self.faults.iter().any(|(fault, since)| {
             now.since(*since) >= CHECK_AFTER && fault.affects(state, &state.volumes[&id])
         });
-        let explains = |condition: &Condition| match condition.kind.severity() {
+        let explains_outage = |condition: &Condition| match condition.kind.severity() {
             Severity::Critical => !has_lasting_fault || condition.caused_by.iter().any(is_faulty),
             // A request can wait for several short faults in a row, each of which ends in an eviction.
             Severity::Warning => {
                 !has_lasting_fault && !self.without_path.contains_key(&id) && !condition.caused_by.is_empty()
             }
         };
-        found.iter().any(|condition| {
-            is_cut_off(condition) || (condition.object == Object::Volume(id) && explains(condition))
+        reported.iter().any(|condition| {
+            is_cut_off(condition) || (condition.object == Object::Volume(id) && explains_outage(condition))
         })
     }
 }

@@ -49,8 +49,7 @@ impl History {
     }
 
     /// Records a committed configuration. Unflushed writes may be lost only if every in-sync replica of a segment has
-    /// lost its cache, or if some have and the others have crashed and their copies were being overwritten or are
-    /// damaged (PROTOCOL R19).
+    /// lost its cache, or if some have and the others have crashed and their copies are damaged (PROTOCOL R19).
     pub(crate) fn observe(
         &mut self,
         id: VolumeId,
@@ -69,7 +68,6 @@ impl History {
                 self.model.lose_cache();
             } else if members().any(has_lost_cache) && members().all(|instance| ended.contains_key(&instance))
             {
-                self.model.lose_overwritten_cache();
                 let mut kept = Vec::new();
                 for (replica_id, replica) in &segment.replicas {
                     if replica.in_sync.is_some_and(|instance| !has_lost_cache(instance)) {

@@ -93,7 +93,7 @@ pub(crate) async fn write_in_order(
         }
         let Some(path) = path_to(cluster, group[turn as usize % group.len()]) else { return };
         let block = random.below(path.extents) * u64::from(EXTENT_BLOCKS) + random.below(BLOCKS);
-        if path.write(block..block + 1, Value::new(&mut random)).await.is_err() {
+        if path.write(block..block + 1, path.new_value(&mut random)).await.is_err() {
             return;
         }
         // The snapshot model cannot order events within one step.
@@ -150,6 +150,14 @@ impl HostPath {
         epoch.is_some_and(|epoch| epoch < served_epoch)
     }
 
+    fn new_value(&self, random: &mut Random) -> Value {
+        if self.cluster.settings.faults.has(FaultClass::SelfChecksums) && !random.one_in(4) {
+            Value::self_checksummed(random)
+        } else {
+            Value::new(random)
+        }
+    }
+
     async fn random_request(&self, mut random: Random) -> Result<(), IoError> {
         let extent = random.below(self.extents) * u64::from(EXTENT_BLOCKS);
         let used = self.cluster.settings.blocks;
@@ -165,12 +173,14 @@ impl HostPath {
         match random.below(100) {
             _ if self.is_read_only => self.read(blocks).await,
             0..14 => self.write_with_retry(blocks, &mut random).await,
-            14..24 if has_fua => self.write_as(blocks, Value::new(&mut random), Durability::Durable).await,
+            14..24 if has_fua => {
+                self.write_as(blocks, self.new_value(&mut random), Durability::Durable).await
+            }
             42..44 if has_fua => self.write_as(blocks, Value::Zero, Durability::Durable).await,
-            14..42 => self.write(blocks, Value::new(&mut random)).await,
+            14..42 => self.write(blocks, self.new_value(&mut random)).await,
             42..46 => self.write(blocks, Value::Zero).await,
             46..47 => self.write(extent..extent + u64::from(EXTENT_BLOCKS), Value::Zero).await,
-            47..48 => self.write_late(blocks, Value::new(&mut random)).await,
+            47..48 => self.write_late(blocks, self.new_value(&mut random)).await,
             48..54 => self.flush().await,
             _ => self.read(blocks).await,
         }
@@ -192,7 +202,7 @@ impl HostPath {
         for extent in 0..self.extents {
             let count = if random.one_in(4) { 0 } else { self.cluster.settings.blocks };
             for blocks in Self::requests(extent, count) {
-                self.write(blocks, Value::new(random)).await?;
+                self.write(blocks, self.new_value(random)).await?;
             }
         }
         self.flush().await
@@ -290,7 +300,7 @@ impl HostPath {
     /// effect any more (PROTOCOL R6, R9).
     async fn write_with_retry(&self, blocks: Range<u64>, random: &mut Random) -> Result<(), IoError> {
         let world = &self.cluster.world;
-        let value = Value::new(random);
+        let value = self.new_value(random);
         let controller = Controller::default();
         let limit = Duration::from_micros(*random.pick(&[1, 50, 1_000_000, 2_000_000]));
         let mut first = pin!(self.execute(&blocks, self.payload(&blocks, value), controller.clone()));
@@ -355,7 +365,6 @@ impl HostPath {
         let extent = blocks.start - blocks.start % u64::from(EXTENT_BLOCKS);
         *self.cluster.history(self.volume).writes.entry(extent).or_default() +=
             u64::from(value != Value::Zero);
-        self.with_oracle(|oracle, model| oracle.settle(self.volume, used, model));
         Ok(())
     }
 
@@ -414,9 +423,6 @@ impl HostPath {
         let joined = Vec::from_iter(blocks.iter().map(bytes)).concat();
         self.update_model(|model| model.check_read(read, &joined))
             .map_err(|violation| violation.to_string())?;
-        self.with_oracle(|oracle, model| {
-            oracle.settle(self.volume, first..blocks.last().map_or(first, |last| last + 1), model)
-        });
         let mut snapshots = self.cluster.snapshots.borrow_mut();
         if !snapshots.is_clone(self.volume) {
             return Ok(());
@@ -435,7 +441,6 @@ impl HostPath {
         self.on_node(async move { gate.flush().await }).await?;
         self.note("flushed".to_owned());
         self.update_model(|model| model.flushed(flush));
-        self.with_oracle(|oracle, model| oracle.flushed(self.volume, model));
         Ok(())
     }
 

@@ -79,6 +79,8 @@ pub(crate) struct Inventory {
     slabs: BTreeMap<Slab, u32>,
     /// The last allocation of each extent.
     extents: BTreeMap<PhysicalExtent, ExtentId>,
+    /// The extents that have been freed since. Like those that were never allocated, they may hold a write log.
+    freed: BTreeSet<PhysicalExtent>,
 }
 
 impl Inventory {
@@ -93,16 +95,14 @@ impl Inventory {
             shards: Default::default(),
             slabs: Default::default(),
             extents: Default::default(),
+            freed: Default::default(),
         }
     }
 
     pub(crate) fn record_write(&mut self, address: u64, previous: Content, content: &Content) {
         let structure = match zone(&self.layout, address) {
             Zone::Catalog if address == self.layout.scratch_block() => return,
-            // The workload never writes this far into an extent.
-            Zone::Data if self.extent_at(address).is_some_and(|(_, block)| block >= PACK_CELLS) => {
-                Structure::PackMap
-            }
+            Zone::Data if self.is_pack_map(address) => Structure::PackMap,
             zone => Structure::Zone(zone),
         };
         self.count += 1;
@@ -111,7 +111,18 @@ impl Inventory {
         if structure == Structure::Zone(Zone::Journal) {
             self.record_journal_block(address, &content);
         }
+        // A copy in the write log matters only until its write has landed, so it always counts among the last writes.
+        if self.extent_at(address).is_some_and(|(extent, _)| self.freed.contains(&extent)) {
+            self.records.remove(&address);
+        }
         self.writes.insert(address, Write { structure, previous, content, order, is_damaged: false });
+    }
+
+    fn is_pack_map(&self, address: u64) -> bool {
+        let Some((extent, block)) = self.extent_at(address) else { return false };
+        let is_pack =
+            !self.freed.contains(&extent) && self.extents.get(&extent).is_some_and(|id| id.is_pack());
+        is_pack && block >= PACK_CELLS
     }
 
     fn record_journal_block(&mut self, address: u64, content: &Content) -> Option<()> {
@@ -126,13 +137,21 @@ impl Inventory {
             };
             match record {
                 Record::Write { subject, blocks, .. } | Record::Placed { subject, blocks, .. } => {
-                    describe(subject.extent, blocks.first()..blocks.end())
+                    describe(subject.extent, blocks.first()..blocks.end());
+                    // A power loss may have undone the extent's release.
+                    if !subject.carried {
+                        self.freed.remove(&subject.extent);
+                    }
                 }
                 Record::Resolved { extent, block, .. } => {
                     describe(extent, block.into()..u32::from(block) + 1)
                 }
                 Record::Allocate { subject, extent_id } => {
                     self.extents.insert(subject.extent, extent_id);
+                    self.freed.remove(&subject.extent);
+                }
+                Record::Free { subject } if !subject.carried => {
+                    self.freed.insert(subject.extent);
                 }
                 Record::Shard(entry) => {
                     self.shards.insert((lane, entry.shard));
@@ -216,11 +235,6 @@ impl Inventory {
             sequence: header.sequence,
         });
         positions.max().unwrap_or_default()
-    }
-
-    /// Returns the addresses that were ever written.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = u64> {
-        self.writes.keys().copied()
     }
 
     /// Returns the undamaged blocks, newest first.
@@ -314,7 +328,7 @@ impl Inventory {
     }
 
     pub(crate) fn has_data(&self) -> bool {
-        !self.records.is_empty()
+        !self.extents.is_empty()
     }
 
     pub(crate) fn has_shard(&self, lane: u32, shard: ShardId) -> bool {

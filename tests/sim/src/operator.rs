@@ -28,6 +28,7 @@ use tonic::Status;
 use crate::cluster::{Cluster, Machine, SimEnvironment};
 use crate::drive::Drive;
 use crate::fault_classes::FaultClass;
+use crate::faults;
 use crate::rpc::{new_id, now_ms, run_in};
 
 pub(crate) const NODES_MAX: usize = 5;
@@ -192,23 +193,23 @@ impl Operator {
         }
     }
 
-    /// Returns whether the hardware that has just failed is beyond repair. Half of such failures come with a power cut
-    /// of the whole cluster.
-    async fn is_dead(&self, class: FaultClass) -> bool {
+    /// Calls `fail` to break some hardware, and returns whether it is beyond repair. Half of such failures are caused
+    /// by a power cut of the whole cluster, so that no replica has more than its drive kept.
+    async fn break_hardware(&self, class: FaultClass, fail: impl FnOnce()) -> bool {
         let cluster = &self.cluster;
         if !cluster.settings.faults.has(class) {
+            fail();
             return false;
         }
         cluster.simulation.cover("dead drives and machines");
         let mut random = cluster.simulation.random();
         if random.coin() {
-            for machine in cluster.machines() {
-                cluster.cut_power(&machine);
-            }
-            for machine in cluster.machines() {
-                cluster.world.sleep(Duration::from_millis(random.below(1_000))).await;
-                cluster.start(&machine);
-            }
+            cluster.simulation.cover("power cuts that a drive or machine does not survive");
+            faults::cut_all_power(cluster, &mut random).await;
+            fail();
+            faults::restart_unsteadily(cluster, &mut random).await;
+        } else {
+            fail();
         }
         true
     }
@@ -375,9 +376,11 @@ impl Operator {
         if voters() < Some(3) || !self.set_scheduling(node, SchedulingState::Cordoned).await {
             return;
         }
-        machine.is_retired.set(true);
-        self.cluster.cut_power(machine);
-        let is_dead = self.is_dead(FaultClass::DeadMachine).await;
+        let fail = || {
+            machine.is_retired.set(true);
+            self.cluster.cut_power(machine);
+        };
+        let is_dead = self.break_hardware(FaultClass::DeadMachine, fail).await;
         loop {
             self.pause().await;
             let state = self.cluster.state();
@@ -478,8 +481,8 @@ impl Operator {
             return;
         };
         drive.is_broken.set(true);
-        drive.device.fail();
-        let is_dead = self.is_dead(FaultClass::DeadDrive).await || drive.is_unusable();
+        let is_dead =
+            self.break_hardware(FaultClass::DeadDrive, || drive.device.fail()).await || drive.is_unusable();
         self.add_drive(machine, &drive.pool).await;
         while self.has_drive(drive) {
             self.pause().await;

@@ -7,26 +7,20 @@
 //! |---|---|
 //! | absent | The replica was out of sync during a write to the block, or is new. Flattens and reverts write all. |
 //! | intact | It was in sync during the write, or joined later while the block was recoverable. |
-//! | torn | Its drive or process was disrupted while the block had a write in flight, in doubt or unflushed. |
 //! | corrupt | A media fault hit the copy itself. Its checksum survives. |
 //! | marked | A resync found no source for it, and may have replaced its checksum with a mark. |
 //! | unverifiable | A fault hit metadata that could describe it: its extent, shard or lane (see `inventory`). |
 //!
 //! Each replica counts with its worst state among the values that the block may have. The block is *recoverable* if
-//! one in-sync replica is intact, or two are torn: a torn copy may lack its journal record, but undamaged replicas
-//! always have enough evidence between them (PROTOCOL S2). A segment that never had a second replica journals before it
-//! writes, and is never torn. A read may fail only if one of its blocks is not recoverable at some time during it, not
-//! counting the replicas whose drives are disrupted or reported missing during the read.
+//! one in-sync replica is intact. A crash or power cut changes no state, because each replica recovers by itself
+//! (PROTOCOL S2), so it never explains a failed read alone. Where a block was damaged or a drive malfunctions, a read
+//! may fail only if one of its blocks is not recoverable at some time during it, not counting the replicas whose drives
+//! are disrupted or reported missing during the read.
 //!
 //! While a block is not recoverable, a resync has no source for it, so absent and corrupt copies become marked. Intact
-//! and torn copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a
-//! source that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
-//! returning copy is current. Nor can a torn copy replace damaged ones if it never got or has dropped the write that
-//! they had, which the oracle looks up on the drive. A clone's copy of an inherited version is no better than its
-//! ancestor's in the same pool.
-//!
-//! If the only in-sync copy is torn and is disrupted again, it counts as corrupt, because its next recovery forgets
-//! which updates a returning replica must have (docs/reference/guarantees.md).
+//! copies on returning replicas keep their state, and must heal the block when they join. The exceptions are a source
+//! that is unverifiable and sources that are all marked, because without a checksum nothing need prove that the
+//! returning copy is current. A clone's copy of an inherited version is no better than its ancestor's in the same pool.
 //!
 //! A damaged copy stays damaged until the block is overwritten. The product usually repairs it sooner, but promises
 //! that only for a scrub. The end of each run therefore scrubs, and then demands that every replica has every block.
@@ -35,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 
-use CopyState::{Corrupt, Intact, Marked, Torn, Unverifiable};
+use CopyState::{Corrupt, Intact, Marked, Unverifiable};
 use ashlar_control::ids::{DeviceId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{CopyStage, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_io::SegmentIndex;
@@ -56,7 +50,6 @@ pub(crate) type Histories = BTreeMap<VolumeId, History>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum CopyState {
     Intact,
-    Torn,
     Corrupt,
     Marked,
     Unverifiable,
@@ -126,22 +119,18 @@ impl Versions {
 
     fn is_recoverable(&self, block: u64, values: &[Value], is_usable: impl Fn(PoolId) -> bool) -> bool {
         let members = self.members(block);
-        let usable = members.in_sync.iter().filter(|id| is_usable(members.pools[id]));
-        let states = usable.map(|id| self.state(block, values, *id));
-        states.clone().any(|state| state == Intact) || states.filter(|state| *state == Torn).count() >= 2
+        let mut usable = members.in_sync.iter().filter(|id| is_usable(members.pools[id]));
+        usable.any(|id| self.state(block, values, *id) == Intact)
     }
 
-    /// Worsens the state of the copies in `pool`. An absent copy cannot be torn.
+    /// Worsens the state of the copies in `pool`.
     fn mark(&mut self, block: u64, value: Value, pool: PoolId, state: CopyState) {
         let Some(members) = self.segments.get(self.segment_of(block)) else { return };
         let Some(copies) = self.copies.get_mut(&(block, value)) else { return };
         for id in members.in_pool(pool) {
-            let can_tear = copies.contains_key(&id) && members.pools.len() > 1;
-            if state != Torn || can_tear {
-                let worst = copies.entry(id).or_insert(state);
-                *worst = state.max(*worst);
-                self.marked.insert(block);
-            }
+            let worst = copies.entry(id).or_insert(state);
+            *worst = state.max(*worst);
+            self.marked.insert(block);
         }
     }
 
@@ -150,7 +139,7 @@ impl Versions {
         let members = &self.segments[self.segment_of(block)];
         for value in values {
             let Some(copies) = self.copies.get_mut(&(block, *value)) else { continue };
-            copies.retain(|id, state| *state > Torn || members.in_sync.contains(id));
+            copies.retain(|id, state| *state != Intact || members.in_sync.contains(id));
         }
     }
 
@@ -185,19 +174,15 @@ impl Versions {
         let segment_blocks = self.segment_extents * EXTENT;
         let first = index as u64 * segment_blocks;
         let end = first + segment_blocks;
-        let is_lost = |block: &u64| !self.is_recoverable(*block, &model.possible(*block), |_| true);
-        let lost = BTreeSet::from_iter(self.marked.range(first..end).copied().filter(is_lost));
         for ((block, _), copies) in self.copies.range_mut((first, Value::Zero)..(end, Value::Zero)) {
             // A replica that leaves during a write may have either value.
             copies.retain(|id, state| match *state {
                 Intact if left.contains(id) && !model.is_settled(*block) => false,
-                state => state > Torn || !wiped.contains(id),
+                Intact => !wiped.contains(id),
+                Corrupt | Marked | Unverifiable => true,
             });
             for id in &joined {
-                let state = copies.entry(*id).or_insert(Intact);
-                if *state == Torn && !lost.contains(block) {
-                    *state = Intact;
-                }
+                copies.entry(*id).or_insert(Intact);
             }
         }
         let members = &mut self.segments[index];
@@ -206,21 +191,6 @@ impl Versions {
         members.out_of_sync = out_of_sync;
         members.blank = blank;
         true
-    }
-
-    /// Makes a torn copy absent if its drive lacks a value that the block may have, and that is damaged on all in-sync
-    /// replicas. Together with an undamaged one, even its older data is evidence.
-    fn forget_dropped_writes(&mut self, model: &Model, holds: impl Fn(PoolId, u64, Value) -> bool) {
-        for &block in &self.marked {
-            let members = &self.segments[self.segment_of(block)];
-            for value in model.possible(block).into_iter().filter(|value| *value != Value::Zero) {
-                if members.in_sync.iter().all(|id| self.state(block, &[value], *id) > Torn)
-                    && let Some(copies) = self.copies.get_mut(&(block, value))
-                {
-                    copies.retain(|id, state| *state != Torn || holds(members.pools[id], block, value));
-                }
-            }
-        }
     }
 
     /// Passes the damage of unrecoverable blocks on to the replicas that may be resyncing.
@@ -299,6 +269,7 @@ struct DriveLog {
     drive: Option<Rc<Drive>>,
     pool: Option<PoolId>,
     disruptions: u64,
+    malfunctions: u64,
     opens: u64,
     /// Whether its node has reported it missing. A drive that has recovered is of no use until it is attached again.
     is_missing: bool,
@@ -321,6 +292,8 @@ pub(crate) struct Oracle {
     drives: BTreeMap<DeviceId, DriveLog>,
     /// When a drive of each pool was last disrupted.
     disrupted: BTreeMap<PoolId, u64>,
+    /// Like `disrupted`, but without crashes and power cuts.
+    malfunctioned: BTreeMap<PoolId, u64>,
     /// The blocks to which each value was written.
     written: BTreeMap<Value, Range<u64>>,
 }
@@ -338,8 +311,10 @@ impl Oracle {
             let device = &drive.device;
             log.drive.get_or_insert_with(|| Rc::clone(drive));
             let is_disrupted = log.disruptions != device.disruptions();
+            let has_malfunctioned = log.malfunctions != device.malfunctions();
             let is_reopened = log.opens != device.opens();
             log.disruptions = device.disruptions();
+            log.malfunctions = device.malfunctions();
             log.opens = device.opens();
             let Some(pool) = log.pool else { continue };
             let is_missing = log.is_missing;
@@ -352,8 +327,12 @@ impl Oracle {
             if is_disrupted || is_missing || !device.is_healthy() {
                 self.disrupted.insert(pool, self.clock);
             }
+            if has_malfunctioned || is_missing || !device.is_healthy() {
+                self.malfunctioned.insert(pool, self.clock);
+            }
+            // A block may now have an older value again, whose copies were damaged.
             if is_disrupted {
-                self.tear(pool, histories);
+                self.spread(histories);
             }
         }
     }
@@ -368,25 +347,6 @@ impl Oracle {
         let Some(versions) = self.volumes.get(&volume) else { return false };
         versions.accepted.range(all_values(block)).next().is_some()
             && values().into_iter().any(|value| versions.accepted.contains(&(block, value)))
-    }
-
-    fn tear(&mut self, pool: PoolId, histories: &Histories) {
-        for (id, versions) in &mut self.volumes {
-            let model = &histories[id].model;
-            for block in model.addresses().into_iter().filter(|block| !model.is_settled(*block)) {
-                let is_lost = versions.marked.contains(&block)
-                    && versions
-                        .members(block)
-                        .in_sync
-                        .iter()
-                        .any(|id| versions.members(block).pools[id] == pool)
-                    && !versions.is_recoverable(block, &model.possible(block), |_| true);
-                for value in model.possible_after_power_loss(block) {
-                    versions.mark(block, value, pool, if is_lost { Corrupt } else { Torn });
-                }
-            }
-        }
-        self.spread(histories);
     }
 
     /// Records a committed cluster state.
@@ -476,17 +436,9 @@ impl Oracle {
                 }
             }
             let model = &histories[&id].model;
-            versions.forget_dropped_writes(model, |pool, block, value| self.holds(pool, block, value));
             versions.spread(model, self.clock);
             self.volumes.insert(id, versions);
         }
-    }
-
-    /// Returns whether any drive of a pool has the bytes of a version.
-    fn holds(&self, pool: PoolId, block: u64, value: Value) -> bool {
-        let logs = self.drives.values().filter(|log| log.pool == Some(pool));
-        logs.filter_map(|log| log.drive.as_ref())
-            .any(|drive| drive.inventory.borrow().addresses().any(drive.holds(block, value)))
     }
 
     /// Records the start of a write, after the model has.
@@ -499,44 +451,20 @@ impl Oracle {
         self.written.insert(value, blocks);
     }
 
-    /// Records that a request has succeeded. Every in-sync replica has a record for each block that it has settled.
-    pub(crate) fn settle(&mut self, volume: VolumeId, blocks: Range<u64>, model: &Model) {
-        let Some(versions) = self.volumes.get_mut(&volume) else { return };
-        let mut has_new_absence = false;
-        for block in Vec::from_iter(versions.marked.range(blocks).copied()) {
-            let members = &versions.segments[versions.segment_of(block)];
-            let copies = versions.copies.get_mut(&(block, model.possible(block)[0]));
-            let Some(copies) = copies else { continue };
-            if !model.is_settled(block) {
-                continue;
-            }
-            let absent = copies.extract_if(.., |id, state| *state == Torn && !members.in_sync.contains(id));
-            has_new_absence |= absent.count() > 0;
-            for state in copies.values_mut() {
-                if *state == Torn {
-                    *state = Intact;
-                }
-            }
-        }
-        if has_new_absence {
-            versions.spread(model, self.clock);
-        }
-    }
-
-    /// Records that a flush has succeeded. It adds no evidence for a block that is already lost.
-    pub(crate) fn flushed(&mut self, volume: VolumeId, model: &Model) {
-        for block in self.volumes.get(&volume).map(|versions| versions.marked.clone()).unwrap_or_default() {
-            if self.is_readable(volume, block..block + 1, model, u64::MAX) {
-                self.settle(volume, block..block + 1, model);
-            }
-        }
-    }
-
     /// Returns whether all `blocks` can be read without the drives that were disrupted after time `since`.
     fn is_readable(&self, volume: VolumeId, mut blocks: Range<u64>, model: &Model, since: u64) -> bool {
         let is_usable = |pool| self.disrupted.get(&pool).is_none_or(|time| *time <= since);
         let Some(versions) = self.volumes.get(&volume) else { return true };
         blocks.all(|block| versions.is_recoverable(block, &model.possible(block), is_usable))
+    }
+
+    /// Returns whether one of `blocks` was ever damaged, or a drive that may hold it has malfunctioned after `since`.
+    fn has_media_fault(&self, volume: VolumeId, mut blocks: Range<u64>, since: u64) -> bool {
+        let Some(versions) = self.volumes.get(&volume) else { return false };
+        let has_malfunctioned = |pool| self.malfunctioned.get(pool).is_some_and(|time| *time > since);
+        blocks.any(|block| {
+            versions.marked.contains(&block) || versions.members(block).pools.values().any(has_malfunctioned)
+        })
     }
 
     pub(crate) fn start_read(&self, volume: VolumeId, blocks: Range<u64>, model: &Model) -> ReadTicket {
@@ -554,6 +482,9 @@ impl Oracle {
         blocks: Range<u64>,
         model: &Model,
     ) -> Result<(), String> {
+        if !self.has_media_fault(volume, blocks.clone(), ticket.started) {
+            return Err(format!("failed to read the undamaged blocks {blocks:?} (D1, S2)"));
+        }
         if !ticket.was_recoverable || !self.is_readable(volume, blocks.clone(), model, ticket.started) {
             return Ok(());
         }
@@ -585,7 +516,7 @@ impl Oracle {
         let is_affected = |block: &u64| {
             versions.segment_of(*block) == segment
                 && !model.is_settled(*block)
-                && replicas.iter().all(|id| versions.state(*block, &model.possible(*block), *id) > Torn)
+                && replicas.iter().all(|id| versions.state(*block, &model.possible(*block), *id) != Intact)
         };
         versions.marked.iter().copied().filter(is_affected).collect()
     }
@@ -677,7 +608,7 @@ impl Oracle {
                     versions.values(block)
                 };
                 let mut others = members.in_sync.iter().filter(|id| members.pools[id] != pool);
-                others.any(|id| versions.state(block, &values, *id) <= Torn)
+                others.any(|id| versions.state(block, &values, *id) == Intact)
             })
         };
         self.drives.iter().all(|(id, log)| *id == drive.id || log.latent.is_empty())
@@ -716,11 +647,9 @@ impl Oracle {
 fn inherit(clone: &mut Versions, segment: usize, ancestor: &Versions) {
     for &block in ancestor.marked.iter().filter(|block| ancestor.segment_of(**block) == segment) {
         for (&(_, value), copies) in ancestor.copies.range(all_values(block)) {
-            // A snapshot has no torn blocks unless they are lost (SNAPSHOTS H3).
-            let is_lost = !ancestor.is_recoverable(block, &[value], |_| true);
             for (id, &state) in copies {
-                if state > Torn || (is_lost && state == Torn) {
-                    clone.mark(block, value, ancestor.members(block).pools[id], Corrupt.max(state));
+                if state != Intact {
+                    clone.mark(block, value, ancestor.members(block).pools[id], state);
                 }
             }
             if ancestor.accepted.contains(&(block, value)) {

@@ -282,7 +282,7 @@ impl Harness {
         if epochs(cluster.state()) != before {
             return Ok(Some("the replicas have changed during the scrub".to_owned()));
         }
-        // Blocks that a returning replica may still confirm are counted by the scrub, but listed only after that wait.
+        // The list of lost blocks is committed separately from the scrub's counts.
         let is_unlisted = |volume: &Volume| {
             volume.integrity.lost.is_empty()
                 && volume.integrity.scrub.is_some_and(|scrub| scrub.counts.lost_blocks > 0)

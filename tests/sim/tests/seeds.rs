@@ -90,7 +90,27 @@ fn named(name: &str) -> &'static dyn Scenario {
 
 #[test]
 fn lanes_survive_crashes_and_power_losses() {
-    assert_passes(named("lane"), 30);
+    let Summary { coverage, .. } = assert_passes(named("lane"), 30);
+    for name in [
+        "lanes with fresh writes",
+        "durable lanes with logged and record-first writes",
+        "crashes before write-back",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn lane_seeds_reach_every_write_method() {
+    let Summary { coverage, .. } = assert_passes(named("lane"), 400);
+    for name in [
+        "volatile lanes with logged and record-first writes",
+        "lanes that overwrite without a log",
+        "wrapped write logs",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
 }
 
 #[test]

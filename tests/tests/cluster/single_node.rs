@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
 use std::process::Stdio;
 
 use ashlar_tests::cluster::{Cluster, configuration_with};
 use ashlar_tests::command::wait_until;
 use ashlar_tests::node::Node;
 use ashlar_tests::ports::free_ports;
+use ashlar_tests::replicas::corrupt;
 use serde_json::Value;
 
 /// Creates a sparse file and returns its path.
@@ -144,25 +144,6 @@ fn decimal_sizes_are_rounded_up() {
     for (size, bytes) in [("10MB", 10_002_432), ("20MB", 20_000_768)] {
         assert_eq!(query(&cluster, &["volume", "resize", "new", size])["size_bytes"], bytes);
     }
-}
-
-/// Damages every block of a device that is filled with `byte`, and returns their number.
-fn corrupt(device: &str, byte: u8) -> usize {
-    let file = fs::File::options().read(true).write(true).open(device).expect("open device");
-    let mut piece = vec![0; 1 << 20];
-    let content = [byte; 4096];
-    let mut found = 0;
-    for start in (0..file.metadata().expect("get device size").len()).step_by(piece.len()) {
-        file.read_exact_at(&mut piece, start).expect("read device");
-        for (at, block) in (start..).step_by(4096).zip(piece.chunks(4096)) {
-            if block == content {
-                file.write_all_at(device.as_bytes(), at).expect("write device");
-                found += 1;
-            }
-        }
-    }
-    file.sync_all().expect("flush device");
-    found
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn acknowledged_writes_survive_kills_under_load() {
         let mut writer = mirror.verify(&writing).spawn().expect("run command");
         let kills: Vec<String> = (0..KILLS).map(|_| kill(&mut mirror, &mut writer, &mut rng)).collect();
         assert!(writer.wait().expect("wait for writer").success(), "the writer must survive the kills");
-        // Reads resolve suspect blocks (PROTOCOL S2). The result must survive another crash.
+        // What a host has read must survive another crash.
         succeed(&mut mirror.verify(&["--phase", "check"]));
         mirror.node.crash_and_restart().expect("restart node");
         succeed(&mut mirror.verify(&["--phase", "check"]));

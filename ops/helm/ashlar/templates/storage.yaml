@@ -1,12 +1,20 @@
 {{- /* The storage nodes. See docs/design/decisions/0041-kubernetes-bootstrap.md. */}}
 {{- if or .Values.storage.devices .Values.storage.nodeDevices }}
 {{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
+{{- /* The chart of version 0.4 did not set the annotation. */}}
+{{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace "ashlar-storage" }}
+{{- if and $running (not (dig "metadata" "annotations" "ashlar.io/feature-level" "" $running)) }}
+{{- fail (print "the storage nodes run version 0.4, and a rolling upgrade from it is not supported; stop the pods that "
+  "use volumes, run `kubectl --namespace " .Release.Namespace " delete daemonset ashlar-storage --cascade=foreground`, "
+  "repeat this upgrade without --wait, and finalize it as described in docs/how-to/kubernetes.md") }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   name: ashlar-storage
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
+  annotations: { ashlar.io/feature-level: '14' }
 spec:
   selector:
     matchLabels: {{- include "ashlar.selector" "storage-node" | nindent 6 }}

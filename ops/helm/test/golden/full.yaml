@@ -591,6 +591,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/version: "0.4.0"
     helm.sh/chart: ashlar-0.4.0
+  annotations: { ashlar.io/feature-level: '14' }
 spec:
   selector:
     matchLabels:

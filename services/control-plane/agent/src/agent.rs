@@ -34,6 +34,7 @@ use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace, changed_ranges, view_usage};
 use crate::history::transfers::{DataRequest, transfer};
 use crate::monitors::corruption_log::CorruptionMonitor;
+use crate::monitors::damage_notices::send_damage_notices;
 use crate::monitors::gray_monitor::GrayMonitor;
 use crate::monitors::host_paths::HostPaths;
 use crate::monitors::isolation::IsolationMonitor;
@@ -157,6 +158,12 @@ impl<E: Environment> Agent<E> {
             }
         });
         self.node.spawn(Rc::clone(&self.corruption).run());
+        self.node.spawn(send_damage_notices(
+            Rc::clone(&self.node),
+            Rc::clone(&self.dispatched),
+            Rc::clone(&self.reporter),
+            Rc::clone(&self.calls),
+        ));
     }
 
     /// Spawns a task that calls `reconcile` periodically, and backs off after failures.
@@ -170,6 +177,9 @@ impl<E: Environment> Agent<E> {
             let mut backoff = Duration::ZERO;
             loop {
                 agent.node.platform().tick(MAINTENANCE_INTERVAL.max(backoff)).await;
+                if agent.node.check_upgraded().await.is_err() {
+                    continue;
+                }
                 backoff = agent.failures.record(task, reconcile(&agent).await).unwrap_or(Duration::ZERO);
             }
         });
@@ -328,6 +338,7 @@ impl<E: Environment> Agent<E> {
         pool: &str,
         on_other_pool: OnOtherPool,
     ) -> Result<DeviceId, AgentError> {
+        self.node.check_upgraded().await?;
         self.devices.add_device(path, pool, on_other_pool).await
     }
 
@@ -337,6 +348,7 @@ impl<E: Environment> Agent<E> {
     /// Fails if the device is unknown or holds a last in-sync replica, if capacity is insufficient, or without a
     /// quorum.
     pub async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
+        self.node.check_upgraded().await?;
         self.devices.remove_device(device).await
     }
 
@@ -349,6 +361,7 @@ impl<E: Environment> Agent<E> {
         paths: &[PathBuf],
         options: ImportOptions,
     ) -> Result<Vec<DeviceId>, AgentError> {
+        self.node.check_upgraded().await?;
         self.importer.import_devices(paths, options).await
     }
 

@@ -28,7 +28,7 @@ pub(crate) enum CutStep {
 /// Timeout of the operations that wait for at most a few device writes.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for verifying an extent, which is throttled and reads every delta.
+/// Timeout for verifying an extent, which is throttled and reads every delta, and for querying all shards.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request from one agent to another. The [`Environment`] transports it without interpreting it.
@@ -51,6 +51,8 @@ pub(crate) enum Operation {
     Cut { snapshot: SnapshotId, volumes: Vec<VolumeId>, step: CutStep },
     /// Verify and repair an extent of a volume whose primary the recipient is.
     Verify { volume: VolumeId, segment: SegmentIndex, extent: ExtentIndex },
+    /// Start repairing the replicas that have lost metadata, in a volume whose primary the recipient is.
+    FindDamage { volume: VolumeId },
 }
 
 impl Operation {
@@ -58,7 +60,7 @@ impl Operation {
         match self {
             Self::Cut { step: CutStep::Prepare, .. } => PREPARE_TIMEOUT,
             Self::PersistHistory { .. } | Self::StoreKey { .. } | Self::Cut { .. } => SHORT_TIMEOUT,
-            Self::Verify { .. } => VERIFY_TIMEOUT,
+            Self::Verify { .. } | Self::FindDamage { .. } => VERIFY_TIMEOUT,
         }
     }
 }

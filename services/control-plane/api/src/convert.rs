@@ -29,6 +29,7 @@ pub(crate) fn to_status(error: &AgentError) -> Status {
         AgentError::Control(ControlError::Unavailable(_)) => Reason::NoLeader,
         AgentError::Rebuild(RebuildBlocker::NotReported)
         | AgentError::Engine(EngineError::Stopped(_) | EngineError::Busy)
+        | AgentError::UpgradePending
         | AgentError::Stopped => Reason::NotReady,
         other => return Status::internal(other.to_string()),
     };

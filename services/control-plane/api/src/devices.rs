@@ -101,7 +101,7 @@ impl Api {
             Some(attached) => check_lanes(attached.lanes, lanes),
             None => {
                 let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
-                let torn = if non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Detect };
+                let torn = if non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect };
                 prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
             }
         };

@@ -47,7 +47,7 @@ fn status_to_proto(volume: VolumeStatus) -> Volume {
             corrupted: volume.corrupted_blocks,
             repaired: volume.repaired_blocks,
             lost: volume.lost_blocks,
-            arbitrated: volume.arbitrated_blocks,
+            arbitrated: 0,
             copied: volume.copied_blocks,
         }),
         scrub: Some(scrub(volume.scrub)),

@@ -34,9 +34,10 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>) {
         for channel in addresses.iter().flatten().filter_map(|address| plane.channel(address)) {
             let request = plane.peer_request(ExchangeAddressesRequest { sender: plane.advertised(&raft) });
             let mut client = MemberServiceClient::new(channel);
-            calls.spawn(
-                async move { timeout(CALL_TIMEOUT, client.exchange_addresses(request)).await.ok()?.ok() },
-            );
+            calls.spawn(async move {
+                // A peer that times out or fails is skipped in this round.
+                timeout(CALL_TIMEOUT, client.exchange_addresses(request)).await.ok()?.ok()
+            });
         }
         for response in calls.join_all().await.into_iter().flatten() {
             let ExchangeAddressesResponse { sender, referrals } = response.into_inner();
@@ -50,10 +51,8 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>) {
 pub(crate) async fn resolve(seeds: &[String]) -> Vec<String> {
     let mut addresses = Vec::new();
     for seed in seeds {
-        match timeout(CALL_TIMEOUT, tokio::net::lookup_host(seed))
-            .await
-            .unwrap_or_else(|error| Err(error.into()))
-        {
+        let lookup = timeout(CALL_TIMEOUT, tokio::net::lookup_host(seed)).await;
+        match lookup.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(resolved) => addresses.extend(resolved.map(|address| address.to_string())),
             Err(error) => tracing::debug!(seed, %error, "failed to resolve seed"),
         }

@@ -4,6 +4,10 @@
 //! side, and an upgrade can be rolled back, until `ashlar cluster finalize-upgrade` raises the level. After that,
 //! members of the older version stop with an error.
 //!
+//! Version 0.5 is an exception, because it shares neither devices nor the data path with 0.4. Below level 14, a node
+//! only runs its member, registers, and reports whether its devices can be converted. Finalization requires that all
+//! can, and the nodes then convert them and open their volumes.
+//!
 //! Each version adds at most one level.
 //!
 //! | level | version |
@@ -24,6 +28,11 @@ impl FeatureLevel {
 
     /// The highest level that this version supports, and that of a new cluster.
     pub const NEWEST: Self = Self(14);
+
+    /// Returns whether this version may open devices and volumes, which ends the way back to version 0.4.
+    pub fn allows_io(self) -> bool {
+        self >= Self(14)
+    }
 
     /// Checks that this version supports the level.
     ///

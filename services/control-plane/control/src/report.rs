@@ -57,6 +57,9 @@ pub struct NodeSummary {
     pub resyncs: ResyncReport,
     /// The master keys.
     pub keyring: KeyringReport,
+    /// Why the upgrade must not be finalized: one message for each device that cannot be converted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upgrade_blockers: Vec<String>,
 }
 
 /// The master keys of a node (ENCRYPTION E9–E12).

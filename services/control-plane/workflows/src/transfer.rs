@@ -1,4 +1,4 @@
-//! Reads and writes volume data through the primaries, in requests of bounded size that outlast a failover.
+//! Reads and writes volume data through the primaries, in bounded requests that are retried across a failover.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -23,7 +23,7 @@ use crate::snapshot_catalog::Selector;
 /// Number of requests that a transfer has in flight.
 pub(crate) const REQUESTS_MAX: usize = 8;
 
-/// How long a request is repeated while the volume has no primary or the cluster no leader.
+/// How long a request is retried while the volume has no primary or the cluster no leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -121,8 +121,30 @@ pub struct Batch {
     pub end: u64,
 }
 
+/// The ranges of one read request.
+struct BatchRequest {
+    ranges: Vec<Range<u64>>,
+    /// See [`Batch::end`].
+    end: u64,
+}
+
+/// Divides a page into read requests. The last one ends where the page does, and is empty if the page is.
+fn split_page(page: RangePage) -> Vec<BatchRequest> {
+    let parts = page.ranges.into_iter().map(DataRange::blank);
+    let mut requests = Vec::new();
+    for request in split_requests(parts, TRANSFER_BYTES_MAX) {
+        let end = request.last().map_or(page.end, |last| last.range.end);
+        requests.push(BatchRequest { ranges: offsets(&request), end });
+    }
+    match requests.last_mut() {
+        Some(last) => last.end = page.end,
+        None => requests.push(BatchRequest { ranges: Vec::new(), end: page.end }),
+    }
+    requests
+}
+
 impl<C: DataClient> Workflows<'_, C> {
-    /// Repeats `call` with a newer state while it fails for lack of a primary or a leader.
+    /// Retries `call` with a newer state while it fails for lack of a primary or a leader.
     pub(crate) async fn with_retries<T>(
         &self,
         cached: &RefCell<State>,
@@ -144,7 +166,7 @@ impl<C: DataClient> Workflows<'_, C> {
         }
     }
 
-    /// Executes the request that `request` makes for the current primary epoch of a volume that is being populated.
+    /// Executes the request that `request` builds for the current primary epoch of a volume that is being populated.
     pub(crate) async fn populate(
         &self,
         cached: &RefCell<State>,
@@ -168,11 +190,9 @@ impl<C: DataClient> Workflows<'_, C> {
         base: Option<SnapshotRef>,
         start: u64,
     ) -> impl Stream<Item = Result<RangePage, Status>> {
-        let name = resource_name(snapshot);
-        let base = base.map(resource_name);
         let request = ListChangedRangesRequest {
-            name,
-            base: base.unwrap_or_default(),
+            name: resource_name(snapshot),
+            base: base.map(resource_name).unwrap_or_default(),
             start_offset: start,
             page_size: 0,
         };
@@ -199,15 +219,9 @@ impl<C: DataClient> Workflows<'_, C> {
         start: u64,
     ) -> impl Stream<Item = Result<Batch, Status>> {
         let source = Rc::new((RefCell::new(state.clone()), resource_name(snapshot)));
-        let requests = self.list_ranges(state, snapshot, base, start).map_ok(|RangePage { ranges, end }| {
-            let mut requests = split_requests(ranges.into_iter().map(DataRange::blank), TRANSFER_BYTES_MAX)
-                .map(|request| (offsets(&request), request.last().map_or(end, |last| last.range.end)))
-                .collect::<Vec<_>>();
-            // The last request, which may be empty, ends where the page does.
-            let (last, _) = requests.pop().unwrap_or_default();
-            stream::iter(requests.into_iter().chain([(last, end)]).map(Ok::<_, Status>))
-        });
-        let reads = requests.try_flatten().map_ok(move |(ranges, end): (Vec<Range<u64>>, u64)| {
+        let pages = self.list_ranges(state, snapshot, base, start);
+        let requests = pages.map_ok(|page| stream::iter(split_page(page).into_iter().map(Ok::<_, Status>)));
+        let reads = requests.try_flatten().map_ok(move |BatchRequest { ranges, end }: BatchRequest| {
             let source = Rc::clone(&source);
             async move {
                 let (cached, name) = &*source;
@@ -233,10 +247,19 @@ mod tests {
 
     #[test]
     fn requests_keep_the_contents_and_stay_within_all_limits() {
-        let data = Vec::from_iter((0..3 << 19).map(|index: u32| (index >> 12) as u8));
-        let scattered = (0..300).map(|index| (4 << 30) + index * 8192..(4 << 30) + index * 8192 + 4096);
-        let zeroes = std::iter::once(3 << 19..3 << 30).chain(scattered).map(DataRange::blank);
-        let parts = [DataRange { range: 0..3 << 19, data: data.clone().into() }].into_iter().chain(zeroes);
+        const DATA_END: u64 = 3 << 19;
+        const ZEROES_END: u64 = 3 << 30;
+        const SCATTERED_START: u64 = 4 << 30;
+
+        // Data, then one long range of zeroes, then many short ones.
+        let data = Vec::from_iter((0..DATA_END).map(|offset| (offset / 4096) as u8));
+        let scattered = (0..300_u64).map(|index| {
+            let start = SCATTERED_START + index * 8192;
+            start..start + 4096
+        });
+        let zeroes = std::iter::once(DATA_END..ZEROES_END).chain(scattered).map(DataRange::blank);
+        let parts = [DataRange { range: 0..DATA_END, data: data.clone().into() }].into_iter().chain(zeroes);
+
         let requests = Vec::from_iter(split_requests(parts, TRANSFER_SPAN_MAX));
         let span =
             |request: &[DataRange]| request.iter().map(|part| part.range.end - part.range.start).sum::<u64>();
@@ -245,7 +268,7 @@ mod tests {
             assert!(request.iter().map(|part| part.data.len() as u64).sum::<u64>() <= TRANSFER_BYTES_MAX);
         }
         let all = requests.concat();
-        assert_eq!(span(&all), (3 << 30) + 300 * 4096);
+        assert_eq!(span(&all), ZEROES_END + 300 * 4096);
         assert!(all.iter().flat_map(|part| &part.data).eq(&data));
     }
 }

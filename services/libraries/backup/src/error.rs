@@ -3,7 +3,7 @@
 /// A failed operation on a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The target did not respond, or failed in a way that may pass.
+    /// The target did not respond, or failed with a transient error.
     #[error("{0}; check the target and the network")]
     Unreachable(String),
     /// The credentials or file permissions do not allow the operation.

@@ -56,7 +56,7 @@ fn shard_durability(durability: Durability) -> data_core::Durability {
 #[cold]
 fn backend_error(error: IoError, offset: u64, fault: fn(std::io::Error) -> BackendError) -> BackendError {
     match error {
-        IoError::NotReady | IoError::AwaitingSpace | IoError::AwaitingReplica => BackendError::NotReady,
+        IoError::NotReady | IoError::AwaitingSpace => BackendError::NotReady,
         IoError::NotPrimary => BackendError::PathLost,
         IoError::Canceled => BackendError::Canceled,
         IoError::NoSpace => BackendError::CapacityExceeded,

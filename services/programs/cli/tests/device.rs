@@ -37,7 +37,7 @@ fn new_device_is_consistent_and_empty() {
     assert_eq!(checked["errors"], 0, "{checked}");
     assert_eq!(checked["warnings"], 0, "{checked}");
     let table = succeed(ashlar().args(["device", "inspect"]).arg(&path));
-    assert!(table.contains("left") && table.contains("suspect"), "{table}");
+    assert!(table.contains("left") && table.contains("in doubt"), "{table}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `ballast` | a file that reserves space in the state directory |
 //! | [`cluster`] | starts the storage engine, the control plane member and the agent |
 //! | [`config`] | configuration parsing and validation |
 //! | `core_monitor` | responsiveness and busy time of the data cores |

@@ -11,7 +11,7 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, Footprint, Order, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
+    BufferSource, ExtentReport, Footprint, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
     ViewUsage,
 };
 use ashlar_store::{
@@ -22,8 +22,8 @@ use uuid::Uuid;
 use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
 use crate::peer::{
-    ChangedBlocks, Condition, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Tracking, Update, UpdateKind,
+    ChangedBlocks, Condition, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope, Tracking, Update, UpdateKind,
 };
 
 const PLAIN_ONLY: &str = "a volume without a history sends no requests for layers";
@@ -52,15 +52,13 @@ pub(crate) struct MemoryPeer {
     pub(crate) changes: RefCell<Option<ChangeTracker>>,
     pub(crate) committed: Cell<Version>,
     pub(crate) base: Cell<Option<Version>>,
-    pub(crate) single: Cell<bool>,
     pub(crate) condition: Cell<Condition>,
     pub(crate) behavior: Cell<Behavior>,
     pub(crate) delay: Cell<Duration>,
     pub(crate) capacity: Cell<usize>,
     /// Whether running out of capacity is reported as a full file system.
     pub(crate) is_sparse: Cell<bool>,
-    pub(crate) suspect: Cell<bool>,
-    pub(crate) provenance: Cell<Option<Provenance>>,
+    pub(crate) needs_comparison: Cell<bool>,
     /// Blocks that cannot be read until they are written, by extent and block.
     pub(crate) bad_sectors: RefCell<BTreeSet<(ExtentIndex, u32)>>,
     pub(crate) location: Cell<Location>,
@@ -70,8 +68,6 @@ pub(crate) struct MemoryPeer {
     pub(crate) flushes: Cell<u32>,
     pub(crate) reads: Cell<u32>,
     pub(crate) blocks_read: Cell<u32>,
-    /// Number of writes that had to wait for their record.
-    pub(crate) record_first_writes: Cell<u32>,
     /// Number of upcoming reads that report a spurious checksum mismatch.
     pub(crate) misreads: Cell<u32>,
     /// Notified when the behavior changes.
@@ -91,15 +87,12 @@ impl MemoryPeer {
             changes: RefCell::default(),
             committed: Cell::default(),
             base: Cell::default(),
-            single: Cell::default(),
-            record_first_writes: Cell::default(),
             condition: Cell::new(Condition::Intact),
             behavior: Cell::new(Behavior::Healthy),
             delay: Cell::default(),
             capacity: Cell::new(usize::MAX),
             is_sparse: Cell::default(),
-            suspect: Cell::default(),
-            provenance: Cell::default(),
+            needs_comparison: Cell::default(),
             bad_sectors: RefCell::default(),
             location: Cell::new(Location::Core { device: DeviceId(Uuid::from_u128(world.random().into())) }),
             is_volatile: Cell::default(),
@@ -131,8 +124,8 @@ impl MemoryPeer {
         bytes.expect("block has data")[17] ^= 0x40;
     }
 
-    /// Overwrites a block without a journal record or checksum update.
-    pub(crate) fn write_unjournaled(&self, extent: ExtentIndex, block: u32, fill: u8) {
+    /// Replaces the bytes of a block, but not its checksum.
+    pub(crate) fn replace_bytes(&self, extent: ExtentIndex, block: u32, fill: u8) {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.bytes.insert(block, vec![fill; BLOCK_BYTES]);
@@ -140,14 +133,14 @@ impl MemoryPeer {
 
     /// Replaces a block and its checksum, as a device that returns with older contents does.
     pub(crate) fn roll_back(&self, extent: ExtentIndex, block: u32, fill: u8) {
-        self.write_unjournaled(extent, block, fill);
+        self.replace_bytes(extent, block, fill);
         let checksum = Checksummer::new(self.identity(extent)).checksum(block, &[fill; BLOCK_BYTES]);
         self.extents.borrow_mut().get_mut(&extent).expect("extent is allocated").sums[block as usize] =
             checksum;
     }
 
-    /// Simulates a lost journal record by giving the block a stale checksum.
-    pub(crate) fn lose_record(&self, extent: ExtentIndex, block: u32) {
+    /// Gives a block a checksum that matches no data.
+    pub(crate) fn corrupt_checksum(&self, extent: ExtentIndex, block: u32) {
         let mut extents = self.extents.borrow_mut();
         let stored = extents.get_mut(&extent).expect("extent is allocated");
         stored.sums[block as usize] = Checksum(77);
@@ -236,10 +229,6 @@ impl MemoryPeer {
                         PeerError::NoSpace { extent: update.extent, is_temporary: false }
                     });
                 }
-                match update.order {
-                    Order::RecordFirst => self.record_first_writes.update(|count| count + 1),
-                    Order::Parallel => assert!(!self.single.get(), "parallel write in single-replica mode"),
-                }
                 let extent = extents.entry(update.extent).or_insert_with(|| Extent {
                     sums: Box::new([Checksum::UNWRITTEN; EXTENT_BLOCKS as usize]),
                     bytes: BTreeMap::new(),
@@ -291,14 +280,13 @@ impl Peer<SimWorld> for MemoryPeer {
         let report = |(&index, extent): (&ExtentIndex, &Extent)| ExtentReport {
             index,
             last: extent.last,
-            suspect: self.suspect.get(),
+            needs_comparison: self.needs_comparison.get(),
         };
         let tail = self.tail.borrow();
         Ok(ReplicaReport {
             condition: self.condition.get(),
             committed,
             base: self.base.get(),
-            single: self.single.get(),
             tail: tail.iter().filter(|record| record.version > committed).cloned().collect(),
             extents: extents.iter().map(report).collect(),
         })
@@ -345,7 +333,6 @@ impl Peer<SimWorld> for MemoryPeer {
             return Err(PeerError::Mismatch {
                 extent,
                 blocks: blocks.indices().map(|index| index as u32).collect(),
-                suspect: false,
             });
         }
         let sums = self.sums(extent);
@@ -363,7 +350,7 @@ impl Peer<SimWorld> for MemoryPeer {
         if bad.is_empty() {
             return Ok(ReadData::Buffer(buffer));
         }
-        Err(PeerError::Mismatch { extent, blocks: bad, suspect: self.suspect.get() })
+        Err(PeerError::Mismatch { extent, blocks: bad })
     }
 
     async fn read_unverified(
@@ -404,10 +391,6 @@ impl Peer<SimWorld> for MemoryPeer {
 
     async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
         digest::compute(self, scope, extent, blocks).await
-    }
-
-    async fn provenance(&self, _extent: ExtentIndex, _block: u32) -> Result<Option<Provenance>, PeerError> {
-        Ok(self.provenance.get())
     }
 
     async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
@@ -463,9 +446,9 @@ impl Peer<SimWorld> for MemoryPeer {
         Ok(())
     }
 
-    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
+    async fn mark_compared(&self) -> Result<(), PeerError> {
         self.inject_faults().await?;
-        self.single.set(single);
+        self.needs_comparison.set(false);
         Ok(())
     }
 

@@ -30,7 +30,7 @@ impl<W: World> LocalPeer<W> {
             .await
             .map_err(peer_error)?;
         if !read.corrupt.is_empty() {
-            return Err(PeerError::Mismatch { extent, blocks: read.corrupt, suspect: read.suspect });
+            return Err(PeerError::Mismatch { extent, blocks: read.corrupt });
         }
         Ok(read.buffer.map_or(ReadData::Zeroes, ReadData::Buffer))
     }

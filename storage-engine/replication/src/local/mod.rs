@@ -19,10 +19,9 @@ use crate::changes::ChangeTracker;
 use crate::digest::{self, Digest};
 use crate::local::reclamation::Reclamation;
 use crate::peer::{
-    ChangedBlocks, Condition, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom,
-    ReclaimStep, ReplicaReport, Scope, Tracking, Update, UpdateKind,
+    ChangedBlocks, Condition, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
-use crate::recovery::in_doubt::as_layer_update;
 use crate::trace::Traced;
 
 /// Stored base value meaning that no resync is in progress, so the base tracks the commit watermark.
@@ -43,7 +42,6 @@ pub struct LocalPeer<W: World> {
     recovered: RefCell<Option<ShardReport>>,
     committed: Cell<Version>,
     base: Cell<Option<Version>>,
-    single: Cell<bool>,
     changes: RefCell<Option<ChangeTracker>>,
     /// A run of reclamation that is waiting for its next step.
     reclamation: RefCell<Option<Box<Reclamation>>>,
@@ -82,7 +80,6 @@ impl<W: World> LocalPeer<W> {
             Some(marks) if marks.base != BASE_UNSET => Some(marks.base),
             _ => None,
         };
-        let single = marks.is_some_and(|marks| marks.single);
         Self {
             world,
             lane,
@@ -92,7 +89,6 @@ impl<W: World> LocalPeer<W> {
             recovered: RefCell::default(),
             committed: Cell::new(committed),
             base: Cell::new(base),
-            single: Cell::new(single),
             changes: RefCell::default(),
             reclamation: RefCell::default(),
         }
@@ -158,9 +154,7 @@ fn peer_error(error: LaneError) -> PeerError {
         LaneError::Full(full) => PeerError::Full { cause: full.to_string() },
         LaneError::TooManyShards { .. } => PeerError::Full { cause: error.to_string() },
         LaneError::Disk(error) => PeerError::Device { cause: error.to_string() },
-        LaneError::Mismatch { extent, blocks, suspect } => {
-            PeerError::Mismatch { extent: extent.index, blocks, suspect }
-        }
+        LaneError::Mismatch { extent, blocks } => PeerError::Mismatch { extent: extent.index, blocks },
         LaneError::InheritedMismatch { extent, layer, .. } => {
             PeerError::InheritedMismatch { volume: extent.segment.volume, layer, extent: extent.index }
         }
@@ -193,7 +187,6 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             condition: self.condition(),
             committed,
             base: self.base.get(),
-            single: self.single.get(),
             tail,
             extents: self.lane.extents(self.slot),
         })
@@ -220,7 +213,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
                     blocks.count() as usize,
                     "a write has one checksum per block"
                 );
-                let write = Write { change, blocks: *blocks, checksums, data, order: update.order };
+                let write = Write { change, blocks: *blocks, checksums, data };
                 match delta {
                     None => self.lane.write(&write).await,
                     Some(delta) => self.lane.write_layer(delta, &write).await,
@@ -350,25 +343,13 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         digest::compute(self, scope, extent, blocks).await
     }
 
-    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
-        let recovered = self.recovered.borrow();
-        let Some(recovered) = recovered.as_ref() else { return Ok(None) };
-        let plain = recovered.tail.iter().filter(|record| record.origin == Origin::Shard);
-        let updates = plain.filter_map(as_layer_update).chain(recovered.layer_updates.iter().cloned());
-        let of_block = updates.filter(|update| {
-            update.tag.index == extent && update.tag.blocks.indices().contains(&(block as usize))
-        });
-        Ok(Some(Provenance {
-            committed: recovered.committed,
-            update: of_block.map(|update| update.version).max(),
-        }))
-    }
-
     async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         let mut changes = self.changes.borrow_mut();
         match tracking {
             Tracking::Off => *changes = None,
             Tracking::On if changes.is_some() => {}
+            // The lane may have lost updates above its commit watermark.
+            Tracking::On if self.condition() != Condition::Intact => {}
             Tracking::On => {
                 let tail = self.lane.uncommitted(self.slot);
                 let layered = self.lane.uncommitted_layers(self.slot);
@@ -429,9 +410,8 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         Ok(())
     }
 
-    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        self.lane.set_single(self.slot, single).await.map_err(peer_error)?;
-        self.single.set(single);
+    async fn mark_compared(&self) -> Result<(), PeerError> {
+        self.lane.mark_compared(self.slot);
         Ok(())
     }
 

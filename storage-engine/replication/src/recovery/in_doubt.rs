@@ -142,7 +142,7 @@ pub(crate) fn delta_versions(
             }
             let written = tag.kind.marker().or(checksums.get(offset).copied());
             if reported.replica == replica && written.map(normalized) == Some(normalized(stored[block])) {
-                // Arbitration and flattening write below newer layers, so they rank below the updates that hide them.
+                // Reconstruction and flattening write below newer layers, so they rank below the hiding updates.
                 let rank = match layers[block].iter().find(|(layer, _)| *layer > tag.layer) {
                     Some(&(_, hiding)) => Version { sequence: hiding.sequence.saturating_sub(1), ..hiding },
                     None => version,

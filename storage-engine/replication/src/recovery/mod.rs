@@ -21,8 +21,8 @@
 //! ```
 //!
 //! The watermark stays at 3.1041 until 4.1045 is durable. At 4.1044 it would be above 3.1043, and after another crash
-//! nothing would show that block 8 differs. Data that has no record on any replica is not found here, but on its first
-//! read (`shard::suspects`).
+//! nothing would show that block 8 differs. No other block can differ, because a device serves no data without its
+//! record (S2).
 //!
 //! With snapshots, steps 2 and 3 apply to each delta separately (SNAPSHOTS H5).
 
@@ -44,9 +44,9 @@ use crate::membership::{Membership, RemovalReason, ReplicaId};
 use crate::peer::{Condition, DataOf, Inventory, Peer, PeerError, ReplicaReport, UpdateKind, upper_bound};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{chunks, group_runs, max_read_blocks};
-use crate::sequence::Sequence;
 use crate::shard::{
-    Content, ExtentChecksums, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState, WhenFull,
+    AtOpen, Content, ExtentChecksums, Job, Listener, Recipients, Shard, ShardError, ShardGroup, ShardState,
+    WhenFull,
 };
 use in_doubt::{BlockVersions, ReportedUpdate, Scope};
 
@@ -146,7 +146,7 @@ fn attach<W: World, P: Peer<W>, M: Membership>(
     peers: Vec<(ReplicaId, Rc<P>)>,
 ) -> Rc<ShardState<W, P>> {
     let failures: Rc<dyn FailureSink> = Rc::clone(segment) as Rc<dyn FailureSink>;
-    let shard = ShardState::new(group, id, layout, failures, Sequence::new(epoch, 0));
+    let shard = ShardState::new(group, id, layout, failures, epoch);
     for (replica, peer) in peers {
         if segment.set().contains(replica) {
             shard.add_member(replica, peer, Role::InSync);
@@ -173,9 +173,7 @@ pub(crate) fn open_empty<W: World, P: Peer<W>, M: Membership>(
             shard.mark_present(extent);
         }
     }
-    shard.init_marker(false);
-    shard.update_mode();
-    shard.recovery_end.set(Some(Version { epoch, sequence: 0 }));
+    shard.versions.end_recovery();
     commit_if_unwritten(&shard);
     Shard(shard)
 }
@@ -195,7 +193,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
     // Detach replicas that left the set before reporting. They may be missing writes and must not receive the commit
     // watermark.
     let has_reported = |member: &Rc<Member<P>>| reports.iter().any(|entry| Rc::ptr_eq(&entry.member, member));
-    for member in shard.members.borrow().iter().filter(|member| !has_reported(member)) {
+    for member in shard.members.current().iter().filter(|member| !has_reported(member)) {
         member.set_role(Role::Out);
     }
     let seen = reports.iter().map(|entry| entry.report.highest_version()).fold(Version::ZERO, upper_bound);
@@ -208,10 +206,9 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
         used += LOST_SEQUENCES_MAX;
     }
     let last = if shard.world.bug(Bug::RestartSequence) { 0 } else { used };
-    let unused = shard.sequence.replace(Sequence::new(epoch, last));
-    assert_eq!(unused.newest().sequence, 0, "no version is assigned before all replicas have reported");
-    shard.sequence_at_open.set(used);
-    for MemberReport { report, inherited, .. } in &reports {
+    let committed = reports.iter().map(|entry| entry.report.committed).fold(Version::ZERO, Version::max);
+    shard.versions.resume(last, AtOpen { sequence: used, committed });
+    for MemberReport { member, report, inherited, .. } in &reports {
         for extent in &report.extents {
             shard.mark_present(extent.index);
         }
@@ -220,18 +217,15 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
                 shard.mark_present(*extent);
             }
         }
-        shard.suspects.add(report);
-        shard.add_damage(report);
+        shard.damage.add(member.replica, report);
+        if report.condition == Condition::Damaged {
+            for extent in report.extents_to_compare() {
+                shard.damage.add_unseen(extent, Blocks::ALL);
+            }
+        }
     }
-    let single = reports[0].report.single;
-    if reports.iter().all(|entry| entry.report.single == single) {
-        shard.init_marker(single);
-    }
-    shard.update_mode();
     equalize(&shard, &reports).await?;
-    let newest = shard.sequence.borrow().newest();
-    assert_eq!(shard.committed.get(), Version::ZERO, "nothing is committed while blocks are in doubt");
-    shard.recovery_end.set(Some(newest));
+    shard.versions.end_recovery();
     commit_recovery(&shard, &reports).await?;
     if seen == Version::ZERO {
         commit_if_unwritten(&shard);
@@ -242,7 +236,7 @@ pub(crate) async fn open<W: World, P: Peer<W>, M: Membership>(
 /// Gives a shard that was never written a commit watermark. Its replicas can then prove that they are empty, and were
 /// not re-created after the loss of a device (PROTOCOL R27).
 fn commit_if_unwritten<W: World, P: Peer<W>>(shard: &ShardState<W, P>) {
-    let newest = shard.sequence.borrow().newest();
+    let newest = shard.versions.newest();
     if newest.sequence == 0 {
         shard.commit(newest);
     }
@@ -268,7 +262,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
     segment: &Rc<InSyncTracker<W, M>>,
 ) -> Result<Vec<MemberReport<P>>, OpenError> {
     loop {
-        let members = shard.in_sync();
+        let members = shard.members.in_sync();
         if members.is_empty() {
             return Err(OpenError::NoReplica { shard: shard.id });
         }
@@ -312,7 +306,7 @@ async fn collect_reports<W: World, P: Peer<W>, M: Membership>(
         if intact == 0 || segment.remove(replica, fault.clone()).await.is_err() {
             return Err(OpenError::NoCompleteReplica { shard: shard.id, replica, reason: fault.to_string() });
         }
-        if let Some(member) = shard.member(replica) {
+        if let Some(member) = shard.members.get(replica) {
             member.set_role(Role::Out);
         }
     }
@@ -356,7 +350,7 @@ async fn equalize<W: World, P: Peer<W>>(
     let writes_only = shard.world.bug(Bug::ReconcileWritesOnly);
     let scope = if writes_only { Scope::WritesOnly } else { Scope::All };
     let extents = in_doubt::find_blocks(reports.iter().map(|entry| &entry.report), scope);
-    let committed = reports.iter().map(|entry| entry.report.committed).fold(Version::ZERO, Version::max);
+    let committed = shard.versions.at_open().committed;
     for (&index, blocks) in &extents {
         let mut versions = Vec::new();
         let mut regressed = Vec::new();
@@ -529,7 +523,10 @@ async fn equalize_range<W: World, P: Peer<W>>(
         }
         // No replica has a valid version. Read repair looks for other evidence. Without it the block is lost, and
         // host reads will report that.
-        let (_lock, _lost) = shard.read_and_repair(lock, extent, block, None).await;
+        let (_lock, data) = shard.read_and_repair(lock, extent, block, None).await;
+        if data.is_err() {
+            shard.damage.add_unseen(extent.index, block);
+        }
     }
     Ok(())
 }
@@ -563,7 +560,7 @@ async fn write_to_all<W: World, P: Peer<W>>(
     kind: UpdateKind<DataOf<W>>,
     source: &Rc<Member<P>>,
 ) -> Result<(), ShardError> {
-    debug_assert!(shard.recovery_end.get().is_none(), "equalization ends before the shard serves I/O");
+    debug_assert!(shard.versions.is_recovering(), "equalization ends before the shard serves I/O");
     let blocks = lock.blocks();
     match shard.replicate(lock, extent, kind).await {
         Err(ShardError::NoSpace { .. }) if extent.delta.is_some() => {
@@ -586,7 +583,7 @@ async fn commit_recovery<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     reports: &[MemberReport<P>],
 ) -> Result<(), ShardError> {
-    debug_assert!(shard.recovery_end.get().is_some(), "a recovery is committed after its last write");
+    debug_assert!(!shard.versions.is_recovering(), "a recovery is committed after its last write");
     // A damaged replica needs a watermark of the new epoch as the bound of the versions that it has lost.
     let unsettled = |report: &ReplicaReport| {
         !report.tail.is_empty() || report.base.is_some() || report.condition == Condition::Damaged

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_io::{Buffer, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimData;
-use ashlar_store::lane::{Order, Origin};
+use ashlar_store::lane::Origin;
 use ashlar_store::{Blocks, Checksummer, ExtentId, ExtentIndex, Version};
 
 use crate::fake::{Behavior, Mirror, assert_holds, blocks, first_byte, replica, run, segment, shard, write};
@@ -20,14 +20,7 @@ const MS: Duration = Duration::from_millis(1);
 /// Simulates an update that reached only one replica before a crash.
 async fn apply_to_one(mirror: &Mirror, index: usize, sequence: u64, kind: UpdateKind<SimData>) {
     let version = Version { epoch: mirror.epoch.get(), sequence };
-    let update = Update {
-        extent: ExtentIndex(0),
-        delta: None,
-        version,
-        origin: Origin::Shard,
-        order: Order::Parallel,
-        kind,
-    };
+    let update = Update { extent: ExtentIndex(0), delta: None, version, origin: Origin::Shard, kind };
     mirror.peers[index].apply(&update).await.expect("apply update");
 }
 

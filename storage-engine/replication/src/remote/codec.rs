@@ -1,7 +1,7 @@
 //! Wire encoding of replication messages: little-endian fields in order, with length-prefixed lists.
 
 use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
-use ashlar_store::lane::{ExtentReport, Order, Origin, TailKind, TailRecord, Verdict};
+use ashlar_store::lane::{ExtentReport, Origin, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardIndex, Version};
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -101,11 +101,10 @@ impl Codec for PrimaryEpoch {
 }
 
 impl_codec!(struct Version { epoch, sequence });
-impl_codec!(struct ExtentReport { index, last, suspect });
+impl_codec!(struct ExtentReport { index, last, needs_comparison });
 impl_codec!(struct TailRecord { extent, version, origin, kind });
-impl_codec!(struct ReplicaReport { condition, committed, base, single, tail, extents });
+impl_codec!(struct ReplicaReport { condition, committed, base, tail, extents });
 impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization });
-impl_codec!(enum Order { 0 => Parallel, 1 => RecordFirst });
 impl_codec!(enum Verdict { 0 => Valid, 1 => NotLanded, 2 => Corrupt });
 impl_codec!(enum Condition { 0 => Intact, 1 => Incomplete, 2 => Damaged });
 impl_codec!(enum TailKind { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });
@@ -113,8 +112,7 @@ impl_codec!(enum PeerError {
     0 => NoSpace { extent, is_temporary },
     1 => Full { cause },
     2 => Device { cause },
-    3 => Mismatch { extent, blocks, suspect },
-    4 => BadPage { extent },
+    3 => Mismatch { extent, blocks },
     5 => Stopped { cause },
     6 => TimedOut,
     7 => Detached,
@@ -322,16 +320,15 @@ mod tests {
             condition: Condition::Intact,
             committed: version,
             base: Some(Version::ZERO),
-            single: true,
             tail: vec![record(TailKind::Write { blocks, checksums: sums }), record(TailKind::Free)],
-            extents: vec![ExtentReport { index: ExtentIndex(7), last: version, suspect: false }],
+            extents: vec![ExtentReport { index: ExtentIndex(7), last: version, needs_comparison: false }],
         }
     }
 
     #[test]
     fn values_round_trip() {
         assert_eq!(decode_exact(&encoded(&report())), Some(report()));
-        let error = PeerError::Mismatch { extent: ExtentIndex(4), blocks: vec![1, 1023], suspect: true };
+        let error = PeerError::Mismatch { extent: ExtentIndex(4), blocks: vec![1, 1023] };
         assert_eq!(decode_exact(&encoded(&error)), Some(error));
         let sums = Box::new([Checksum(8); EXTENT_BLOCKS as usize]);
         assert_eq!(decode_exact(&encoded(&sums)), Some(sums));

@@ -161,7 +161,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         {
             return reject(format!(
                 "the connecting node uses replication protocol version {protocol}, but node {} supports only version \
-                 {PROTOCOL}; upgrade the node with the lower version",
+                 {PROTOCOL}; stop all nodes and upgrade them together",
                 self.identity.node
             ));
         }

@@ -151,11 +151,11 @@ fn removed_replica_rejects_requests_on_every_core() {
         }
         for peer in [cross_core, same_core] {
             peer.set_committed(VERSION);
-            assert!(matches!(peer.set_single(true).await, Err(PeerError::Stopped { .. })));
+            assert!(matches!(peer.set_base(Some(VERSION)).await, Err(PeerError::Stopped { .. })));
         }
         let report = lane.report().await.expect("report");
         assert_eq!(report.committed, Version::ZERO);
-        assert!(!report.single);
+        assert_eq!(report.base, None);
     });
 }
 
@@ -193,8 +193,8 @@ fn report_through_a_new_peer_waits_for_abandoned_calls() {
         let Fixture { servers, peer, .. } = fixture(&world).await;
         let new =
             servers[0].open_routes(VOLUME, PrimaryEpoch(1), &[LOCATION]).await.remove(0).expect("open route");
-        assert_eq!(peer.set_single(true).now_or_never(), None);
-        new.report().await.expect("report").single
+        assert_eq!(peer.set_base(Some(VERSION)).now_or_never(), None);
+        new.report().await.expect("report").base.is_some()
     });
 }
 
@@ -203,14 +203,14 @@ fn takeover_waits_for_a_call_that_entered_on_another_core() {
     assert_holds(async |world: SimWorld| {
         let Fixture { node, servers, peer, lane } = fixture(&world).await;
         node.queues.pause((0, 2));
-        assert_eq!(peer.set_single(true).now_or_never(), None);
+        assert_eq!(peer.set_base(Some(VERSION)).now_or_never(), None);
         if !is_blocked(&world, servers[1].take_over(VOLUME, PrimaryEpoch(2))).await {
             return false;
         }
         assert_eq!(peer.flush().await, Err(PeerError::Fenced { epoch: PrimaryEpoch(2) }));
         node.queues.resume();
         servers[1].take_over(VOLUME, PrimaryEpoch(2)).await.expect("take over");
-        lane.report().await.expect("report").single
+        lane.report().await.expect("report").base.is_some()
     });
 }
 
@@ -262,7 +262,7 @@ fn delayed_call_neither_holds_a_failed_device_nor_reaches_it_after_reopening() {
     simulate(async |world: SimWorld| {
         let Fixture { node, servers, peer, lane } = fixture(&world).await;
         node.queues.pause((0, 2));
-        let mut call = pin!(peer.set_single(true));
+        let mut call = pin!(peer.set_base(Some(VERSION)));
         assert!(is_blocked(&world, &mut call).await && !peer.is_stopped());
         for server in &servers {
             server.remove_device(DEVICE);

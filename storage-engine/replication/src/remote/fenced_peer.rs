@@ -15,8 +15,8 @@ use super::fencing::Fence;
 use super::route::{LaneRoute, Route};
 use crate::digest::Digest;
 use crate::peer::{
-    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Tracking, Update,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope, Tracking, Update,
 };
 
 /// A replica on any core of this node, bound to one primary epoch. Requests fail once a newer primary has taken over.
@@ -160,10 +160,6 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         query!(self, peer => peer.digest(scope, extent, blocks))
     }
 
-    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
-        query!(self, peer => peer.provenance(extent, block))
-    }
-
     async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         modify!(self, peer => peer.track_changes(tracking))
     }
@@ -207,8 +203,8 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
         modify!(self, peer => peer.set_base(base))
     }
 
-    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        modify!(self, peer => peer.set_single(single))
+    async fn mark_compared(&self) -> Result<(), PeerError> {
+        modify!(self, peer => peer.mark_compared())
     }
 
     async fn flush(&self) -> Result<(), PeerError> {

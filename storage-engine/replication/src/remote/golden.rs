@@ -1,5 +1,5 @@
-//! Golden test of the wire format, which must stay stable because adjacent releases replicate to each other during a
-//! rolling upgrade.
+//! Golden test of the wire format, which must stay stable because releases with the same protocol version replicate
+//! to each other during a rolling upgrade.
 //!
 //! Each line of `golden.txt` has a message name and its encoding in hex.
 
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::format::{Tag, TagKind};
 use ashlar_store::lane::{
-    ExtentReport, Footprint, Head, LayerUpdate, Lineage, Order, Origin, Reclaimed, Retention, TailKind,
-    TailRecord, Verdict, ViewUsage,
+    ExtentReport, Footprint, Head, LayerUpdate, Lineage, Origin, Reclaimed, Retention, TailKind, TailRecord,
+    Verdict, ViewUsage,
 };
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, ShardIndex, Version};
@@ -51,26 +51,25 @@ fn line<T: Codec + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, m
 }
 
 fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
-    let apply = |order, change| ShardRequest::Apply {
+    let apply = |change| ShardRequest::Apply {
         extent: ExtentIndex(7),
         version: VERSION,
         origin: Origin::Shard,
-        order,
         change,
     };
     let write = Change::Write { blocks: blocks(), checksums: smallvec![Checksum(9), Checksum(10)] };
     vec![
         ("report", ShardRequest::Report),
-        ("write", apply(Order::Parallel, write)),
-        ("zero", apply(Order::RecordFirst, Change::Zero { blocks: blocks() })),
-        ("free", apply(Order::Parallel, Change::Free)),
-        ("empty", apply(Order::Parallel, Change::Empty)),
+        ("write", apply(write)),
+        ("zero", apply(Change::Zero { blocks: blocks() })),
+        ("free", apply(Change::Free)),
+        ("empty", apply(Change::Empty)),
         ("read", ShardRequest::Read { extent: ExtentIndex(7), blocks: blocks() }),
         ("read-unverified", ShardRequest::ReadUnverified { extent: ExtentIndex(7), blocks: blocks() }),
         ("checksums", ShardRequest::Checksums { extent: ExtentIndex(7) }),
         ("digest", ShardRequest::Digest { extent: ExtentIndex(7), blocks: Blocks::ALL }),
         ("set-base", ShardRequest::SetBase { base: Some(VERSION) }),
-        ("set-single", ShardRequest::SetSingle { single: true }),
+        ("mark-compared", ShardRequest::MarkCompared),
         ("flush", ShardRequest::Flush),
         ("forget", ShardRequest::Delete),
         ("read-internal", ShardRequest::ReadInternal { extent: ExtentIndex(7), blocks: blocks() }),
@@ -87,17 +86,15 @@ fn responses() -> Vec<(&'static str, Response)> {
         condition: Condition::Incomplete,
         committed: VERSION,
         base: None,
-        single: true,
         tail: vec![record(TailKind::Write { blocks: blocks(), checksums: sums }), record(TailKind::Empty)],
-        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, suspect: true }],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, needs_comparison: true }],
     };
     vec![
         ("done", Response::Done),
         ("no-space", failed(PeerError::NoSpace { extent: ExtentIndex(7), is_temporary: true })),
         ("full", failed(PeerError::Full { cause: cause() })),
         ("device", failed(PeerError::Device { cause: cause() })),
-        ("mismatch", failed(PeerError::Mismatch { extent: ExtentIndex(7), blocks: vec![1], suspect: false })),
-        ("bad-page", failed(PeerError::BadPage { extent: ExtentIndex(7) })),
+        ("mismatch", failed(PeerError::Mismatch { extent: ExtentIndex(7), blocks: vec![1] })),
         ("stopped", failed(PeerError::Stopped { cause: cause() })),
         ("hung", failed(PeerError::TimedOut)),
         ("gone", failed(PeerError::Detached)),
@@ -125,13 +122,7 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
     let erase = |origin| {
         let change = Change::Erase { blocks: blocks() };
-        ShardRequest::Apply {
-            extent: ExtentIndex(7),
-            version: VERSION,
-            origin,
-            order: Order::Parallel,
-            change,
-        }
+        ShardRequest::Apply { extent: ExtentIndex(7), version: VERSION, origin, change }
     };
     let live = retention(Head::Live(Layer(4)), Lineage::Clone);
     vec![
@@ -147,7 +138,6 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
             ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
         ),
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
-        ("provenance", Scope::Plain, ShardRequest::Provenance { extent: ExtentIndex(3), block: 4 }),
         ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
         ("track-changes", Scope::Plain, ShardRequest::TrackChanges { tracking: Tracking::On }),
         ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: ExtentIndex(3) }),
@@ -161,7 +151,7 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
     let layer = Layer(2);
     let tag = Tag { kind: TagKind::Data, layer, index: ExtentIndex(7), blocks: blocks() };
     let inventory = Inventory {
-        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, suspect: true }],
+        extents: vec![ExtentReport { index: ExtentIndex(7), last: VERSION, needs_comparison: true }],
         inherited: vec![ExtentIndex(3)],
         updates: vec![LayerUpdate { version: VERSION, tag, checksums: vec![Checksum(9), Checksum(10)] }],
     };
@@ -188,12 +178,6 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
         ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
-        (
-            "provenance",
-            Response::Provenance {
-                provenance: Some(crate::peer::Provenance { committed: VERSION, update: None }),
-            },
-        ),
         ("changed-blocks", Response::ChangedBlocks { changes: Some(changes) }),
     ]
 }

@@ -1,7 +1,7 @@
 //! Messages of the replication protocol.
 
 use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
-use ashlar_store::lane::{Footprint, Order, Origin, Retention, ViewUsage};
+use ashlar_store::lane::{Footprint, Origin, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex, Version};
 use uuid::Uuid;
@@ -10,12 +10,11 @@ use super::codec::{Codec, decode_exact, impl_codec};
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
 use crate::peer::{
-    ChangedBlocks, Checksums, Inventory, PeerError, Provenance, ReclaimFrom, ReclaimStep, ReplicaReport,
-    Scope, Tracking,
+    ChangedBlocks, Checksums, Inventory, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport, Scope, Tracking,
 };
 
 /// Version of the replication protocol. A peer with another version is rejected.
-pub(crate) const PROTOCOL: u32 = 2;
+pub(crate) const PROTOCOL: u32 = 3;
 
 /// The handshake, sent first by the connecting side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,13 +102,13 @@ pub(crate) enum Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     Report,
-    Apply { extent: ExtentIndex, version: Version, origin: Origin, order: Order, change: Change },
+    Apply { extent: ExtentIndex, version: Version, origin: Origin, change: Change },
     Read { extent: ExtentIndex, blocks: Blocks },
     ReadUnverified { extent: ExtentIndex, blocks: Blocks },
     Checksums { extent: ExtentIndex },
     Digest { extent: ExtentIndex, blocks: Blocks },
     SetBase { base: Option<Version> },
-    SetSingle { single: bool },
+    MarkCompared,
     Flush,
     Delete,
     ReadInternal { extent: ExtentIndex, blocks: Blocks },
@@ -120,7 +119,6 @@ pub(crate) enum ShardRequest {
     ScrubMaps,
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
-    Provenance { extent: ExtentIndex, block: u32 },
     ReserveUrgent { bytes: u32, urgency: Urgency },
     TrackChanges { tracking: Tracking },
     ChangedBlocks { extent: ExtentIndex },
@@ -134,13 +132,12 @@ impl ShardRequest {
             | Self::Read { extent, .. }
             | Self::ReadUnverified { extent, .. }
             | Self::Checksums { extent }
-            | Self::Provenance { extent, .. }
             | Self::ChangedBlocks { extent }
             | Self::Digest { extent, .. }
             | Self::ReadInternal { extent, .. } => Some(extent),
             Self::Report
             | Self::SetBase { .. }
-            | Self::SetSingle { .. }
+            | Self::MarkCompared
             | Self::Flush
             | Self::Delete
             | Self::ReserveBackground { .. }
@@ -224,9 +221,6 @@ pub(crate) enum Response {
     Footprint {
         footprint: Footprint,
     },
-    Provenance {
-        provenance: Option<Provenance>,
-    },
     ChangedBlocks {
         changes: Option<ChangedBlocks>,
     },
@@ -262,7 +256,6 @@ impl_codec!(struct Hello { protocol, cluster, node, instance, core });
 impl_codec!(enum HelloResponse { 0 => Accepted { instance }, 1 => Rejected { reason } });
 impl_codec!(struct Address { volume, replica, shard, epoch });
 impl_codec!(struct Watermark { address, version });
-impl_codec!(struct Provenance { committed, update });
 impl_codec!(struct ChangedBlocks { since, blocks });
 impl_codec!(struct CallId { sequence, slot });
 impl_codec!(struct ShardLocation { replica, shard, core });
@@ -276,13 +269,13 @@ impl_codec!(enum Request {
 // Tags from 128 on are reserved for the scope that precedes the request.
 impl_codec!(enum ShardRequest {
     0 => Report,
-    1 => Apply { extent, version, origin, order, change },
+    1 => Apply { extent, version, origin, change },
     2 => Read { extent, blocks },
     3 => ReadUnverified { extent, blocks },
     4 => Checksums { extent },
     5 => Digest { extent, blocks },
     7 => SetBase { base },
-    8 => SetSingle { single },
+    8 => MarkCompared,
     9 => Flush,
     10 => Delete,
     20 => ReadInternal { extent, blocks },
@@ -293,7 +286,6 @@ impl_codec!(enum ShardRequest {
     25 => ScrubMaps,
     26 => Usage { retention },
     27 => Footprint { head },
-    28 => Provenance { extent, block },
     29 => ReserveUrgent { bytes, urgency },
     30 => TrackChanges { tracking },
     31 => ChangedBlocks { extent },
@@ -326,7 +318,6 @@ impl_codec!(enum Response {
     23 => MapsScrubbed { corrupt },
     24 => Usage { usage },
     25 => Footprint { footprint },
-    26 => Provenance { provenance },
     27 => ChangedBlocks { changes },
 });
 

@@ -10,8 +10,8 @@ use super::peer::RemotePeer;
 use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
-    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Tracking, Update,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope, Tracking, Update,
 };
 
 /// A replica on this node or on another one.
@@ -96,10 +96,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.digest(scope, extent, blocks).await)
     }
 
-    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
-        either!(self, peer => peer.provenance(extent, block).await)
-    }
-
     async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         either!(self, peer => peer.track_changes(tracking).await)
     }
@@ -141,8 +137,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
         either!(self, peer => peer.set_base(base).await)
     }
 
-    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        either!(self, peer => peer.set_single(single).await)
+    async fn mark_compared(&self) -> Result<(), PeerError> {
+        either!(self, peer => peer.mark_compared().await)
     }
 
     async fn flush(&self) -> Result<(), PeerError> {

@@ -15,8 +15,8 @@ use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
 use crate::digest::Digest;
 use crate::peer::{
-    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, Provenance, ReclaimFrom, ReclaimStep,
-    ReplicaReport, Scope, Tracking, Update, UpdateKind,
+    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
+    Scope, Tracking, Update, UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -94,7 +94,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
 
     /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
     fn call_apply(&self, update: &Update<DataOf<W>>) -> PendingCall<'_, W> {
-        let Update { extent, delta, version, origin, order, ref kind } = *update;
+        let Update { extent, delta, version, origin, ref kind } = *update;
         let (change, data) = match kind {
             UpdateKind::Write { blocks, checksums, data } => {
                 (Change::Write { blocks: *blocks, checksums: checksums.clone() }, Some(data.clone()))
@@ -104,7 +104,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             UpdateKind::Free => (Change::Free, None),
             UpdateKind::Empty => (Change::Empty, None),
         };
-        self.call_in(delta.into(), ShardRequest::Apply { extent, version, origin, order, change }, data)
+        self.call_in(delta.into(), ShardRequest::Apply { extent, version, origin, change }, data)
     }
 }
 
@@ -235,13 +235,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         }
     }
 
-    async fn provenance(&self, extent: ExtentIndex, block: u32) -> Result<Option<Provenance>, PeerError> {
-        match self.call(ShardRequest::Provenance { extent, block }).await? {
-            (Response::Provenance { provenance }, _) => Ok(provenance),
-            _ => Err(unexpected_response()),
-        }
-    }
-
     async fn track_changes(&self, tracking: Tracking) -> Result<(), PeerError> {
         check_done::<W>(self.call(ShardRequest::TrackChanges { tracking }).await)
     }
@@ -300,8 +293,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         check_done::<W>(self.call(ShardRequest::SetBase { base }).after_watermark(&self.watermark).await)
     }
 
-    async fn set_single(&self, single: bool) -> Result<(), PeerError> {
-        check_done::<W>(self.call(ShardRequest::SetSingle { single }).await)
+    async fn mark_compared(&self) -> Result<(), PeerError> {
+        check_done::<W>(self.call(ShardRequest::MarkCompared).await)
     }
 
     async fn flush(&self) -> Result<(), PeerError> {

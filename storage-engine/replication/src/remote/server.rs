@@ -561,9 +561,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let response = match request {
             ShardRequest::Report => Response::Report { report: peer.report().await? },
-            ShardRequest::Apply { extent, version, origin, order, change } => {
+            ShardRequest::Apply { extent, version, origin, change } => {
                 let kind = update_kind::<W>(change, data)?;
-                peer.apply(&Update { extent, delta: scope.delta(), version, origin, order, kind }).await?;
+                peer.apply(&Update { extent, delta: scope.delta(), version, origin, kind }).await?;
                 Response::Done
             }
             ShardRequest::Read { blocks, .. }
@@ -608,8 +608,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 peer.set_base(base).await?;
                 Response::Done
             }
-            ShardRequest::SetSingle { single } => {
-                peer.set_single(single).await?;
+            ShardRequest::MarkCompared => {
+                peer.mark_compared().await?;
                 Response::Done
             }
             ShardRequest::Flush => {
@@ -627,9 +627,6 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             }
             ShardRequest::Reclaim { retention, from } => {
                 Response::Reclaimed { step: peer.reclaim(retention, from).await? }
-            }
-            ShardRequest::Provenance { extent, block } => {
-                Response::Provenance { provenance: peer.provenance(extent, block).await? }
             }
             ShardRequest::TrackChanges { tracking } => {
                 peer.track_changes(tracking).await?;

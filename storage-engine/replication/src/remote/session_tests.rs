@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::{CoreId, Dial, Instance, Link, LinkError, NodeId, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
-use ashlar_store::lane::{Order, Origin};
+use ashlar_store::lane::Origin;
 use ashlar_store::{ExtentIndex, ShardIndex, Version};
 use futures_util::future::join;
 use uuid::Uuid;
@@ -102,7 +102,6 @@ fn update(sequence: u64) -> Update<DataOf<SimWorld>> {
         delta: None,
         version: version(sequence),
         origin: Origin::Shard,
-        order: Order::Parallel,
         kind: UpdateKind::Empty,
     }
 }
@@ -252,7 +251,7 @@ fn handshake_of_another_protocol_version_is_rejected_with_the_remedy() {
         let Some(HelloResponse::Rejected { reason }) = decode_exact(&response) else {
             panic!("handshake was not rejected")
         };
-        assert!(reason.contains("protocol version 1") && reason.contains("upgrade"), "{reason}");
+        assert!(reason.contains("protocol version 2") && reason.contains("upgrade"), "{reason}");
     });
 }
 

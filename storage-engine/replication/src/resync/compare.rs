@@ -14,13 +14,13 @@ use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer};
 use futures_util::future::{Either, join, join_all, select};
 
 use super::progress::Progress;
-use super::{ResyncError, check_attached};
+use super::{ChangedExtent, ResyncError, check_attached};
 use crate::block_set::BlockSet;
 use crate::digest::Digest;
 use crate::history::DeltaExtent;
 use crate::layout::EXTENT_BYTES;
 use crate::member::Member;
-use crate::peer::{ChangedBlocks, DataOf, Peer, PeerError, UpdateKind};
+use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{RUN_BLOCKS, chunks, group_runs, max_read_blocks, selected_runs};
 use crate::shard::{Content, ExtentChecksums, ShardError, ShardState};
@@ -94,16 +94,14 @@ impl<W: World, P> Clone for ExtentResync<'_, W, P> {
     }
 }
 
-/// Makes one extent of `member` identical to the source in the delta of `layer`. If known, `own` has the blocks of the
-/// member's uncommitted updates, and the version up to which it has all updates.
+/// Makes one extent of `member` identical to the source in the delta of `layer`.
 pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
-    layer: Layer,
-    index: ExtentIndex,
-    own: Option<ChangedBlocks>,
+    changed: ChangedExtent,
     progress: &Progress,
 ) -> Result<(), ResyncError> {
+    let ChangedExtent { layer, index, needs_comparison } = changed;
     let Some(in_delta) = shard.in_layer(layer, index) else { return Ok(()) };
     let mut extent = ExtentResync {
         shard,
@@ -115,7 +113,7 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
         progress,
         is_modified: Cell::new(false),
     };
-    if shard.is_plain() && !shard.is_present(index) {
+    if shard.is_plain() && !shard.present.contains(index) {
         extent.apply_limit(BLOCK_BYTES as u64).await;
         if extent.free().await? == Shortcut::Done {
             progress.compared(EXTENT_BYTES);
@@ -124,9 +122,9 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     let Some(lock) = extent.lock(Blocks::ALL, LockMode::Optimistic).await else { return Ok(()) };
     let checksums = extent.source_checksums(&lock).await;
-    if let Some(own) = own {
-        extent.changed =
-            shard.changed_since(&lock, index, own.since).await.map(|missed| missed | &own.blocks);
+    let tracked = extent.tracked_changes(&lock).await;
+    if !needs_comparison {
+        extent.changed = tracked;
     }
     // Most deltas are sparse, and so are tracked changes. New updates reach both sides, so a run that has nothing to do
     // now needs no lock.
@@ -181,6 +179,25 @@ fn first_stored_block(checksums: &ExtentChecksums) -> Blocks {
 }
 
 impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
+    /// Returns the blocks that either side has changed since the replica left, if both know (PROTOCOL R34). Includes
+    /// the lost blocks, which the comparison may heal.
+    async fn tracked_changes(&self, lock: &RangeLock) -> Option<BlockSet> {
+        let proofs = &self.member.proofs;
+        let own = proofs.borrow().uncommitted.as_ref()?.changed_blocks(self.index)?;
+        // The first answer serves all deltas. A later one would include the blocks that this resync has healed.
+        let known = proofs.borrow().missed.get(&self.index).cloned();
+        let missed = match known {
+            Some(missed) => missed,
+            None => self.shard.changed_since(lock, self.index, own.since).await?,
+        };
+        proofs.borrow_mut().missed.insert(self.index, missed.clone());
+        let mut changed = missed | &own.blocks;
+        for run in self.shard.lost.runs().into_iter().filter(|run| run.extent == self.index) {
+            changed.add(run.blocks);
+        }
+        Some(changed)
+    }
+
     /// Resyncs the runs of `part` that need it according to the checksums, which were read without an exclusive lock.
     async fn resync_part(
         &self,
@@ -260,7 +277,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     /// Reserves time for `blocks` on both devices (PROTOCOL Q3).
     async fn pace(&self, blocks: u32) {
-        let sources = self.shard.in_sync();
+        let sources = self.shard.members.in_sync();
         let urgency = if sources.len() == 1 { Urgency::LastReplica } else { Urgency::Resync };
         if let Some(source) = sources.first() {
             self.shard.pace(source, blocks, urgency).await;
@@ -273,7 +290,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         let racing = self.shard.world.bug(Bug::FreeRacingWrite);
         let mode = if racing { LockMode::Optimistic } else { LockMode::Exclusive };
         let lock = self.shard.lock(self.index, Blocks::ALL, mode).await;
-        if !self.shard.is_plain() || (!racing && self.shard.is_present(self.index)) {
+        if !self.shard.is_plain() || (!racing && self.shard.present.contains(self.index)) {
             return Ok(Shortcut::RuledOut);
         }
         if racing {
@@ -325,14 +342,10 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
     }
 
     async fn resync_run(&self, mut lock: RangeLock, blocks: Blocks) -> Result<(), ResyncError> {
-        let destination = match self.shard.checksums(self.member, &lock, self.extent.get()).await {
-            Ok(sums) => Some(sums),
-            // Without checksums to compare, copy the whole run.
-            Err(PeerError::BadPage { .. }) => None,
-            Err(error) => return Err(ResyncError::Replica(error)),
-        };
+        let destination = self.shard.checksums(self.member, &lock, self.extent.get()).await;
+        let destination = destination.map_err(ResyncError::Replica)?;
         let source = self.source_checksums(&lock).await;
-        let block_action = |block| self.action(block, source.as_ref(), destination.as_ref());
+        let block_action = |block| self.action(block, source.as_ref(), Some(&destination));
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
             match action {
                 Action::Skip => {}
@@ -355,7 +368,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     async fn source_digest(&self, range: Blocks) -> Option<Digest> {
         let lock = self.shard.lock(self.index, range, LockMode::Optimistic).await;
-        for source in self.shard.in_sync() {
+        for source in self.shard.members.in_sync() {
             let digest = source.peer.digest(self.extent.get().scope(), self.index, range);
             if let Ok(digest) = self.shard.call(&source, &lock, digest).await {
                 return Some(digest);
@@ -447,7 +460,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
             self.store(&lock, run, data.map_err(ResyncError::Source)?).await?;
         }
         if shard.world.bug(Bug::StopResyncAtBadSector)
-            && let Some(source) = shard.in_sync().first()
+            && let Some(source) = shard.members.in_sync().first()
         {
             let read = source.peer.read_unverified(extent.scope(), self.index, range);
             let failed = |cause| ResyncError::Source(ShardError::Failed { shard: shard.id, cause });
@@ -455,7 +468,6 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
         for run in selected_runs(range, |block| lost.contains(&block)) {
             let marks = shard.marks(self.member, &lock, extent, run).await.map_err(ResyncError::Replica)?;
-            self.member.has_marks.set(true);
             self.apply(&lock, marks).await?;
         }
         Ok(lock)

@@ -8,8 +8,8 @@
 //! 3. Compare every extent that may differ (`compare`). Copy blocks that differ, and confirm matching checksums with a
 //!    digest, because CRCs can collide. That reads the whole extent on both sides, unless the source has tracked which
 //!    blocks it has changed (`changes`, R34).
-//! 4. Mark the replica as joining, after which only a membership change can drop it. Once all shards of the segment are
-//!    done, add it to the in-sync set and durably unfreeze the base.
+//! 4. Mark the replica as joining, after which only a membership change can drop it, and settle it. Once all shards of
+//!    the segment are done, add it to the in-sync set and durably unfreeze the base.
 //!
 //! Each extent has the version of its last change, which takes the place of a dirty bitmap. With a base of 3.1041:
 //!
@@ -18,7 +18,7 @@
 //! 5        3.900    3.900               skip
 //! 37       4.1050   3.1000              compare: the replica has missed a write
 //! 69       3.800    3.1044              compare: it has a write that the failed primary never completed
-//! 101      3.700    3.700, suspect      compare: it may have data without a record (S2)
+//! 101      3.700    3.700, uncertain    compare: it has lost metadata (S23)
 //! 133      freed    3.600               free, or deallocated data would reappear
 //! ```
 //!
@@ -26,7 +26,7 @@
 //! (R7). Host writes wait for the attached replica like for any other, which bounds its backlog.
 //!
 //! A block that no in-sync replica can provide is taken from the returning replica if that provably has the current
-//! data. Otherwise it is marked as lost there, and the resync continues (R27).
+//! data (`standing`). Otherwise it is marked as lost there, and the resync continues (R27).
 //!
 //! With snapshots, step 3 applies to each delta, so a block that several views share is copied once (SNAPSHOTS H7).
 //!
@@ -40,17 +40,18 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, PrimaryEpoch, World};
 use ashlar_store::format::Tag;
-use ashlar_store::lane::{ExtentReport, Origin};
+use ashlar_store::lane::ExtentReport;
 use ashlar_store::{ExtentIndex, Layer, Version};
 use progress::Progress;
 
 use crate::changes::ChangeTracker;
 use crate::layout::EXTENT_BYTES;
-use crate::member::{Member, ReplicaHistory, Role};
+use crate::member::{Member, Role};
 use crate::membership::MembershipError;
 use crate::peer::{Condition, Inventory, Peer, PeerError, ReplicaReport, Scope};
-use crate::recovery::in_doubt::{as_layer_update, contiguous_end};
+use crate::recovery::in_doubt::{as_layer_update, block_versions, contiguous_end, take_regressed};
 use crate::shard::{ShardError, ShardState};
+use crate::standing::Proofs;
 
 /// A base below every real version, which forces a full comparison.
 const FULL_RESYNC_BASE: Version = Version { epoch: PrimaryEpoch::ZERO, sequence: 0 };
@@ -118,25 +119,40 @@ fn base<W: World>(world: &W, report: &ReplicaReport) -> Version {
     }
 }
 
-/// Remembers which updates a returning replica has, before it receives the commit watermark and forgets its tail.
-fn record_history<P>(
+/// Notes what a returning replica has, before it receives the commit watermark and forgets its tail.
+fn record_proofs<W: World, P: Peer<W>>(
+    shard: &ShardState<W, P>,
     member: &Member<P>,
     report: &ReplicaReport,
     inventory: Option<&Inventory>,
-    base: Version,
 ) {
-    let mut history = member.history.borrow_mut();
-    if report.condition != Condition::Intact {
-        *history = ReplicaHistory::default();
-    } else if report.base.is_none() {
-        let updates = report.tail.iter().filter(|record| record.origin == Origin::Shard);
-        let layered = inventory.iter().flat_map(|inventory| inventory.updates.iter().cloned());
-        history.uncommitted = updates.clone().filter_map(as_layer_update).chain(layered).collect();
-        history.end = Some(contiguous_end(report));
-        history.later = updates.map(|record| record.version).collect();
-    } else {
-        // An earlier attempt has frozen the base. If that was under this primary, the history is still known.
-        history.end = history.end.max(Some(base));
+    let mut proofs = member.proofs.borrow_mut();
+    // A shard that is new or was re-created has no base, and proves nothing. Neither does one that may be missing.
+    let has_base =
+        report.base.unwrap_or(report.committed).min(report.committed).epoch > FULL_RESYNC_BASE.epoch;
+    let is_intact = report.condition == Condition::Intact;
+    let absence = shard.group.absence(member.replica);
+    let is_present = has_base && report.condition != Condition::Incomplete;
+    let committed = shard.versions.at_open().committed;
+    let end = contiguous_end(report);
+    *proofs = Proofs {
+        snapshots: if is_present { absence.snapshots } else { None },
+        was_in_sync_until_open: absence.began_at_open
+            && has_base
+            && is_intact
+            && end.sequence >= committed.sequence,
+        // An earlier attempt may have seen more of the tail.
+        regressed: std::mem::take(&mut proofs.regressed),
+        ..Proofs::default()
+    };
+    for extent in BTreeSet::from_iter(report.tail.iter().map(|record| record.extent)) {
+        let regressed = take_regressed(report, extent, committed, &mut block_versions(report, extent));
+        proofs.regressed.entry(extent).or_insert(regressed);
+    }
+    // The tail has all of the replica's own changes only if its base is the commit watermark.
+    if is_intact && report.base.is_none() {
+        let layered = inventory.map(|inventory| inventory.updates.clone()).unwrap_or_default();
+        proofs.uncommitted = Some(ChangeTracker::new(end, &report.tail, layered));
     }
 }
 
@@ -170,8 +186,6 @@ fn changed_extents<W: World>(
     }
     changed.extend(above(destination));
     changed.extend(uncommitted);
-    // A suspect extent may contain a write that no journal recorded (PROTOCOL S2).
-    changed.extend(destination.iter().filter(|extent| extent.suspect).map(|extent| extent.index));
     let indices = |extents: &[ExtentReport]| -> BTreeSet<ExtentIndex> {
         extents.iter().map(|extent| extent.index).collect()
     };
@@ -196,22 +210,21 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         // Drain only a detached replica. One that stayed attached has no stale requests and may never be idle.
         member.drained().await;
         // A member that has lost its slot receives no writes, whatever its role.
-        if shard.member(member.replica).is_none_or(|current| !Rc::ptr_eq(&current, member)) {
+        if shard.members.get(member.replica).is_none_or(|current| !Rc::ptr_eq(&current, member)) {
             return Err(ResyncError::Replica(PeerError::Detached));
         }
         member.is_compared.set(false);
         member.is_ahead.set(false);
-        member.history.borrow_mut().forget_extents();
         member.set_role(Role::Returning);
     }
-    shard.wait_for_tracking().await;
+    shard.tracking.wait_for_change().await;
     let was_full = matches!(member.failure.take(), Some(PeerError::NoSpace { .. }));
     let lock = shard.watch_lock();
     let destination = shard.initial_report(member, &lock).await.map_err(ResyncError::Replica)?;
     let inventory = shard.full_inventory(member, &lock).await.map_err(ResyncError::Replica)?;
     let committed = destination.committed;
-    let source_sequence = shard.sequence_at_open.get();
-    if committed.epoch < shard.sequence.borrow().newest().epoch && committed.sequence > source_sequence {
+    let source_sequence = shard.versions.at_open().sequence;
+    if committed.epoch < shard.versions.newest().epoch && committed.sequence > source_sequence {
         return Err(ResyncError::SourceRolledBack { replica_version: committed, source_sequence });
     }
     let base = base(&shard.world, &destination);
@@ -219,12 +232,9 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
         base <= committed,
         "updates above the commit watermark may have gaps, so they are not in the base"
     );
-    record_history(member, &destination, inventory.as_ref(), base);
+    record_proofs(shard, member, &destination, inventory.as_ref());
     if !shard.world.bug(Bug::BaseDuringResync) {
         shard.call(member, &lock, member.peer.set_base(Some(base))).await.map_err(ResyncError::Replica)?;
-    }
-    if destination.single {
-        shard.call(member, &lock, member.peer.set_single(false)).await.map_err(ResyncError::Replica)?;
     }
     drop(lock);
     if was_full {
@@ -238,7 +248,7 @@ pub(crate) async fn resync<W: World, P: Peer<W>>(
     // Any in-sync set change demotes a joining replica to attached, but it has missed no write. The frozen base shows
     // that the shard has not been replaced by an empty one since.
     if member.is_compared.get() && destination.base.is_some() {
-        progress.skip_shard(shard.allocated_bytes());
+        progress.skip_shard(shard.present.bytes());
     } else if !shard.world.bug(Bug::TrustReturnedInstance) {
         member.is_compared.set(false);
         compare_changes(shard, member, base, &destination, inventory, progress).await?;
@@ -261,16 +271,12 @@ async fn compare_changes<W: World, P: Peer<W>>(
     let uncommitted =
         Vec::from_iter(plain.map(|update| update.tag).chain(layered.iter().map(|update| update.tag)));
     let changed = find_changes(shard, member, base, destination, &uncommitted).await?;
-    progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.allocated_bytes());
+    progress.add_shard(changed.len() as u64 * EXTENT_BYTES, shard.present.bytes());
     tracing::debug!(
         shard = %shard.id, replica = %member.replica, %base, extents = changed.len(), "starting resync"
     );
-    // The tail has all of the replica's own changes only if its base is the commit watermark.
-    let is_known = destination.condition == Condition::Intact && destination.base.is_none();
-    let own = is_known.then(|| ChangeTracker::new(contiguous_end(destination), &destination.tail, layered));
-    for ChangedExtent { layer, index, is_suspect } in changed {
-        let own = if is_suspect { None } else { own.as_ref().and_then(|own| own.changed_blocks(index)) };
-        compare::resync_extent(shard, member, layer, index, own, progress).await?;
+    for extent in changed {
+        compare::resync_extent(shard, member, extent, progress).await?;
     }
     Ok(())
 }
@@ -280,8 +286,8 @@ struct ChangedExtent {
     /// A layer of its delta.
     layer: Layer,
     index: ExtentIndex,
-    /// Whether either side may have data that no record describes (PROTOCOL S2).
-    is_suspect: bool,
+    /// Whether either side may differ in ways that no version shows (PROTOCOL S23).
+    needs_comparison: bool,
 }
 
 /// Returns the extents to compare. Those that the source does not have come first, because the copies may need their
@@ -303,7 +309,7 @@ async fn find_changes<W: World, P: Peer<W>>(
     debug_assert_ne!(member.role(), Role::Returning, "a replica is attached before its changes are listed");
     // A replica that is new, was re-created or is not intact proves nothing about earlier versions.
     let has_base = base.epoch > FULL_RESYNC_BASE.epoch;
-    let is_damaged = |extent: &ExtentReport| shard.damaged.borrow().contains(&extent.index);
+    let is_damaged = |extent: &ExtentReport| shard.damage.is_uncertain(extent.index);
     let mut freed = Vec::new();
     let mut kept = Vec::new();
     for delta in deltas {
@@ -333,24 +339,23 @@ async fn find_changes<W: World, P: Peer<W>>(
         for extent in uncommitted.clone() {
             unchanged.remove(&extent);
         }
-        member.history.borrow_mut().unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
-        if has_base && shard.group.absent_at_open.borrow().contains(&member.replica) {
-            let recovery_end =
-                shard.recovery_end.get().expect("a shard is recovered before it resyncs a replica");
-            let unwritten = source.iter().filter(|extent| is_damaged(extent) && extent.last <= recovery_end);
-            let mut history = member.history.borrow_mut();
-            history.unwritten_since_open.extend(unwritten.map(|extent| (delta, extent.index)));
+        let mut proofs = member.proofs.borrow_mut();
+        proofs.unchanged.extend(unchanged.into_iter().map(|extent| (delta, extent)));
+        if has_base && proofs.uncommitted.is_some() {
+            let end = contiguous_end(destination);
+            let received = source.iter().filter(|extent| extent.last <= end);
+            proofs.received.extend(received.map(|extent| (delta, extent.index)));
         }
         let on_source = BTreeSet::from_iter(source.iter().map(|extent| extent.index));
         let mut changed = changed_extents(&shard.world, base, &source, &found, uncommitted);
-        // The replica may have what the source has lost (PROTOCOL S23).
-        let uncertain = source.iter().filter(|extent| extent.suspect && is_damaged(extent));
-        changed.extend(uncertain.map(|extent| extent.index));
-        let suspects = source.iter().chain(&found).filter(|extent| extent.suspect);
-        let suspects = BTreeSet::from_iter(suspects.map(|extent| extent.index));
+        // Either side may have what the other has lost (PROTOCOL S23).
+        let flagged = source.iter().chain(&found).filter(|extent| extent.needs_comparison);
+        let flagged = BTreeSet::from_iter(flagged.map(|extent| extent.index));
+        changed.extend(&flagged);
         for index in changed {
-            let is_kept = if is_plain { shard.is_present(index) } else { on_source.contains(&index) };
-            let extent = ChangedExtent { layer: delta.last(), index, is_suspect: suspects.contains(&index) };
+            let is_kept = if is_plain { shard.present.contains(index) } else { on_source.contains(&index) };
+            let extent =
+                ChangedExtent { layer: delta.last(), index, needs_comparison: flagged.contains(&index) };
             if is_kept {
                 kept.push(extent);
             } else {
@@ -370,18 +375,17 @@ async fn join<W: World, P: Peer<W>>(
 ) -> Result<(), ResyncError> {
     check_attached(member)?;
     member.is_compared.set(true);
-    member.history.borrow_mut().forget_extents();
+    member.proofs.take();
     member.set_role(Role::Joining);
     // Make all updates so far durable, so that a crash after the addition leaves no gap in the replica's history.
     shard.wait_complete().await;
     shard.flush().await.map_err(ResyncError::Source)?;
-    member.peer.set_committed(shard.committed.get());
+    member.peer.set_committed(shard.versions.committed());
     let lock = shard.watch_lock();
-    if !shard.is_plain() || member.has_marks.get() {
-        // The copies belong to snapshots that were sealed without this replica (SNAPSHOTS H7). And recovery would undo
-        // a mark that is still in doubt, because the data matches its previous checksum (PROTOCOL R27).
-        shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
-    }
+    // No copy may stay in doubt. Recovery would undo a mark, because the data matches its previous checksum (PROTOCOL
+    // R27), and snapshots were sealed without this replica (SNAPSHOTS H7).
+    shard.call(member, &lock, member.peer.settle()).await.map_err(ResyncError::Replica)?;
+    shard.call(member, &lock, member.peer.mark_compared()).await.map_err(ResyncError::Replica)?;
     let base = if shard.world.bug(Bug::BaseDuringResync) { None } else { Some(base) };
     shard.call(member, &lock, member.peer.set_base(base)).await.map_err(ResyncError::Replica)
 }
@@ -391,7 +395,7 @@ pub(crate) async fn unfreeze_base<W: World, P: Peer<W>>(
     shard: &Rc<ShardState<W, P>>,
     member: &Rc<Member<P>>,
 ) -> Result<(), ResyncError> {
-    member.peer.set_committed(shard.committed.get());
+    member.peer.set_committed(shard.versions.committed());
     let lock = shard.watch_lock();
     shard.call(member, &lock, member.peer.set_base(None)).await.map_err(ResyncError::Replica)
 }

@@ -29,12 +29,12 @@ async fn degraded(world: &SimWorld) -> (Mirror, TestVolume) {
     mirror.peers[1].set_behavior(Behavior::Stopped);
     write(world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
     assert_eq!(mirror.members(), [replica(0)]);
-    shard.0.wait_for_tracking().await;
+    shard.0.tracking.wait_for_change().await;
     (mirror, volume)
 }
 
 async fn wait_until_joining(world: &SimWorld, volume: &TestVolume) {
-    while shard(volume).0.member(replica(1)).is_none_or(|member| member.role() != Role::Joining) {
+    while shard(volume).0.members.get(replica(1)).is_none_or(|member| member.role() != Role::Joining) {
         world.sleep(MS / 10).await;
     }
 }
@@ -235,7 +235,7 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
             let resync = volume.resync(SegmentIndex::FIRST, replica(1), vec![(ShardIndex(0), peer)]);
             futures_util::future::join(resync, detach).await.0.expect("the resync ends");
             assert_eq!(mirror.membership.set.borrow().epoch.0, 2, "one removal and no addition");
-            assert!(shard(&volume).0.member(replica(1)).is_none(), "the slot is free");
+            assert!(shard(&volume).0.members.get(replica(1)).is_none(), "the slot is free");
         });
     }
 }
@@ -254,7 +254,7 @@ fn failure_on_one_shard_releases_the_slots_on_the_others() {
             .resync(SegmentIndex::FIRST, replica(1), (0..).map(ShardIndex).zip(peers).collect())
             .await
             .expect_err("a peer has stopped");
-        let member = shard(&volume).0.member(replica(1)).expect("the resync had started");
+        let member = shard(&volume).0.members.get(replica(1)).expect("the resync had started");
         assert_eq!(member.role(), Role::Out);
     });
 }
@@ -438,47 +438,6 @@ fn write_rejected_by_last_replica_is_rolled_back_on_resyncing_replica() {
 }
 
 #[test]
-fn copies_from_a_single_replica_do_not_wait_for_their_records() {
-    run(async |world| {
-        let (mirror, volume) = degraded(&world).await;
-        mirror.peers[1].set_behavior(Behavior::Healthy);
-        mirror.peers[1].record_first_writes.set(0);
-        mirror.resync(&volume, 1).await;
-        assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 2);
-        assert_eq!(mirror.peers[1].record_first_writes.get(), 0);
-    });
-}
-
-#[test]
-fn destination_stays_out_of_single_replica_mode_when_a_source_fails() {
-    run(async |world| {
-        let mirror = Mirror::new(&world, 3);
-        let volume = mirror.open().await;
-        let shard = shard(&volume);
-        mirror.peers[2].set_behavior(Behavior::Stopped);
-        for extent in 0..6 {
-            write(&world, &shard, ExtentIndex(extent), blocks(0, 8), 1).await;
-        }
-        mirror.peers[2].set_behavior(Behavior::Healthy);
-        mirror.peers[2].delay.set(10 * MS);
-        let failure = async {
-            while shard.0.member(replica(2)).is_none_or(|member| member.role() != Role::Attached) {
-                world.sleep(MS / 10).await;
-            }
-            mirror.peers[1].set_behavior(Behavior::Stopped);
-            write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
-            while !mirror.peers[0].single.get() {
-                world.sleep(MS / 10).await;
-            }
-            world.sleep(20 * MS).await;
-            assert_eq!(mirror.members(), [replica(0)]);
-            assert!(!mirror.peers[2].single.get());
-        };
-        futures_util::future::join(mirror.resync(&volume, 2), failure).await;
-    });
-}
-
-#[test]
 fn write_that_only_a_joining_replica_accepted_is_hidden_until_the_other_is_removed() {
     run(async |world| {
         let (mirror, volume) = degraded(&world).await;
@@ -549,18 +508,19 @@ fn lost_block_does_not_revert_to_stale_data() {
 }
 
 #[test]
-fn resync_overwrites_unjournaled_data() {
+fn flagged_extent_is_compared_once_although_it_has_not_changed() {
     run(async |world| {
         let mirror = Mirror::new(&world, 2);
         let volume = mirror.open().await;
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 7).await;
         drop(volume);
-        mirror.peers[1].write_unjournaled(ExtentIndex(0), 0, 5);
-        mirror.peers[1].suspect.set(true);
+        mirror.peers[1].replace_bytes(ExtentIndex(0), 0, 5);
+        mirror.peers[1].needs_comparison.set(true);
         let volume = mirror.open_with(&[0]).await.expect("open with one replica");
         mirror.resync(&volume, 1).await;
         assert_eq!(mirror.members().len(), 2);
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), 0), 7);
+        assert!(!mirror.peers[1].needs_comparison.get());
     });
 }
 
@@ -663,7 +623,6 @@ fn missed_discards_are_resynced_despite_a_later_update() {
             extent: ExtentIndex(5),
             version,
             origin: ashlar_store::lane::Origin::Shard,
-            order: ashlar_store::lane::Order::Parallel,
             kind: crate::peer::UpdateKind::Empty,
         };
         crate::peer::Peer::apply(&*mirror.peers[1], &update).await.expect("apply update");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
-use ashlar_store::lane::{Order, Origin};
+use ashlar_store::lane::Origin;
 use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, Version};
 
 use crate::fake::{Behavior, Mirror, TestVolume, blocks, data, run, run_seed, shard, write};
@@ -21,7 +21,7 @@ async fn missed_collision(world: &SimWorld, replicas: usize) -> (Mirror, TestVol
     write(world, &shard(&volume), ExtentIndex(0), blocks(5, 1), 1).await;
     // Makes the watermark pass the write.
     shard(&volume).flush().await.expect("flush shard");
-    absent.write_unjournaled(ExtentIndex(0), 5, 2);
+    absent.replace_bytes(ExtentIndex(0), 5, 2);
     absent.set_behavior(Behavior::Healthy);
     (mirror, volume)
 }
@@ -65,11 +65,11 @@ fn tracking_that_began_too_late_is_not_used() {
 }
 
 #[test]
-fn suspect_extent_is_compared_in_full() {
+fn flagged_extent_is_compared_in_full() {
     run(async |world| {
         let (mirror, volume) = missed_collision(&world, 2).await;
-        mirror.peers[1].write_unjournaled(ExtentIndex(0), 9, 2);
-        mirror.peers[1].suspect.set(true);
+        mirror.peers[1].replace_bytes(ExtentIndex(0), 9, 2);
+        mirror.peers[1].needs_comparison.set(true);
         resync_and_check(&mirror, &volume).await;
         assert_eq!(mirror.agreed_byte(ExtentIndex(0), 9), 1);
     });
@@ -84,16 +84,9 @@ fn write_that_only_the_returning_replica_has_is_compared() {
         let data = data(&world, 1, 1).await;
         let kind = shard(&volume).0.write_update(ExtentIndex(0), blocks(5, 1), data);
         let version = Version { sequence: 2, ..shard(&volume).committed() };
-        let update = Update {
-            extent: ExtentIndex(0),
-            delta: None,
-            version,
-            origin: Origin::Shard,
-            order: Order::Parallel,
-            kind,
-        };
+        let update = Update { extent: ExtentIndex(0), delta: None, version, origin: Origin::Shard, kind };
         mirror.peers[1].apply(&update).await.expect("write to one replica");
-        mirror.peers[1].write_unjournaled(ExtentIndex(0), 5, 2);
+        mirror.peers[1].replace_bytes(ExtentIndex(0), 5, 2);
         drop(volume);
         let volume = mirror.open_with(&[0]).await.expect("open volume");
         assert_eq!(resync_and_check(&mirror, &volume).await, 1);

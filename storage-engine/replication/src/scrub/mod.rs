@@ -12,7 +12,7 @@ use ashlar_store::qos::{TokenBucket, Urgency};
 use ashlar_store::{Blocks, ExtentIndex, Layer};
 
 use crate::peer::Peer;
-use crate::shard::{Coverage, Shard, ShardError, ShardState};
+use crate::shard::{Shard, ShardError, ShardState};
 use crate::status::Counter;
 pub use crate::status::{Position, ScrubStatus};
 
@@ -80,7 +80,7 @@ impl<W: World> Scrub<W> {
     /// Verifies and repairs the pack maps of a shard on all in-sync replicas.
     pub(crate) async fn maps<P: Peer<W>>(&self, shard: &Shard<W, P>) {
         let shard = &shard.0;
-        for member in shard.in_sync() {
+        for member in shard.members.in_sync() {
             if shard.is_plain() {
                 return;
             }
@@ -101,7 +101,7 @@ impl<W: World> Scrub<W> {
         limit: &TokenBucket,
     ) {
         debug_assert!(shard.0.owns(extent), "an extent is scrubbed by the shard that orders its writes");
-        if shard.0.is_present(extent) {
+        if shard.0.present.contains(extent) {
             for layer in shard.0.views() {
                 self.delta(shard, layer, extent, limit).await;
             }
@@ -117,13 +117,13 @@ impl<W: World> Scrub<W> {
     ) {
         let shard = &shard.0;
         let holes = shard.chunks_with_differing_holes(layer, extent).await;
-        let mut chunks = shard.chunks_to_verify(layer, extent, Coverage::Home).await;
+        let mut chunks = shard.chunks_to_verify(layer, extent).await;
         chunks.retain(|chunk| !holes.contains(chunk));
         for &chunk in chunks.iter().chain(&holes) {
             let bytes = u64::from(chunk.count()) * BLOCK_BYTES as u64;
-            for member in shard.in_sync() {
+            for member in shard.members.in_sync() {
                 // The extent has been freed.
-                if !shard.is_present(extent) {
+                if !shard.present.contains(extent) {
                     return;
                 }
                 limit.acquire(&self.world, bytes).await;
@@ -144,7 +144,7 @@ impl<W: World> Scrub<W> {
         extent: ExtentIndex,
         chunk: Blocks,
     ) {
-        for member in shard.in_sync() {
+        for member in shard.members.in_sync() {
             let verification = shard.verify_replica(member, layer, extent, chunk).await;
             self.bad.add(verification.bad_blocks);
             match verification.result {

@@ -1,4 +1,4 @@
-//! Compares the in-sync replicas with each other during a scrub (PROTOCOL R28).
+//! Compares the in-sync replicas with each other (PROTOCOL R28).
 //!
 //! Checksums show that a block is what its own replica wrote, not that the replicas agree. They can differ if a device
 //! has lost a write together with its record, or has returned with older contents. The majority repairs such a block.
@@ -10,10 +10,12 @@ use ashlar_io::{Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, ExtentIndex, Layer};
 
+use super::content::Content;
+use super::error::ShardError;
 use super::evidence::{BlockState, StoredBlock, is_filled_with};
 use super::inspection::Inspection;
-use super::lost::{Loss, mark};
-use super::{Content, ShardError, ShardState};
+use super::lost::mark;
+use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::Peer;
@@ -55,7 +57,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let lock = self.lock(index, blocks, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return true };
         let mut first = None;
-        for member in self.in_sync() {
+        for member in self.members.in_sync() {
             let Ok(data) = self.read_from(&member, &lock, extent.scope(), index, blocks).await else {
                 return false;
             };
@@ -83,7 +85,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         // For each replica that responds, whether it inherits each block.
         let mut holes = Vec::new();
-        for member in self.in_sync() {
+        for member in self.members.in_sync() {
             if let Ok(checksums) = self.checksums(&member, &lock, extent).await {
                 holes.push(checksums.map(|sum| self.content(extent, sum) == Content::Inherited));
             }
@@ -106,7 +108,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             return Ok(divergence);
         }
         let Some(extent) = self.in_layer(layer, index) else { return Ok(divergence) };
-        let replicas = self.inspect_all(self.readers(None), &lock, extent, range).await;
+        let replicas = self.inspect_all(self.members.readers(None), &lock, extent, range).await;
         let mut lost = Vec::new();
         for single in range.singles() {
             let block = single.first();
@@ -139,7 +141,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         }
         if !lost.is_empty() {
-            self.record_lost(extent, &lost, Loss::Damage);
+            self.record_lost(extent, &lost);
             divergence.lost = lost.len() as u64;
             // Recovery would otherwise find that the data matches its previous checksum, and undo the marks.
             self.settle().await?;

@@ -14,11 +14,12 @@ use ashlar_io::{Bug, World};
 use ashlar_store::ExtentIndex;
 use ashlar_store::lane::Origin;
 
+use super::error::ShardError;
 use super::request::{Job, Request, RequestFuture, SharedJob};
+use super::state::ShardState;
 use crate::member::{Member, Role};
 use crate::peer::{DataOf, Peer, PeerError, UpdateKind};
 use crate::range_lock::RangeLock;
-use crate::shard::{ShardError, ShardState};
 use crate::slots::{MEMBERS_MAX, MemberSet};
 use crate::trace::Traced;
 
@@ -136,7 +137,7 @@ impl<W: World, P: Peer<W>> ReplicaRequest<W, P> {
             RequestState::Accepted | RequestState::NoSpace { .. } | RequestState::Abandoned => {
                 Poll::Ready(())
             }
-            _ if self.member.role() == Role::Out || shard.demoted_by.get().is_some() => {
+            _ if self.member.role() == Role::Out || shard.demoted_by().is_some() => {
                 self.abandon(shard);
                 Poll::Ready(())
             }
@@ -202,7 +203,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
                 MemberSet::EMPTY
             }
         };
-        for (entry, member) in requests.iter_mut().zip(shard.members.borrow().iter()) {
+        for (entry, member) in requests.iter_mut().zip(shard.members.current().iter()) {
             if member.role().receives_writes() && selected.contains(member.slot) {
                 *entry = request(Rc::clone(member));
             }
@@ -219,7 +220,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     /// Returns whether each in-sync or joining replica has accepted the request.
     fn is_accepted_by_required(&self) -> bool {
         let accepted = self.members_with(|state| matches!(state, RequestState::Accepted));
-        let members = self.shard.members.borrow();
+        let members = self.shard.members.current();
         members.iter().all(|member| !member.role().is_required() || accepted.contains(member.slot))
     }
 
@@ -261,7 +262,6 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
                 }
             }
         }
-        shard.record_rollback();
         if matches!(update.kind, UpdateKind::Empty) {
             // A failed no-op needs no rollback, because the replicas have not diverged.
             shard.finish(update.version);
@@ -310,7 +310,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         } else if !pending.is_empty() {
             shard.group.watch(lock, pending, context);
             // A later replica's error may have demoted the shard before the waker was registered.
-            if shard.demoted_by.get().is_some() {
+            if shard.demoted_by().is_some() {
                 context.waker().wake_by_ref();
             }
             return Poll::Pending;
@@ -320,7 +320,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         if matches!(&*job, Job::Update(update) if update.origin != Origin::Shard) {
             shard.record_repair();
         }
-        if !is_accepted || is_rejected || shard.demoted_by.get().is_some() {
+        if !is_accepted || is_rejected || shard.demoted_by().is_some() {
             return Poll::Ready(this.fail(lock, job));
         }
         if let Some(update) = job.replicated() {

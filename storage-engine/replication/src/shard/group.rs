@@ -2,17 +2,17 @@
 //! size of the volume.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+use ashlar_io::World;
 use ashlar_io::sync::{FifoMutex, Notify};
-use ashlar_io::{Instant, World};
 use ashlar_store::qos::TokenBucket;
 
-use super::ShardState;
-use super::flush::FlushBatch;
+use super::parts::flush_batch::FlushBatch;
+use super::parts::watchdog_clock::WatchdogClock;
 use super::request::RequestPool;
-use super::watchdog::WatchdogClock;
+use super::state::ShardState;
 use crate::allocation::AllocationCounter;
 use crate::dirty::DirtySet;
 use crate::history::HistoryState;
@@ -20,6 +20,7 @@ use crate::membership::ReplicaId;
 use crate::range_lock::RangeLockTable;
 use crate::read_balance::ReadQueues;
 use crate::slots::GroupSlot;
+use crate::standing::Absence;
 use crate::status::Counters;
 
 /// Maximum number of runs that the resyncs of one core compare or copy at a time. Each holds a 128 KiB buffer.
@@ -81,15 +82,17 @@ impl<W: World, P> Default for CoreResources<W, P> {
 pub(crate) struct ShardGroup<W: World, P> {
     pub(crate) world: W,
     pub(crate) core: Rc<CoreResources<W, P>>,
-    pub(super) opened_at: Instant,
     pub(super) shards: RefCell<Vec<Weak<ShardState<W, P>>>>,
     pub(super) locks: Rc<RangeLockTable>,
     pub(crate) history: HistoryState,
     /// The configured resync rate in bytes per second.
     pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
     pub(crate) resync_limit_changed: Notify,
-    /// The replicas that were in sync until this takeover found them absent.
-    pub(crate) absent_at_open: RefCell<BTreeSet<ReplicaId>>,
+    pub(crate) absences: RefCell<BTreeMap<ReplicaId, Absence>>,
+    /// Whether this primary has started to flatten the volume, which writes to its oldest snapshot.
+    pub(crate) is_flattening: Cell<bool>,
+    /// Notified when a shard has more extents to verify.
+    pub(crate) damage_found: Notify,
     pub(crate) counters: Counters,
     pub(crate) dirty: RefCell<DirtySet>,
     pub(crate) allocation: RefCell<AllocationCounter>,
@@ -98,7 +101,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     /// Whether any shard has ever listed a lost block. Spares periodic checks a visit to each shard.
     pub(crate) has_listed_loss: Cell<bool>,
     pub(super) watchdog_running: Cell<bool>,
-    pub(super) watchdog_clock: Cell<WatchdogClock>,
+    pub(super) watchdog_clock: WatchdogClock,
     pub(super) flush_timer_running: Cell<bool>,
     pub(super) spare_flush_batches: RefCell<Vec<Rc<FlushBatch>>>,
 }
@@ -106,7 +109,6 @@ pub(crate) struct ShardGroup<W: World, P> {
 impl<W: World, P> ShardGroup<W, P> {
     pub(crate) fn new(world: W, core: Rc<CoreResources<W, P>>, history: HistoryState) -> Rc<Self> {
         Rc::new(Self {
-            opened_at: world.now(),
             world,
             core,
             shards: RefCell::default(),
@@ -114,17 +116,23 @@ impl<W: World, P> ShardGroup<W, P> {
             history,
             resync_limit: RefCell::default(),
             resync_limit_changed: Notify::new(),
-            absent_at_open: RefCell::default(),
+            absences: RefCell::default(),
+            is_flattening: Cell::new(false),
+            damage_found: Notify::new(),
             counters: Counters::default(),
             dirty: RefCell::default(),
             allocation: RefCell::default(),
             is_demoted: Cell::new(false),
             has_listed_loss: Cell::new(false),
             watchdog_running: Cell::new(false),
-            watchdog_clock: Cell::default(),
+            watchdog_clock: WatchdogClock::default(),
             flush_timer_running: Cell::new(false),
             spare_flush_batches: RefCell::default(),
         })
+    }
+
+    pub(crate) fn absence(&self, replica: ReplicaId) -> Absence {
+        self.absences.borrow().get(&replica).copied().unwrap_or_default()
     }
 
     /// Returns the shard in `slot`, unless the volume has been closed.

@@ -1,19 +1,19 @@
 //! Finds out what each replica has for blocks that ordinary reads cannot serve, and how far a returning replica can be
-//! trusted for them (PROTOCOL R26, R27).
+//! trusted for them (PROTOCOL R27).
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::ReadData;
-use ashlar_store::{Blocks, Checksum, Layer};
+use ashlar_store::lane::{Head, ReadData};
+use ashlar_store::{Blocks, Checksum, Delta, Layer};
 
-use super::ShardState;
-use super::evidence::{BlockState, Standing, StoredBlock};
+use super::evidence::{BlockState, StoredBlock};
+use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError};
 use crate::range_lock::RangeLock;
+use crate::standing::{LostBlock, Standing};
 
 /// Number of times that a single block is read before it counts as unreadable. A resync makes that verdict permanent.
 const READ_ATTEMPTS: usize = 3;
@@ -79,7 +79,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Classifies a range with at most two reads. Returns `None` if they cannot tell its blocks apart: a device error
-    /// does not name the bad sector, and a mismatch counts as suspect only if all its blocks are.
+    /// does not name the bad sector, and the two reads may disagree.
     async fn classify(
         self: &Rc<Self>,
         member: &Member<P>,
@@ -89,10 +89,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<Option<Vec<StoredBlock>>, PeerError> {
         let inconclusive =
             |error: PeerError| if error.bad_blocks(range).is_some() { Ok(None) } else { Err(error) };
-        let (bad, is_suspect) = match self.read_from(member, lock, extent.scope(), extent.index, range).await
-        {
-            Ok(ReadData::Zeroes | ReadData::Buffer(_)) => (Vec::new(), false),
-            Err(PeerError::Mismatch { blocks, suspect, .. }) => (blocks, suspect),
+        let bad = match self.read_from(member, lock, extent.scope(), extent.index, range).await {
+            Ok(ReadData::Zeroes | ReadData::Buffer(_)) => Vec::new(),
+            Err(PeerError::Mismatch { blocks, .. }) => blocks,
             Err(error) => return inconclusive(error),
         };
         let read = member.peer.read_unverified(extent.scope(), extent.index, range);
@@ -110,8 +109,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 _ if stored == actual || !stored.has_data() && !bad.contains(&block) => {
                     BlockState::Valid(self.content(extent, stored))
                 }
-                _ if is_suspect && bad.contains(&block) => BlockState::Suspect,
-                _ if range.count() > 1 => return Ok(None),
+                _ if range.count() > 1 && !bad.contains(&block) => return Ok(None),
                 _ => BlockState::Corrupt,
             };
             blocks.push(StoredBlock { state, stored, bytes: bytes.into(), actual });
@@ -138,59 +136,32 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Returns the standing of each inspected replica for `block`.
-    ///
-    /// A returning replica is current if the extent has not changed since it left. It is also current if an
-    /// in-sync replica has not touched the block since its own crash, and had nothing then that the returning replica
-    /// does not have. That is the case after a power cut from which one node boots later than the other. Finally,
-    /// if the in-sync replicas have lost all record of the block, one that was in sync until the takeover is current
-    /// unless a host has since written the extent or seen the block.
-    pub(super) async fn standings(
-        self: &Rc<Self>,
+    pub(super) fn standings(
+        &self,
         inspections: &[Inspection<P>],
-        lock: &RangeLock,
         extent: DeltaExtent,
         block: u32,
     ) -> Vec<Standing> {
-        let mut provenances = Vec::new();
-        if inspections.iter().any(|inspection| !inspection.role.is_required()) {
-            for Inspection { member, .. } in inspections.iter().filter(|inspection| {
-                inspection.role.is_required() && inspection.block(block).state == BlockState::Suspect
-            }) {
-                let provenance = self.call(member, lock, member.peer.provenance(extent.index, block)).await;
-                provenances.extend(provenance.ok().flatten());
-            }
-        }
-        let delta = extent.delta.or_else(|| self.group.history.delta_of(Layer::BASE));
+        let history = &self.group.history;
+        let delta =
+            extent.delta.or_else(|| history.delta_of(Layer::BASE)).unwrap_or(Delta::single(Layer::BASE));
+        // Clones read snapshots without this primary. They cannot have seen a block that has no checksum.
         let mut in_sync = inspections.iter().filter(|inspection| inspection.role.is_required());
-        // The verification of the head says nothing about older snapshots, which are equal on all replicas anyway.
-        let is_older_snapshot = delta.is_some_and(|delta| {
-            delta.last() < self.group.history.opened_in && !self.may_be_suspect(delta.last())
-        });
-        let is_unexposed = is_older_snapshot
-            || Blocks::new(block, 1).is_some_and(|block| self.suspects.contains(extent.index, block));
-        let is_unknown =
-            is_unexposed && in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
-        let standing = |inspection @ Inspection { member, role, .. }: &Inspection<P>| {
-            let history = member.history.borrow();
-            let is_in =
-                |extents: &BTreeSet<_>| delta.is_some_and(|delta| extents.contains(&(delta, extent.index)));
-            // An unrecorded write of older contents also looks like missing data, but does so on both replicas.
-            let stored = inspection.block(block).stored;
-            let is_confirmed = inspections
-                .iter()
-                .any(|other| other.role.is_required() && other.block(block).actual == stored);
-            let has_data =
-                |provenance| is_confirmed || !history.lacks_data(provenance, extent, block, stored);
-            let is_current = is_in(&history.unchanged)
-                || is_unknown && is_in(&history.unwritten_since_open)
-                || provenances.iter().any(|provenance| history.covers(provenance) && has_data(provenance))
-                || self.world.bug(Bug::TrustOutdatedReplica);
+        let is_hidden_from_clones = history.head() == Head::Live(delta.last())
+            || in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
+        let single = Blocks::new(block, 1).expect("an inspected block is within its extent");
+        let is_unseen = delta.last() >= history.opened_in
+            && is_hidden_from_clones
+            && self.damage.has_unseen(extent.index, single);
+        let may_be_flattened = delta.is_base() && self.group.is_flattening.get();
+        let lost = LostBlock { delta, extent: extent.index, block, may_be_flattened, is_unseen };
+        let standing = |Inspection { member, role, .. }: &Inspection<P>| {
             if role.is_required() {
                 Standing::InSync
-            } else if is_current {
+            } else if self.world.bug(Bug::TrustOutdatedReplica) {
                 Standing::Current
             } else {
-                Standing::Unknown
+                member.proofs.borrow().standing(lost)
             }
         };
         inspections.iter().map(standing).collect()

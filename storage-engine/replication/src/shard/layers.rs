@@ -10,43 +10,26 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 
+use super::content::{Content, ExtentChecksums};
+use super::error::ShardError;
+use super::fanout::Recipients;
+use super::group::ShardGroup;
+use super::request::Job;
+use super::state::ShardState;
 use crate::history::{Cut, DeltaExtent};
 use crate::member::Member;
 use crate::peer::{DataOf, Inventory, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
-use crate::shard::{Job, Recipients, ShardError, ShardGroup, ShardState};
 
 /// Interval for checking whether earlier requests have finished. Polling adds nothing to the release of a lock.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-pub(crate) type ExtentChecksums = Box<[Checksum; EXTENT_BLOCKS as usize]>;
-
-/// What a delta holds for a block (SNAPSHOTS L2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Content {
-    /// Data, which may be corrupt.
-    Data,
-    Zeroes,
-    Inherited,
-}
-
-impl Content {
-    /// Returns the update that gives `blocks` this content, unless it needs data.
-    pub(crate) fn update<D>(self, blocks: Blocks) -> Option<UpdateKind<D>> {
-        match self {
-            Self::Data => None,
-            Self::Zeroes => Some(UpdateKind::Zero(blocks)),
-            Self::Inherited => Some(UpdateKind::Erase(blocks)),
-        }
-    }
-}
 
 impl<W: World, P> ShardGroup<W, P> {
     /// Makes the shards follow a change of the history.
     pub(crate) fn update_heads(&self) {
         for shard in self.shards.borrow().iter().filter_map(Weak::upgrade) {
-            shard.head.replace(self.history.head_scope(shard.id.segment.index));
+            shard.head.set_scope(self.history.head_scope(shard.id.segment.index));
         }
     }
 }
@@ -54,12 +37,6 @@ impl<W: World, P> ShardGroup<W, P> {
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     pub(crate) fn is_plain(&self) -> bool {
         self.group.history.is_plain(self.id.segment.index)
-    }
-
-    /// Returns what hosts read, or `None` if the volume has no head.
-    #[inline]
-    pub(super) fn head_scope(&self) -> Option<Scope> {
-        self.head.borrow().clone()
     }
 
     /// Returns whether host writes must call [`Self::wait_for_cut`].
@@ -77,11 +54,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns where a host write goes. It must be assigned its version before the next await (SNAPSHOTS H1).
     #[inline]
     pub(super) fn in_head(&self, index: ExtentIndex) -> Result<DeltaExtent, ShardError> {
-        let head = self.head.borrow();
-        let Some(scope) = &*head else { return Err(ShardError::NoHead { shard: self.id }) };
-        let extent = DeltaExtent { delta: scope.delta(), index };
-        assert!(!self.is_sealed(extent), "hosts never write to a sealed snapshot");
-        Ok(extent)
+        self.head.destination(index).ok_or(ShardError::NoHead { shard: self.id })
     }
 
     /// Returns an extent in the delta of `layer`, or `None` if no view sees the layer. The result stays usable while a
@@ -115,13 +88,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Checksum::UNWRITTEN | Checksum::ZERO => Content::Zeroes,
             _ => Content::Data,
         }
-    }
-
-    /// Returns whether the delta belongs to a sealed snapshot, which must never change.
-    pub(super) fn is_sealed(&self, extent: DeltaExtent) -> bool {
-        let Some(delta) = extent.delta else { return false };
-        let layer = delta.last();
-        layer < self.group.history.opened_in || self.sealed.get().is_some_and(|sealed| layer <= sealed)
     }
 
     pub(crate) async fn checksums(
@@ -168,7 +134,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         request: impl AsyncFn(&Member<P>) -> Result<T, PeerError>,
     ) -> Result<T, ShardError> {
         let mut cause = PeerError::Detached;
-        for member in self.in_sync() {
+        for member in self.members.in_sync() {
             match request(&member).await {
                 Ok(response) => return Ok(response),
                 Err(error) => cause = error,
@@ -190,26 +156,25 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Makes the snapshot that ended `layer` complete and immutable on all members (SNAPSHOTS H3).
     pub(crate) async fn seal(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
         debug_assert_eq!(
-            self.head_scope(),
+            self.head.scope(),
             self.group.history.head_scope(self.id.segment.index),
             "a shard follows the switch before it is sealed"
         );
         if self.world.bug(Bug::SealIncomplete) {
             return Ok(());
         }
-        self.verify_suspects().await?;
-        self.sealed.set(self.sealed.get().max(Some(layer)));
+        self.head.seal(layer);
         self.drain_requests().await?;
         self.settle().await
     }
 
     /// Commits all updates that have a version, and settles them on all members.
     pub(super) async fn settle(self: &Rc<Self>) -> Result<(), ShardError> {
-        let newest = self.sequence.borrow().newest();
+        let newest = self.versions.newest();
         self.wait_complete().await;
         self.flush().await?;
         self.check_primary()?;
-        if self.committed.get() < newest {
+        if self.versions.committed() < newest {
             // The last in-sync replica has missed an update (PROTOCOL R5).
             return Err(ShardError::Failed { shard: self.id, cause: PeerError::Detached });
         }
@@ -218,6 +183,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Copies the data that the base delta inherits from ancestors into it, on all members. No view changes.
     pub(crate) async fn flatten(self: &Rc<Self>) -> Result<(), ShardError> {
+        self.group.is_flattening.set(true);
         let lock = self.watch_lock();
         let inventory = self.query(async |member| self.full_inventory(member, &lock).await).await?;
         drop(lock);
@@ -258,9 +224,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Returns the content of each block of `extent` according to the in-sync replicas, or `None` for a block whose
     /// checksum none of them could provide.
-    async fn contents(self: &Rc<Self>, lock: &RangeLock, extent: DeltaExtent) -> Vec<Option<Content>> {
+    pub(super) async fn contents(
+        self: &Rc<Self>,
+        lock: &RangeLock,
+        extent: DeltaExtent,
+    ) -> Vec<Option<Content>> {
         let mut contents: Vec<Option<Content>> = vec![None; EXTENT_BLOCKS as usize];
-        for member in self.readers(None) {
+        for member in self.members.readers(None) {
             let Ok(checksums) = self.checksums(&member, lock, extent).await else { continue };
             for (content, checksum) in contents.iter_mut().zip(*checksums) {
                 if content.is_none() && checksum != Checksum::LOST {

@@ -7,35 +7,17 @@ use std::rc::Rc;
 
 use ashlar_io::{Bug, PrimaryEpoch, World};
 
+use super::error::ShardError;
+use super::state::{Shard, ShardState};
 use crate::member::Member;
 use crate::peer::Peer;
-use crate::shard::{Shard, ShardError, ShardState};
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Records that another primary took over under `epoch`, and wakes all pending requests so that they fail.
-    pub(crate) fn demote(&self, epoch: PrimaryEpoch) {
-        if self.demoted_by.get().is_none_or(|known| known < epoch) {
-            tracing::debug!(shard = %self.id, %epoch, "demoted by a newer primary");
-            self.demoted_by.set(Some(epoch));
-        }
-        self.group.is_demoted.set(true);
-        self.wake_requests();
-        self.completed.notify_all();
-    }
-
-    /// Fails if another primary has taken over.
-    pub(crate) fn check_primary(&self) -> Result<(), ShardError> {
-        match self.demoted_by.get() {
-            Some(epoch) => Err(ShardError::Demoted { shard: self.id, epoch }),
-            None => Ok(()),
-        }
-    }
-
     /// Returns an in-sync or joining replica whose lease is not valid.
     #[inline]
     fn expired_lease(&self) -> Option<Rc<Member<P>>> {
         let now = self.world.now();
-        let members = self.members.borrow();
+        let members = self.members.current();
         let mut required = members.iter().filter(|member| member.role().is_required());
         if self.world.bug(Bug::CoverByLocalReplica)
             && required.clone().any(|member| member.peer.has_lease(now))
@@ -54,7 +36,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns whether [`Self::ensure_leases`] would succeed immediately.
     #[inline]
     pub(super) fn has_leases(&self) -> bool {
-        self.demoted_by.get().is_none() && self.expired_lease().is_none()
+        self.demoted_by().is_none() && self.expired_lease().is_none()
     }
 
     async fn renew_leases(self: &Rc<Self>) -> Result<(), ShardError> {
@@ -73,6 +55,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 impl<W: World, P> Shard<W, P> {
     /// Returns the epoch of the primary that replaced this one, if known.
     pub fn demoted_by(&self) -> Option<PrimaryEpoch> {
-        self.0.demoted_by.get()
+        self.0.demoted_by()
     }
 }

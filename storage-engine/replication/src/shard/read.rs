@@ -10,39 +10,28 @@ use ashlar_store::lane::{BufferSource, ReadData};
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, ExtentIndex};
 
+use super::error::ShardError;
+use super::state::{Shard, ShardState};
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
-use crate::shard::{Shard, ShardError, ShardState};
 
 /// The outcome of an optimistic read that cannot complete immediately.
 enum Attempt<B, P> {
-    /// No replica was called.
-    Skipped,
+    /// No replica was called, or an overlapping write started during the read. The data may then come from a write
+    /// that has not reached all replicas, or be discarded data that happens to match the write's checksum.
+    Unusable,
     /// The data is valid, but a lease must be renewed.
     Unleased(ReadData<B>),
-    /// An overlapping write started during the read. `rollbacks` is the shard's count before the read.
-    Overtaken {
-        data: ReadData<B>,
-        rollbacks: u64,
-    },
     Failed(Rc<Member<P>>),
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Selects an in-sync replica (see `read_balance`), breaking ties round-robin.
     #[inline]
     fn select_reader(&self) -> Option<Rc<Member<P>>> {
-        let members = self.members.borrow();
-        let next = self.next_reader.get();
-        let start = if next < members.len() { next } else { 0 };
-        self.next_reader.set(start + 1);
-        let stale = self.world.bug(Bug::ReadStaleReplica);
-        let rotated = members[start..].iter().chain(&members[..start]);
-        rotated
-            .filter(|member| stale || (member.role() == Role::InSync && !member.is_ahead.get()))
-            .min_by_key(|member| member.read_cost())
-            .cloned()
+        let reads_stale = self.world.bug(Bug::ReadStaleReplica);
+        self.members
+            .select_reader(|member| reads_stale || (member.role() == Role::InSync && !member.is_ahead.get()))
     }
 
     /// Awaits a replica request under the watchdog. Fails early if the shard is demoted or the replica's role changes
@@ -86,7 +75,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             Err(PeerError::Detached)
         } else if let Poll::Ready(response) = request.poll(context) {
             response
-        } else if let Some(epoch) = self.demoted_by.get() {
+        } else if let Some(epoch) = self.demoted_by() {
             Err(PeerError::Fenced { epoch })
         } else if current_role != role && current_role != Role::InSync {
             Err(PeerError::Detached)
@@ -115,7 +104,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
 
     /// Like [`Self::pace`], for maintenance on all in-sync replicas.
     pub(crate) async fn pace_in_sync(self: &Rc<Self>, blocks: u32) {
-        for member in self.in_sync() {
+        for member in self.members.in_sync() {
             self.pace(&member, blocks, Urgency::Maintenance).await;
         }
     }
@@ -145,21 +134,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<ReadData<W::Buffer>, ShardError> {
         let mut failed = None;
         match attempt {
-            Attempt::Skipped => {}
+            Attempt::Unusable => {}
             Attempt::Unleased(data) => return Ok(data),
-            Attempt::Overtaken { data, rollbacks } => {
-                // The data may come from a write that has not reached all replicas. Wait for that write.
-                let _lock = self.lock(extent, blocks, LockMode::Shared).await;
-                if rollbacks == self.rollbacks.get() {
-                    return Ok(data);
-                }
-            }
             Attempt::Failed(member) => failed = Some(member),
         }
         if failed.is_none() {
             let lock = self.lock(extent, blocks, LockMode::Shared).await;
             if let Some(member) = self.select_reader()
-                && let Some(scope) = self.head_scope()
+                && let Some(scope) = self.head.scope()
             {
                 // Spare memory, because requests queued behind the lock may hold all pool buffers.
                 match self
@@ -171,8 +153,18 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
             }
         }
+        self.read_exclusive(extent, blocks, failed).await
+    }
+
+    /// Reads from `first` and then from any other replica, and repairs what fails.
+    async fn read_exclusive(
+        self: &Rc<Self>,
+        extent: ExtentIndex,
+        blocks: Blocks,
+        first: Option<Rc<Member<P>>>,
+    ) -> Result<ReadData<W::Buffer>, ShardError> {
         let lock = self.lock(extent, blocks, LockMode::Exclusive).await;
-        let (_lock, data) = Box::pin(self.read_head(lock, extent, blocks, failed)).await;
+        let (_lock, data) = Box::pin(self.read_head(lock, extent, blocks, first)).await;
         data
     }
 }
@@ -185,22 +177,23 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         debug_assert!(shard.owns(extent), "a read is routed to the shard that orders its extent");
         shard.check_size(blocks)?;
         // Everything but the optimistic read is boxed, because this future is part of every host command.
-        if shard.suspects.contains(extent, blocks) {
-            Box::pin(shard.resolve_suspects(extent, blocks)).await;
+        if shard.damage.has_unseen(extent, blocks) {
+            let data = Box::pin(shard.read_exclusive(extent, blocks, None)).await;
+            shard.ensure_leases().await?;
+            return data;
         }
         let attempt = 'attempt: {
             let ignores_writes = || shard.world.bug(Bug::ReadInFlight);
             let range = LockRange { shard: shard.slot, extent, blocks };
             if shard.group.locks.has_writer(range) && !ignores_writes() {
-                break 'attempt Attempt::Skipped;
+                break 'attempt Attempt::Unusable;
             }
             let lock = shard.enqueue(extent, blocks, LockMode::Optimistic);
-            let rollbacks = shard.rollbacks.get();
             // An optimistic lock blocks no other request, so waiting for a pool buffer is safe. Do so before calling
             // the replica, so that the wait does not count toward its timeout.
             let buffer = shard.world.buffer(blocks.count() as usize).await;
-            let Some(member) = shard.select_reader() else { break 'attempt Attempt::Skipped };
-            let Some(scope) = shard.head_scope() else { break 'attempt Attempt::Skipped };
+            let Some(member) = shard.select_reader() else { break 'attempt Attempt::Unusable };
+            let Some(scope) = shard.head.scope() else { break 'attempt Attempt::Unusable };
             let guard = member.track_read();
             let role = member.role();
             let started = shard.world.now();
@@ -208,9 +201,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let read = poll_fn(|context| shard.poll_call(&member, role, &lock, read.as_mut(), context)).await;
             guard.record(started, shard.world.now());
             match read {
-                Ok(data) if lock.is_invalidated() && !ignores_writes() => {
-                    Attempt::Overtaken { data, rollbacks }
-                }
+                Ok(_) if lock.is_invalidated() && !ignores_writes() => Attempt::Unusable,
                 Ok(data) if !shard.has_leases() => Attempt::Unleased(data),
                 Ok(data) => return Ok(data),
                 Err(_) => Attempt::Failed(Rc::clone(&member)),

@@ -9,9 +9,10 @@ use ashlar_store::EXTENT_BLOCKS;
 use ashlar_store::lane::{Reclaimed, Retention};
 use ashlar_store::qos::Urgency;
 
+use super::error::ShardError;
+use super::state::ShardState;
 use crate::member::Member;
 use crate::peer::{Peer, PeerError, ReclaimFrom, ReclaimStep};
-use crate::shard::{ShardError, ShardState};
 
 /// Passes the result of a step from the task that runs it to the caller.
 struct StepResponse {

@@ -11,13 +11,13 @@
 //! block   replica a              replica b              outcome
 //! 7       corrupt                valid                  valid: copied to a
 //! 8       valid                  unreadable             valid: copied to b
-//! 9       mismatch after crash   the same bytes as a    reconstructed: written to both with a new checksum
+//! 9       checksum lost          corrupt                reconstructed if a's bytes match b's checksum
 //! 10      corrupt                corrupt, other bytes   lost: the read fails, but 7 to 9 are still repaired
 //! ```
 //!
 //! A copy only restores what the shard already contains, so it needs no new version. A reconstruction (see `evidence`)
 //! decides what the block contains, so it is a replicated update, and is flushed before any host sees it. Otherwise
-//! another crash could lead to a different decision about a block that has already been read (R26).
+//! another crash could lead to a different decision about a block that has already been read (R27).
 //!
 //! A lost block is left as it is, because a returning replica may still heal it (see `lost`).
 
@@ -27,29 +27,31 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Layer};
 
-use super::evidence::{self, BlockState, Mutability, Standing, StoredBlock};
+use super::content::Content;
+use super::error::ShardError;
+use super::evidence::{self, BlockState, StoredBlock};
 use super::inspection::Inspection;
-use super::lost::Loss;
+use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{DataOf, Peer, PeerError, Scope, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
 use crate::runs::group_runs;
-use crate::shard::{Content, ShardError, ShardState};
+use crate::standing::Standing;
 
 /// Outcome for one block after all replicas were tried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BlockOutcome {
     /// An in-sync replica has valid data.
     Valid,
-    /// None has, but the evidence of several replicas shows what the block contains (PROTOCOL R26).
+    /// None has, but the evidence of several replicas shows what the block contains (PROTOCOL R27).
     Reconstructed(Content),
     Lost,
 }
 
 /// Result of [`ShardState::verify_replica`].
 pub(crate) struct Verification {
-    /// Number of blocks that failed the first read.
+    /// Number of blocks with data that failed the first read.
     pub(crate) bad_blocks: u64,
     /// An error if some of them could not be recovered.
     pub(crate) result: Result<(), ShardError>,
@@ -67,11 +69,6 @@ struct FailedRead<P> {
 
 fn in_sync_blocks<P>(replicas: &[Inspection<P>], block: u32) -> impl Iterator<Item = &StoredBlock> {
     replicas.iter().filter(|replica| replica.role.is_required()).map(move |replica| replica.block(block))
-}
-
-/// Returns whether a crash may explain why `block` fails verification on some in-sync replica.
-fn is_suspect<P>(replicas: &[Inspection<P>], block: u32) -> bool {
-    in_sync_blocks(replicas, block).any(|stored| stored.state == BlockState::Suspect)
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
@@ -97,19 +94,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
     }
 
-    /// Returns the replicas to read from under an exclusive lock, starting with `first`.
-    pub(super) fn readers(&self, first: Option<Rc<Member<P>>>) -> Vec<Rc<Member<P>>> {
-        let mut members = self.in_sync();
-        if let Some(first) = first {
-            members.sort_by_key(|member| !Rc::ptr_eq(member, &first));
-        }
-        // Try joining replicas last. Their addition may have committed without this core knowing (PROTOCOL R2), in
-        // which case the others may already have been removed.
-        members.extend(self.with_role(Role::Joining));
-        members.retain(|member| !member.is_ahead.get());
-        members
-    }
-
     /// Reads blocks of one delta under an exclusive lock, trying `first` before other replicas, and repairs any
     /// corruption found.
     pub(crate) async fn read_and_repair(
@@ -125,7 +109,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let mut failed_reads = Vec::new();
         let mut cause = PeerError::Detached;
-        for member in &self.readers(first) {
+        for member in &self.members.readers(first) {
             match self.read_with_retry(member, &lock, extent.scope(), extent.index, blocks).await {
                 Ok(data) => {
                     self.lost.remove(extent, blocks);
@@ -136,9 +120,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     match error.bad_blocks(blocks) {
                         Some(blocks) => failed_reads.push(FailedRead { member: Rc::clone(member), blocks }),
                         None => self.member_failed(member, error.clone()),
-                    }
-                    if matches!(error, PeerError::BadPage { .. }) {
-                        self.restore_extent(extent.index);
                     }
                     cause = error;
                 }
@@ -176,7 +157,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         mut failed_reads: Vec<FailedRead<P>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
         let failed = failed_reads.iter().map(|failed| Rc::clone(&failed.member));
-        let members = Vec::from_iter(failed.chain(self.with_role(Role::Attached)));
+        let members = Vec::from_iter(failed.chain(self.members.with_role(Role::Attached)));
         let replicas = self.inspect_all(members, &lock, extent, blocks).await;
         if !replicas.iter().any(|replica| replica.role.is_required()) {
             return (lock, Err(self.no_replica_error(PeerError::Detached)));
@@ -184,7 +165,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let mut buffer = self.world.spare_buffer(blocks.count() as usize);
         let mut outcomes = Vec::new();
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
-            outcomes.push(self.recover_block(&replicas, &lock, extent, block, bytes).await);
+            outcomes.push(self.recover_block(&replicas, extent, block, bytes));
         }
         let outcome_of = |block: u32| outcomes[(block - blocks.first()) as usize];
         for (run, outcome) in group_runs(blocks, EXTENT_BLOCKS, outcome_of) {
@@ -196,7 +177,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     return (self.lock(extent.index, blocks, LockMode::Exclusive).await, Err(error));
                 }
             }
-            self.count_reconstructed(&replicas, run);
+            if content == Content::Data {
+                self.count_reconstructed(&replicas, run);
+            }
         }
         let lost = Vec::from_iter(
             (blocks.first()..blocks.end()).filter(|&block| outcome_of(block) == BlockOutcome::Lost),
@@ -212,17 +195,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if lost.is_empty() {
             return (lock, Ok(data));
         }
-        let is_awaited = self.awaits_replica() && lost.iter().all(|block| is_suspect(&replicas, *block));
-        let loss = if is_awaited { Loss::AwaitingReplica } else { Loss::Damage };
-        self.record_lost(extent, &lost, loss);
-        (lock, Err(self.unrecovered(extent.index, lost, loss)))
+        self.record_lost(extent, &lost);
+        (lock, Err(self.unrecovered(extent.index, lost)))
     }
 
     /// Determines the content of one block from what all `replicas` have, and copies it to `bytes`.
-    async fn recover_block(
-        self: &Rc<Self>,
+    fn recover_block(
+        &self,
         replicas: &[Inspection<P>],
-        lock: &RangeLock,
         extent: DeltaExtent,
         block: u32,
         bytes: &mut [u8],
@@ -232,16 +212,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             bytes.copy_from_slice(&valid.bytes);
             return BlockOutcome::Valid;
         }
-        let standings = self.standings(replicas, lock, extent, block).await;
+        let standings = self.standings(replicas, extent, block);
         debug_assert_eq!(standings.len(), replicas.len(), "each replica has a standing");
         let candidates: Vec<(Standing, _)> =
             standings.into_iter().zip(replicas.iter().map(|replica| replica.block(block))).collect();
-        let is_sealed = self.is_sealed(extent) && !self.world.bug(Bug::ArbitrateSnapshot);
-        let mutability = if is_sealed { Mutability::Sealed } else { Mutability::Writable };
-        let mut selected = evidence::select(&candidates, mutability);
+        let mut selected = evidence::select(&candidates);
         if selected.is_none() && self.world.bug(Bug::AcceptWithoutEvidence) {
-            let suspect = in_sync().find(|stored| stored.state == BlockState::Suspect);
-            selected = suspect.map(|suspect| (suspect, Content::Data));
+            let corrupt = in_sync().find(|stored| stored.state == BlockState::Corrupt);
+            selected = corrupt.map(|corrupt| (corrupt, Content::Data));
         }
         let Some((selected, content)) = selected else {
             bytes.fill(0);
@@ -261,27 +239,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Result<RangeLock, ShardError> {
         if let UpdateKind::Erase(_) = kind {
             // An erasure leaves no version, so it cannot be a replicated update.
-            for member in self.readers(None) {
+            for member in self.members.readers(None) {
                 self.apply_to_one(&lock, &member, extent, kind.clone()).await?;
             }
         } else {
             lock = self.replicate(lock, extent, kind).await?.lock;
             self.record_repair();
         }
-        self.flush_repairs().await?;
+        self.flush().await?;
         Ok(lock)
     }
 
     fn count_reconstructed(&self, replicas: &[Inspection<P>], run: Blocks) {
         let counters = &self.group.counters;
         for block in run.first()..run.end() {
-            if is_suspect(replicas, block) {
-                counters.arbitrated.add(1);
-            } else {
-                let failed = in_sync_blocks(replicas, block).count() as u64;
-                counters.corrupted.add(failed);
-                counters.repaired.add(failed);
-            }
+            let failed = in_sync_blocks(replicas, block).count() as u64;
+            counters.corrupted.add(failed);
+            counters.repaired.add(failed);
         }
     }
 
@@ -295,12 +269,15 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         failed_reads: Vec<FailedRead<P>>,
     ) {
         for FailedRead { member, blocks } in failed_reads {
-            self.group.counters.corrupted.add(blocks.len() as u64);
+            let corrupt = self.with_data(lock, extent, &blocks).await;
+            self.group.counters.corrupted.add(corrupt.len() as u64);
             let copies = self.copies(lock, extent, whole, data, |block| blocks.contains(&block)).await;
             let Some(copies) = copies else { continue };
             for (range, kind) in copies {
                 if self.apply_to_one(lock, &member, extent, kind).await.is_ok() {
-                    self.group.counters.repaired.add(u64::from(range.count()));
+                    let repaired =
+                        corrupt.iter().filter(|block| range.indices().contains(&(**block as usize)));
+                    self.group.counters.repaired.add(repaired.count() as u64);
                     tracing::debug!(
                         shard = %self.id, extent = extent.index.0, blocks = %range, replica = %member.replica,
                         "repaired corrupt blocks"
@@ -308,6 +285,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
             }
         }
+    }
+
+    /// Returns those of `blocks` that hold data or may do so. Only they count as corrupt. Lost metadata also makes the
+    /// holes of whole extents fail, which can be a thousand times as many.
+    async fn with_data(self: &Rc<Self>, lock: &RangeLock, extent: DeltaExtent, blocks: &[u32]) -> Vec<u32> {
+        if blocks.is_empty() {
+            return Vec::new();
+        }
+        let contents = self.contents(lock, extent).await;
+        let is_hole = |block: u32| {
+            matches!(contents.get(block as usize), Some(Some(Content::Zeroes | Content::Inherited)))
+        };
+        blocks.iter().copied().filter(|block| !is_hole(*block)).collect()
     }
 
     /// Copies `range` out of `bytes`, which holds the blocks of `whole`, into a new write buffer.
@@ -325,20 +315,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         buffer.freeze()
     }
 
-    /// Repairs a whole extent in the background after a replica lost its checksum page (PROTOCOL S4).
-    fn restore_extent(self: &Rc<Self>, extent: ExtentIndex) {
-        if self.restoring.borrow().contains(&extent) {
-            return;
-        }
-        self.restoring.borrow_mut().push(extent);
-        let shard = Rc::clone(self);
-        self.world.spawn(async move {
-            let outcome = shard.verify(extent).await;
-            tracing::debug!(shard = %shard.id, extent = extent.0, ok = outcome.is_ok(), "restored lost checksums");
-            shard.restoring.borrow_mut().retain(|restoring| *restoring != extent);
-        });
-    }
-
     /// Verifies blocks in the delta of `layer` on one replica, and repairs them if needed.
     pub(crate) async fn verify_replica(
         self: &Rc<Self>,
@@ -349,13 +325,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> Verification {
         let lock = self.lock(index, range, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return Verification::CLEAN };
-        let bad_blocks = match self.read_from(&member, &lock, extent.scope(), index, range).await {
+        let failed = match self.read_from(&member, &lock, extent.scope(), index, range).await {
             Ok(_) => {
                 self.lost.remove(extent, range);
                 return Verification::CLEAN;
             }
-            Err(error) => error.bad_blocks(range).map_or(0, |blocks| blocks.len() as u64),
+            Err(error) => error.bad_blocks(range).unwrap_or_default(),
         };
+        let bad_blocks = self.with_data(&lock, extent, &failed).await.len() as u64;
         drop(lock);
         // Confirm the failure under an exclusive lock to rule out a concurrent write (PROTOCOL S8).
         let lock = self.lock(index, range, LockMode::Exclusive).await;

@@ -20,7 +20,7 @@ use crate::member::{Role, UpdateGuard};
 use crate::peer::{DataOf, Peer, PeerError, Tracking, Update};
 use crate::trace::Traced;
 
-/// Maximum number of idle requests, and of idle jobs, per core: CoreId(32) full host queues of mirrored writes, about 10 MiB.
+/// Maximum number of idle requests, and of idle jobs, per core: 32 full host queues of mirrored writes, about 10 MiB.
 const POOLED_MAX: usize = 8192;
 
 /// The operation that a request performs.
@@ -30,8 +30,6 @@ pub(crate) enum Job<D> {
     Update(Update<D>),
     /// See [`Peer::flush`].
     Flush,
-    /// See [`Peer::set_single`].
-    Single(bool),
     /// See [`Peer::set_base`].
     Base(Option<Version>),
     /// See [`Peer::track_changes`].
@@ -76,7 +74,6 @@ impl<W: World, P: Peer<W>> Request<W, P> {
         let result = match &*self.job {
             Job::Update(update) => member.peer.apply(update).await,
             Job::Flush => member.peer.flush().await,
-            Job::Single(single) => Box::pin(member.peer.set_single(*single)).await,
             Job::Base(base) => Box::pin(member.peer.set_base(*base)).await,
             Job::TrackChanges(tracking) => Box::pin(member.peer.track_changes(*tracking)).await,
             Job::Settle => Box::pin(member.peer.settle()).await,

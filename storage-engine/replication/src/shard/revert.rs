@@ -21,12 +21,13 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Head, ReadData};
 use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 
-use super::layers::ExtentChecksums;
+use super::content::ExtentChecksums;
+use super::error::ShardError;
+use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::peer::{Peer, Scope, UpdateKind};
 use crate::range_lock::LockMode;
 use crate::runs::{chunks, group_runs, max_read_blocks, selected_runs};
-use crate::shard::{ShardError, ShardState};
 
 /// What a revert does with a block.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,13 +48,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Makes the head read like the snapshot that ended `layer`, durably on all members. No host may write meanwhile.
     pub(crate) async fn revert(self: &Rc<Self>, layer: Layer) -> Result<(), ShardError> {
         assert!(
-            self.group.history.reverting_to().is_none() || self.head_scope().is_none(),
+            self.group.history.reverting_to().is_none() || self.head.scope().is_none(),
             "hosts have no access during a revert"
         );
         let Head::Live(head) = self.group.history.head() else { return Ok(()) };
         let Some(later) = Delta::new(Some(layer), head) else { return Ok(()) };
-        // One replica answers for all, so they must agree.
-        self.verify_suspects().await?;
         let lock = self.watch_lock();
         let changed =
             self.query(async |member| self.inventory(member, &lock, Scope::Delta(later)).await).await?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use ashlar_io::{Instance, PrimaryEpoch, SegmentIndex, World};
 use ashlar_sim::{ProcessSettings, SimWorld};
 use ashlar_store::format::DeviceId;
-use ashlar_store::lane::Order;
 use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 use uuid::Uuid;
 
@@ -610,27 +609,6 @@ fn demoted_primary_fails_no_op_requests() {
         let demoted = Err(ShardError::Demoted { shard: shard.id(), epoch: PrimaryEpoch(2) });
         assert_eq!(shard.clear(ExtentIndex(1), Blocks::ALL).await, demoted);
         assert_eq!(shard.flush().await, demoted);
-    });
-}
-
-#[test]
-fn single_replica_mode_tracks_in_sync_set_size() {
-    run(async |world| {
-        let mirror = Mirror::new(&world, 2);
-        let volume = mirror.open().await;
-        let shard = shard(&volume);
-        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 1).await;
-        assert_eq!(shard.0.order.get(), Order::Parallel);
-        mirror.peers[1].set_behavior(Behavior::Stopped);
-        write(&world, &shard, ExtentIndex(0), blocks(0, 1), 2).await;
-        assert_eq!(shard.0.order.get(), Order::RecordFirst);
-        world.sleep(MS).await;
-        assert!(mirror.peers[0].single.get());
-        mirror.peers[1].set_behavior(Behavior::Healthy);
-        mirror.resync(&volume, 1).await;
-        world.sleep(MS).await;
-        assert!(!mirror.peers[0].single.get() && !mirror.peers[1].single.get());
-        assert_eq!(shard.0.order.get(), Order::Parallel);
     });
 }
 

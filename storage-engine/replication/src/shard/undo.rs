@@ -8,12 +8,14 @@ use std::rc::Rc;
 use ashlar_io::{Buffer, World};
 use ashlar_store::lane::ReadData;
 
+use super::content::Content;
+use super::error::ShardError;
+use super::state::ShardState;
 use crate::history::DeltaExtent;
 use crate::member::{Member, Role};
 use crate::peer::{Peer, PeerError, UpdateKind};
 use crate::range_lock::RangeLock;
 use crate::runs::{group_runs, max_read_blocks};
-use crate::shard::{Content, ShardError, ShardState};
 
 /// What happens to a replica that has no space for the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +68,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
             match self.evict(&failed, &cause).await {
                 Ok(()) if !is_source => {}
-                Ok(()) => match self.in_sync().into_iter().next() {
+                Ok(()) => match self.members.in_sync().into_iter().next() {
                     Some(next) => source = next,
                     None => return Err(ShardError::Failed { shard: self.id, cause }),
                 },
@@ -76,7 +78,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                     has_adopted = true;
                 }
                 Err(error) => {
-                    let members = self.members.borrow().clone();
+                    let members = self.members.all();
                     for other in members.iter().filter(|other| !Rc::ptr_eq(other, &failed)) {
                         let _must_stay = self.evict(other, &PeerError::Detached).await;
                     }
@@ -100,7 +102,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: DeltaExtent,
         source: &Rc<Member<P>>,
     ) -> Result<(), CopyFailure<P>> {
-        let members = self.members.borrow().clone();
+        let members = self.members.all();
         for member in &members {
             if !Rc::ptr_eq(member, source) && member.role().receives_writes() {
                 self.copy_blocks(lock, extent, source, member).await?;

@@ -9,12 +9,12 @@ use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, Delta, ExtentIndex};
 
-use super::lost::Loss;
+use super::error::ShardError;
+use super::state::ShardState;
 use crate::history::{CorruptAncestor, DeltaExtent};
 use crate::member::Member;
 use crate::peer::{Peer, PeerError, Scope};
 use crate::range_lock::RangeLock;
-use crate::shard::{ShardError, ShardState};
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Like [`Self::read_and_repair`], for what hosts see.
@@ -25,13 +25,35 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         blocks: Blocks,
         first: Option<Rc<Member<P>>>,
     ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
-        match self.head_scope() {
+        let (lock, data) = match self.head.scope() {
             Some(Scope::Plain) => {
-                self.read_and_repair(lock, DeltaExtent { delta: None, index }, blocks, first).await
+                self.read_delta(lock, DeltaExtent { delta: None, index }, blocks, first).await
             }
             Some(scope) => Box::pin(self.read_view(lock, scope, index, blocks, first)).await,
             None => (lock, Err(ShardError::NoHead { shard: self.id })),
+        };
+        if data.is_ok() {
+            self.damage.mark_seen(index, blocks);
         }
+        (lock, data)
+    }
+
+    /// Like [`Self::read_and_repair`], and looks for more damage on `failed`.
+    async fn read_delta(
+        self: &Rc<Self>,
+        lock: RangeLock,
+        extent: DeltaExtent,
+        blocks: Blocks,
+        failed: Option<Rc<Member<P>>>,
+    ) -> (RangeLock, Result<ReadData<W::Buffer>, ShardError>) {
+        let (lock, data) = self.read_and_repair(lock, extent, blocks, failed.clone()).await;
+        if let Some(failed) = failed
+            && failed.failure.borrow().is_none()
+            && data.is_ok()
+        {
+            self.find_lost_checksums(&failed, &lock, extent).await;
+        }
+        (lock, data)
     }
 
     /// Like [`Self::read_and_repair`], for a view.
@@ -48,9 +70,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         let mut corrupt = Vec::new();
         // Set once the repair of a delta has counted lost blocks.
-        let mut counted_loss = None;
+        let mut is_loss_counted = false;
         let mut cause = PeerError::Detached;
-        for member in self.readers(first) {
+        for member in self.members.readers(first) {
             let mut repaired = Vec::new();
             cause = loop {
                 let error = match self.read_with_retry(&member, &lock, view.clone(), index, blocks).await {
@@ -65,10 +87,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 for delta in deltas {
                     let extent = DeltaExtent { delta: Some(delta), index };
                     let first = Some(Rc::clone(&member));
-                    let (returned, outcome) = self.read_and_repair(lock, extent, blocks, first).await;
-                    if let Err(ShardError::Unrecovered { is_temporary, .. }) = outcome {
-                        counted_loss = Some(if is_temporary { Loss::AwaitingReplica } else { Loss::Damage });
-                    }
+                    let (returned, outcome) = self.read_delta(lock, extent, blocks, first).await;
+                    is_loss_counted |= matches!(outcome, Err(ShardError::Unrecovered { .. }));
                     lock = returned;
                     repaired.push(delta);
                 }
@@ -85,12 +105,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if lost.is_empty() {
             return (lock, Ok(ReadData::Buffer(buffer)));
         }
-        let error = match counted_loss {
-            Some(loss) => {
-                let is_temporary = loss == Loss::AwaitingReplica;
-                ShardError::Unrecovered { shard: self.id, extent: index, blocks: lost, is_temporary }
-            }
-            None => self.unrecovered(index, lost, Loss::Damage),
+        let error = if is_loss_counted {
+            ShardError::Unrecovered { shard: self.id, extent: index, blocks: lost }
+        } else {
+            self.unrecovered(index, lost)
         };
         (lock, Err(error))
     }
@@ -110,7 +128,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Vec::new()
             }
             // The error does not say where the bad sector is.
-            PeerError::Device { .. } | PeerError::BadPage { .. } => {
+            PeerError::Device { .. } => {
                 for ancestor in history.ancestry.borrow().get(&segment.index).into_iter().flatten() {
                     let volume = ancestor.volume;
                     history.record_corrupt_ancestor(CorruptAncestor {

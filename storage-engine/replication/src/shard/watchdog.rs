@@ -10,29 +10,15 @@ use std::time::Duration;
 
 use ashlar_io::{Instant, World};
 
+use super::group::ShardGroup;
+use super::state::ShardState;
 use crate::member::Member;
 use crate::peer::{Peer, PeerError};
 use crate::range_lock::RangeLock;
-use crate::shard::{ShardGroup, ShardState};
 use crate::slots::{GroupSlot, MemberSet};
 
 /// A replica that does not respond within this time has failed. Leaves time to remove a hung replica within 5 s.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Detects that this core was stalled (process stopped, machine suspended). That time does not count against replicas.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct WatchdogClock {
-    /// The latest time at which the sleeping watchdog wakes up unless the core stalls.
-    deadline: Option<Instant>,
-    /// The end of the last stall.
-    resumed_at: Instant,
-}
-
-impl WatchdogClock {
-    fn resumed_at(self, now: Instant) -> Instant {
-        if self.deadline.is_some_and(|deadline| now > deadline) { now } else { self.resumed_at }
-    }
-}
 
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
@@ -56,20 +42,18 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
             let mut interval = interval_max;
             loop {
                 if let Some(group) = weak.upgrade() {
-                    let deadline = Some(world.now() + interval + interval_min);
-                    group.watchdog_clock.update(|clock| WatchdogClock { deadline, ..clock });
+                    group.watchdog_clock.sleep(world.now() + interval + interval_min);
                 }
                 world.sleep(interval).await;
                 let Some(group) = weak.upgrade() else { return };
                 debug_assert!(group.watchdog_running.get(), "a group has at most one watchdog");
-                let resumed_at = group.watchdog_clock.get().resumed_at(world.now());
-                group.watchdog_clock.set(WatchdogClock { deadline: None, resumed_at });
+                group.watchdog_clock.wake(world.now());
                 let Some(oldest) = group.locks.oldest_wait() else {
                     group.watchdog_running.set(false);
                     return;
                 };
                 let now = world.now();
-                let waited = now.since(oldest.max(resumed_at));
+                let waited = now.since(oldest.max(group.watchdog_clock.resumed_at(now)));
                 interval = if waited >= REPLICA_TIMEOUT {
                     group.for_each_late(REPLICA_TIMEOUT, |shard, member| {
                         shard.member_failed(member, PeerError::TimedOut)
@@ -90,7 +74,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         let now = self.world.now();
-        if now.since(self.watchdog_clock.get().resumed_at(now)) < REPLICA_TIMEOUT {
+        if now.since(self.watchdog_clock.resumed_at(now)) < REPLICA_TIMEOUT {
             return;
         }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
@@ -107,7 +91,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     ) {
         let now = self.world.now();
         let late = self.locks.pending_under_old_locks(now, age);
-        if now.since(self.watchdog_clock.get().resumed_at(now)) >= age {
+        if now.since(self.watchdog_clock.resumed_at(now)) >= age {
             self.for_each_member(late, visit);
         }
     }
@@ -119,7 +103,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     ) {
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
-            let members = shard.members.borrow().clone();
+            let members = shard.members.all();
             for member in members.iter().filter(|member| late.contains(member.slot)) {
                 visit(&shard, member);
             }

@@ -31,20 +31,19 @@ use std::rc::Rc;
 
 use ashlar_io::trace::Stage;
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
-use ashlar_store::lane::{Order, Origin, ReadData};
-use ashlar_store::{Blocks, EXTENT_BLOCKS, ExtentIndex, Version};
-use futures_util::future::join_all;
+use ashlar_store::lane::{Origin, ReadData};
+use ashlar_store::{Blocks, ExtentIndex, Version};
 
-use super::evidence::{is_filled_with, looks_erased};
-use super::fanout::{Fanout, FanoutOutcome};
-use super::request::SharedJob;
+use super::error::ShardError;
+use super::fanout::{Fanout, FanoutOutcome, Recipients};
+use super::request::{Job, SharedJob};
+use super::state::{Shard, ShardState};
+use super::undo::WhenFull;
 use crate::history::DeltaExtent;
-use crate::layout::{ByteRange, EXTENT_BYTES};
-use crate::member::{Member, Role};
+use crate::layout::ByteRange;
+use crate::member::Member;
 use crate::peer::{Checksums, DataOf, Peer, PeerError, Update, UpdateKind};
 use crate::range_lock::{LockMode, RangeLock};
-use crate::runs::group_runs;
-use crate::shard::{Job, Recipients, Shard, ShardError, ShardState, WhenFull};
 use crate::slots::MemberSet;
 use crate::trace::Traced;
 
@@ -67,23 +66,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
         let DeltaExtent { delta, index: extent } = extent;
-        let mut order = self.order.get();
-        if let UpdateKind::Write { data, .. } = &kind {
-            // Without its record, such data could not be told from an erased block after a crash (PROTOCOL R26). A new
-            // extent has nothing that the data could replace.
-            if data.chunks_exact(BLOCK_BYTES).any(looks_erased)
-                && self.is_present(extent)
-                && !self.world.bug(Bug::WriteErasedInParallel)
-            {
-                order = Order::RecordFirst;
-            }
+        if let UpdateKind::Write { .. } = &kind {
             self.mark_present(extent);
         }
-        let version = self.sequence.borrow_mut().assign();
-        debug_assert!(self.demoted_by.get().is_none(), "a demoted primary starts no update");
-        debug_assert!(version > self.committed.get(), "recovery sees each new update as uncommitted");
+        // The repair of an older snapshot leaves the head as it is.
+        if let Some(blocks) = kind.blocks()
+            && delta.is_none_or(|delta| delta.last() >= self.group.history.opened_in)
+        {
+            self.damage.mark_seen(extent, blocks);
+        }
+        let version = self.versions.assign();
+        debug_assert!(self.demoted_by().is_none(), "a demoted primary starts no update");
         lock.invalidate_readers();
-        let update = Update { extent, delta, version, origin: Origin::Shard, order, kind };
+        let update = Update { extent, delta, version, origin: Origin::Shard, kind };
         *traced = Traced::begin(&self.world, self.id, &update);
         Fanout::start(self, lock, Job::Update(update), Recipients::All)
     }
@@ -124,7 +119,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         };
         if frees {
-            self.mark_freed(extent.index);
+            self.present.remove(extent.index, &self.group.allocation.borrow());
         }
         if let Some(traced) = &traced {
             traced.end(&self.world, Stage::Shard);
@@ -148,22 +143,20 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<(), ShardError> {
         let DeltaExtent { delta, index: extent } = extent;
-        let newest = self.sequence.borrow().newest();
+        let newest = self.versions.newest();
         let version = if self.world.bug(Bug::AdoptWithoutVersion) { Version::ZERO } else { newest };
         debug_assert!(
-            version >= self.committed.get(),
+            version >= self.versions.committed(),
             "a copy is no older than the updates that it contains"
         );
-        // A resync destination is never in single-replica mode, which would cost a flush per copy (PROTOCOL S2).
-        let order = if member.role() == Role::Attached { Order::Parallel } else { self.order.get() };
-        let update = Update { extent, delta, version, origin: self.copy_origin(), order, kind };
+        let update = Update { extent, delta, version, origin: self.copy_origin(), kind };
         let recipient = Recipients::One(Rc::clone(member));
         Fanout::start(self, lock.share(), Job::Update(update), recipient).await.into_result()
     }
 
     /// Only a volatile cache can have lost an acknowledged write, which the recovery must then restore.
     fn copy_origin(&self) -> Origin {
-        if self.recovery_end.get().is_none() && self.volatile() { Origin::Equalization } else { Origin::Copy }
+        if self.versions.is_recovering() && self.volatile() { Origin::Equalization } else { Origin::Copy }
     }
 
     /// Builds a write update, computing its checksums.
@@ -200,10 +193,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) {
         let update = job.replicated().expect("only replicated updates are rolled back");
         let Update { extent, delta, version, .. } = *update;
-        assert!(
-            version > self.sequence.borrow().complete(),
-            "a failed update is incomplete until its rollback"
-        );
+        assert!(version > self.versions.complete(), "a failed update is incomplete until its rollback");
         debug_assert!(
             (accepted & without_space).is_empty(),
             "a replica that had no space has not applied it"
@@ -211,10 +201,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let restored = DeltaExtent { delta, index: extent };
         let is_zeroed = delta.is_none() || self.world.bug(Bug::UndoByZeroing);
         let unchanged =
-            self.members.borrow().iter().find(|member| without_space.contains(member.slot)).cloned();
+            self.members.current().iter().find(|member| without_space.contains(member.slot)).cloned();
         // During recovery the replicas differed before the update, so it selects the source itself.
         if !is_zeroed
-            && self.recovery_end.get().is_some()
+            && !self.versions.is_recovering()
             && let Some(source) = unchanged
         {
             let _best_effort = Box::pin(self.converge(&lock, restored, source, WhenFull::Remove)).await;
@@ -223,14 +213,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             self.finish(version);
             lock
         } else {
-            let empty = Update {
-                extent,
-                delta: None,
-                version,
-                origin: Origin::Shard,
-                order: update.order,
-                kind: UpdateKind::Empty,
-            };
+            let empty =
+                Update { extent, delta: None, version, origin: Origin::Shard, kind: UpdateKind::Empty };
             let recipients =
                 Recipients::Some(if without_space.is_empty() { !accepted } else { without_space });
             match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
@@ -243,7 +227,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             }
         };
         // The in-sync replica works again, so those that are ahead of it can be resynced, which releases the watermark.
-        let members = self.members.borrow().clone();
+        let members = self.members.all();
         for member in members.iter().filter(|member| member.is_ahead.get()) {
             self.member_failed(member, PeerError::Detached);
         }
@@ -261,50 +245,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     async fn free_if_zero(self: &Rc<Self>, extent: ExtentIndex) {
         let lock = self.lock(extent, Blocks::ALL, LockMode::Exclusive).await;
         let plain = DeltaExtent { delta: None, index: extent };
-        for member in self.in_sync() {
+        for member in self.members.in_sync() {
             if !self.is_plain() {
                 return;
             }
             let sums = self.checksums(&member, &lock, plain).await;
             let is_zero = sums.is_ok_and(|sums| !sums.iter().any(|sum| sum.has_data()));
-            if is_zero && self.is_present(extent) {
+            if is_zero && self.present.contains(extent) {
                 let _best_effort = self.replicate(lock, plain, UpdateKind::Free).await;
                 return;
             }
         }
-    }
-
-    /// Records a rollback, which makes concurrent optimistic reads retry.
-    pub(super) fn record_rollback(&self) {
-        self.rollbacks.set(self.rollbacks.get() + 1);
-    }
-
-    /// Records that some view may have data in an extent.
-    pub(crate) fn mark_present(&self, extent: ExtentIndex) {
-        let slot = self.extent_slot(extent);
-        let mut present = self.present.borrow_mut();
-        if present.len() <= slot {
-            present.resize(slot + 1, false);
-        }
-        if !present[slot] {
-            present[slot] = true;
-            self.group.allocation.borrow().add_extent();
-        }
-    }
-
-    fn mark_freed(&self, extent: ExtentIndex) {
-        if self.is_present(extent) {
-            self.present.borrow_mut()[self.extent_slot(extent)] = false;
-            self.group.allocation.borrow().remove_extent();
-        }
-    }
-
-    pub(crate) fn is_present(&self, extent: ExtentIndex) -> bool {
-        self.present.borrow().get(self.extent_slot(extent)).copied().unwrap_or(false)
-    }
-
-    pub(crate) fn allocated_bytes(&self) -> u64 {
-        self.present.borrow().iter().filter(|is_present| **is_present).count() as u64 * EXTENT_BYTES
     }
 }
 
@@ -323,9 +274,6 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let shard = &self.0;
         debug_assert!(shard.owns(extent), "a write is routed to the shard that orders its extent");
         let mut traced = None;
-        if data.chunks_exact(BLOCK_BYTES).any(|block| is_filled_with(block, 0)) && shard.is_present(extent) {
-            return Box::pin(self.write_around_zeroes(extent, blocks, data)).await.map(|()| None);
-        }
         let lock = shard.enqueue(extent, blocks, LockMode::Exclusive);
         lock.granted().await;
         if shard.is_holding() {
@@ -347,37 +295,6 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         Err(rollback.await)
     }
 
-    /// Writes data that contains blocks of zeroes. These are journaled as zeroed, because as data they would have to
-    /// wait for their record, which takes a flush.
-    async fn write_around_zeroes(
-        &self,
-        extent: ExtentIndex,
-        blocks: Blocks,
-        data: DataOf<W>,
-    ) -> Result<(), ShardError> {
-        let shard = &self.0;
-        let data = &data;
-        let is_zero = |block: u32| {
-            let start = (block - blocks.first()) as usize * BLOCK_BYTES;
-            is_filled_with(&data[start..start + BLOCK_BYTES], 0)
-        };
-        let updates = group_runs(blocks, EXTENT_BLOCKS, is_zero).into_iter().map(|(run, is_zero)| {
-            // Request all locks before the first await, or a newer write could get ahead of a run (PROTOCOL R9).
-            let lock = shard.enqueue(extent, run, LockMode::Exclusive);
-            async move {
-                lock.granted().await;
-                let head = shard.writable_head(extent).await?;
-                let kind = if is_zero {
-                    UpdateKind::Zero(run)
-                } else {
-                    shard.write_update(extent, run, shard.copy_range(blocks, data, run))
-                };
-                shard.replicate(lock, head, kind).await.map(drop)
-            }
-        });
-        join_all(updates).await.into_iter().collect()
-    }
-
     /// Writes an unaligned range by read-modify-write. Each block is updated atomically.
     pub async fn write_unaligned(
         &self,
@@ -391,11 +308,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         let bytes = &bytes[..range.len.min(bytes.len())];
         buffer[range.skip..range.skip + bytes.len()].copy_from_slice(bytes);
         let head = self.0.writable_head(extent).await?;
-        let kind = if is_filled_with(&buffer, 0) && self.0.is_present(extent) {
-            UpdateKind::Zero(range.blocks)
-        } else {
-            self.0.write_update(extent, range.blocks, buffer.freeze())
-        };
+        let kind = self.0.write_update(extent, range.blocks, buffer.freeze());
         self.0.replicate(lock, head, kind).await.map(|completed| completed.traced)
     }
 
@@ -407,8 +320,6 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         expected: &[u8],
         data: DataOf<W>,
     ) -> Result<(), ShardError> {
-        // The result reveals the blocks' content, so treat the comparison as a read.
-        self.0.resolve_suspects(extent, blocks).await;
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         let (lock, current) = self.0.read_head(lock, extent, blocks, None).await;
         let mismatch = match current? {
@@ -434,7 +345,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     pub async fn clear(&self, extent: ExtentIndex, blocks: Blocks) -> Result<(), ShardError> {
         debug_assert!(self.0.owns(extent), "a discard is routed to the shard that orders its extent");
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
-        if !self.0.is_present(extent) {
+        if !self.0.present.contains(extent) {
             self.0.in_head(extent)?;
             // An unallocated extent already reads as zeroes, unless a newer primary has written to it.
             return self.0.ensure_leases().await;

@@ -68,7 +68,7 @@ fn damaged_replica_is_repaired_in_place() {
         fixture.lose_table_page(0, 0);
         let open = fixture.open(&[0, 1]).await;
         assert_eq!(damaged_shards(&open), 1);
-        open.volume.verify_suspects().await;
+        open.volume.repair_damage().await.expect("repair damage");
         assert_eq!(damaged_shards(&open), 0);
         assert_eq!(fixture.members().len(), 2);
         crash(&fixture, open);

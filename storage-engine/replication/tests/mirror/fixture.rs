@@ -6,11 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, MembershipEpoch, PrimaryEpoch, SegmentIndex, VolumeId, World};
-use ashlar_replication::{
-    InSyncSet, Layout, LocalPeer, Membership, MembershipError, OpenSegment, RemovalReason, ReplicaId, Volume,
-    VolumeSpec,
-};
+use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
+use ashlar_replication::{Layout, LocalPeer, OpenSegment, ReplicaId, Volume, VolumeSpec};
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
@@ -21,6 +18,9 @@ use ashlar_store::format::{DeviceId, Layout as DeviceLayout, Root, Slab, Slot};
 use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, ReadData, SlabMap};
 use ashlar_store::{Blocks, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex};
 use uuid::Uuid;
+
+use crate::membership::FakeMembership;
+pub(crate) use crate::membership::replica;
 
 const SEGMENT: SegmentId = SegmentId { volume: VolumeId(Uuid::from_u128(5)), index: SegmentIndex::FIRST };
 /// Device size in blocks (1 GiB).
@@ -33,57 +33,6 @@ pub(crate) const BLOCKS: u32 = 64;
 
 type Peer = LocalPeer<SimWorld>;
 pub(crate) type MirrorVolume = Volume<SimWorld, Peer, FakeMembership>;
-
-/// An in-memory in-sync set that survives simulated crashes.
-#[derive(Clone)]
-pub(crate) struct FakeMembership(Rc<RefCell<InSyncSet>>);
-
-impl FakeMembership {
-    fn compare_and_set(
-        &self,
-        expected_epoch: MembershipEpoch,
-        change: impl FnOnce(&mut Vec<ReplicaId>) -> Result<(), MembershipError>,
-    ) -> Result<InSyncSet, MembershipError> {
-        let mut set = self.0.borrow_mut();
-        if set.epoch != expected_epoch {
-            return Err(MembershipError::Stale(set.clone()));
-        }
-        change(&mut set.members)?;
-        set.has_out_of_sync = set.members.len() < 2;
-        set.epoch.advance();
-        Ok(set.clone())
-    }
-}
-
-impl Membership for FakeMembership {
-    async fn remove(
-        &self,
-        _segment: SegmentId,
-        expected_epoch: MembershipEpoch,
-        replica: ReplicaId,
-        _fault: &RemovalReason,
-    ) -> Result<InSyncSet, MembershipError> {
-        self.compare_and_set(expected_epoch, |members| {
-            if members[..] == [replica] {
-                return Err(MembershipError::LastMember(replica));
-            }
-            members.retain(|member| *member != replica);
-            Ok(())
-        })
-    }
-
-    async fn add(
-        &self,
-        _segment: SegmentId,
-        expected_epoch: MembershipEpoch,
-        replica: ReplicaId,
-    ) -> Result<InSyncSet, MembershipError> {
-        self.compare_and_set(expected_epoch, |members| {
-            members.push(replica);
-            Ok(())
-        })
-    }
-}
 
 /// The fill bytes that each block may contain, oldest first. An acknowledged write leaves exactly one.
 pub(crate) type Model = Rc<RefCell<BTreeMap<(u32, u32), Vec<u8>>>>;
@@ -98,8 +47,6 @@ pub(crate) struct Fixture {
     membership: FakeMembership,
     epoch: Rc<Cell<PrimaryEpoch>>,
     pub(crate) model: Model,
-    /// Whether blocks with an interrupted write may be lost, because one replica has served alone (PROTOCOL R27).
-    pub(crate) may_lose_blocks: Rc<Cell<bool>>,
 }
 
 /// An open volume with its peers, by shard and replica.
@@ -107,10 +54,6 @@ pub(crate) struct Fixture {
 pub(crate) struct OpenVolume {
     pub(crate) volume: Rc<MirrorVolume>,
     pub(crate) peers: Vec<(ShardIndex, usize, Rc<Peer>)>,
-}
-
-pub(crate) fn replica(index: usize) -> ReplicaId {
-    ReplicaId(Uuid::from_u128(index as u128 + 1))
 }
 
 /// Runs a test on two formatted devices.
@@ -138,20 +81,14 @@ pub(crate) fn try_run(
         })
         .collect();
     let world = Rc::new(RefCell::new(simulation.start(ProcessSettings::named("node"))));
-    let members = vec![replica(0), replica(1)];
     let fixture = Fixture {
         simulation: simulation.clone(),
         devices,
         layout,
         world,
-        membership: FakeMembership(Rc::new(RefCell::new(InSyncSet {
-            epoch: MembershipEpoch(1),
-            members,
-            has_out_of_sync: false,
-        }))),
+        membership: FakeMembership::new(),
         epoch: Rc::default(),
         model: Rc::default(),
-        may_lose_blocks: Rc::default(),
     };
     let outcome = simulation.run(async move { test(fixture).await });
     outcome.map_err(|stop| format!("{stop:?}\n{}", simulation.trace_tail(40)))
@@ -163,7 +100,7 @@ fn id(index: usize) -> DeviceId {
 
 impl Fixture {
     pub(crate) fn members(&self) -> Vec<ReplicaId> {
-        self.membership.0.borrow().members.clone()
+        self.membership.set().members
     }
 
     pub(crate) async fn lane(&self, index: usize) -> Lane<SimWorld> {
@@ -218,7 +155,7 @@ impl Fixture {
             let peers = peers.iter().filter(|(peer_shard, ..)| *peer_shard == shard);
             (shard, peers.map(|(_, index, peer)| (replica(*index), Rc::clone(peer))).collect())
         };
-        let set = self.membership.0.borrow().clone();
+        let set = self.membership.set();
         let open = OpenSegment {
             index: SegmentIndex::FIRST,
             set,
@@ -290,13 +227,10 @@ impl Fixture {
                 shard.clear(ExtentIndex(extent), range).await.expect("clear blocks");
                 self.record_ack(extent, block, 0);
             }
-            _ => match shard.read(ExtentIndex(extent), range).await {
-                Ok(data) => self.check_read(extent, block, fill_byte(data)),
-                Err(error) => {
-                    let is_interrupted = self.model.borrow()[&(extent, block)].len() > 1;
-                    assert!(self.may_lose_blocks.get() && is_interrupted, "{error}");
-                }
-            },
+            _ => {
+                let data = shard.read(ExtentIndex(extent), range).await.expect("read blocks");
+                self.check_read(extent, block, fill_byte(data));
+            }
         }
     }
 
@@ -325,14 +259,6 @@ impl Fixture {
             let shard =
                 open.volume.shard(SegmentIndex::FIRST, ShardIndex(extent % SHARDS)).expect("shard is open");
             shard.quiesce().await;
-            // Accepting such a block must give one of the interrupted write's two versions.
-            if self.may_lose_blocks.get() && shard.verify(ExtentIndex(extent)).await.is_err() {
-                for range in open.volume.lost_ranges() {
-                    open.volume.accept(range, None).await.expect("accept lost blocks");
-                }
-            }
-            // Verify suspect extents, as the node does in the background (PROTOCOL S2).
-            shard.verify(ExtentIndex(extent)).await.expect("every block is valid on some replica");
             for block in 0..BLOCKS {
                 let range = Blocks::new(block, 1).expect("block range fits in an extent");
                 self.check_read(

@@ -104,7 +104,6 @@ fn offline_device_resyncs_before_serving_reads() {
             let mut open = fixture.open(&[0, 1]).await;
             fixture.spawn_workers(&open, WORKERS, &mut random);
             sleep_random(&fixture, &mut random, 5_000).await;
-            fixture.may_lose_blocks.set(true);
             for available in [&[1 - offline][..], &[1 - offline]] {
                 fixture.simulation.kill(fixture.world.borrow().process());
                 fixture.restart();

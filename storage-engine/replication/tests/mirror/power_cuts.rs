@@ -1,7 +1,6 @@
-//! An ordinary power cut causes no read error and needs no operator, although nothing is accepted without evidence
-//! (PROTOCOL S20, R26, R27).
+//! After a power cut, each replica by itself serves every block (PROTOCOL S2).
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_io::{Buffer, SegmentIndex, World};
@@ -9,7 +8,7 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::random::Random;
 use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 
-use crate::mirror::fixture::{Fixture, OpenVolume, fill_byte, try_run};
+use crate::mirror::fixture::{Fixture, OpenVolume, fill_byte, run};
 use crate::mirror::{DEVICE_BLOCKS, sleep_random};
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
@@ -22,7 +21,7 @@ type Allowed = Rc<RefCell<Vec<Vec<u8>>>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Boot {
     Together,
-    /// After the first has served alone, under two primary epochs.
+    /// After the first has served alone and has lost power again.
     Later,
 }
 
@@ -59,55 +58,54 @@ fn spawn_writers(
     }
 }
 
-/// Cuts the power under load a few times. Fails the simulation unless all blocks can be read afterwards. Returns the
-/// number of blocks that were valid on no in-sync replica.
-async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) -> u64 {
+/// Fails the simulation unless each block has an allowed value, which then becomes the only one.
+async fn check_blocks(fixture: &Fixture, open: &OpenVolume, allowed: &Allowed) {
+    let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
+    for index in 0..BLOCKS {
+        match shard.read(ExtentIndex(0), block(index)).await.map(fill_byte) {
+            Ok(fill) if allowed.borrow()[index as usize].contains(&fill) => {
+                allowed.borrow_mut()[index as usize] = vec![fill];
+            }
+            other => fixture.simulation.fail(format!("block {index} read as {other:?}")),
+        }
+    }
+    assert_eq!(open.volume.counts().corrupted, 0, "a power cut is not corruption");
+}
+
+fn lose_power(fixture: &Fixture) {
+    fixture.simulation.power_loss(&[fixture.world.borrow().process()], &fixture.devices);
+    fixture.restart();
+}
+
+/// Cuts the power under load a few times, and checks all blocks after each.
+async fn cut_power(fixture: &Fixture, boot: Boot, fills: &'static [u8]) {
     let mut random = fixture.simulation.random();
-    let mut reconstructed = 0;
     let allowed: Allowed = Rc::new(RefCell::new(vec![vec![0]; BLOCKS as usize]));
     let mut open = fixture.open(&[0, 1]).await;
     for _ in 0..4 {
         spawn_writers(fixture, &open, &allowed, fills, &mut random);
         fixture.simulation.world().sleep(std::time::Duration::from_millis(10)).await;
         sleep_random(fixture, &mut random, 2_000).await;
-        fixture.simulation.power_loss(&[fixture.world.borrow().process()], &fixture.devices);
-        fixture.restart();
+        lose_power(fixture);
         open = match boot {
             Boot::Together => fixture.open(&[0, 1]).await,
             Boot::Later => {
-                let lanes = [(0, fixture.lane(0).await)];
-                fixture.open_on(&lanes).await.volume.drained(async |_| std::future::pending().await).await;
-                fixture.resync(&fixture.open_on(&lanes).await, 1).await
+                let first = random.below(2) as usize;
+                drop(fixture.open(&[first]).await);
+                lose_power(fixture);
+                let alone = fixture.open(&[first]).await;
+                check_blocks(fixture, &alone, &allowed).await;
+                fixture.resync(&alone, 1 - first).await
             }
         };
-        for index in 0..BLOCKS {
-            let shard = open.volume.shard(SegmentIndex::FIRST, ShardIndex(0)).expect("shard is open");
-            match shard.read(ExtentIndex(0), block(index)).await.map(fill_byte) {
-                Ok(fill) if allowed.borrow()[index as usize].contains(&fill) => {
-                    allowed.borrow_mut()[index as usize] = vec![fill];
-                }
-                other => fixture.simulation.fail(format!("block {index} read as {other:?}")),
-            }
-        }
-        reconstructed += open.volume.counts().arbitrated;
+        check_blocks(fixture, &open, &allowed).await;
     }
-    reconstructed
 }
 
-/// Asserts that all seeds pass and some needed evidence.
 fn check(settings: &DeviceSettings, boot: Boot, fills: &'static [u8]) {
-    let reconstructed = Rc::new(Cell::new(0));
-    let run = |seed| {
-        let total = Rc::clone(&reconstructed);
-        try_run(seed, settings.clone(), async move |fixture: Fixture| {
-            let count = cut_power(&fixture, boot, fills).await;
-            total.update(|total| total + count);
-        })
-    };
     for seed in SEEDS {
-        assert_eq!(run(seed), Ok(()), "seed {seed}");
+        run(seed, settings.clone(), async move |fixture: Fixture| cut_power(&fixture, boot, fills).await);
     }
-    assert!(reconstructed.get() > 0, "no power cut left a block without a valid replica");
 }
 
 const DATA: &[u8] = &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
@@ -124,6 +122,7 @@ fn data_that_looks_erased_survives() {
 }
 
 #[test]
-fn blocks_heal_when_the_second_replica_boots_later() {
+fn one_replica_serves_every_block_after_repeated_restarts() {
+    check(&DeviceSettings::volatile(DEVICE_BLOCKS), Boot::Later, DATA);
     check(&DeviceSettings::durable(DEVICE_BLOCKS), Boot::Later, DATA);
 }

@@ -12,7 +12,7 @@ use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, Device, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_store::format::layout::{AreaArray, Geometry, MIN_DEVICE_BLOCKS};
-use ashlar_store::format::{DeviceId, Layout, Root, Slab};
+use ashlar_store::format::{DeviceId, Layout, PackMap, Root, Slab, Slot};
 use ashlar_store::lane::Head;
 use ashlar_store::{Layer, SegmentId};
 use uuid::Uuid;
@@ -153,11 +153,31 @@ impl Cluster {
         self.alter(device, value, Device::corrupt)
     }
 
-    /// Like [`Self::corrupt`] on both devices, but gives the blocks the same bytes, as a write without a record does.
-    pub(crate) fn overwrite_unrecorded(&self, value: u8) -> usize {
+    /// Like [`Self::corrupt`] on both devices, but gives the blocks the same bytes.
+    pub(crate) fn corrupt_identically(&self, value: u8) -> usize {
         let overwrite =
             |device: &Device, address| device.overwrite(address, Content::new(vec![!value; BLOCK_BYTES]));
         self.alter(0, value, overwrite) + self.alter(1, value, overwrite)
+    }
+
+    /// Corrupts both copies of all pack maps of a device.
+    pub(crate) fn lose_maps(&self, device: usize) {
+        let (device, layout) = &self.devices[device];
+        let extents = (0..layout.slabs()).flat_map(|slab| layout.extents_of(Slab(slab)));
+        let maps = extents.flat_map(|extent| Slot::BOTH.map(|slot| PackMap::addresses(layout, extent, slot)));
+        for block in maps.flatten() {
+            device.corrupt(block);
+        }
+    }
+
+    /// Corrupts all table pages of a device.
+    pub(crate) fn lose_tables(&self, device: usize) {
+        let (device, layout) = &self.devices[device];
+        for slab in 0..layout.slabs() {
+            for slot in Slot::BOTH {
+                device.corrupt(layout.slab(Slab(slab)).table_page(0, slot));
+            }
+        }
     }
 
     fn alter(&self, device: usize, value: u8, change: impl Fn(&Device, u64)) -> usize {
@@ -186,6 +206,7 @@ impl Cluster {
             return Err(MembershipError::Stale(set.clone()));
         }
         change(&mut set.members)?;
+        set.has_out_of_sync = set.members.len() < 2;
         set.epoch.advance();
         self.simulation.note(format!("volume {volume}: {set:?}"));
         Ok(set.clone())

@@ -2,6 +2,7 @@
 //! or another core, and the other behind the wire protocol.
 
 mod cluster;
+mod healing;
 mod node;
 mod operations;
 mod rules;

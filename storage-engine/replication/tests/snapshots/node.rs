@@ -205,6 +205,7 @@ impl Node {
             formatted_at: 0,
             non_atomic_writes: false,
             layers: true,
+            write_log: true,
             label: Default::default(),
         };
         Ok(self.lane(device).ok_or("device is not open")?.allow_layers(&superblock)?)
@@ -223,6 +224,8 @@ impl Node {
         let core = servers.len() - 1;
         let mut locations = Vec::new();
         for shard in 0..SHARDS {
+            let extents = ShardIndex(shard).extents(EXTENTS, SHARDS);
+            lane.limit_damaged_extents(shard_id(volume, shard), extents);
             let peer = LocalPeer::open(self.world.clone(), lane.clone(), shard_id(volume, shard)).await?;
             servers[core].register(replica(device), shard_id(volume, shard), Rc::new(peer));
             locations.push(ShardLocation {

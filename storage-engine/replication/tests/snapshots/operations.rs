@@ -7,7 +7,6 @@ use ashlar_io::{BLOCK_BYTES, SegmentIndex, World};
 use ashlar_replication::history::CorruptAncestor;
 use ashlar_replication::snapshots::ChangedRange;
 use ashlar_replication::{ByteRange, Peer as _, PeerError, ResyncError, Scope, SnapshotError};
-use ashlar_store::format::{PackMap, Slab, Slot};
 use ashlar_store::lane::{Footprint, Head, ViewUsage};
 use ashlar_store::{ExtentIndex, Layer};
 
@@ -41,14 +40,8 @@ fn blocks_inherit_again_when_a_map_that_was_lost_after_the_takeover_is_accepted(
         }
         node.lose_power();
         let node = Node::start(&cluster).await?;
-        for (device, layout) in &cluster.devices {
-            let extents = (0..layout.slabs()).flat_map(|slab| layout.extents_of(Slab(slab)));
-            let maps =
-                extents.flat_map(|extent| Slot::BOTH.map(|slot| PackMap::addresses(layout, extent, slot)));
-            for block in maps.flatten() {
-                device.corrupt(block);
-            }
-        }
+        cluster.lose_maps(0);
+        cluster.lose_maps(1);
         assert!(node.read(0, 0).await.is_err(), "the takeover has read the map");
         node.volume(0).scrub(Default::default(), 1_u64 << 40).await;
         for range in node.volume(0).lost_ranges() {
@@ -117,29 +110,6 @@ fn clone_reads_around_a_corrupt_ancestor_and_leaves_the_repair_to_it() {
         assert_eq!(node.volume(clone).take_corrupt_ancestors(), BTreeSet::from([corrupt]));
         node.shard(0, 0).verify(ExtentIndex(0)).await?;
         node.check_snapshots().await
-    });
-}
-
-#[test]
-fn seal_resolves_suspect_blocks_that_no_host_has_read() {
-    run(Setup::DURABLE, async |cluster| {
-        let node = with_snapshot(&cluster).await?;
-        for value in [2, 3] {
-            node.write(0, 0, blocks(0, 1), value).await?;
-        }
-        node.sleep_ms(3_000).await;
-        node.lose_power();
-        assert_eq!(cluster.overwrite_unrecorded(3), 2);
-        let node = Node::start(&cluster).await?;
-        assert_eq!(node.shard(0, 0).suspects(), [ExtentIndex(0)]);
-        let layer = node.begin_snapshot(0);
-        let volume = node.volume(0);
-        volume.hold(layer)?;
-        volume.switch(layer)?;
-        volume.seal(layer).await?;
-        assert_eq!(volume.counts().arbitrated, 1);
-        assert!(node.shard(0, 0).suspects().is_empty());
-        Ok(node.shard(0, 0).read(ExtentIndex(0), blocks(0, 1)).await.map(drop)?)
     });
 }
 

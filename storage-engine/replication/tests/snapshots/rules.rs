@@ -213,7 +213,7 @@ fn corrupt_snapshot_block_is_lost_even_after_a_crash() {
         node.snapshot(0).await?;
         node.lose_power();
         let node = Node::start(&cluster).await?;
-        ensure!(cluster.overwrite_unrecorded(2) == 2, "the block was not found");
+        ensure!(cluster.corrupt_identically(2) == 2, "the block was not found");
         let read = node.shard(0, 0).read(ExtentIndex(0), blocks(0, 1)).await.map(drop);
         ensure!(matches!(read, Err(ShardError::Unrecovered { .. })), "the read returned {read:?}");
         Ok(())

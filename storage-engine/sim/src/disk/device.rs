@@ -60,6 +60,7 @@ impl Device {
             in_flight: BTreeMap::new(),
             next_id: 0,
             channels: vec![0; settings.channels.max(1)],
+            bus_free_ns: 0,
             unreadable: BTreeSet::new(),
             faults: Faults::NONE,
             counts: BTreeMap::new(),
@@ -67,6 +68,7 @@ impl Device {
             power_losses: 0,
             opens: 0,
             disruptions: 0,
+            malfunctions: 0,
             observer: None,
             full: false,
             changes_left: u64::MAX,
@@ -143,6 +145,16 @@ impl Device {
     /// hangs and failures, power losses, and the death of the process that had the device open.
     pub fn disruptions(&self) -> u64 {
         self.inner.state.borrow().disruptions
+    }
+
+    /// Like [`Self::disruptions`], but without power losses and the deaths of processes.
+    pub fn malfunctions(&self) -> u64 {
+        self.inner.state.borrow().malfunctions
+    }
+
+    fn malfunction(&self, message: &str) {
+        self.disrupt(message);
+        self.inner.state.borrow_mut().malfunctions += 1;
     }
 
     fn disrupt(&self, message: &str) {
@@ -223,13 +235,13 @@ impl Device {
 
     /// Stops completing operations, which stay in flight.
     pub fn hang(&self) {
-        self.disrupt("hangs");
+        self.malfunction("hangs");
         self.inner.state.borrow_mut().health = Health::Hung;
     }
 
     /// Fails all in-flight and future operations. In-flight writes may be partially stored.
     pub fn fail(&self) {
-        self.disrupt("dies");
+        self.malfunction("dies");
         let mut state = self.inner.state.borrow_mut();
         state.health = Health::Dead;
         let failed = state.interrupt(|_| true);
@@ -241,7 +253,7 @@ impl Device {
 
     /// Recovers from a hang or failure with contents intact.
     pub fn recover(&self) {
-        self.disrupt("recovers");
+        self.malfunction("recovers");
         let previous = std::mem::replace(&mut self.inner.state.borrow_mut().health, Health::Healthy);
         if previous == Health::Hung {
             let now = self.inner.simulation.now_ns();
@@ -331,7 +343,8 @@ impl Device {
             *through = state.contents.sequence();
         }
         let service = state.service_time(&request, &self.inner.settings);
-        let due_ns = state.start(now, service);
+        let arrival_ns = state.cross_bus(now, &request, &self.inner.settings);
+        let due_ns = state.start(arrival_ns, service);
         state.sample_read_early(&mut request);
         let lands_early = matches!(request, Request::Write { .. }) && state.random.one_in(4);
         let early = if lands_early { Some(now + state.random.below(due_ns - now)) } else { None };

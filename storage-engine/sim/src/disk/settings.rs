@@ -41,6 +41,9 @@ pub struct DeviceSettings {
     pub write: Latency,
     /// Additional latency of a read or write, per block.
     pub transfer: Duration,
+    /// Time for which each block of a read or write occupies a bus that all channels share, before it enters a channel.
+    /// Limits the device's bandwidth, unless it is zero.
+    pub bus: Duration,
     pub flush: Latency,
     pub discard: Latency,
     /// Number of operations processed in parallel. Further operations are queued.
@@ -66,6 +69,7 @@ impl DeviceSettings {
             flush: Latency::micros(5, 5),
             discard: Latency::micros(20, 200),
             transfer: Duration::ZERO,
+            bus: Duration::ZERO,
             channels: 8,
             late_max: Duration::from_secs(8),
         }

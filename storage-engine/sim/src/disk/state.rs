@@ -11,6 +11,7 @@ use super::contents::{Content, Contents, interrupted_write};
 use super::fault::Faults;
 use super::operation::{IoResult, Operation, Request};
 use super::settings::{DeviceSettings, IoCounts, Latency};
+use crate::executor::nanos;
 use crate::fault_matrix::{Fault, Zone};
 use crate::process::ProcessId;
 use crate::random::Random;
@@ -52,6 +53,8 @@ pub(super) struct State {
     pub(super) next_id: u64,
     /// The time at which each channel becomes free.
     pub(super) channels: Vec<u64>,
+    /// The time at which the bus becomes free.
+    pub(super) bus_free_ns: u64,
     /// Blocks that cannot be read until they are written.
     pub(super) unreadable: BTreeSet<u64>,
     pub(super) faults: Faults,
@@ -60,6 +63,7 @@ pub(super) struct State {
     pub(super) power_losses: u64,
     pub(super) opens: u64,
     pub(super) disruptions: u64,
+    pub(super) malfunctions: u64,
     pub(super) observer: Option<WriteObserver>,
     /// Whether space reservations on a sparse device fail.
     pub(super) full: bool,
@@ -152,6 +156,7 @@ impl State {
         }
         if let Some(fault) = fault {
             self.disruptions += 1;
+            self.malfunctions += 1;
             message = Some(format!("{fault} at block {victim} in the {zone}"));
         }
         if operation == DiskOperation::Read && self.unreadable.range(blocks).next().is_some() {
@@ -213,6 +218,13 @@ impl State {
             Request::Flush { .. } | Request::Discard { .. } => 0,
         };
         slowdown_ns + latency.sample(&mut self.random).max(1)
+    }
+
+    /// Queues the blocks of a read or write on the bus, and returns the time at which the request reaches the channels.
+    pub(super) fn cross_bus(&mut self, now: u64, request: &Request, settings: &DeviceSettings) -> u64 {
+        let (Request::Read { blocks, .. } | Request::Write { blocks, .. }) = request else { return now };
+        self.bus_free_ns = self.bus_free_ns.max(now) + nanos(settings.bus) * (blocks.end - blocks.start);
+        self.bus_free_ns
     }
 
     /// Queues an operation on the earliest free channel and returns its completion time.

@@ -1,23 +1,25 @@
 //! Offline, read-only consistency check of all metadata and checksums on a device.
 //!
-//! Mismatches that a crash can explain are reported as warnings: a block in an open extent may contain old or new data
-//! until the lane is recovered (PROTOCOL S1, S2).
+//! A crash never explains a checksum mismatch (PROTOCOL S2), so each is an error. The one exception is a block that
+//! recovery will restore from the write log (S9).
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use ashlar_io::{BLOCK_BYTES, DiskError, World};
+use ashlar_io::{DiskError, World};
 
 use super::block_io::BlockIo;
 use super::catalog;
+use super::conversion::{ConversionError, check_conversion};
+use super::data_check::{DataCheck, DataReport};
 use super::lane_view::{self, LaneView, Slots, newest};
 use super::open::{OpenDevice, OpenError, open};
-use crate::checksum::{Checksum, Checksummer};
+use crate::checksum::Checksum;
 use crate::format::{
     Allocation, BlockLocation, Entry, PackMap, PageRef, PhysicalExtent, Slab, SlabHeader, Slot, Superblock,
     checksum_page,
 };
-use crate::ids::{EXTENT_BLOCKS, ExtentId};
+use crate::ids::ExtentId;
 
 /// Scope of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,6 +202,11 @@ pub async fn check<W: World>(
         counts: Counts::default(),
     };
     check.check_superblocks(&device);
+    match check_conversion(world, disk, &device.superblock).await {
+        Ok(()) => {}
+        Err(ConversionError::Disk(error)) => return Err(error.into()),
+        Err(unclean) => check.add_finding(Severity::Warning, Component::Device, None, unclean.to_string()),
+    }
     check.check_catalog().await?;
     let headers = lane_view::slab_headers(&check.blocks, &check.superblock).await?;
     let mut lanes = Vec::new();
@@ -388,16 +395,6 @@ impl<W: World> Checker<'_, W> {
     ) -> Result<(), DiskError> {
         self.counts.extents += 1;
         let Some(map) = self.read_map(view, extent, allocation).await? else { return Ok(()) };
-        let checksummer = Checksummer::new(allocation.extent);
-        let compute = |block: u32, bytes: &[u8]| {
-            if allocation.extent.is_pack()
-                && let Some(tag) = map.get(block)
-            {
-                checksummer.checksum_at(tag.address(), bytes)
-            } else {
-                checksummer.checksum(block, bytes)
-            }
-        };
         let checksums = match entry.page() {
             None => Box::new([Checksum::UNWRITTEN; checksum_page::PAGE_CHECKSUMS]),
             Some(page) => match self.read_checksums(extent, allocation, page).await? {
@@ -409,48 +406,28 @@ impl<W: World> Checker<'_, W> {
         if depth == Depth::Metadata {
             return Ok(());
         }
-        let mut repairable = Vec::new();
-        let mut bad = Vec::new();
-        for block in self.check_data(view, extent, compute, &checksums).await? {
-            let chain = view.chains.get(&extent).and_then(|chains| chains.get(&block));
-            match chain {
-                Some(chain) if self.has_intact_copy(|bytes| compute(block, bytes), chain).await => {
-                    repairable.push(block)
-                }
-                _ => bad.push(block),
-            }
-        }
-        let single = view.shards.get(&allocation.shard).is_some_and(|shard| shard.single);
-        // PROTOCOL S2: data can reach the disk without its record, except in single-replica mode.
-        let explained = allocation.suspect || allocation.open && !single;
-        let (severity, message) = match explained {
-            true => (
-                Severity::Warning,
-                "checksum mismatch in an extent that was open during a crash (data was written without \
-                 its journal record); will be reconciled with the other replicas",
-            ),
-            false => (Severity::Error, "checksum mismatch"),
+        let data = DataCheck {
+            io: self.blocks,
+            superblock: &self.superblock,
+            view,
+            extent,
+            id: allocation.extent,
+            map: &map,
+            page: &checksums,
         };
-        let torn = "torn by a power failure; will be repaired from the staged copy when the device is opened";
-        for (blocks, severity, message) in [(repairable, Severity::Warning, torn), (bad, severity, message)] {
+        let DataReport { checked, logged, damaged } = data.run().await?;
+        self.counts.data_blocks += checked;
+        let pending = "the newest data is only in the write log; will be restored when the device is opened";
+        for (blocks, severity, message) in [
+            (logged, Severity::Warning, pending),
+            (damaged, Severity::Error, "checksum mismatch or read error"),
+        ] {
             let Some(first) = blocks.first() else { continue };
             let address = self.superblock.layout.extent_block(extent, *first);
             let component = Component::Data { extent, extent_id: allocation.extent, blocks };
             self.add_finding(severity, component, Some(address), message);
         }
         Ok(())
-    }
-
-    /// Returns whether recovery can restore a block from a staged copy (PROTOCOL S9).
-    async fn has_intact_copy(&self, compute: impl Fn(&[u8]) -> Checksum, chain: &lane_view::Chain) -> bool {
-        for address in &chain.staged {
-            if let Ok(copy) = self.blocks.read_one(*address).await
-                && chain.candidates.contains(&compute(&copy[..BLOCK_BYTES]))
-            {
-                return true;
-            }
-        }
-        false
     }
 
     /// Checks both copies of a pack's map and returns its current tags, or `None` if they are lost (SNAPSHOTS L6).
@@ -508,63 +485,5 @@ impl<W: World> Checker<'_, W> {
                 Ok(None)
             }
         }
-    }
-
-    /// Returns the blocks whose data matches none of their valid checksums.
-    async fn check_data(
-        &mut self,
-        view: &LaneView,
-        extent: PhysicalExtent,
-        compute: impl Fn(u32, &[u8]) -> Checksum,
-        checksums: &[Checksum; checksum_page::PAGE_CHECKSUMS],
-    ) -> Result<Vec<u32>, DiskError> {
-        let chains = view.chains.get(&extent);
-        let mut bad = Vec::new();
-        let chunk_blocks = W::MAX_BUFFER_BLOCKS.min(EXTENT_BLOCKS as usize);
-        for first in (0..EXTENT_BLOCKS).step_by(chunk_blocks) {
-            let last = (first + chunk_blocks as u32).min(EXTENT_BLOCKS);
-            let valid: Vec<ValidChecksums<'_>> = (first..last)
-                .map(|block| ValidChecksums::new(checksums[block as usize], chains, block))
-                .collect();
-            if !valid.iter().any(ValidChecksums::has_data) {
-                continue;
-            }
-            let address = self.superblock.layout.extent_block(extent, first);
-            let buffer = self.blocks.read_chunk(address, valid.len()).await?;
-            for ((block, bytes), valid) in (first..).zip(buffer.chunks_exact(BLOCK_BYTES)).zip(valid) {
-                if valid.has_data() {
-                    self.counts.data_blocks += 1;
-                    if !valid.accepts(compute(block, bytes)) {
-                        bad.push(block);
-                    }
-                }
-            }
-            self.blocks.world.yield_now().await;
-        }
-        Ok(bad)
-    }
-}
-
-/// The checksums that a block may legitimately have.
-struct ValidChecksums<'a> {
-    floor: Checksum,
-    candidates: &'a [Checksum],
-}
-
-impl<'a> ValidChecksums<'a> {
-    fn new(page: Checksum, chains: Option<&'a BTreeMap<u32, lane_view::Chain>>, block: u32) -> Self {
-        let chain = chains.and_then(|chains| chains.get(&block));
-        let floor = chain.and_then(|chain| chain.floor).unwrap_or(page);
-        Self { floor, candidates: chain.map_or(&[], |chain| &chain.candidates) }
-    }
-
-    /// Returns whether the block has data to verify.
-    fn has_data(&self) -> bool {
-        // A block that is recorded as zeroes is never read from the device, so there is no data to verify.
-        self.floor.has_data()
-    }
-
-    fn accepts(&self, found: Checksum) -> bool {
-        self.floor == found || self.candidates.contains(&found)
     }
 }

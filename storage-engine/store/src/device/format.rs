@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_io::{BLOCK_BYTES, Bug, DiskError, NodeId, PoolId, Tearing, World};
+use ashlar_io::{BLOCK_BYTES, DiskError, NodeId, PoolId, Tearing, World};
 use uuid::Uuid;
 
 use super::block_io::BlockIo;
@@ -31,10 +31,10 @@ pub enum ExistingData {
 /// Policy for a disk without atomic 4 KiB writes (PROTOCOL S9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TornBlocks {
-    /// Stage writes unless they are known to be atomic.
+    /// Log every overwrite unless writes are known to be atomic.
     Detect,
-    /// Stage a copy of each write in any case, so that recovery can repair torn blocks.
-    Stage,
+    /// Log every overwrite in any case, so that recovery can restore torn blocks.
+    Assume,
 }
 
 /// Parameters for formatting a device.
@@ -110,7 +110,7 @@ pub async fn format<W: World>(
 ) -> Result<Superblock, FormatError> {
     let blocks = BlockIo::new(world, disk);
     let geometry = ashlar_io::Disk::geometry(disk);
-    let may_tear = geometry.tearing != Tearing::Atomic && !world.bug(Bug::SkipStaging);
+    let may_tear = geometry.tearing != Tearing::Atomic;
     let layout = Layout::plan_for(geometry, options.lanes)?;
     let found = signature::find(world, disk).await.map_err(disk_error("scan for existing signatures"))?;
     if !found.is_empty() && options.existing == ExistingData::Refuse {
@@ -124,8 +124,9 @@ pub async fn format<W: World>(
         pool: options.pool,
         layout,
         formatted_at: options.formatted_at,
-        non_atomic_writes: may_tear || options.torn == TornBlocks::Stage,
+        non_atomic_writes: may_tear || options.torn == TornBlocks::Assume,
         layers: false,
+        write_log: true,
         label: options.label.clone(),
     };
     for area in layout.fixed_areas() {

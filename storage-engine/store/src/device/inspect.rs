@@ -83,10 +83,10 @@ pub struct ExtentDetail {
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// Whether the extent is open for writing.
-    pub open: bool,
-    /// Whether the extent was open during a crash and has not been verified since.
-    pub suspect: bool,
+    /// Whether version 0.4 left the extent to be compared with its other replicas.
+    pub needs_comparison: bool,
+    /// Number of blocks with writes that recovery will look for (PROTOCOL S1).
+    pub in_doubt_blocks: usize,
     /// Generation of its checksum page, if it has one.
     pub checksum_page: Option<u64>,
 }
@@ -137,8 +137,8 @@ fn lane_report(view: &LaneView, extents_per_slab: u32) -> LaneReport {
         extent_id: allocation.extent,
         shard: allocation.shard,
         last: allocation.last,
-        open: allocation.open,
-        suspect: allocation.suspect,
+        needs_comparison: allocation.needs_comparison,
+        in_doubt_blocks: view.in_doubt_blocks(extent),
         checksum_page: entry.page().map(|page| page.generation),
     });
     LaneReport {
@@ -164,7 +164,7 @@ pub struct BlockHistory {
     pub page: Result<Checksum, BadBlock>,
     /// Journal records that affect the block, oldest first.
     pub events: Vec<BlockEvent>,
-    /// Checksum of the data currently on disk.
+    /// Checksum of the data in place. A newer version may be in the write log.
     pub found: Checksum,
 }
 
@@ -192,8 +192,12 @@ pub struct BlockEvent {
 /// Effect of a journal record on a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// The block was written with this checksum.
-    Written(Checksum),
+    /// The block was written.
+    Written {
+        checksum: Checksum,
+        /// Device address of the block's copy in the write log, if the write was logged (PROTOCOL S9).
+        log_address: Option<u64>,
+    },
     /// The block was zeroed.
     Zeroed,
     /// The block's extent was allocated.
@@ -277,9 +281,11 @@ async fn read_checksum<W: World>(
 /// Returns the effect of `record` on `block`, if any.
 fn event(record: &Record<'_>, block: BlockRange) -> Option<(ChangeSubject, EventKind)> {
     match record {
-        Record::Write { subject, blocks, checksums } if blocks.contains(block) => {
+        Record::Write { subject, blocks, checksums, data } if blocks.contains(block) => {
             let index = block.first() - blocks.first();
-            Some((*subject, EventKind::Written(checksums.iter().nth(index as usize)?)))
+            let checksum = checksums.iter().nth(index as usize)?;
+            let log_address = data.and_then(|data| data.log_address).map(|first| first + u64::from(index));
+            Some((*subject, EventKind::Written { checksum, log_address }))
         }
         Record::Zero { subject, blocks } if blocks.contains(block) => Some((*subject, EventKind::Zeroed)),
         Record::Allocate { subject, .. } => Some((*subject, EventKind::Allocated)),

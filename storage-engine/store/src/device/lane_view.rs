@@ -1,6 +1,6 @@
 //! Offline, read-only reconstruction of a lane's state from its root and journal.
 //!
-//! Unlike recovery, this does not resolve in-doubt blocks: it keeps every checksum that a block may have (PROTOCOL S1).
+//! Unlike recovery, this does not resolve in-doubt blocks: it keeps every version that a block may have (PROTOCOL S1).
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,12 @@ use super::block_io::BlockIo;
 use super::journal_scan::{self, JournalSummary};
 use crate::checksum::Checksum;
 use crate::format::{
-    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, PageRef, PhysicalExtent, Record, Root,
-    RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
+    Allocation, BadBlock, BlockLocation, ChangeSubject, Entry, PageRef, PhysicalExtent, Record, RecordData,
+    Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, Superblock, TablePage, Tag, table,
 };
 use crate::ids::Blocks as BlockRange;
 use crate::lane::ShardSlot;
+use crate::lane::recovery::chain::Candidate;
 
 /// Decoding results for a pair of alternating slots.
 pub(super) type Slots<T> = [(Slot, Result<T, BadBlock>); 2];
@@ -40,15 +41,13 @@ pub(super) struct BadPage {
     pub(super) cause: BadBlock,
 }
 
-/// Journaled checksums of a block, which override its checksum page.
+/// Journaled versions of a block, which override its checksum page.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Chain {
+pub(super) struct JournaledBlock {
     /// Checksum of the newest landed write, if it is in the journal.
-    pub(super) floor: Option<Checksum>,
-    /// Checksums of writes that may have landed, oldest first.
-    pub(super) candidates: Vec<Checksum>,
-    /// Addresses of the staged copies of those writes (PROTOCOL S9).
-    pub(super) staged: Vec<u64>,
+    pub(super) landed: Option<Checksum>,
+    /// The writes that may have landed, oldest first.
+    pub(super) in_doubt: Vec<Candidate>,
 }
 
 /// Reconstructed state of a lane.
@@ -61,8 +60,8 @@ pub(super) struct LaneView {
     pub(super) slabs: BTreeMap<Slab, SlabView>,
     pub(super) shards: BTreeMap<ShardSlot, ShardEntry>,
     pub(super) bad_pages: Vec<BadPage>,
-    /// Journaled checksums, by extent and block.
-    pub(super) chains: BTreeMap<PhysicalExtent, BTreeMap<u32, Chain>>,
+    /// Journaled versions, by extent and block.
+    pub(super) journaled: BTreeMap<PhysicalExtent, BTreeMap<u32, JournaledBlock>>,
     /// Journaled tags, which override the pack maps, by extent and cell.
     pub(super) tags: BTreeMap<PhysicalExtent, BTreeMap<u32, Tag>>,
 }
@@ -110,7 +109,7 @@ impl LaneView {
             slabs: BTreeMap::new(),
             shards: BTreeMap::new(),
             bad_pages: Vec::new(),
-            chains: BTreeMap::new(),
+            journaled: BTreeMap::new(),
             tags: BTreeMap::new(),
         };
         let Some(root) = view.root().cloned() else { return Ok(view) };
@@ -195,6 +194,12 @@ impl LaneView {
         Ok(entries)
     }
 
+    /// Returns the number of blocks of an extent that have writes above the landed watermark.
+    pub(super) fn in_doubt_blocks(&self, extent: PhysicalExtent) -> usize {
+        let blocks = self.journaled.get(&extent).into_iter().flat_map(BTreeMap::values);
+        blocks.filter(|block| !block.in_doubt.is_empty()).count()
+    }
+
     /// Iterates over all allocated extents.
     pub(super) fn allocations(
         &self,
@@ -241,57 +246,49 @@ impl Replay<'_> {
             Record::Write { subject, .. } | Record::Zero { subject, .. } | Record::Free { subject }
                 // A carried record is already checkpointed and is kept only for replication.
                 if subject.carried => {}
-            Record::Write { subject, blocks, checksums } => {
-                self.change(subject, *blocks, checksums.iter());
+            Record::Write { subject, blocks, checksums, data } => {
+                self.change(subject, *blocks, checksums.iter(), *data);
             }
             Record::Zero { subject, blocks } => {
                 // A zero record has no data write, so it counts as landed.
                 self.landed = true;
-                self.change(subject, *blocks, std::iter::repeat(Checksum::ZERO));
+                self.change(subject, *blocks, std::iter::repeat(Checksum::ZERO), None);
             }
-            Record::Placed { subject, blocks, tag, checksums } => {
+            Record::Placed { subject, blocks, tag, checksums, data } => {
                 let tags = (blocks.first()..blocks.end()).zip(tag.per_cell());
                 self.view.tags.entry(subject.extent).or_default().extend(tags);
                 self.landed |= tag.kind.marker().is_some();
                 let markers = tag.kind.marker().into_iter().cycle();
-                self.change(subject, *blocks, checksums.iter().chain(markers));
+                self.change(subject, *blocks, checksums.iter().chain(markers), *data);
             }
             Record::Allocate { subject, extent_id } => {
                 self.view.tags.remove(&subject.extent);
-                self.view.chains.remove(&subject.extent);
+                self.view.journaled.remove(&subject.extent);
                 if let Some(entry) = self.entry(subject.extent) {
                     entry.allocation = Some(Allocation {
                         extent: *extent_id,
                         shard: subject.shard,
                         last: subject.version,
                         open: false,
-                        suspect: false,
+                        needs_comparison: false,
                         page_crc: None,
                         map: None,
                     });
                 }
             }
             Record::Free { subject } => {
-                self.view.chains.remove(&subject.extent);
+                self.view.journaled.remove(&subject.extent);
                 if let Some(entry) = self.entry(subject.extent) {
                     entry.allocation = None;
                 }
             }
-            Record::Open { extent } => self.mark(*extent, |allocation| allocation.open = true),
-            Record::Close { extent } => {
-                self.mark(*extent, |allocation| {
-                    allocation.open = false;
-                    allocation.suspect = false;
-                });
-            }
-            Record::Suspect { extent } => self.mark(*extent, |allocation| allocation.suspect = allocation.open),
             Record::Imported { extent, version } => {
                 self.mark(*extent, |allocation| allocation.last = allocation.last.max(*version));
             }
             Record::Resolved { extent, block, checksum } => {
                 if self.landed && self.entry(*extent).is_some_and(|entry| entry.allocation.is_some()) {
-                    let chains = self.view.chains.entry(*extent).or_default();
-                    chains.entry((*block).into()).or_default().floor = Some(*checksum);
+                    let journaled = self.view.journaled.entry(*extent).or_default();
+                    journaled.entry((*block).into()).or_default().landed = Some(*checksum);
                 }
             }
             Record::Committed { shard, version } => {
@@ -312,19 +309,13 @@ impl Replay<'_> {
                     self.view.slabs.remove(slab);
                     let first = slab.0 * self.extents;
                     for extent in (first..first + self.extents).map(PhysicalExtent) {
-                        self.view.chains.remove(&extent);
+                        self.view.journaled.remove(&extent);
                     }
-                }
-            }
-            Record::Staged { extent, blocks, address } if !self.landed => {
-                let chains = self.view.chains.entry(*extent).or_default();
-                for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
-                    chains.entry(block).or_default().staged.push(address);
                 }
             }
             // Slab ownership comes from the header, which is written before the record. The other kinds change no
             // state.
-            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Staged { .. } | Record::Updated { .. } => {}
+            Record::SlabAcquired { .. } | Record::Empty { .. } | Record::Obsolete { .. } | Record::Updated { .. } => {}
             Record::Damaged { .. } | Record::Repaired(_) => {}
         }
     }
@@ -347,20 +338,28 @@ impl Replay<'_> {
         subject: &ChangeSubject,
         blocks: BlockRange,
         checksums: impl Iterator<Item = Checksum>,
+        data: Option<RecordData<'_>>,
     ) {
         let landed = self.landed;
         let Some(allocation) = self.entry(subject.extent).and_then(|entry| entry.allocation.as_mut()) else {
             return;
         };
         allocation.last = allocation.last.max(subject.version);
-        let chains = self.view.chains.entry(subject.extent).or_default();
-        for (block, checksum) in (blocks.first()..blocks.end()).zip(checksums) {
-            let chain = chains.entry(block).or_default();
+        let journaled = self.view.journaled.entry(subject.extent).or_default();
+        let mut fingerprints = data.iter().flat_map(|data| data.fingerprints.iter());
+        let first_copy = data.and_then(|data| data.log_address);
+        for (offset, checksum) in (0..blocks.count()).zip(checksums) {
+            let block = journaled.entry(blocks.first() + offset).or_default();
             if landed {
-                chain.floor = Some(checksum);
-                chain.candidates.clear();
+                block.landed = Some(checksum);
+                block.in_doubt.clear();
             } else {
-                chain.candidates.push(checksum);
+                block.in_doubt.push(Candidate {
+                    subject: *subject,
+                    checksum,
+                    fingerprint: fingerprints.next(),
+                    log_address: first_copy.map(|first| first + u64::from(offset)),
+                });
             }
         }
     }

@@ -4,8 +4,8 @@ use smallvec::{SmallVec, smallvec};
 use zerocopy::little_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use crate::format::shard::ShardSlot;
 use crate::ids::{ExtentIndex, Layer};
-use crate::lane::ShardSlot;
 
 /// Maximum size of a bitmap in words. The 256 extents of a shard take eight.
 const WORDS_MAX: usize = 256;

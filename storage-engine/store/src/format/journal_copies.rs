@@ -11,7 +11,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::journal::{JournalBlock, JournalHeader, RECORD_BYTES, Records};
 use super::layout::Layout;
 use super::record::Record;
-use crate::lane::ShardSlot;
+use super::shard::ShardSlot;
 
 /// Number of predecessors that a block describes at most, which covers 128 KiB of adjacent damage.
 const COPIES_MAX: usize = 32;
@@ -54,11 +54,8 @@ impl ShardMask {
             | Record::Damaged { .. } => *self = Self::ALL,
             // Without these, a block at worst fails its checksum, a watermark is too low or a repair is repeated. Slab
             // ownership is also in the slab headers.
-            Record::Open { .. }
-            | Record::Close { .. }
-            | Record::Suspect { .. }
+            Record::Obsolete { .. }
             | Record::Resolved { .. }
-            | Record::Staged { .. }
             | Record::Committed { .. }
             | Record::Empty { .. }
             | Record::Repaired { .. }

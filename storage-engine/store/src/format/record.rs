@@ -8,16 +8,20 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::damage_record::{RawRepaired, RawShardId, Repaired};
 use super::layout::{Layout, PhysicalExtent, Slab};
 use super::pack::{RawTag, Tag, TagKind};
-use super::record_checksums::RecordChecksums;
+use super::record_values::{RecordChecksums, RecordFingerprints};
 use super::root::ShardEntry;
+use super::shard::{Origin, ShardSlot};
 use crate::checksum::Checksum;
 use crate::ids::{Blocks, COUNTER_MAX, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
-use crate::lane::{Origin, ShardSlot};
 
 /// Record flag: the change applies to this replica only (PROTOCOL S3).
 const FLAG_COPY: u8 = 1 << 0;
 /// Record flag: carried forward from the journal tail (PROTOCOL S1).
 const FLAG_CARRIED: u8 = 1 << 1;
+/// Record flag: the checksums are followed by fingerprints (PROTOCOL S20).
+const FLAG_FINGERPRINTS: u8 = 1 << 2;
+/// Record flag: the fingerprints are followed by the address of a logged copy (PROTOCOL S9).
+const FLAG_LOGGED: u8 = 1 << 3;
 
 /// Size of the record header in bytes.
 const HEAD_BYTES: usize = size_of::<RawHead>();
@@ -49,6 +53,38 @@ impl ChangeSubject {
             carried: false,
         }
     }
+
+    fn flags(&self) -> u8 {
+        let copy = if self.origin == Origin::Shard { 0 } else { FLAG_COPY };
+        copy | if self.carried { FLAG_CARRIED } else { 0 }
+    }
+}
+
+/// Tells recovery where to look for the data of a write, and how to recognize it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordData<'a> {
+    /// One fingerprint per block (PROTOCOL S20).
+    pub fingerprints: RecordFingerprints<'a>,
+    /// Device address of the contiguous copy in the write log, if the write is logged (PROTOCOL S9).
+    pub log_address: Option<u64>,
+}
+
+impl RecordData<'_> {
+    fn flags(&self) -> u8 {
+        FLAG_FINGERPRINTS | if self.log_address.is_some() { FLAG_LOGGED } else { 0 }
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        self.fingerprints.encoded_bytes() + if self.log_address.is_some() { size_of::<U64>() } else { 0 }
+    }
+
+    #[inline]
+    fn encode(&self, out: &mut [u8]) {
+        let rest = self.fingerprints.encode(out);
+        if let Some(address) = self.log_address {
+            rest.copy_from_slice(&address.to_le_bytes());
+        }
+    }
 }
 
 /// A journal record.
@@ -62,6 +98,8 @@ pub enum Record<'a> {
         blocks: Blocks,
         /// One checksum per block.
         checksums: RecordChecksums<'a>,
+        /// Absent if the record was carried forward or written by version 0.4.
+        data: Option<RecordData<'a>>,
     },
     /// Blocks were zeroed or deallocated.
     Zero {
@@ -82,10 +120,6 @@ pub enum Record<'a> {
         /// Extent and version of the change.
         subject: ChangeSubject,
     },
-    /// An extent was opened for writing.
-    Open { extent: PhysicalExtent },
-    /// An extent was closed. It receives no more writes until it is reopened.
-    Close { extent: PhysicalExtent },
     /// Recovery found that an in-doubt block does not hold its newest record's data. Takes effect only below the landed
     /// watermark (PROTOCOL S1).
     Resolved {
@@ -95,11 +129,9 @@ pub enum Record<'a> {
         /// The block's checksum.
         checksum: Checksum,
     },
-    /// Recovery marked an open extent as suspect (PROTOCOL S2).
-    Suspect { extent: PhysicalExtent },
     /// Everything up to this version is durable on every in-sync replica (PROTOCOL S1).
     Committed { shard: ShardSlot, version: Version },
-    /// A shard was added, or its mode or base changed.
+    /// A shard was added, or its stage or base changed.
     Shard(ShardEntry),
     /// A shard was removed from the lane.
     ShardRemoved { shard: ShardSlot },
@@ -123,15 +155,6 @@ pub enum Record<'a> {
         /// See [`ChangeSubject::carried`].
         carried: bool,
     },
-    /// Location of the staged copy of the next write, used to repair torn blocks (PROTOCOL S9).
-    Staged {
-        /// Destination extent.
-        extent: PhysicalExtent,
-        /// Destination range.
-        blocks: Blocks,
-        /// Device address of the contiguous staged copy.
-        address: u64,
-    },
     /// Sets the version of an extent that a shard move has copied (PROTOCOL V2).
     Imported {
         extent: PhysicalExtent,
@@ -148,6 +171,8 @@ pub enum Record<'a> {
         tag: Tag,
         /// One checksum per block for [`TagKind::Data`], otherwise none.
         checksums: RecordChecksums<'a>,
+        /// Absent unless the tag is [`TagKind::Data`], and if the record was written by version 0.4.
+        data: Option<RecordData<'a>>,
     },
     /// A replicated change to a layer, wherever it was placed. Recovery only reports it (PROTOCOL S1).
     Updated {
@@ -162,6 +187,12 @@ pub enum Record<'a> {
     Damaged { shard: ShardId },
     /// Uncertain blocks were rewritten, and the change is durable (PROTOCOL S22).
     Repaired(Repaired),
+    /// A record that only version 0.4 writes. After a clean stop it has no effect that the tables lack.
+    Obsolete {
+        /// The on-disk value of its kind.
+        kind: u8,
+        body: &'a [u8],
+    },
 }
 
 /// Reason a journal record is invalid.
@@ -292,15 +323,6 @@ struct RawSlab {
 
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
-struct RawStaged {
-    extent: U32,
-    first: U16,
-    count: U16,
-    address: U64,
-}
-
-#[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
-#[repr(C)]
 struct RawResolved {
     extent: U32,
     block: U16,
@@ -320,25 +342,23 @@ mod kind {
     pub(super) const ZERO: u8 = 2;
     pub(super) const ALLOCATE: u8 = 3;
     pub(super) const FREE: u8 = 4;
-    pub(super) const OPEN: u8 = 5;
-    pub(super) const CLOSE: u8 = 6;
-    pub(super) const SUSPECT: u8 = 7;
     pub(super) const COMMITTED: u8 = 8;
     pub(super) const SHARD: u8 = 9;
     pub(super) const SHARD_REMOVED: u8 = 10;
     pub(super) const SLAB_ACQUIRED: u8 = 11;
     pub(super) const SLAB_RELEASED: u8 = 12;
     pub(super) const EMPTY: u8 = 13;
-    pub(super) const STAGED: u8 = 14;
     pub(super) const RESOLVED: u8 = 15;
     pub(super) const IMPORTED: u8 = 16;
     pub(super) const PLACED: u8 = 17;
     pub(super) const UPDATED: u8 = 18;
     pub(super) const DAMAGED: u8 = 19;
     pub(super) const REPAIRED: u8 = 20;
+    /// Open, close, suspect and staged.
+    pub(super) const OBSOLETE: [u8; 4] = [5, 6, 7, 14];
 }
 
-/// Size of a write record in bytes, excluding checksums.
+/// Size of a write record in bytes, excluding checksums and [`RecordData`].
 pub const WRITE_BYTES: usize = HEAD_BYTES + size_of::<RawBlocks>();
 
 impl From<Version> for RawVersion {
@@ -359,27 +379,30 @@ impl<'a> Record<'a> {
     pub fn encoded_bytes(&self) -> usize {
         HEAD_BYTES
             + match self {
-                Record::Write { checksums, .. } => {
-                    size_of::<RawBlocks>() + checksums.len() * size_of::<U32>()
+                Record::Write { checksums, data, .. } => {
+                    size_of::<RawBlocks>() + checksums.encoded_bytes() + data_bytes(data)
                 }
                 Record::Zero { .. } => size_of::<RawBlocks>(),
                 Record::Allocate { .. } => size_of::<RawAllocate>(),
                 Record::Free { .. } => size_of::<RawFree>(),
-                Record::Open { .. }
-                | Record::Close { .. }
-                | Record::Suspect { .. }
-                | Record::ShardRemoved { .. } => size_of::<U32>(),
+                Record::ShardRemoved { .. } => size_of::<U32>(),
                 Record::Committed { .. } | Record::Empty { .. } => size_of::<RawMark>(),
                 Record::Shard(_) => size_of::<RawShard>(),
                 Record::SlabAcquired { .. } | Record::SlabReleased { .. } => size_of::<RawSlab>(),
-                Record::Staged { .. } => size_of::<RawStaged>(),
                 Record::Resolved { .. } => size_of::<RawResolved>(),
                 Record::Imported { .. } => size_of::<RawImported>(),
                 Record::Damaged { .. } => size_of::<RawShardId>(),
                 Record::Repaired(_) => size_of::<RawRepaired>(),
-                Record::Placed { checksums, .. } | Record::Updated { checksums, .. } => {
-                    size_of::<RawBlocks>() + size_of::<RawTag>() + checksums.len() * size_of::<U32>()
+                Record::Placed { checksums, data, .. } => {
+                    size_of::<RawBlocks>()
+                        + size_of::<RawTag>()
+                        + checksums.encoded_bytes()
+                        + data_bytes(data)
                 }
+                Record::Updated { checksums, .. } => {
+                    size_of::<RawBlocks>() + size_of::<RawTag>() + checksums.encoded_bytes()
+                }
+                Record::Obsolete { body, .. } => body.len(),
             }
     }
 
@@ -400,14 +423,20 @@ impl<'a> Record<'a> {
     #[inline]
     fn encode_body(&self, out: &mut [u8]) {
         match self {
-            Record::Write { subject, blocks, checksums } => {
+            Record::Write { subject, blocks, checksums, data } => {
                 debug_assert_eq!(checksums.len(), blocks.count() as usize, "a checksum per block");
                 let (raw, rest) = out.split_at_mut(size_of::<RawBlocks>());
                 raw.copy_from_slice(raw_blocks(subject, *blocks).as_bytes());
-                checksums.encode(rest);
+                let rest = checksums.encode(rest);
+                if let Some(data) = data {
+                    data.encode(rest);
+                }
             }
-            Record::Placed { subject, blocks, tag, checksums } => {
-                encode_tagged(out, &raw_blocks(subject, *blocks), *tag, checksums);
+            Record::Placed { subject, blocks, tag, checksums, data } => {
+                let rest = encode_tagged(out, &raw_blocks(subject, *blocks), *tag, checksums);
+                if let Some(data) = data {
+                    data.encode(rest);
+                }
             }
             Record::Updated { subject, tag, checksums } => {
                 encode_tagged(out, &raw_blocks(subject, tag.blocks), *tag, checksums);
@@ -435,9 +464,6 @@ impl<'a> Record<'a> {
                 };
                 out.copy_from_slice(raw.as_bytes());
             }
-            Record::Open { extent } | Record::Close { extent } | Record::Suspect { extent } => {
-                out.copy_from_slice(&extent.0.to_le_bytes());
-            }
             Record::ShardRemoved { shard } => out.copy_from_slice(&shard.0.to_le_bytes()),
             Record::Committed { shard, version } | Record::Empty { shard, version, .. } => {
                 let raw = RawMark { shard: shard.0.into(), version: (*version).into() };
@@ -463,15 +489,7 @@ impl<'a> Record<'a> {
                 };
                 out.copy_from_slice(raw.as_bytes());
             }
-            Record::Staged { extent, blocks, address } => {
-                let raw = RawStaged {
-                    extent: extent.0.into(),
-                    first: (blocks.first() as u16).into(),
-                    count: (blocks.count() as u16).into(),
-                    address: (*address).into(),
-                };
-                out.copy_from_slice(raw.as_bytes());
-            }
+            Record::Obsolete { body, .. } => out.copy_from_slice(body),
         }
     }
 
@@ -482,37 +500,32 @@ impl<'a> Record<'a> {
             Record::Zero { .. } => kind::ZERO,
             Record::Allocate { .. } => kind::ALLOCATE,
             Record::Free { .. } => kind::FREE,
-            Record::Open { .. } => kind::OPEN,
-            Record::Close { .. } => kind::CLOSE,
-            Record::Suspect { .. } => kind::SUSPECT,
             Record::Committed { .. } => kind::COMMITTED,
             Record::Shard(_) => kind::SHARD,
             Record::ShardRemoved { .. } => kind::SHARD_REMOVED,
             Record::SlabAcquired { .. } => kind::SLAB_ACQUIRED,
             Record::SlabReleased { .. } => kind::SLAB_RELEASED,
             Record::Empty { .. } => kind::EMPTY,
-            Record::Staged { .. } => kind::STAGED,
             Record::Resolved { .. } => kind::RESOLVED,
             Record::Imported { .. } => kind::IMPORTED,
             Record::Placed { .. } => kind::PLACED,
             Record::Updated { .. } => kind::UPDATED,
             Record::Damaged { .. } => kind::DAMAGED,
             Record::Repaired(_) => kind::REPAIRED,
+            Record::Obsolete { kind, .. } => *kind,
         }
     }
 
     #[inline]
     fn flags(&self) -> u8 {
         match self {
-            Record::Write { subject, .. }
-            | Record::Zero { subject, .. }
-            | Record::Allocate { subject, .. }
-            | Record::Placed { subject, .. }
-            | Record::Updated { subject, .. }
-            | Record::Free { subject } => {
-                let copy = if subject.origin == Origin::Shard { 0 } else { FLAG_COPY };
-                copy | if subject.carried { FLAG_CARRIED } else { 0 }
+            Record::Write { subject, data, .. } | Record::Placed { subject, data, .. } => {
+                subject.flags() | data.map_or(0, |data| data.flags())
             }
+            Record::Zero { subject, .. }
+            | Record::Allocate { subject, .. }
+            | Record::Updated { subject, .. }
+            | Record::Free { subject } => subject.flags(),
             Record::Empty { carried: true, .. } => FLAG_CARRIED,
             _ => 0,
         }
@@ -546,12 +559,22 @@ fn raw_blocks(subject: &ChangeSubject, blocks: Blocks) -> RawBlocks {
     }
 }
 
-fn encode_tagged(out: &mut [u8], blocks: &RawBlocks, tag: Tag, checksums: &RecordChecksums<'_>) {
+fn data_bytes(data: &Option<RecordData<'_>>) -> usize {
+    data.as_ref().map_or(0, RecordData::encoded_bytes)
+}
+
+/// Returns the rest of `out`.
+fn encode_tagged<'o>(
+    out: &'o mut [u8],
+    blocks: &RawBlocks,
+    tag: Tag,
+    checksums: &RecordChecksums<'_>,
+) -> &'o mut [u8] {
     let (raw, rest) = out.split_at_mut(size_of::<RawBlocks>());
     raw.copy_from_slice(blocks.as_bytes());
     let (raw, rest) = rest.split_at_mut(size_of::<RawTag>());
     raw.copy_from_slice(RawTag::from(tag).as_bytes());
-    checksums.encode(rest);
+    checksums.encode(rest)
 }
 
 fn raw_shard(entry: &ShardEntry) -> RawShard {
@@ -577,9 +600,10 @@ struct Body<'a, 'l> {
 impl<'a> Body<'a, '_> {
     fn decode(&self) -> Result<Record<'a>, BadRecord> {
         let allowed = match self.kind {
-            kind::WRITE..=kind::FREE => FLAG_COPY | FLAG_CARRIED,
+            kind::WRITE => FLAG_COPY | FLAG_CARRIED | FLAG_FINGERPRINTS | FLAG_LOGGED,
+            kind::ZERO..=kind::FREE => FLAG_COPY | FLAG_CARRIED,
             kind::EMPTY | kind::UPDATED => FLAG_CARRIED,
-            kind::PLACED => FLAG_COPY,
+            kind::PLACED => FLAG_COPY | FLAG_FINGERPRINTS | FLAG_LOGGED,
             _ => 0,
         };
         if self.flags & !allowed != 0 {
@@ -604,9 +628,6 @@ impl<'a> Body<'a, '_> {
                 let raw: &RawFree = self.exact()?;
                 Record::Free { subject: self.subject(raw.extent, raw.shard, raw.index, raw.version)? }
             }
-            kind::OPEN => Record::Open { extent: self.extent(*self.exact()?)? },
-            kind::CLOSE => Record::Close { extent: self.extent(*self.exact()?)? },
-            kind::SUSPECT => Record::Suspect { extent: self.extent(*self.exact()?)? },
             kind::COMMITTED => {
                 let raw: &RawMark = self.exact()?;
                 Record::Committed { shard: ShardSlot(raw.shard.get()), version: raw.version.get() }
@@ -632,7 +653,6 @@ impl<'a> Body<'a, '_> {
                     carried: self.flags & FLAG_CARRIED != 0,
                 }
             }
-            kind::STAGED => self.staged()?,
             kind::RESOLVED => {
                 let raw: &RawResolved = self.exact()?;
                 let block = raw.block.get();
@@ -647,6 +667,7 @@ impl<'a> Body<'a, '_> {
             kind::PLACED | kind::UPDATED => self.tagged()?,
             kind::DAMAGED => Record::Damaged { shard: self.exact::<RawShardId>()?.get() },
             kind::REPAIRED => Record::Repaired(self.exact::<RawRepaired>()?.get().ok_or(BadRecord::Tag)?),
+            kind if kind::OBSOLETE.contains(&kind) => Record::Obsolete { kind, body: self.bytes },
             kind => return Err(BadRecord::Kind(kind)),
         })
     }
@@ -689,26 +710,44 @@ impl<'a> Body<'a, '_> {
         Ok((self.subject(raw.extent, raw.shard, raw.index, raw.version)?, blocks))
     }
 
-    fn staged(&self) -> Result<Record<'a>, BadRecord> {
-        let raw: &RawStaged = self.exact()?;
-        let first = raw.first.get();
-        let count = raw.count.get();
-        let address = raw.address.get();
-        let blocks = Blocks::new(first.into(), count.into()).ok_or(BadRecord::Blocks { first, count })?;
+    /// Splits `count` 32-bit values off `bytes`.
+    fn values(&self, bytes: &'a [u8], count: usize) -> Result<(&'a [U32], &'a [u8]), BadRecord> {
+        <[U32]>::ref_from_prefix_with_elems(bytes, count).map_err(|_| self.bad_size())
+    }
+
+    /// Decodes `rest`, which follows the checksums of `count` blocks and ends the record.
+    fn data(&self, rest: &'a [u8], count: usize) -> Result<Option<RecordData<'a>>, BadRecord> {
+        if self.flags & (FLAG_FINGERPRINTS | FLAG_LOGGED) == 0 {
+            return if rest.is_empty() { Ok(None) } else { Err(self.bad_size()) };
+        }
+        if self.flags & FLAG_FINGERPRINTS == 0 || count == 0 {
+            return Err(BadRecord::Flags(self.flags));
+        }
+        let (fingerprints, rest) = self.values(rest, count)?;
+        let log_address = if self.flags & FLAG_LOGGED != 0 {
+            Some(self.log_address(rest, count as u32)?)
+        } else if rest.is_empty() {
+            None
+        } else {
+            return Err(self.bad_size());
+        };
+        Ok(Some(RecordData { fingerprints: RecordFingerprints::encoded(fingerprints), log_address }))
+    }
+
+    fn log_address(&self, bytes: &[u8], count: u32) -> Result<u64, BadRecord> {
+        let address = U64::ref_from_bytes(bytes).map_err(|_| self.bad_size())?.get();
         let in_bounds =
             address.checked_add(count.into()).is_some_and(|end| end <= self.layout.device_blocks());
-        if !in_bounds {
-            return Err(BadRecord::Address { address, count: count.into() });
-        }
-        Ok(Record::Staged { extent: self.extent(raw.extent)?, blocks, address })
+        if in_bounds { Ok(address) } else { Err(BadRecord::Address { address, count }) }
     }
 
     fn write(&self) -> Result<Record<'a>, BadRecord> {
         let (raw, rest) = RawBlocks::ref_from_prefix(self.bytes).map_err(|_| self.bad_size())?;
         let (subject, blocks) = self.blocks(raw)?;
-        let checksums =
-            <[U32]>::ref_from_bytes_with_elems(rest, blocks.count() as usize).map_err(|_| self.bad_size())?;
-        Ok(Record::Write { subject, blocks, checksums: RecordChecksums::encoded(checksums) })
+        let count = blocks.count() as usize;
+        let (checksums, rest) = self.values(rest, count)?;
+        let checksums = RecordChecksums::encoded(checksums);
+        Ok(Record::Write { subject, blocks, checksums, data: self.data(rest, count)? })
     }
 
     fn tagged(&self) -> Result<Record<'a>, BadRecord> {
@@ -717,14 +756,15 @@ impl<'a> Body<'a, '_> {
         let (subject, blocks) = self.blocks(raw)?;
         let tag = tag.decode().ok_or(BadRecord::Tag)?;
         let count = if tag.kind == TagKind::Data { blocks.count() as usize } else { 0 };
-        let checksums = <[U32]>::ref_from_bytes_with_elems(rest, count).map_err(|_| self.bad_size())?;
+        let (checksums, rest) = self.values(rest, count)?;
+        let data = self.data(rest, count)?;
         let checksums = RecordChecksums::encoded(checksums);
         match self.kind {
             kind::UPDATED if tag.index == subject.index && tag.blocks == blocks => {
                 Ok(Record::Updated { subject, tag, checksums })
             }
             kind::PLACED if tag.kind != TagKind::Data || tag.blocks.count() == blocks.count() => {
-                Ok(Record::Placed { subject, blocks, tag, checksums })
+                Ok(Record::Placed { subject, blocks, tag, checksums, data })
             }
             _ => Err(BadRecord::Tag),
         }
@@ -733,7 +773,7 @@ impl<'a> Body<'a, '_> {
     fn shard(&self) -> Result<Record<'a>, BadRecord> {
         let raw: &RawShard = self.exact()?;
         let flags = raw.flags.get();
-        let (single, stage) = ShardEntry::decode_flags(flags).ok_or(BadRecord::Flags(flags as u8))?;
+        let stage = ShardEntry::decode_flags(flags).ok_or(BadRecord::Flags(flags as u8))?;
         let segment = SegmentId {
             volume: VolumeId(Uuid::from_bytes(raw.volume)),
             index: SegmentIndex(raw.segment.get()),
@@ -741,7 +781,6 @@ impl<'a> Body<'a, '_> {
         Ok(Record::Shard(ShardEntry {
             slot: ShardSlot(raw.slot.get()),
             shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },
-            single,
             stage,
             committed: raw.committed.get(),
             base: raw.base.get(),

@@ -13,11 +13,11 @@ use super::cell_summary::{self, CellSummary};
 use super::damage::LaneDamage;
 use super::journal_anchor::JournalAnchor;
 use super::layout::{Area, Layout, Slab, Slot};
+use super::shard::{ShardSlot, ShardStage};
 use crate::ids::{SegmentId, ShardId, ShardIndex, Version};
-use crate::lane::{ShardSlot, ShardStage};
 
-/// Shard flag: single-replica mode, in which records are durable before their data (PROTOCOL S2).
-const FLAG_SINGLE: u32 = 1 << 0;
+/// Shard flag that only version 0.4 sets. It is ignored.
+const FLAG_OBSOLETE: u32 = 1 << 0;
 
 /// Shard flags: the stages of a move, which exclude each other (PROTOCOL V4).
 const FLAG_INCOMING: u32 = 1 << 1;
@@ -75,8 +75,6 @@ pub struct ShardEntry {
     /// Compact identifier used in journal records.
     pub slot: ShardSlot,
     pub shard: ShardId,
-    /// Single-replica mode is on, so a crash leaves no data without its record (PROTOCOL S2).
-    pub single: bool,
     /// Commit watermark: the version up to which changes are durable on every in-sync replica (PROTOCOL S1).
     pub committed: Version,
     /// The version above which an unfinished resync must compare extents, or zero (PROTOCOL R5).
@@ -87,23 +85,21 @@ pub struct ShardEntry {
 
 impl ShardEntry {
     pub(super) fn flags(&self) -> u32 {
-        let stage = match self.stage {
+        match self.stage {
             ShardStage::Live => 0,
             ShardStage::Incoming => FLAG_INCOMING,
             ShardStage::Retired => FLAG_RETIRED,
-        };
-        stage | if self.single { FLAG_SINGLE } else { 0 }
+        }
     }
 
-    /// Returns the single-replica flag and the stage, or `None` if `flags` is invalid.
-    pub(super) fn decode_flags(flags: u32) -> Option<(bool, ShardStage)> {
-        let stage = match flags & !FLAG_SINGLE {
-            0 => ShardStage::Live,
-            FLAG_INCOMING => ShardStage::Incoming,
-            FLAG_RETIRED => ShardStage::Retired,
-            _ => return None,
-        };
-        Some((flags & FLAG_SINGLE != 0, stage))
+    /// Returns the stage, or `None` if `flags` is invalid.
+    pub(super) fn decode_flags(flags: u32) -> Option<ShardStage> {
+        match flags & !FLAG_OBSOLETE {
+            0 => Some(ShardStage::Live),
+            FLAG_INCOMING => Some(ShardStage::Incoming),
+            FLAG_RETIRED => Some(ShardStage::Retired),
+            _ => None,
+        }
     }
 }
 
@@ -507,13 +503,12 @@ fn extent_counts(bytes: &[u8]) -> Result<ExtentCounts, BadBlock> {
 fn shard_entry(bytes: &[u8]) -> Result<ShardEntry, BadBlock> {
     let raw: &RawShard = block::fields(bytes, 0)?;
     let flags = raw.flags.get();
-    let (single, stage) = ShardEntry::decode_flags(flags).ok_or_else(|| bad_field("shard flags", flags))?;
+    let stage = ShardEntry::decode_flags(flags).ok_or_else(|| bad_field("shard flags", flags))?;
     let segment =
         SegmentId { volume: VolumeId(Uuid::from_bytes(raw.volume)), index: SegmentIndex(raw.segment.get()) };
     Ok(ShardEntry {
         slot: ShardSlot(raw.slot.get()),
         shard: ShardId { segment, index: ShardIndex(raw.shard.get()) },
-        single,
         stage,
         committed: raw.committed.get(),
         base: raw.base.get(),

@@ -20,6 +20,8 @@ const FLAG_NON_ATOMIC_WRITES: u32 = 1 << 0;
 
 /// Incompatible feature: the lanes may contain packs and layer records (SNAPSHOTS L12).
 const FEATURE_LAYERS: u32 = 1 << 0;
+/// Incompatible feature: the lanes may contain fingerprints and logged writes (PROTOCOL S9, S20).
+const FEATURE_WRITE_LOG: u32 = 1 << 1;
 
 /// Human-readable device label: at most 64 bytes of UTF-8 without control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -58,10 +60,12 @@ pub struct Superblock {
     pub layout: Layout,
     /// Unix time of formatting, in seconds.
     pub formatted_at: u64,
-    /// Whether the device may tear blocks, so that writes must be staged (PROTOCOL S9).
+    /// Whether the device may tear blocks, so that every overwrite must be logged (PROTOCOL S9).
     pub non_atomic_writes: bool,
     /// Whether the device may store snapshots and clones. Set by [`crate::device::enable_layers`], and never cleared.
     pub layers: bool,
+    /// False on a device of version 0.4, whose lanes must stay closed until [`crate::device::convert`] has set this.
+    pub write_log: bool,
     /// Human-readable label.
     pub label: Label,
 }
@@ -133,10 +137,12 @@ impl Superblock {
         let areas = |areas: AreaArray| [areas.first.into(), areas.blocks.into()];
         let mut label = [0; LABEL_BYTES];
         label[..self.label.0.len()].copy_from_slice(self.label.0.as_bytes());
+        let layers = if self.layers { FEATURE_LAYERS } else { 0 };
+        let write_log = if self.write_log { FEATURE_WRITE_LOG } else { 0 };
         let raw = Raw {
             version: FORMAT_VERSION.into(),
-            incompatible: if self.layers { FEATURE_LAYERS } else { 0 }.into(),
-            cluster: self.cluster.unwrap_or(Uuid::nil()).into_bytes(),
+            incompatible: (layers | write_log).into(),
+            cluster: self.cluster.unwrap_or_default().into_bytes(),
             node: self.node.0.into_bytes(),
             pool: self.pool.0.into_bytes(),
             device_blocks: device_blocks.into(),
@@ -172,7 +178,7 @@ impl Superblock {
         if raw.version.get() != FORMAT_VERSION {
             return Err(BadSuperblock::Version { found: raw.version.get() });
         }
-        let unknown = raw.incompatible.get() & !FEATURE_LAYERS;
+        let unknown = raw.incompatible.get() & !(FEATURE_LAYERS | FEATURE_WRITE_LOG);
         if unknown != 0 {
             return Err(BadSuperblock::Features { bits: unknown });
         }
@@ -204,6 +210,7 @@ impl Superblock {
             formatted_at: raw.formatted_at.get(),
             non_atomic_writes: raw.flags.get() & FLAG_NON_ATOMIC_WRITES != 0,
             layers: raw.incompatible.get() & FEATURE_LAYERS != 0,
+            write_log: raw.incompatible.get() & FEATURE_WRITE_LOG != 0,
             label: Label::new(label).ok_or(BadSuperblock::Label)?,
         })
     }

@@ -8,8 +8,8 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::block::{self, BadBlock, BlockKind, BlockLocation, HEADER_BYTES, PageRef, bad_field};
 use super::layout::{ENTRIES_PER_PAGE, Layout, Slot, TablePage};
 use super::pack::MapRef;
+use super::shard::ShardSlot;
 use crate::ids::{ExtentId, ExtentIndex, SegmentId, Version};
-use crate::lane::ShardSlot;
 
 /// Size of an entry in bytes.
 pub const ENTRY_BYTES: usize = size_of::<RawEntry>();
@@ -21,11 +21,11 @@ const STATE_FREE: u8 = 0;
 const STATE_ALLOCATED: u8 = 1;
 
 const FLAG_OPEN: u8 = 1 << 0;
-const FLAG_SUSPECT: u8 = 1 << 1;
+const FLAG_NEEDS_COMPARISON: u8 = 1 << 1;
 const FLAG_CHECKSUMS: u8 = 1 << 2;
 const FLAG_MAP: u8 = 1 << 3;
 const FLAG_MAP_ODD: u8 = 1 << 4;
-const FLAGS: u8 = FLAG_OPEN | FLAG_SUSPECT | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
+const FLAGS: u8 = FLAG_OPEN | FLAG_NEEDS_COMPARISON | FLAG_CHECKSUMS | FLAG_MAP | FLAG_MAP_ODD;
 
 /// Table entry for one physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,10 +46,10 @@ pub struct Allocation {
     pub shard: ShardSlot,
     /// Version of its last change.
     pub last: Version,
-    /// Whether the extent can be overwritten without first journaling an open record (design §6).
+    /// Set only by version 0.4, in which a crash could leave the data of an open extent without its record.
     pub open: bool,
-    /// Whether the extent was open during a crash and has not been verified since (PROTOCOL S2).
-    pub suspect: bool,
+    /// Whether version 0.4 has left the extent unverified after such a crash, so that the replicas may differ.
+    pub needs_comparison: bool,
     /// CRC of the checksum page at [`Entry::page_generation`], or `None` if this allocation has no page yet.
     pub page_crc: Option<u32>,
     /// The map of a pack, once a checkpoint has written one.
@@ -104,7 +104,7 @@ impl From<&Entry> for RawEntry {
             raw.sequence = allocation.last.sequence.into();
             raw.state = STATE_ALLOCATED;
             raw.flags = if allocation.open { FLAG_OPEN } else { 0 }
-                | if allocation.suspect { FLAG_SUSPECT } else { 0 }
+                | if allocation.needs_comparison { FLAG_NEEDS_COMPARISON } else { 0 }
                 | if allocation.page_crc.is_some() { FLAG_CHECKSUMS } else { 0 };
             raw.page_crc = allocation.page_crc.unwrap_or(0).into();
             if let Some(map) = allocation.map {
@@ -139,7 +139,7 @@ impl RawEntry {
                     shard: ShardSlot(self.shard.get()),
                     last: Version { epoch: PrimaryEpoch(self.epoch.get()), sequence: self.sequence.get() },
                     open: self.flags & FLAG_OPEN != 0,
-                    suspect: self.flags & FLAG_SUSPECT != 0,
+                    needs_comparison: self.flags & FLAG_NEEDS_COMPARISON != 0,
                     page_crc,
                     map: (self.flags & FLAG_MAP != 0).then_some(MapRef { slot, crc: self.map_crc.get() }),
                 })

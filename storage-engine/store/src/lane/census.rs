@@ -4,7 +4,7 @@
 
 use rustc_hash::FxHashMap;
 
-use super::types::ShardSlot;
+use crate::format::shard::ShardSlot;
 use crate::format::{Entry, ExtentCounts};
 
 /// The owner of an allocated table entry.

@@ -1,6 +1,6 @@
 //! Checkpoints write dirty metadata so that the journal tail can advance (PROTOCOL S4, S10, S15).
 //!
-//! 1. Write dirty checksum pages and pack maps, then dirty table pages.
+//! 1. Wait for the write-back of logged data. Write dirty checksum pages and pack maps, then dirty table pages.
 //! 2. Carry uncommitted records forward to the journal head (S1).
 //! 3. Flush, making this metadata and the data it describes durable.
 //! 4. Write the root and flush again.
@@ -9,33 +9,38 @@
 //!
 //! Pages and roots alternate between two slots, so the device always has one complete checkpoint.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_io::{BLOCK_BYTES, Bug, World};
 
+use super::base::LaneBase;
 use super::census::Listing;
-use super::checksum_io::PageIo;
+use super::checksums::Checksums;
 use super::concurrency::try_for_each_concurrent;
-use super::journal::{SpaceClass, Tail};
+use super::damage::DamageTracker;
+use super::damage::state::omit_repairs;
+use super::device::LaneDevice;
+use super::journal::{Journal, SpaceClass, Tail};
+use super::layer_index::LayerIndex;
+use super::log::WriteLog;
+use super::metadata::LaneMetadata;
 use super::scratch::{Scratch, ScratchList};
-use super::tables::{OpenState, Tables, Uncommitted, UncommittedKind};
-use super::types::{LaneError, ShardSlot};
-use super::{Inner, TICK, retry};
+use super::tables::Tables;
+use super::tables::extents::ExtentInfo;
+use super::tables::shards::{Uncommitted, carried};
+use super::tasks::BackgroundTasks;
+use super::types::LaneError;
 use crate::format::layout::ENTRIES_PER_PAGE;
+use crate::format::shard::ShardSlot;
 use crate::format::{
-    BlockLocation, ChangeSubject, Entry, PhysicalExtent, Record, Root, RootImage, Slab, SlabEntry, Slot,
-    TablePage, Tag, table,
+    BlockLocation, Entry, PhysicalExtent, Root, RootImage, Slab, SlabEntry, Slot, TablePage, table,
 };
 
 /// Delay after a checkpoint that did not advance the tail.
 const BACKOFF: Duration = Duration::from_millis(10);
-
-/// Up to this many extents (128 GiB) stay open until two checkpoints have passed without a write, so that a light load
-/// does not keep reopening them.
-pub(super) const LINGERING_EXTENTS: usize = 32_768;
 
 /// Cost of reading and verifying a journal block during replay, in units of one checksum update.
 const REPLAY_COST_PER_BLOCK: u64 = 16;
@@ -46,17 +51,10 @@ const REPLAY_COST_MIN: u64 = 1 << 19;
 /// Replay cost per dirty page at which a checkpoint starts. With full journal blocks, ten writes then share a page.
 const REPLAY_COST_PER_PAGE: u64 = 12;
 
-/// Slabs searched for idle extents between two yields.
-const SLABS_PER_YIELD: usize = 32;
-
 /// Memory that each checkpoint of a lane reuses.
 #[derive(Default)]
-pub(super) struct CheckpointScratch {
+struct CheckpointScratch {
     dirty: Scratch<PhysicalExtent>,
-    pub(super) strays: Scratch<PhysicalExtent>,
-    pub(super) pinned: Scratch<PhysicalExtent>,
-    pub(super) page_ios: Scratch<PageIo>,
-    slabs: Scratch<Slab>,
     table_pages: Scratch<TablePage>,
     entries: Scratch<Entry>,
     slots: Scratch<ShardSlot>,
@@ -65,136 +63,112 @@ pub(super) struct CheckpointScratch {
     root_image: Cell<RootImage>,
 }
 
-/// Selects the extents to close.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CloseExtents {
-    /// Extents that were not written for [`super::LaneConfig::close_after`].
-    Idle,
-    /// All idle extents, at shutdown.
-    All,
+/// Decides when a lane writes a checkpoint, and writes it.
+pub(super) struct Checkpointer<W: World> {
+    device: Rc<LaneDevice<W>>,
+    tasks: Rc<BackgroundTasks<W>>,
+    journal: Rc<Journal<W>>,
+    log: Rc<WriteLog<W>>,
+    tables: Rc<RefCell<Tables>>,
+    checksums: Rc<Checksums<W>>,
+    damage: Rc<DamageTracker<W>>,
+    index: Rc<LayerIndex<W>>,
+    checkpoints: Cell<u64>,
+    scratch: CheckpointScratch,
+    root_generation: Cell<u64>,
 }
 
-impl<W: World> Inner<W> {
+impl<W: World> Checkpointer<W> {
+    pub(super) fn new(base: &LaneBase<W>, metadata: &LaneMetadata<W>, root_generation: u64) -> Rc<Self> {
+        Rc::new(Self {
+            device: Rc::clone(&base.device),
+            tasks: Rc::clone(&base.tasks),
+            journal: Rc::clone(&base.journal),
+            log: Rc::clone(&base.log),
+            tables: Rc::clone(&base.tables),
+            checksums: Rc::clone(&metadata.checksums),
+            damage: Rc::clone(&metadata.damage),
+            index: Rc::clone(&metadata.index),
+            checkpoints: Cell::new(0),
+            scratch: CheckpointScratch::default(),
+            root_generation: Cell::new(root_generation),
+        })
+    }
+
     /// Writes checkpoints as they become due, until the lane closes or stops.
     pub(super) async fn checkpoint_loop(self: Rc<Self>) {
         loop {
-            while !self.closing.get() && self.journal.check().is_ok() && !self.is_checkpoint_due() {
+            while !self.tasks.is_closing() && self.journal.check().is_ok() && !self.is_checkpoint_due() {
                 self.journal.checkpoint_due.notified().await;
             }
-            if self.closing.get() || self.journal.check().is_err() {
+            if self.tasks.is_closing() || self.journal.check().is_err() {
                 return;
             }
             let before = self.journal.tail();
-            if let Err(error) = self.checkpoint(CloseExtents::Idle).await {
+            if let Err(error) = self.checkpoint().await {
                 self.journal.stop(&error.to_string());
                 return;
             }
             if self.is_checkpoint_due() && self.journal.tail() == before {
                 // No progress: in-flight or uncommitted records pin the tail.
-                self.world.sleep(BACKOFF).await;
+                self.device.world.sleep(BACKOFF).await;
             }
         }
     }
 
     fn is_checkpoint_due(&self) -> bool {
         self.journal.is_checkpoint_due()
-            || self.cache.borrow().is_checkpoint_due()
-            || self.checkpoint_requested.get()
+            || self.checksums.cache().is_checkpoint_due()
+            || self.journal.is_checkpoint_requested()
             || self.is_replay_long()
     }
 
     /// Returns whether a checkpoint is cheap compared with the replay that it would save after a crash (PROTOCOL S15).
     pub(super) fn is_replay_long(&self) -> bool {
-        let cache = self.cache.borrow();
+        let cache = self.checksums.cache();
         let cost = cache.updates + self.journal.used() * REPLAY_COST_PER_BLOCK;
         cost >= REPLAY_COST_MIN.max(cache.dirty_pages as u64 * REPLAY_COST_PER_PAGE)
-    }
-
-    pub(super) fn request_checkpoint(&self) {
-        self.checkpoint_requested.set(true);
-        self.journal.checkpoint_due.notify_one();
     }
 
     /// Asserts that the counters of the tables and caches agree with their contents. Visits every extent.
     pub(super) fn assert_consistent(&self) {
         if cfg!(debug_assertions) {
             self.tables.borrow().assert_consistent();
-            self.cache.borrow().assert_consistent();
+            self.checksums.cache().assert_consistent();
         }
     }
 
     /// Writes one checkpoint.
-    pub(super) async fn checkpoint(self: &Rc<Self>, close: CloseExtents) -> Result<(), LaneError> {
+    pub(super) async fn checkpoint(&self) -> Result<(), LaneError> {
         self.assert_consistent();
-        self.checkpoint_requested.set(false);
-        self.cache.borrow_mut().updates = 0;
+        self.journal.clear_checkpoint_request();
+        self.checksums.cache_mut().updates = 0;
+        self.log.drain().await?;
         let target = self.journal.next_tail();
-        let dirty = self.scratch.dirty.collect(self.cache.borrow().dirty());
-        self.write_checksum_pages(&dirty).await?;
-        self.write_maps().await?;
-        self.close_extents(close).await;
-        if self.world.bug(Bug::RootBeforePages) {
+        let dirty = self.scratch.dirty.collect(self.checksums.cache().dirty());
+        self.checksums.write_checksum_pages(&dirty).await?;
+        self.index.write_maps().await?;
+        if self.device.world.bug(Bug::RootBeforePages) {
             self.write_root(target).await?;
         }
         self.write_table_pages().await?;
-        let tail = match self.world.bug(Bug::TailPassesUncommitted) {
+        let tail = match self.device.world.bug(Bug::TailPassesUncommitted) {
             true => target,
             false => self.carry_forward(target).await?,
         };
         self.write_root(tail).await?;
         self.checkpoints.set(self.checkpoints.get() + 1);
-        self.checkpoint_ticks.update(|[_, last]| [last, self.ticks.get()]);
         self.journal.move_tail(tail.sequence);
-        if self.damage.is_replayed_from(tail.first_record) {
-            self.request_checkpoint();
+        if self.damage.state().is_replayed_from(tail.first_record) {
+            self.journal.request_checkpoint();
         }
-        let strays = self.stray_pages(&dirty);
-        if !strays.is_empty() && !self.closing.get() {
-            self.write_checksum_pages(&strays).await?;
+        let strays = self.checksums.stray_pages(&dirty);
+        if !strays.is_empty() && !self.tasks.is_closing() {
+            self.checksums.write_checksum_pages(&strays).await?;
             self.write_table_pages().await?;
             self.write_root(tail).await?;
         }
         Ok(())
-    }
-
-    pub(super) async fn write_metadata(&self, address: u64, buffer: W::Buffer) -> Result<(), LaneError> {
-        self.metadata_writes.set(self.metadata_writes.get() + 1);
-        Ok(retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?)
-    }
-
-    /// Closes the idle extents selected by `close`. Their data is flushed before the root references a table that marks
-    /// them closed (PROTOCOL S6), and each close record follows all of the extent's write records.
-    pub(super) async fn close_extents(&self, close: CloseExtents) {
-        if self.tables.borrow().open_extents == 0 {
-            return;
-        }
-        let idle_ticks = self.config.close_after.as_millis().div_ceil(TICK.as_millis()) as u64;
-        let is_due = |extent: &PhysicalExtent| {
-            let tables = self.tables.borrow();
-            // The slab may have been released during a yield.
-            if !tables.owns(*extent) {
-                return false;
-            }
-            let info = tables.info(*extent);
-            if !info.is_idle() {
-                return false;
-            }
-            let lingers =
-                tables.open_extents <= LINGERING_EXTENTS && info.last_write > self.checkpoint_ticks.get()[0];
-            close == CloseExtents::All || (self.ticks.get() - info.last_write >= idle_ticks && !lingers)
-        };
-        let slabs = self.scratch.slabs.collect(self.tables.borrow().slabs.iter().map(|(slab, _)| slab));
-        for slabs in slabs.chunks(SLABS_PER_YIELD) {
-            for extent in slabs.iter().flat_map(|slab| self.site.layout.extents_of(*slab)).filter(is_due) {
-                // A checkpoint must not wait for journal space, which only it can free. A later call closes the rest.
-                if !self.journal.has_space(SpaceClass::Reserve) {
-                    return;
-                }
-                self.tables.borrow_mut().set_open(extent, OpenState::Closed);
-                self.journal.append(&Record::Close { extent }).done();
-            }
-            self.world.yield_now().await;
-        }
     }
 
     async fn write_table_pages(&self) -> Result<(), LaneError> {
@@ -212,7 +186,7 @@ impl<W: World> Inner<W> {
 
     async fn write_table_page(&self, page: TablePage) -> Result<(), LaneError> {
         let number = page.number as usize;
-        let mut buffer = self.world.spare_buffer(1);
+        let mut buffer = self.device.world.spare_buffer(1);
         let (address, image) = {
             let mut tables = self.tables.borrow_mut();
             let Tables { slabs, census, .. } = &mut *tables;
@@ -220,38 +194,26 @@ impl<W: World> Inner<W> {
             state.dirty[number] = false;
             state.writing += 1;
             let generation = state.pages[number].map_or(0, |old| old.generation) + 1;
-            let address = self.site.layout.table_page(page, Slot::of(generation));
+            let address = self.device.site.layout.table_page(page, Slot::of(generation));
             let infos = state
                 .extents
                 .chunks_mut(ENTRIES_PER_PAGE as usize)
                 .nth(number)
                 .expect("every table page has entries");
-            let entries = self.scratch.entries.collect(infos.iter().map(|info| self.entry(info)));
+            let entries = self.scratch.entries.collect(infos.iter().map(ExtentInfo::entry));
             for (info, listed) in infos.iter_mut().zip(entries.iter().map(Listing::of)) {
                 census.replace(std::mem::replace(&mut info.listed, listed), listed);
             }
-            let location = BlockLocation { device: self.site.device, address };
+            let location = BlockLocation { device: self.device.site.device, address };
             (address, table::encode_page(&mut buffer, location, generation, page, entries.iter()))
         };
-        self.write_metadata(address, buffer).await?;
+        self.device.write_metadata(address, buffer).await?;
         if let Some(state) = self.tables.borrow_mut().slabs.get_mut(page.slab) {
             debug_assert!(state.writing > 0, "a slab is not released while its table is being written");
             state.pages[number] = Some(image);
             state.writing -= 1;
         }
         Ok(())
-    }
-
-    /// Builds an extent's table entry. It includes the open flag because the tail will pass the open record (PROTOCOL
-    /// S15).
-    fn entry(&self, info: &super::tables::ExtentInfo) -> Entry {
-        let mut entry = info.entry();
-        if self.world.bug(Bug::DropOpenWithTail)
-            && let Some(allocation) = &mut entry.allocation
-        {
-            allocation.open = false;
-        }
-        entry
     }
 
     /// Re-appends uncommitted records at the journal head so that the tail can pass them (PROTOCOL S1). Returns the new
@@ -301,7 +263,7 @@ impl<W: World> Inner<W> {
 
     fn encode_root(&self, generation: u64, tail: Tail, acked_through: u64) -> Result<RootImage, LaneError> {
         let tables = self.tables.borrow();
-        let lane = self.site.lane;
+        let lane = self.device.site.lane;
         let Root { mut slabs, mut shards, mut extent_counts, mut summaries, .. } =
             self.scratch.root.take().unwrap_or_else(|| Root::empty(lane));
         slabs.resize(
@@ -319,12 +281,12 @@ impl<W: World> Inner<W> {
         extent_counts.extend(shards.iter().map(|shard| tables.census.counts(shard.slot)));
         summaries.clear();
         for shard in &shards {
-            if let Some(summary) = self.cell_summary(shard.slot) {
+            if let Some(summary) = self.index.cell_summary(shard.slot) {
                 summaries.push((shard.slot, summary));
             }
         }
         let incarnation = self.journal.incarnation_from(tail.sequence);
-        let damage = self.damage.section();
+        let damage = self.damage.state().section();
         let mut root = Root {
             generation,
             lane,
@@ -338,11 +300,11 @@ impl<W: World> Inner<W> {
             damage,
             summaries,
         };
-        let layout = &self.site.layout;
-        let device = self.site.device;
+        let layout = &self.device.site.layout;
+        let device = self.device.site.device;
         let image = root.encode_reusing(self.scratch.root_image.take(), layout, device).or_else(|error| {
             tracing::warn!(%device, %error, "omitting repairs of damaged shards; a restart will repeat them");
-            root.damage.iter_mut().for_each(super::damage::omit_repairs);
+            root.damage.iter_mut().for_each(omit_repairs);
             root.encode(layout, device)
         });
         self.scratch.root.set(Some(root));
@@ -357,8 +319,8 @@ impl<W: World> Inner<W> {
         let image = self.encode_root(generation, tail, acked_through)?;
         // The root makes the newest block indispensable, so another block must hold a copy of it (PROTOCOL S21).
         // Recovery trusts the copy only if that block declares its predecessor durable, which takes a flush.
-        if !self.world.bug(Bug::CloseBeforeDataDurable) {
-            self.flush().await?;
+        if !self.device.world.bug(Bug::RootBeforeDataDurable) {
+            self.log.flush().await?;
         }
         if self.journal.has_space(SpaceClass::Reserve) {
             self.journal.wait_durable(&self.journal.barrier()).await?;
@@ -366,42 +328,28 @@ impl<W: World> Inner<W> {
         let addresses = (image.slot.first + 1..).step_by(W::MAX_BUFFER_BLOCKS);
         let parts = addresses.zip(image.body.chunks(W::MAX_BUFFER_BLOCKS * BLOCK_BYTES));
         try_for_each_concurrent(parts, async |(address, part): (u64, &[u8])| {
-            let mut buffer = self.world.spare_buffer(part.len().div_ceil(BLOCK_BYTES));
+            let mut buffer = self.device.world.spare_buffer(part.len().div_ceil(BLOCK_BYTES));
             buffer[..part.len()].copy_from_slice(part);
             buffer[part.len()..].fill(0);
-            self.write_metadata(address, buffer).await
+            self.device.write_metadata(address, buffer).await
         })
         .await?;
         // PROTOCOL S4, S6: the referenced pages, their data and the carried records must be durable before the root.
-        if !self.world.bug(Bug::CloseBeforeDataDurable) {
-            self.flush().await?;
+        if !self.device.world.bug(Bug::RootBeforeDataDurable) {
+            self.log.flush().await?;
         }
-        let mut buffer = self.world.spare_buffer(1);
+        let mut buffer = self.device.world.spare_buffer(1);
         buffer.copy_from_slice(&image.first);
-        self.write_metadata(image.slot.first, buffer).await?;
-        self.flush().await?;
+        self.device.write_metadata(image.slot.first, buffer).await?;
+        self.log.flush().await?;
         assert_eq!(self.root_generation.get() + 1, generation, "one checkpoint runs at a time");
         self.root_generation.set(generation);
         self.scratch.root_image.set(image);
         Ok(())
     }
-}
 
-/// Builds the carried-forward copy of a record.
-pub(super) fn carried(old: &Uncommitted) -> Record<'_> {
-    let subject = ChangeSubject { carried: true, ..old.subject };
-    match &old.kind {
-        UncommittedKind::Write { blocks, checksums } => {
-            Record::Write { subject, blocks: *blocks, checksums: checksums[..].into() }
-        }
-        UncommittedKind::Zero { blocks } => Record::Zero { subject, blocks: *blocks },
-        UncommittedKind::Free => Record::Free { subject },
-        &UncommittedKind::Layered { kind, layer, blocks, ref checksums } => {
-            let tag = Tag { kind, layer, index: subject.index, blocks };
-            Record::Updated { subject, tag, checksums: checksums[..].into() }
-        }
-        UncommittedKind::Empty => {
-            Record::Empty { shard: subject.shard, version: subject.version, carried: true }
-        }
+    /// Returns the number of checkpoints since the lane was opened.
+    pub(super) fn checkpoint_count(&self) -> u64 {
+        self.checkpoints.get()
     }
 }

@@ -257,39 +257,32 @@ impl ChecksumCache {
 
     /// Sets the checksum of a block.
     pub(super) fn set(&mut self, extent: PhysicalExtent, block: u32, checksum: Checksum) {
-        self.set_all(extent, block, &[checksum], |_, _| {});
+        self.set_all(extent, block, &[checksum]);
     }
 
-    /// Sets checksums starting at block `first`, and passes each block and its previous cached value to `on_change`.
+    /// Sets checksums starting at block `first`.
     #[inline]
-    pub(super) fn set_all(
-        &mut self,
-        extent: PhysicalExtent,
-        first: u32,
-        checksums: &[Checksum],
-        mut on_change: impl FnMut(u32, Option<Checksum>),
-    ) {
+    pub(super) fn set_all(&mut self, extent: PhysicalExtent, first: u32, checksums: &[Checksum]) {
         let entry = self.entries.entry(extent);
         self.updates += checksums.len() as u64;
         for (block, &checksum) in (first..).zip(checksums) {
             let delta = Delta { block, checksum };
-            let (before, is_new) = match &mut entry.contents {
+            let is_new = match &mut entry.contents {
                 Contents::Full(page) => {
                     let (before, is_new) = page.set(delta);
                     entry.holes += u16::from(!checksum.has_data());
                     entry.holes -= u16::from(!before.has_data());
-                    (Some(before), is_new)
+                    is_new
                 }
                 Contents::Deltas(deltas) => {
-                    let before = set_delta(deltas, delta);
-                    self.deltas += usize::from(before.is_none());
-                    (before, before.is_none())
+                    let is_new = set_delta(deltas, delta).is_none();
+                    self.deltas += usize::from(is_new);
+                    is_new
                 }
             };
             self.dirty_pages += usize::from(entry.changed == 0);
             self.changed_blocks += usize::from(is_new);
             entry.changed += u16::from(is_new);
-            on_change(block, before);
         }
     }
 
@@ -319,7 +312,7 @@ impl ChecksumCache {
     pub(super) fn install_lost(&mut self, extent: PhysicalExtent) {
         self.install(extent, &[Checksum::LOST; PAGE_CHECKSUMS]);
         if let Some(checksums) = self.page(extent).copied() {
-            self.set_all(extent, 0, &checksums, |_, _| {});
+            self.set_all(extent, 0, &checksums);
         }
     }
 

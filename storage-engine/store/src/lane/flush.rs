@@ -29,7 +29,7 @@ impl FlushSequence {
     /// Returns the value at which all writes that have completed so far are durable. A flush that is already running
     /// may not cover them.
     #[inline]
-    pub(super) fn after_next_flush(self) -> Self {
+    fn after_next_flush(self) -> Self {
         Self(self.0.next_multiple_of(2) + 2)
     }
 }
@@ -50,7 +50,7 @@ impl DeviceFlushes {
     /// Returns the cause if a flush has failed. This is permanent, because a later success would not cover the writes
     /// that may have been lost.
     #[inline]
-    pub(super) fn failure(&self) -> Option<&str> {
+    fn failure(&self) -> Option<&str> {
         self.failure.get().map(String::as_str)
     }
 
@@ -127,6 +127,22 @@ impl<W: World> FlushCoalescer<W> {
     #[inline]
     pub(super) fn sequence(&self) -> FlushSequence {
         FlushSequence(self.device.sequence.load(SeqCst))
+    }
+
+    /// Returns the value of [`FlushCoalescer::sequence`] from which all writes that have completed so far are durable.
+    #[inline]
+    pub(super) fn durable_at(&self) -> FlushSequence {
+        if self.disk.geometry().volatile_cache {
+            self.sequence().after_next_flush()
+        } else {
+            FlushSequence::default()
+        }
+    }
+
+    /// Returns the cause if a flush of the device has failed.
+    #[inline]
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.device.failure()
     }
 
     /// Makes all writes durable that completed before the first poll. Performs no I/O without a volatile cache.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, World};
-
 use futures_util::future::join_all;
 
 use super::types::DataOf;

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use super::types::ShardSlot;
+use crate::format::shard::ShardSlot;
 
 /// Keeps a shard in a list, such as that of the pinned shards, until dropped.
 pub(super) struct ShardGuard<'a> {

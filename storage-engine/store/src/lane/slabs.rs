@@ -5,13 +5,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Disk, World};
 
-use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
-use crate::qos::{BackgroundThrottle, Contention};
-
 use super::concurrency::try_for_each_concurrent;
 use super::flush::DeviceFlushes;
 use super::retry;
 use super::types::LaneError;
+use crate::format::{BadBlock, BlockLocation, DeviceId, Layout, Slab, SlabHeader, Slot};
+use crate::qos::{BackgroundThrottle, Contention};
 
 /// Number of low bits that encode the owner: 0 if unowned, otherwise the lane index plus one.
 const OWNER_BITS: u32 = 8;
@@ -151,7 +150,7 @@ impl SlabMap {
             as u64
     }
 
-    /// Acquires an unowned slab in memory; the caller makes this durable. Marks `lane` as waiting if there is none.
+    /// Acquires an unowned slab in memory; the caller makes this durable.
     pub(super) fn acquire(&self, lane: u32) -> Option<(Slab, u64)> {
         for (slab, word) in self.words.iter().enumerate() {
             let old = word.load(Ordering::Relaxed);
@@ -165,8 +164,12 @@ impl SlabMap {
                 return Some((Slab(slab as u32), new.generation));
             }
         }
-        self.waiting_lanes.fetch_or(1 << lane, Ordering::Relaxed);
         None
+    }
+
+    /// Asks the other lanes to release their empty slabs, until `lane` acquires one or stops waiting.
+    pub(super) fn start_waiting(&self, lane: u32) {
+        self.waiting_lanes.fetch_or(1 << lane, Ordering::Relaxed);
     }
 
     /// Clears a lane's waiting flag.
@@ -226,6 +229,7 @@ mod tests {
             throttle: Arc::default(),
         };
         assert_eq!(map.acquire(0), None);
+        map.start_waiting(0);
         for _ in 0..2 {
             assert_eq!([0, 1, 2].map(|lane| map.has_other_waiters(lane)), [false, true, true]);
         }

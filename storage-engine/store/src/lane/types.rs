@@ -1,51 +1,14 @@
 //! Request, result and configuration types of a lane.
 
-use std::time::Duration;
-
 use ashlar_io::{Buffer, DiskError, DiskFull, World};
 
 use crate::checksum::Checksum;
+use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{DeviceId, Layout};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, Version};
 
 /// Immutable data type of a [`World`].
 pub(super) type DataOf<W> = <<W as World>::Buffer as Buffer>::Data;
-
-/// Index of a shard in the lane's shard table, used as its identifier in journal records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ShardSlot(pub u32);
-
-/// The part that a lane's copy of a shard plays in a shard move (PROTOCOL V4).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ShardStage {
-    /// The authoritative copy, and the only one that may be served.
-    Live,
-    /// The destination of a move. It is complete only if the source is retired.
-    Incoming,
-    /// The source of a committed move. It may be stale.
-    Retired,
-}
-
-/// Origin of a change, which determines whether it has a sequence number of its own (PROTOCOL S3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
-    /// A replicated change, sent to all in-sync replicas with its own sequence number.
-    Shard,
-    /// A resync copy or repair of this replica only. It reuses the shard's newest assigned version.
-    Copy,
-    /// A copy that may restore an acknowledged write during a takeover, and so may exceed the space limit (SNAPSHOTS
-    /// H6). The journal records it as a [`Self::Copy`].
-    Equalization,
-}
-
-/// Ordering between a write's journal record and its data (PROTOCOL S2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    /// Data and record are written at the same time.
-    Parallel,
-    /// The record is durable before the data is written. Used when the segment has a single in-sync replica.
-    RecordFirst,
-}
 
 /// Shard, extent and version of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +33,6 @@ pub struct Write<'a, D> {
     /// One checksum per block (see [`crate::Checksummer`]).
     pub checksums: &'a [Checksum],
     pub data: &'a D,
-    /// Ordering of the record and the data.
-    pub order: Order,
 }
 
 /// Result of a read.
@@ -112,17 +73,14 @@ pub enum LaneError {
     /// Disk I/O failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// Data failed checksum verification (design D4).
+    /// Data failed checksum verification, which always means damage (design D4, PROTOCOL S2).
     #[error("checksum mismatch in blocks {blocks:?} of extent {extent}")]
     Mismatch {
         extent: ExtentId,
         /// Indices of the blocks in the extent.
         blocks: Vec<u32>,
-        /// Whether a crash can explain the mismatch: the blocks are suspect, so data may have been written without its
-        /// record (PROTOCOL S2).
-        suspect: bool,
     },
-    /// Data that a view inherits from a snapshot failed checksum verification. A crash never explains this.
+    /// Data that a view inherits from a snapshot failed checksum verification.
     #[error("checksum mismatch in blocks {blocks:?} of extent {extent} in layer {layer}")]
     InheritedMismatch {
         /// The extent, which may belong to an ancestor of the volume that was read.
@@ -170,7 +128,7 @@ pub enum Verdict {
     Valid,
     /// The block holds another valid version: this write did not land or was superseded.
     NotLanded,
-    /// The block's data matches no known checksum.
+    /// The block is damaged: its data matches neither a record nor the landed checksum.
     Corrupt,
 }
 
@@ -218,23 +176,19 @@ pub struct ShardReport {
     pub committed: Version,
     /// The version above which an unfinished resync must compare extents, or zero (R5).
     pub base: Version,
-    /// Single-replica mode was on, so no data was written without its record (S2).
-    pub single: bool,
     /// Records above `committed`, in journal order.
     pub tail: Vec<TailRecord>,
     /// The changes to layers among them.
     pub layer_updates: Vec<super::LayerUpdate>,
 }
 
-/// Current watermarks and mode of a shard.
+/// Current watermarks of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardMarks {
     /// The version up to which all changes are durable on every in-sync replica (S1).
     pub committed: Version,
     /// The version above which an unfinished resync must compare extents, or zero (R5).
     pub base: Version,
-    /// Single-replica mode is on, so records are durable before their data (S2).
-    pub single: bool,
 }
 
 /// An extent allocated to a shard.
@@ -243,8 +197,9 @@ pub struct ExtentReport {
     pub index: ExtentIndex,
     /// Version of its last change.
     pub last: Version,
-    /// Open at a crash and not verified since (S2).
-    pub suspect: bool,
+    /// Whether the extent may differ between replicas whatever its version: it has uncertain blocks (S22), or version
+    /// 0.4 has left it unverified after a crash. See [`super::Lane::mark_compared`].
+    pub needs_comparison: bool,
 }
 
 /// Space of a lane or device, in extents.
@@ -281,12 +236,9 @@ pub struct LaneConfig {
     pub cache_pages: usize,
     /// Memory for the snapshot index, in bytes. Only shards that are in use can exceed it (SNAPSHOTS L15).
     pub index_bytes: usize,
-    /// Minimum time without writes before an extent closes. Open extents must be verified after a crash (S2), and the
-    /// first overwrite of a closed one waits for its record (S12).
-    pub close_after: Duration,
     /// Fill level in bytes at which a journal block is submitted even though others are in flight (S10).
     pub early_bytes: usize,
-    /// Stage writes even if the disk does not report that it tears blocks (S9).
+    /// Log every overwrite even if the disk does not report that it tears blocks (S9).
     pub non_atomic_writes: bool,
     /// An earlier result of [`super::Lane::position`]. A lane that falls short of it has lost changes, and opens with
     /// all its shards damaged (S25).
@@ -294,12 +246,11 @@ pub struct LaneConfig {
 }
 
 impl Default for LaneConfig {
-    /// Caches 16 MiB of checksums, covering 16 GiB of data, and 64 MiB of the index. Closes extents after a minute.
+    /// Caches 16 MiB of checksums, covering 16 GiB of data, and 64 MiB of the index.
     fn default() -> Self {
         Self {
             cache_pages: 4096,
             index_bytes: 64 << 20,
-            close_after: Duration::from_secs(60),
             early_bytes: 2048,
             non_atomic_writes: false,
             reached: JournalPosition::default(),

@@ -1,88 +1,112 @@
 //! Changes the blocks of a lane in place and journals their checksums, allocating extents and slabs as needed.
 //!
-//! An overwrite is two parallel device writes and no read: the data, and a journal record with its checksum. The new
-//! checksum becomes visible when both are done, and reaches its checksum page with a later checkpoint. A crash while
-//! `B` replaces `A` therefore leaves one of four states:
+//! A write needs two device writes and no read: the data, and a journal record with its checksum. The new checksum
+//! becomes visible when both are done, and reaches its checksum page with a later checkpoint.
+//!
+//! If `B` replaced `A` in parallel with its record, a crash could leave `B` beside the checksum of `A`. That looks like
+//! corruption, and `A` would be gone. So a device never overwrites the last durable version of a block before it can
+//! verify the next one by itself (PROTOCOL S2). There are three ways to keep that rule:
 //!
 //! ```text
-//! record    data   recovery
-//! lost      A      sees nothing
-//! written   A      finds the previous checksum: the write has not landed
-//! written   B      finds the new checksum: the write is valid
-//! lost      B      sees nothing, but the block no longer matches its checksum
+//! method         device writes                       the caller waits for     data written
+//! fresh          record | data                       one write                once
+//! record first   record, flush, data                 all three                once
+//! logged         record | copy, later: flush, data   one write                twice
 //! ```
 //!
-//! The last state looks like corruption. It is acceptable only where recovery expects it and another replica can
-//! settle it. In all other cases the write uses [`Order::RecordFirst`], and its data waits until the record is durable:
+//! A block is *fresh* if it durably has no data, so that there is nothing to destroy. Other writes are *logged* while
+//! the queue is shallow, because the device then has time to spare and the caller does not. In a deep queue, many
+//! writes share the wait for a record, so they go *record first*. That is also the fallback when the log is full, and
+//! it slows a sustained load down smoothly.
 //!
-//! - The extent is not open yet. Recovery treats only open extents as suspect (PROTOCOL S2, S12).
-//! - The block's first write is not durably marked as landed. Recovery would take the mismatch for a first write that
-//!   did not land, and revert the block to zeroes (S12).
-//! - The record of the block's previous write may still be in a volatile cache. Two replicas could each keep a
-//!   different unrecorded write, and neither would confirm the other (S20).
-//! - The caller requests it, because there is no second replica (S2) or the data looks like an erased block (R26).
-//! - The device can tear a block. The data is then also staged, so that recovery has a whole copy (S9).
+//! Two kinds of write have no choice, and wait for space in the log: those to a block whose write-back is not durable,
+//! and overwrites on a device that can tear a block, where recovery needs a whole copy (S9).
 //!
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
-//! bookkeeping before and after them is synchronous, and allocation, staging and retries are boxed.
+//! bookkeeping before and after them is synchronous, and allocation, waits for space and retries are boxed.
+//!
+//! [`Lane::write`]: crate::lane::Lane::write
 
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use ashlar_io::sync::FifoMutex;
 use ashlar_io::{BLOCK_BYTES, Bug, Disk, DiskError, World};
+use smallvec::SmallVec;
 
-use super::export::ExportChange;
-use super::journal::{SpaceClass, Ticket};
-use super::shard_guard::ShardGuard;
-use super::slabs::Owner;
-use super::tables::{ExtentState, OpenState, Uncommitted, UncommittedKind};
-use super::types::{Change, DataOf, LaneError, Order, Origin, ShardSlot, Write};
-use super::{Inner, Lane, retry};
-use crate::checksum::Checksum;
+use super::allocator::{Allocator, WritableExtent, subject};
+use super::base::LaneBase;
+use super::checksums::Checksums;
+use super::device::LaneDevice;
+use super::exports::{ExportChange, Exports};
+use super::flush::FlushCoalescer;
+use super::journal::progress::Ticket;
+use super::journal::{Journal, SpaceClass};
+use super::layer_index::LayerIndex;
+use super::log::{LogSlot, WriteLog};
+use super::metadata::LaneMetadata;
+use super::retry;
+use super::tables::Tables;
+use super::tables::shards::{Uncommitted, UncommittedKind};
+use super::tasks::BackgroundTasks;
+use super::types::{Change, DataOf, LaneError, Write};
+use super::write_load::WriteLoad;
+use crate::checksum::{Checksum, Fingerprint};
 use crate::format::checksum_page::PAGE_CHECKSUMS;
-use crate::format::{ChangeSubject, PhysicalExtent, Record, Slab};
-use crate::ids::{Blocks, EXTENT_BLOCKS, ExtentId, Version};
+use crate::format::shard::{Origin, ShardSlot};
+use crate::format::{ChangeSubject, PhysicalExtent, Record, RecordData, Tag};
+use crate::ids::{Blocks, EXTENT_BLOCKS, Version};
 
 /// Number of freed extents that may wait for their discard. Each pins the journal, so the drive must set the pace.
 const PENDING_FREES_MAX: usize = 256;
 
 const PENDING_FREES_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(1);
 
-/// Number of times a full lane waits for another lane to release a slab before reporting no space (S16).
-const SLAB_CLAIM_ATTEMPTS: u32 = 4;
+/// Blocks in flight up to which overwrites are logged without a volatile cache. Waiting for the record costs only one
+/// more device write there, so logging pays off only while the device is nearly idle.
+const LOGGED_DEPTH_MAX: u32 = 8;
 
-/// Checksums of blocks that read as zeroes.
-const ZEROES: &[Checksum] = &[Checksum::ZERO; PAGE_CHECKSUMS];
+/// The same with a volatile cache: about what a consumer SSD writes in the time of a flush.
+const VOLATILE_LOGGED_DEPTH_MAX: u32 = 256;
 
-/// An extent that is ready for a write and has the write counted as in flight.
-pub(super) struct WritableExtent {
-    pub(super) extent: PhysicalExtent,
-    /// The write needs the extent's open record, which is not durable yet.
-    is_opening: bool,
-    /// The allocation record, if the extent is new.
-    pub(super) allocation: Option<Ticket>,
+/// How a write keeps the previous version of its blocks safe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// There is none, so the data goes in place in parallel with the record.
+    Fresh,
+    /// The data goes in place once the record is durable.
+    RecordFirst,
+    /// The data goes to the write log in parallel with the record.
+    Logged(LogSlot),
+}
+
+/// The number of writes by method since the lane was opened.
+#[derive(Debug, Default)]
+pub(super) struct WriteCounts {
+    pub(super) fresh: Cell<u64>,
+    pub(super) record_first: Cell<u64>,
+    pub(super) logged: Cell<u64>,
 }
 
 /// A write whose record has been appended.
 struct JournaledWrite {
     target: WritableExtent,
     ticket: Ticket,
-    /// Whether the data has to wait for the record.
-    order: Order,
-    /// The record of the staged copy (PROTOCOL S9).
-    staged: Option<Ticket>,
+    method: Method,
 }
 
 /// Appends the record of a write.
 pub(super) trait Recorder: Copy {
     fn append<W: World>(
         self,
-        inner: &Inner<W>,
+        writer: &BlockWriter<W>,
         subject: ChangeSubject,
         write: &Write<'_, DataOf<W>>,
+        data: RecordData<'_>,
     ) -> Ticket;
 
     /// Makes visible what the record holds besides checksums. No read or checkpoint sees only one of the two.
-    fn publish<W: World>(self, _inner: &Inner<W>, _write: &Write<'_, DataOf<W>>) {}
+    fn publish<W: World>(self, _writer: &BlockWriter<W>, _write: &Write<'_, DataOf<W>>) {}
 }
 
 /// Records a write to a volume without layers.
@@ -93,87 +117,132 @@ impl Recorder for InPlace {
     #[inline]
     fn append<W: World>(
         self,
-        inner: &Inner<W>,
+        writer: &BlockWriter<W>,
         subject: ChangeSubject,
         write: &Write<'_, DataOf<W>>,
+        data: RecordData<'_>,
     ) -> Ticket {
         let blocks = write.blocks;
         let checksums = write.checksums;
-        let ticket = inner.journal.append(&Record::Write { subject, blocks, checksums: checksums.into() });
-        let checksums = inner.tables.borrow_mut().copy_checksums(checksums);
-        inner.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
+        let record = Record::Write { subject, blocks, checksums: checksums.into(), data: Some(data) };
+        let ticket = writer.journal.append(&record);
+        let checksums = writer.tables.borrow_mut().copy_checksums(checksums);
+        writer.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
         ticket
     }
 }
 
-impl<W: World> Lane<W> {
-    /// Writes blocks in place and journals their checksums. Completes when the data, the record and all earlier journal
-    /// blocks are written (PROTOCOL S1, S5). With a volatile cache, durability also requires [`Lane::flush`].
-    ///
-    /// # Errors
-    /// Fails if the device is full, the write fails or the lane has stopped.
-    pub fn write(&self, write: &Write<'_, DataOf<W>>) -> impl Future<Output = Result<(), LaneError>> {
-        self.0.write_with(write, InPlace)
+/// Records a write to a layer, together with the tag of its blocks (SNAPSHOTS L3).
+impl Recorder for Tag {
+    fn append<W: World>(
+        self,
+        writer: &BlockWriter<W>,
+        subject: ChangeSubject,
+        write: &Write<'_, DataOf<W>>,
+        data: RecordData<'_>,
+    ) -> Ticket {
+        let blocks = write.blocks;
+        let checksums = write.checksums.into();
+        writer.journal.append(&Record::Placed { subject, blocks, tag: self, checksums, data: Some(data) })
     }
 
-    /// Marks blocks as zero without writing them. Completes when the record is written.
-    ///
-    /// # Errors
-    /// Fails if the lane has stopped.
-    pub async fn zero(&self, change: Change, blocks: Blocks) -> Result<(), LaneError> {
-        let inner = &self.0;
-        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let Some(extent) = inner.tables.borrow().find(change.extent) else {
+    fn publish<W: World>(self, writer: &BlockWriter<W>, write: &Write<'_, DataOf<W>>) {
+        writer.index.publish_tags(write.change.extent, write.blocks, self);
+    }
+}
+
+/// Writes, zeroes and frees the blocks of extents.
+pub(super) struct BlockWriter<W: World> {
+    device: Rc<LaneDevice<W>>,
+    tasks: Rc<BackgroundTasks<W>>,
+    flushes: Rc<FlushCoalescer<W>>,
+    journal: Rc<Journal<W>>,
+    load: Rc<WriteLoad>,
+    log: Rc<WriteLog<W>>,
+    tables: Rc<RefCell<Tables>>,
+    checksums: Rc<Checksums<W>>,
+    exports: Rc<Exports<W>>,
+    index: Rc<LayerIndex<W>>,
+    allocator: Rc<Allocator<W>>,
+    /// Orders the writes that wait for space in the log.
+    log_queue: FifoMutex,
+    write_counts: WriteCounts,
+    /// Freed extents that are not reusable yet.
+    pending_frees: Cell<usize>,
+}
+
+impl<W: World> BlockWriter<W> {
+    pub(super) fn new(base: &LaneBase<W>, metadata: &LaneMetadata<W>) -> Rc<Self> {
+        Rc::new(Self {
+            device: Rc::clone(&base.device),
+            tasks: Rc::clone(&base.tasks),
+            flushes: Rc::clone(&base.flushes),
+            journal: Rc::clone(&base.journal),
+            load: Rc::clone(&base.load),
+            log: Rc::clone(&base.log),
+            tables: Rc::clone(&base.tables),
+            checksums: Rc::clone(&metadata.checksums),
+            exports: Rc::clone(&metadata.exports),
+            index: Rc::clone(&metadata.index),
+            allocator: Rc::clone(&metadata.allocator),
+            log_queue: FifoMutex::new(),
+            write_counts: WriteCounts::default(),
+            pending_frees: Cell::new(0),
+        })
+    }
+
+    /// Implements [`crate::lane::Lane::write`].
+    pub(super) fn write(&self, write: &Write<'_, DataOf<W>>) -> impl Future<Output = Result<(), LaneError>> {
+        self.write_with(write, InPlace)
+    }
+
+    /// Implements [`crate::lane::Lane::zero`].
+    pub(super) async fn zero(&self, change: Change, blocks: Blocks) -> Result<(), LaneError> {
+        self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let Some(extent) = self.tables.borrow().find(change.extent) else {
             return self.empty(change.shard, change.version).await;
         };
         let subject = subject(change, extent);
-        let ticket = inner.journal.append(&Record::Zero { subject, blocks });
-        inner.track_uncommitted(&ticket, subject, UncommittedKind::Zero { blocks });
+        let ticket = self.journal.append(&Record::Zero { subject, blocks });
+        self.track_uncommitted(&ticket, subject, UncommittedKind::Zero { blocks });
         ticket.mark_completed();
-        inner.journal.wait_durable(&ticket).await?;
-        inner.publish(extent, change.version, blocks, &ZEROES[..blocks.count() as usize]);
+        self.journal.wait_durable(&ticket).await?;
+        self.publish_cleared(extent, change.version, blocks, Checksum::ZERO);
         ticket.mark_applied();
         Ok(())
     }
 
-    /// Frees an extent, which then reads as zeroes. Completes when the record is written. The space is reusable once
-    /// the record is durable and no I/O is in flight on the extent (PROTOCOL S7).
-    ///
-    /// # Errors
-    /// Fails if the lane has stopped.
-    pub async fn free(&self, change: Change) -> Result<(), LaneError> {
-        let inner = &self.0;
-        inner.journal.wait_for_space(SpaceClass::Reserve).await?;
-        let Some(extent) = inner.tables.borrow().find(change.extent) else {
+    /// Implements [`crate::lane::Lane::free`].
+    pub(super) async fn free(self: &Rc<Self>, change: Change) -> Result<(), LaneError> {
+        self.journal.wait_for_space(SpaceClass::Reserve).await?;
+        let Some(extent) = self.tables.borrow().find(change.extent) else {
             return self.empty(change.shard, change.version).await;
         };
         if change.extent.is_pack() {
-            inner.unindex_pack(extent);
+            self.index.unindex_pack(extent);
         }
-        inner.tables.borrow_mut().begin_free(extent);
-        inner.track_export(extent, ExportChange::Freed);
-        inner.suspects.borrow_mut().remove(extent);
+        self.tables.borrow_mut().begin_free(extent);
+        self.exports.track_export(extent, ExportChange::Freed);
         let subject = subject(change, extent);
-        let ticket = inner.journal.append(&Record::Free { subject });
-        inner.track_uncommitted(&ticket, subject, UncommittedKind::Free);
+        let ticket = self.journal.append(&Record::Free { subject });
+        self.track_uncommitted(&ticket, subject, UncommittedKind::Free);
         ticket.mark_completed();
-        if inner.world.bug(Bug::ReuseBeforeFreeDurable) {
-            inner.cache.borrow_mut().remove(extent);
-            inner.tables.borrow_mut().finish_free(extent);
+        if self.device.world.bug(Bug::ReuseBeforeFreeDurable) {
+            self.checksums.cache_mut().remove(extent);
+            self.tables.borrow_mut().finish_free(extent);
             ticket.mark_applied();
-            return inner.journal.wait_durable(&ticket).await;
+            return self.journal.wait_durable(&ticket).await;
         }
-        inner.journal.wait_durable(&ticket).await?;
-        let freeing = Rc::clone(inner);
-        inner.pending_frees.update(|count| count + 1);
-        inner.spawn_background(async move {
-            // The free record must be durable before the extent is reused. If the flush fails, the lane stops and it
-            // never is.
-            if freeing.flush().await.is_ok() {
-                freeing.cache.borrow_mut().remove(extent);
-                if freeing.world.bug(Bug::ReuseWhileBusy) {
+        self.journal.wait_durable(&ticket).await?;
+        let freeing = Rc::clone(self);
+        self.pending_frees.update(|count| count + 1);
+        self.tasks.spawn(async move {
+            // After an error the lane has stopped, and the extent is never reused.
+            if freeing.prepare_reuse().await.is_ok() {
+                freeing.checksums.cache_mut().remove(extent);
+                if freeing.device.world.bug(Bug::ReuseWhileBusy) {
                     let discarding = Rc::clone(&freeing);
-                    freeing.world.spawn(async move { discarding.discard(extent).await });
+                    freeing.device.world.spawn(async move { discarding.discard(extent).await });
                 } else {
                     freeing.discard(extent).await;
                 }
@@ -183,41 +252,26 @@ impl<W: World> Lane<W> {
             }
             freeing.pending_frees.update(|count| count - 1);
         });
-        while inner.pending_frees.get() > PENDING_FREES_MAX && inner.journal.check().is_ok() {
-            inner.world.sleep(PENDING_FREES_POLL_INTERVAL).await;
+        while self.pending_frees.get() > PENDING_FREES_MAX && self.journal.check().is_ok() {
+            self.device.world.sleep(PENDING_FREES_POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Journals a placeholder for an assigned but unused sequence number (PROTOCOL S3).
-    ///
-    /// # Errors
-    /// Fails if the lane has stopped.
-    pub async fn empty(&self, shard: ShardSlot, version: Version) -> Result<(), LaneError> {
-        let inner = &self.0;
-        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let ticket = inner.journal.append(&Record::Empty { shard, version, carried: false });
-        inner.track_uncommitted(&ticket, ChangeSubject::empty(shard, version), UncommittedKind::Empty);
+    /// Implements [`crate::lane::Lane::empty`].
+    pub(super) async fn empty(&self, shard: ShardSlot, version: Version) -> Result<(), LaneError> {
+        self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+        let ticket = self.journal.append(&Record::Empty { shard, version, carried: false });
+        self.track_uncommitted(&ticket, ChangeSubject::empty(shard, version), UncommittedKind::Empty);
         ticket.done();
-        inner.journal.wait_durable(&ticket).await
+        self.journal.wait_durable(&ticket).await
     }
-}
 
-pub(super) fn subject(change: Change, extent: PhysicalExtent) -> ChangeSubject {
-    ChangeSubject {
-        extent,
-        shard: change.shard,
-        index: change.extent.index,
-        version: change.version,
-        origin: change.origin,
-        carried: false,
-    }
-}
-
-impl<W: World> Inner<W> {
     /// Implements [`Lane::write`]. The last await is followed by the publication of the checksums.
+    ///
+    /// [`Lane::write`]: crate::lane::Lane::write
     pub(super) async fn write_with(
-        self: &Rc<Self>,
+        &self,
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
     ) -> Result<(), LaneError> {
@@ -232,24 +286,20 @@ impl<W: World> Inner<W> {
             None => Box::pin(self.prepare_and_journal_write(write, recorder)).await?,
         };
         // Any error from here on has stopped the lane, so nothing needs to be undone.
-        if journaled.order == Order::RecordFirst {
+        if journaled.method == Method::RecordFirst {
             self.journal.wait_durable(&journaled.ticket).await?;
-            // A staged copy of the data must be durable too.
-            let is_flushed = journaled.staged.is_none() && self.journal.is_flushed_by_fua(&journaled.ticket);
-            if !(is_flushed || journaled.target.is_opening && self.world.bug(Bug::OpenNotFlushed)) {
-                self.flush().await?;
+            let is_flushed = self.journal.is_flushed_by_fua(&journaled.ticket);
+            if !is_flushed && !self.device.world.bug(Bug::DataBeforeRecordFlushed) {
+                self.log.flush().await?;
             }
         }
         let address = self.before_data_write(write, &journaled);
-        if let Err(error) = self.disk.write(address, write.data.clone()).await {
+        if let Err(error) = self.device.disk.write(address, write.data.clone()).await {
             Box::pin(self.retry_data_write(address, write.data, error)).await?;
         }
-        journaled.ticket.mark_completed();
-        if journaled.order == Order::Parallel {
-            self.journal.end_parallel_write(&journaled.ticket);
-        }
+        self.after_data_write(&journaled);
         self.journal.wait_durable(&journaled.ticket).await?;
-        self.finish_write(write, &journaled);
+        self.finish_write(write, journaled);
         recorder.publish(self, write);
         Ok(())
     }
@@ -261,35 +311,83 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
     ) -> Option<JournaledWrite> {
-        if self.stage_writes || self.world.bug(Bug::ReadPageOnOverwrite) {
+        if self.log_queue.is_locked()
+            || self.allocator.lacks_log()
+            || self.device.world.bug(Bug::ReadPageOnOverwrite)
+        {
             return None;
         }
-        let target = self.try_begin_write(write.change, write.blocks)?;
-        Some(self.journal_write(write, recorder, target))
+        let target = self.allocator.try_begin_write(write.change)?;
+        let Some(method) = self.choose_method(target.extent, write.blocks) else {
+            self.allocator.end_write(&target);
+            return None;
+        };
+        Some(self.journal_write(write, recorder, target, method))
     }
 
-    /// Waits for journal space, allocates the extent and stages the data as needed, and appends the write's record.
+    /// Waits for journal space, the extent and log space as needed, and appends the write's record.
     async fn prepare_and_journal_write(
-        self: &Rc<Self>,
+        &self,
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
     ) -> Result<JournaledWrite, LaneError> {
-        let _guard = ShardGuard::new(&self.preparing, write.change.shard);
-        if self.stage_writes && !self.staging.is_reserved.get() {
-            self.reserve_staging_extents().await?;
+        let _guard = self.index.begin_preparing(write.change.shard);
+        self.allocator.require_log(write.change).await?;
+        let target = self.allocator.begin_write(write.change).await?;
+        if self.device.world.bug(Bug::ReadPageOnOverwrite) {
+            self.checksums.load_page(target.extent).await?;
         }
-        let target = self.begin_write(write.change, write.blocks).await?;
-        if self.world.bug(Bug::ReadPageOnOverwrite) {
-            self.load_page(target.extent).await?;
+        if target.allocation.is_some() {
+            // The record of the allocation holds the journal's tail, so this write must not wait for journal space.
+            return Ok(self.journal_write(write, recorder, target, Method::Fresh));
         }
-        if !self.stage_writes {
-            return Ok(self.journal_write(write, recorder, target));
+        // First come, first served, or small writes could keep a large one from ever finding space.
+        let _turn = self.log_queue.lock().await;
+        loop {
+            self.journal.wait_for_space(SpaceClass::Ordinary).await?;
+            if let Some(method) = self.choose_method(target.extent, write.blocks) {
+                return Ok(self.journal_write(write, recorder, target, method));
+            }
+            self.log.wait_for_progress().await?;
         }
-        let staged = self.begin_staging(write.change, target.extent, write.blocks).await;
-        let staged = staged.inspect_err(|_| self.end_write(&target))?;
-        let journaled = self.journal_write(write, recorder, target);
-        self.copy(&staged, write.data, &journaled.ticket).await?;
-        Ok(JournaledWrite { order: Order::RecordFirst, staged: Some(staged.record), ..journaled })
+    }
+
+    /// Returns `None` if the write must be logged and the log has no space.
+    #[inline]
+    fn choose_method(&self, extent: PhysicalExtent, blocks: Blocks) -> Option<Method> {
+        let count = blocks.count();
+        let address = self.device.site.layout.extent_block(extent, blocks.first());
+        let logged = || self.log.allocate(count).map(Method::Logged);
+        if self.log.overlaps(address..address + u64::from(count))
+            && !self.device.world.bug(Bug::BypassLoggedBlock)
+        {
+            return logged();
+        }
+        if self.is_fresh(extent, blocks) || self.device.world.bug(Bug::OverwriteInParallel) {
+            return Some(Method::Fresh);
+        }
+        if self.device.tears_blocks && !self.device.world.bug(Bug::OverwriteTearingBlock) {
+            return logged();
+        }
+        let depth_max = if self.journal.volatile { VOLATILE_LOGGED_DEPTH_MAX } else { LOGGED_DEPTH_MAX };
+        if self.load.depth_with(count) > depth_max {
+            return Some(Method::RecordFirst);
+        }
+        if !self.log.has_extents() {
+            self.allocator.request_log();
+        }
+        Some(logged().unwrap_or(Method::RecordFirst))
+    }
+
+    /// Returns whether `blocks` are known to have no data even after a crash. Whatever is written to them is then
+    /// invisible without its record (PROTOCOL S2).
+    #[inline]
+    fn is_fresh(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
+        if self.checksums.has_data(extent, blocks) != Some(false) {
+            return false;
+        }
+        let cleared_at = self.tables.borrow().info(extent).cleared_at;
+        cleared_at <= self.flushes.sequence() || self.device.world.bug(Bug::FreshBeforeZeroDurable)
     }
 
     #[inline]
@@ -298,24 +396,29 @@ impl<W: World> Inner<W> {
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
         target: WritableExtent,
+        method: Method,
     ) -> JournaledWrite {
-        // Call unconditionally: this also prunes first writes that have landed.
-        let overlaps_first_write = self.overlaps_first_write(target.extent, write.blocks);
-        let needs_flush =
-            self.unflushed.borrow_mut().needs_flush(target.extent, write.blocks, self.flushes.sequence())
-                && !self.world.bug(Bug::OverwriteUnflushedRecord);
-        let order = if overlaps_first_write || needs_flush || target.is_opening {
-            Order::RecordFirst
-        } else if self.world.bug(Bug::RecordAfterDataWhenSingle) {
-            Order::Parallel
-        } else {
-            write.order
+        let fingerprints: SmallVec<[Fingerprint; 32]> =
+            write.data.chunks_exact(BLOCK_BYTES).map(Fingerprint::of).collect();
+        let log_address = match method {
+            Method::Logged(slot) => Some(slot.address),
+            Method::Fresh | Method::RecordFirst => None,
         };
-        let ticket = recorder.append(self, subject(write.change, target.extent), write);
-        if order == Order::RecordFirst {
-            self.journal.request_fua(&ticket);
+        let data = RecordData { fingerprints: fingerprints[..].into(), log_address };
+        let ticket = recorder.append(self, subject(write.change, target.extent), write, data);
+        if method == Method::RecordFirst {
+            self.journal.begin_record_first_write(&ticket);
+        } else {
+            self.journal.begin_parallel_write(&ticket);
         }
-        JournaledWrite { target, ticket, order, staged: None }
+        let counter = match method {
+            Method::Fresh => &self.write_counts.fresh,
+            Method::RecordFirst => &self.write_counts.record_first,
+            Method::Logged(_) => &self.write_counts.logged,
+        };
+        counter.update(|count| count + 1);
+        self.load.begin(write.blocks.count());
+        JournaledWrite { target, ticket, method }
     }
 
     /// Returns the device address for the data, once all records that must precede it are durable.
@@ -327,21 +430,33 @@ impl<W: World> Inner<W> {
             write.change.extent,
             "an extent is not reused while a write is in flight"
         );
-        if journaled.order == Order::Parallel {
-            assert!(!journaled.target.is_opening, "an overwrite waits for the open record");
-            assert!(!self.stage_writes, "a block that may tear is staged first");
-            self.journal.begin_parallel_write(&journaled.ticket);
-        } else {
-            assert!(journaled.ticket.is_written(), "the record precedes its data");
+        if self.device.world.bug(Bug::ShowChecksumEarly) {
+            self.publish(extent, write.change.version, write.blocks, write.checksums);
         }
-        if journaled.target.is_opening {
-            self.tables.borrow_mut().finish_opening(extent);
+        self.checksums.cache().prefetch::<W>(extent, write.blocks.first());
+        let in_place = self.device.site.layout.extent_block(extent, write.blocks.first());
+        match journaled.method {
+            Method::Fresh => in_place,
+            Method::RecordFirst => {
+                assert!(journaled.ticket.is_written(), "the record precedes its data");
+                in_place
+            }
+            Method::Logged(slot) => slot.address,
         }
-        if self.world.bug(Bug::ShowChecksumEarly) {
-            self.publish_write(write, extent, &journaled.ticket);
+    }
+
+    #[inline]
+    fn after_data_write(&self, journaled: &JournaledWrite) {
+        let JournaledWrite { ticket, method, .. } = journaled;
+        match method {
+            Method::Fresh => {
+                ticket.mark_completed();
+                self.journal.end_parallel_write(ticket);
+            }
+            Method::RecordFirst => ticket.mark_completed(),
+            // The record completes with the write-back.
+            Method::Logged(_) => self.journal.end_parallel_write(ticket),
         }
-        self.cache.borrow().prefetch::<W>(extent, write.blocks.first());
-        self.site.layout.extent_block(extent, write.blocks.first())
     }
 
     async fn retry_data_write(
@@ -350,86 +465,60 @@ impl<W: World> Inner<W> {
         data: &DataOf<W>,
         error: DiskError,
     ) -> Result<(), DiskError> {
-        let written = retry::retry_write(&self.world, &self.disk, address, data, error).await;
+        let written = retry::retry_write(&self.device.world, &self.device.disk, address, data, error).await;
         // The block contents are now undefined, so the lane cannot continue.
         written.inspect_err(|error| self.journal.stop(&error.to_string()))
     }
 
     #[inline]
-    fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
-        assert!(journaled.ticket.is_written(), "a checkpoint sees only checksums whose record is written");
-        self.publish_write(write, journaled.target.extent, &journaled.ticket);
-        if journaled.order == Order::Parallel && self.journal.volatile {
-            self.unflushed.borrow_mut().add(journaled.target.extent, write.blocks, self.flushes.sequence());
+    fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: JournaledWrite) {
+        let JournaledWrite { target, ticket, method } = journaled;
+        assert!(ticket.is_written(), "a checkpoint sees only checksums whose record is written");
+        self.publish(target.extent, write.change.version, write.blocks, write.checksums);
+        if let Method::Logged(slot) = method {
+            let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
+            self.log.acknowledge(slot, address, write.data.clone(), ticket);
+        } else {
+            ticket.mark_applied();
         }
-        journaled.ticket.mark_applied();
-        if let Some(staged) = &journaled.staged {
-            staged.done();
-        }
-        self.end_write(&journaled.target);
-    }
-
-    #[inline]
-    pub(super) fn end_write(&self, target: &WritableExtent) {
-        let mut tables = self.tables.borrow_mut();
-        if let Some(allocation) = &target.allocation {
-            tables.finish_allocation(target.extent);
-            allocation.mark_applied();
-        }
-        tables.end_io(target.extent);
-    }
-
-    /// Returns whether `blocks` overlaps a first write that is not yet durably marked as landed (PROTOCOL S12). The
-    /// overwrite's record must then be flushed before its data is written, because the first write may be reported
-    /// durable to the host in the meantime.
-    #[inline]
-    fn overlaps_first_write(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
-        let mut first_writes = self.first_writes.borrow_mut();
-        if first_writes.is_empty() {
-            return false;
-        }
-        first_writes.prune(self.journal.landed_durable());
-        first_writes.overlaps(extent, blocks) && !self.world.bug(Bug::OverwriteFreshUnrecorded)
-    }
-
-    /// Publishes the checksums of a write and tracks the blocks that previously read as zeroes.
-    #[inline]
-    fn publish_write(&self, write: &Write<'_, DataOf<W>>, extent: PhysicalExtent, ticket: &Ticket) {
-        let first = write.blocks.first();
-        self.cache.borrow_mut().set_all(extent, first, write.checksums, |block, before| {
-            // If the previous checksum is not cached, assume that the block was zero.
-            if before.is_none_or(|before| !before.has_data()) {
-                self.first_writes.borrow_mut().add(extent, block, ticket.record);
-            }
-        });
-        self.after_publish(extent, write.change.version, write.blocks);
+        self.load.end(write.blocks.count());
+        self.allocator.end_write(&target);
     }
 
     /// Makes new checksums visible. Before the change completes, they would fail reads of the old data (PROTOCOL S8).
-    pub(super) fn publish(
+    #[inline]
+    fn publish(&self, extent: PhysicalExtent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+        debug_assert_eq!(checksums.len(), blocks.count() as usize, "each block has a checksum");
+        self.checksums.cache_mut().set_all(extent, blocks.first(), checksums);
+        if self.checksums.cache().is_checkpoint_due() {
+            self.journal.checkpoint_due.notify_one();
+        }
+        if self.exports.has_exports() {
+            self.exports.track_export(extent, ExportChange::Changed(blocks));
+        }
+        self.tables.borrow_mut().record_write(extent, version);
+    }
+
+    /// Gives blocks a checksum that stands for no data, once the record of that is written.
+    pub(super) fn publish_cleared(
         &self,
         extent: PhysicalExtent,
         version: Version,
         blocks: Blocks,
-        checksums: &[Checksum],
+        marker: Checksum,
     ) {
-        debug_assert_eq!(checksums.len(), blocks.count() as usize, "each block has a checksum");
-        self.cache.borrow_mut().set_all(extent, blocks.first(), checksums, |_, _| {});
-        self.after_publish(extent, version, blocks);
+        debug_assert!(!marker.has_data(), "cleared blocks are not read from the device");
+        self.publish(extent, version, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
+        self.tables.borrow_mut().info_mut(extent).cleared_at = self.flushes.durable_at();
     }
 
-    #[inline]
-    fn after_publish(&self, extent: PhysicalExtent, version: Version, blocks: Blocks) {
-        if self.cache.borrow().is_checkpoint_due() {
-            self.journal.checkpoint_due.notify_one();
+    /// Waits until nothing can bring back the data of the extents whose free records are written: neither a power loss
+    /// nor a late write-back (PROTOCOL S7).
+    async fn prepare_reuse(&self) -> Result<(), LaneError> {
+        if !self.device.world.bug(Bug::FreeBeforeWriteBack) {
+            self.log.drain().await?;
         }
-        if !self.exports.borrow().is_empty() {
-            self.track_export(extent, ExportChange::Changed(blocks));
-        }
-        let suspect = self.tables.borrow_mut().record_write(extent, version, self.ticks.get());
-        if suspect {
-            self.mark_verified(extent, blocks);
-        }
+        self.log.flush().await
     }
 
     /// Retains a record so that it can be carried forward until it is committed (PROTOCOL S1).
@@ -444,221 +533,25 @@ impl<W: World> Inner<W> {
         }
     }
 
-    /// Counts a write as in flight if the extent is allocated and the journal has space.
-    #[inline]
-    fn try_begin_write(&self, change: Change, blocks: Blocks) -> Option<WritableExtent> {
-        if !self.journal.has_space(SpaceClass::Ordinary) || self.journal.check().is_err() {
-            return None;
-        }
-        let mut tables = self.tables.borrow_mut();
-        let extent = tables.find(change.extent)?;
-        let info = tables.info_mut(extent);
-        info.in_flight += 1;
-        debug_assert_eq!(info.id, change.extent, "the index leads to the extent that stores the data");
-        let is_open = info.open == OpenState::Open;
-        drop(tables);
-        let is_opening = !is_open && self.begin_opening(extent, blocks);
-        Some(WritableExtent { extent, is_opening, allocation: None })
-    }
-
-    /// Like [`Inner::try_begin_write`], but waits for journal space and allocates the extent (design §6).
-    pub(super) async fn begin_write(
-        self: &Rc<Self>,
-        change: Change,
-        blocks: Blocks,
-    ) -> Result<WritableExtent, LaneError> {
-        loop {
-            self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            if let Some(target) = self.try_begin_write(change, blocks) {
-                return Ok(target);
-            }
-            if let Some(target) = self.allocate(change).await? {
-                return Ok(target);
-            }
-        }
-    }
-
-    /// Returns whether all `blocks` are known to be unwritten. Such blocks need no open record, because their data is
-    /// invisible without its write record (PROTOCOL S12).
-    fn were_never_written(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
-        let mut cache = self.cache.borrow_mut();
-        cache
-            .get_all(extent, blocks)
-            .is_some_and(|mut all| all.all(|checksum| checksum == Checksum::UNWRITTEN))
-    }
-
-    /// Returns whether writing `blocks` needs an open record, and appends it unless another write already has. The
-    /// write's own record follows it, so waiting for that one makes both durable (PROTOCOL S6, S12).
-    #[inline(never)]
-    fn begin_opening(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
-        if self.world.bug(Bug::SkipOpenRecord) || self.were_never_written(extent, blocks) {
-            return false;
-        }
-        if self.tables.borrow().info(extent).open == OpenState::Closed {
-            self.tables.borrow_mut().set_open(extent, OpenState::Opening);
-            self.journal.append(&Record::Open { extent }).done();
-        }
-        true
-    }
-
-    /// Allocates an extent, acquiring a slab if necessary. Returns `None` if another task allocated it concurrently.
-    pub(super) async fn allocate(
-        self: &Rc<Self>,
-        change: Change,
-    ) -> Result<Option<WritableExtent>, LaneError> {
-        if change.extent.is_pack() {
-            self.check_layers_allowed()?;
-        }
-        let mut failed_attempts = 0;
-        while failed_attempts < SLAB_CLAIM_ATTEMPTS {
-            self.reserve_next(change.extent).await?;
-            if self.tables.borrow().find(change.extent).is_some() {
-                return Ok(None);
-            }
-            if self.tables.borrow().next_free().is_some() {
-                self.charge_extent(change)?;
-            }
-            let allocated = self.tables.borrow_mut().allocate(change.extent, change.shard);
-            if let Some(extent) = allocated {
-                let mut tables = self.tables.borrow_mut();
-                tables.begin_io(extent);
-                // Set the version immediately: a resyncing replica may still have an earlier allocation of this extent
-                // (R5).
-                tables.modify(extent).last = change.version;
-                drop(tables);
-                if change.extent.is_pack() {
-                    self.index_pack(extent);
-                }
-                let record = Record::Allocate { subject: subject(change, extent), extent_id: change.extent };
-                let ticket = self.journal.append(&record);
-                // No wait is needed, because the first write's record follows it in the journal (S12).
-                ticket.mark_completed();
-                let mut cache = self.cache.borrow_mut();
-                if !self.world.bug(Bug::KeepChecksumsAtAllocation) {
-                    cache.remove(extent);
-                }
-                cache.install(extent, &[Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
-                return Ok(Some(WritableExtent { extent, is_opening: false, allocation: Some(ticket) }));
-            }
-            if self.world.bug(Bug::CapacityBeforeHandover) && self.slabs.unowned() == 0 {
-                break;
-            }
-            // Waiting here would hold up the move that frees the space.
-            if self.expects_space.get() && self.is_exporting(change.shard) && self.slabs.unowned() == 0 {
-                break;
-            }
-            // Losing a free extent to a concurrent writer does not mean that the device is full, so it is not counted.
-            if !self.claim_slab().await? {
-                failed_attempts += 1;
-            }
-            if self.tables.borrow().find(change.extent).is_some() {
-                return Ok(None);
-            }
-        }
-        self.slabs.stop_waiting(self.site.lane);
-        Err(LaneError::NoSpace { extent: change.extent, is_temporary: self.expects_space.get() })
-    }
-
-    /// Preallocates the next free extent on a sparse device, because running out of space mid-write would leave blocks
-    /// undefined. The caller gets that extent if it allocates before its next await.
-    async fn reserve_next(&self, id: ExtentId) -> Result<(), LaneError> {
-        if !self.disk.geometry().sparse {
-            return Ok(());
-        }
-        let _guard = self.allocation_lock.lock().await;
-        loop {
-            if self.tables.borrow().find(id).is_some() {
-                return Ok(());
-            }
-            let Some(next) = self.tables.borrow().next_free() else { return Ok(()) };
-            let first = self.site.layout.extent_block(next, 0);
-            self.disk.reserve(first..first + u64::from(EXTENT_BLOCKS)).await?;
-            // A lower-numbered extent may have been freed in the meantime.
-            if self.tables.borrow().next_free() == Some(next) {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Acquires an unowned slab unless the lane has free extents (PROTOCOL S7). If none is available, waits one tick
-    /// for another lane to release one and returns false.
-    pub(super) async fn claim_slab(&self) -> Result<bool, LaneError> {
-        let guard = self.allocation_lock.lock().await;
-        if self.tables.borrow().next_free().is_some() {
-            return Ok(true);
-        }
-        let Some((slab, generation)) = self.slabs.acquire(self.site.lane) else {
-            drop(guard);
-            self.world.sleep(super::TICK).await;
-            return Ok(false);
-        };
-        if let Err(full) = self.disk.reserve(self.site.layout.slab(slab).metadata()).await {
-            self.slabs.release(slab, generation);
-            return Err(full.into());
-        }
-        if !self.world.bug(Bug::TakeSlabBeforeReleaseDurable) {
-            self.write_owner(slab, Owner { lane: Some(self.site.lane), generation }).await?;
-        }
-        let ticket = self.journal.append(&Record::SlabAcquired { slab, generation });
-        ticket.done();
-        let pages = vec![None; self.site.layout.table_pages() as usize];
-        self.tables.borrow_mut().add_slab(slab, generation, pages, &[]);
-        Ok(true)
-    }
-
-    /// Releases an empty slab. The release is durable before another lane can acquire it (PROTOCOL S7).
-    pub(super) async fn release_slab(&self) -> Result<(), LaneError> {
-        let guard = self.allocation_lock.lock().await;
-        // Retry on a later tick. Waiting for journal space here would deadlock a closing lane.
-        if !self.journal.has_space(SpaceClass::Reserve) {
-            return Ok(());
-        }
-        let Some((slab, generation)) = self.tables.borrow().empty_slab() else { return Ok(()) };
-        self.tables.borrow_mut().remove_slab(slab);
-        let ticket = self.journal.append(&Record::SlabReleased { slab, generation });
-        ticket.done();
-        if !self.world.bug(Bug::TakeSlabBeforeReleaseDurable) {
-            self.journal.wait_durable(&ticket).await?;
-            self.flush().await?;
-            self.write_owner(slab, Owner { lane: None, generation: generation + 1 }).await?;
-        }
-        self.slabs.release(slab, generation + 1);
-        drop(guard);
-        Ok(())
-    }
-
-    /// Durably records the owner of a slab.
-    pub(super) async fn write_owner(&self, slab: Slab, owner: Owner) -> Result<(), LaneError> {
-        let written = self.slabs.write_header(&self.world, &self.disk, slab, owner).await;
-        if let Err(error) = &written {
-            // Ownership is now unknown. Stop the lane, or each further write would leak another slab.
-            self.journal.stop(&format!("failed to write slab header: {error}"));
-        }
-        written?;
-        self.flush().await
-    }
-
     /// Discards a freed extent. Best effort: errors are only logged.
     async fn discard(&self, extent: PhysicalExtent) {
-        if !self.disk.geometry().discard {
+        if !self.device.disk.geometry().discard {
             return;
         }
-        let first = self.site.layout.extent_block(extent, 0);
+        let first = self.device.site.layout.extent_block(extent, 0);
         let blocks = first..first + u64::from(EXTENT_BLOCKS);
-        if let Err(error) = self.disk.discard(blocks).await {
+        if let Err(error) = self.device.disk.discard(blocks).await {
             tracing::debug!(%error, "failed to discard freed extent");
         }
     }
 
-    /// Marks blocks of a suspect extent as verified, and clears the suspect flag once all are.
-    pub(super) fn mark_verified(&self, extent: PhysicalExtent, blocks: Blocks) {
-        let mut tables = self.tables.borrow_mut();
-        let info = tables.info(extent);
-        if info.suspect
-            && info.state == ExtentState::Allocated
-            && self.suspects.borrow_mut().mark_verified(extent, blocks)
-        {
-            tables.modify(extent).suspect = false;
-        }
+    /// Returns the number of writes by method since the lane was opened.
+    pub(super) fn write_counts(&self) -> &WriteCounts {
+        &self.write_counts
+    }
+
+    /// Returns the number of freed extents that are not reusable yet.
+    pub(super) fn pending_frees(&self) -> usize {
+        self.pending_frees.get()
     }
 }

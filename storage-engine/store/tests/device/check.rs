@@ -52,7 +52,7 @@ fn crashed_device_has_no_findings() {
     let report = report.expect("open device");
     assert_eq!(report.findings, []);
     assert_eq!(report.worst(), None);
-    // Eight blocks in the closed extent, seven in the open one (the eighth was zeroed) and one in the new one.
+    // Eight blocks in the unchanged extent, seven in the changed one (the eighth was zeroed) and one in the new one.
     let counts = Counts { journal_blocks: 4, extents: 3, checksum_pages: 2, data_blocks: 8 + 7 + 1 };
     assert_eq!(report.counts, counts);
     assert_eq!(progress.last(), Some(&Progress { done: 3, total: 3 }));
@@ -161,23 +161,42 @@ fn stale_slab_header_is_a_warning_and_newer_header_wins() {
 }
 
 #[test]
-fn unrecorded_data_is_an_error_in_single_replica_mode() {
+fn logged_block_is_a_warning_until_it_is_in_place() {
     let fixture = Fixture::new();
-    fixture.enable_single_replica_mode();
+    fixture.log_write(3);
+    let address = fixture.superblock.layout.extent_block(fixture.changed, 3);
+    let component = Component::Data { extent: fixture.changed, extent_id: id(32), blocks: vec![3] };
+    assert_eq!(single_finding(&fixture), (Severity::Warning, component, Some(address)));
+    fixture.data(fixture.changed, 32, 3, 2);
     assert_eq!(findings(&fixture), []);
-    fixture.data(fixture.open, 32, 6, 3);
+}
+
+#[test]
+fn torn_block_is_an_error_only_without_an_intact_logged_copy() {
+    let fixture = Fixture::new();
+    let copy = fixture.log_write(3);
+    fixture.corrupt(fixture.superblock.layout.extent_block(fixture.changed, 3));
+    assert_eq!(single_severity(&fixture), Severity::Warning);
+    fixture.corrupt(copy);
     assert_eq!(single_severity(&fixture), Severity::Error);
 }
 
 #[test]
-fn torn_block_is_an_error_only_without_an_intact_staged_copy() {
+fn missing_data_is_an_error_only_below_the_commit_watermark() {
     let fixture = Fixture::new();
-    fixture.enable_single_replica_mode();
-    let copy = fixture.stage_write(3);
-    fixture.corrupt(fixture.superblock.layout.extent_block(fixture.open, 3));
-    assert_eq!(single_severity(&fixture), Severity::Warning);
-    fixture.corrupt(copy);
+    fixture.commit(8);
+    assert_eq!(findings(&fixture), []);
+    fixture.commit(9);
     assert_eq!(single_severity(&fixture), Severity::Error);
+}
+
+#[test]
+fn bad_sector_is_an_error_of_its_block() {
+    let fixture = Fixture::new();
+    let address = fixture.superblock.layout.extent_block(fixture.unchanged, 2);
+    fixture.disk.device().make_unreadable(address);
+    let component = Component::Data { extent: fixture.unchanged, extent_id: id(0), blocks: vec![2] };
+    assert_eq!(single_finding(&fixture), (Severity::Error, component, Some(address)));
 }
 
 #[test]
@@ -194,7 +213,7 @@ fn a_bad_table_page_is_an_error() {
 #[test]
 fn a_bad_checksum_page_is_an_error() {
     let fixture = Fixture::new();
-    let extent = fixture.closed;
+    let extent = fixture.unchanged;
     let address = fixture.superblock.layout.checksum_page(extent, Slot::Odd);
     fixture.corrupt(address);
     let component = Component::ChecksumPage { extent, extent_id: id(0) };
@@ -202,26 +221,26 @@ fn a_bad_checksum_page_is_an_error() {
 }
 
 #[test]
-fn mismatch_is_an_error_in_closed_extent_and_a_warning_in_open_extent() {
+fn mismatch_is_an_error_in_any_allocated_extent() {
     let blocks = |fixture: &Fixture, extent: PhysicalExtent, corrupted: &[u32]| {
         for block in corrupted {
             fixture.corrupt(fixture.superblock.layout.extent_block(extent, *block));
         }
     };
     let fixture = Fixture::new();
-    blocks(&fixture, fixture.closed, &[2, 4]);
-    let address = fixture.superblock.layout.extent_block(fixture.closed, 2);
-    let component = Component::Data { extent: fixture.closed, extent_id: id(0), blocks: vec![2, 4] };
+    blocks(&fixture, fixture.unchanged, &[2, 4]);
+    let address = fixture.superblock.layout.extent_block(fixture.unchanged, 2);
+    let component = Component::Data { extent: fixture.unchanged, extent_id: id(0), blocks: vec![2, 4] };
     assert_eq!(single_finding(&fixture), (Severity::Error, component, Some(address)));
     assert_eq!(check(&fixture.disk, Depth::Metadata).findings, [], "a metadata check does not read data");
 
     let fixture = Fixture::new();
-    blocks(&fixture, fixture.open, &[6]);
-    assert_eq!(single_severity(&fixture), Severity::Warning);
+    blocks(&fixture, fixture.changed, &[6]);
+    assert_eq!(single_severity(&fixture), Severity::Error);
 
     let fixture = Fixture::new();
     blocks(&fixture, fixture.fresh, &[0]);
-    assert_eq!(single_severity(&fixture), Severity::Error, "the write has landed and the extent is closed");
+    assert_eq!(single_severity(&fixture), Severity::Error, "the write has landed");
 
     let fixture = Fixture::new();
     blocks(&fixture, fixture.freed, &[0, 1, 2]);
@@ -231,19 +250,19 @@ fn mismatch_is_an_error_in_closed_extent_and_a_warning_in_open_extent() {
 #[test]
 fn in_doubt_write_accepts_old_or_new_data() {
     let fixture = Fixture::new();
-    fixture.data(fixture.open, 32, 5, 2);
+    fixture.data(fixture.changed, 32, 5, 2);
     assert_eq!(findings(&fixture), [], "new data is accepted");
-    fixture.data(fixture.open, 32, 5, 3);
-    assert_eq!(single_severity(&fixture), Severity::Warning, "unrecorded data is a warning");
+    fixture.data(fixture.changed, 32, 5, 3);
+    assert_eq!(single_severity(&fixture), Severity::Error, "a crash leaves no data without its record");
 }
 
 #[test]
 fn misdirected_write_is_reported_at_its_address() {
     let fixture = Fixture::new();
-    fixture.data(fixture.closed, 0, 3, 1);
+    fixture.data(fixture.unchanged, 0, 3, 1);
     assert_eq!(findings(&fixture), []);
-    let elsewhere = fixture.superblock.layout.extent_block(fixture.closed, 4);
-    let bytes = fixture.disk.block(fixture.superblock.layout.extent_block(fixture.closed, 3));
+    let elsewhere = fixture.superblock.layout.extent_block(fixture.unchanged, 4);
+    let bytes = fixture.disk.block(fixture.superblock.layout.extent_block(fixture.unchanged, 3));
     fixture.disk.poke(elsewhere * BLOCK_BYTES as u64, &bytes);
     let (_, _, address) = single_finding(&fixture);
     assert_eq!(address, Some(elsewhere));

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, VolumeId, World};
+use ashlar_io::{Buffer, PrimaryEpoch, SegmentIndex, Tearing, VolumeId, World};
 use ashlar_sim::disk::{Device, DeviceSettings, SimDisk};
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_sim::process::ProcessSettings;
 use ashlar_sim::world::SimWorld;
-use ashlar_store::device::{self, CheckReport, Component, Depth, Finding, Severity};
+use ashlar_store::device::{self, CheckReport, Depth, Severity};
 use ashlar_store::lane::{
-    Change, Lane, LaneConfig, LaneError, LaneLocation, Order, Origin, ShardSlot, SlabMap, Write,
+    Change, Lane, LaneConfig, LaneError, LaneLocation, Origin, ShardSlot, SlabMap, Write,
 };
 use ashlar_store::{
     Blocks, Checksum, Checksummer, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex,
@@ -74,8 +74,7 @@ async fn writer(
             _ => {
                 let checksums: Vec<Checksum> = Checksummer::new(extent).checksums(first, &buffer).collect();
                 let data = buffer.freeze();
-                let order = Order::Parallel;
-                lane.write(&Write { change, blocks, checksums: &checksums, data: &data, order }).await?;
+                lane.write(&Write { change, blocks, checksums: &checksums, data: &data }).await?;
             }
         }
         let committed = {
@@ -83,7 +82,11 @@ async fn writer(
             sequence.in_flight.remove(&assigned);
             sequence.in_flight.first().map_or(sequence.last, |open| open - 1)
         };
-        lane.mark_committed(shard, Version { epoch: PrimaryEpoch(1), sequence: committed });
+        // Only durable changes may be committed (PROTOCOL S1).
+        if !lane.is_volatile() || world.random().is_multiple_of(32) {
+            lane.flush().await?;
+            lane.mark_committed(shard, Version { epoch: PrimaryEpoch(1), sequence: committed });
+        }
     }
 }
 
@@ -175,7 +178,11 @@ fn run_with_crashes(seed: u64, settings: DeviceSettings) -> (Vec<CheckReport>, C
 #[test]
 fn check_finds_no_errors_after_random_crashes() {
     let mut verified = 0;
-    for (seed, settings) in [(1, DeviceSettings::durable(BLOCKS)), (2, DeviceSettings::volatile(BLOCKS))] {
+    let mut tearing = DeviceSettings::volatile(BLOCKS);
+    tearing.geometry.tearing = Tearing::Torn;
+    for (seed, settings) in
+        (1..).zip([DeviceSettings::durable(BLOCKS), DeviceSettings::volatile(BLOCKS), tearing])
+    {
         let (reports, last) = run_with_crashes(seed, settings);
         for report in &reports {
             let errors = report.findings.iter().filter(|finding| finding.severity == Severity::Error);
@@ -184,11 +191,7 @@ fn check_finds_no_errors_after_random_crashes() {
             assert!(report.counts.journal_blocks > 0 && report.counts.extents > 0, "{:?}", report.counts);
             verified += report.counts.data_blocks;
         }
-        // Data written without its record stays suspect until it is compared with another replica (PROTOCOL S2).
-        let is_expected = |finding: &Finding| {
-            finding.severity == Severity::Warning && matches!(finding.component, Component::Data { .. })
-        };
-        assert!(last.findings.iter().all(is_expected), "seed {seed}: {:?}", last.findings);
+        assert_eq!(last.findings, [], "seed {seed}");
     }
     assert!(verified > 1000, "{verified} blocks were verified");
 }

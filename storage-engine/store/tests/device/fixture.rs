@@ -4,10 +4,11 @@ use std::cell::Cell;
 
 use ashlar_io::{BLOCK_BYTES, PrimaryEpoch, SegmentIndex, VolumeId};
 use ashlar_sim::disk::SimDisk;
+use ashlar_store::checksum::Fingerprint;
 use ashlar_store::device::inspect::EventKind;
 use ashlar_store::format::{
     Allocation, BlockLocation, ChangeSubject, DeviceId, Entry, ExtentCounts, JournalBuilder, JournalHeader,
-    PageRef, PhysicalExtent, Record, RecordChecksums, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
+    PageRef, PhysicalExtent, Record, RecordData, Root, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
     Superblock, TablePage, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
@@ -32,10 +33,10 @@ pub(crate) const JOURNAL: std::ops::RangeInclusive<u64> = 10..=13;
 pub(crate) struct Fixture {
     pub(crate) disk: SimDisk,
     pub(crate) superblock: Superblock,
-    /// Closed, with eight blocks.
-    pub(crate) closed: PhysicalExtent,
-    /// Open. Block 5 has an in-doubt overwrite; block 6 has a write since the checkpoint that landed.
-    pub(crate) open: PhysicalExtent,
+    /// Unchanged since the checkpoint, with eight blocks.
+    pub(crate) unchanged: PhysicalExtent,
+    /// Block 5 has an in-doubt overwrite; block 6 has a write since the checkpoint that landed.
+    pub(crate) changed: PhysicalExtent,
     /// Allocated since the checkpoint; block 0 was written.
     pub(crate) fresh: PhysicalExtent,
     /// Freed since the checkpoint.
@@ -75,7 +76,6 @@ fn shard() -> ShardEntry {
     ShardEntry {
         slot: SHARD,
         shard: ShardId { segment: SEGMENT, index: ShardIndex(0) },
-        single: false,
         stage: ShardStage::Live,
         committed: version(4),
         base: version(4),
@@ -93,9 +93,37 @@ fn subject(extent: PhysicalExtent, index: u32, sequence: u64) -> ChangeSubject {
     }
 }
 
-/// Returns the expected history of block 5 of [`Fixture::open`].
+fn one(block: u32) -> Blocks {
+    Blocks::new(block, 1).expect("valid block range")
+}
+
+/// What a record says about the data of one block.
+struct Written {
+    block: u32,
+    checksum: [Checksum; 1],
+    fingerprint: [Fingerprint; 1],
+}
+
+impl Written {
+    fn new(index: u32, block: u32, version: u8) -> Self {
+        let fingerprint = [Fingerprint::of(&bytes(index, block, version))];
+        Self { block, checksum: [checksum(index, block, version)], fingerprint }
+    }
+
+    fn record(&self, subject: ChangeSubject, log_address: Option<u64>) -> Record<'_> {
+        let data = RecordData { fingerprints: self.fingerprint[..].into(), log_address };
+        Record::Write {
+            subject,
+            blocks: one(self.block),
+            checksums: self.checksum[..].into(),
+            data: Some(data),
+        }
+    }
+}
+
+/// Returns the expected history of block 5 of [`Fixture::changed`].
 pub(crate) fn events() -> Vec<(u64, bool, EventKind)> {
-    vec![(106, false, EventKind::Written(checksum(32, 5, 2)))]
+    vec![(105, false, EventKind::Written { checksum: checksum(32, 5, 2), log_address: None })]
 }
 
 impl Fixture {
@@ -103,12 +131,12 @@ impl Fixture {
         let disk = blank_disk(BLOCKS);
         let superblock = format(&disk, &options(7)).expect("format empty disk");
         let extent = |index| superblock.layout.extent(SLAB, index);
-        let closed = extent(0);
-        let open = extent(1);
+        let unchanged = extent(0);
+        let changed = extent(1);
         let fresh = extent(2);
         let freed = extent(63);
         let end = Cell::new(JournalEnd { sequence: *JOURNAL.start(), predecessor: 77, first_record: 100 });
-        let fixture = Self { disk, superblock, closed, open, fresh, freed, end };
+        let fixture = Self { disk, superblock, unchanged, changed, fresh, freed, end };
         fixture.slab_header(Some(LANE), 1);
         let pages = fixture.table();
         fixture.root(pages);
@@ -156,7 +184,7 @@ impl Fixture {
             shard: SHARD,
             last: version(3),
             open: false,
-            suspect: false,
+            needs_comparison: false,
             page_crc: Some(page.crc),
         };
         Entry { page_generation: generation, allocation: Some(allocation) }
@@ -165,7 +193,9 @@ impl Fixture {
     /// Writes the checkpointed table pages.
     fn table(&self) -> Vec<Option<PageRef>> {
         let mut entries = vec![Entry::default(); 64];
-        for (extent, generation, index) in [(self.closed, 1, 0), (self.open, 2, 32), (self.freed, 5, 96)] {
+        for (extent, generation, index) in
+            [(self.unchanged, 1, 0), (self.changed, 2, 32), (self.freed, 5, 96)]
+        {
             let (_, offset) = self.superblock.layout.slab_of(extent);
             entries[offset as usize] = self.checksums(extent, generation, index, 0..8);
         }
@@ -208,40 +238,26 @@ impl Fixture {
     }
 
     fn journal(&self) {
-        let one = |block| Blocks::new(block, 1).expect("valid block range");
-        let landed = [checksum(32, 6, 1)];
-        let unknown = [checksum(32, 5, 2)];
-        let fresh = [checksum(64, 0, 1)];
+        let landed = Written::new(32, 6, 1);
+        let unknown = Written::new(32, 5, 2);
+        let fresh = Written::new(64, 0, 1);
         let records: [&[Record<'_>]; 4] = [
             &[
-                Record::Open { extent: self.open },
-                Record::Write {
-                    subject: subject(self.open, 32, 5),
-                    blocks: one(6),
-                    checksums: RecordChecksums::from(&landed[..]),
-                },
+                landed.record(subject(self.changed, 32, 5), None),
                 Record::Free { subject: subject(self.freed, 96, 6) },
             ],
             &[
                 Record::Allocate { subject: subject(self.fresh, 64, 7), extent_id: id(64) },
-                Record::Write {
-                    subject: subject(self.fresh, 64, 7),
-                    blocks: one(0),
-                    checksums: RecordChecksums::from(&fresh[..]),
-                },
-                Record::Zero { subject: subject(self.open, 32, 8), blocks: one(7) },
+                fresh.record(subject(self.fresh, 64, 7), None),
+                Record::Zero { subject: subject(self.changed, 32, 8), blocks: one(7) },
             ],
-            &[Record::Write {
-                subject: subject(self.open, 32, 9),
-                blocks: one(5),
-                checksums: RecordChecksums::from(&unknown[..]),
-            }],
+            &[unknown.record(subject(self.changed, 32, 9), None)],
             &[Record::Committed { shard: SHARD, version: version(7) }],
         ];
         for block in records {
             self.append(block);
         }
-        self.data(self.open, 32, 6, 1);
+        self.data(self.changed, 32, 6, 1);
         self.data(self.fresh, 64, 0, 1);
     }
 
@@ -258,7 +274,7 @@ impl Fixture {
             predecessor,
             first_record,
             acked_through: sequence - 1,
-            landed: first_record.min(106),
+            landed: first_record.min(105),
         };
         let first_record = first_record + u64::from(builder.records());
         let (block, predecessor) = builder.seal(&header, &self.superblock.layout, self.device(), LANE);
@@ -267,23 +283,18 @@ impl Fixture {
         self.end.set(JournalEnd { sequence: sequence + 1, predecessor, first_record });
     }
 
-    /// Journals the switch to single-replica mode.
-    pub(crate) fn enable_single_replica_mode(&self) {
-        self.append(&[Record::Shard(ShardEntry { single: true, ..shard() })]);
+    /// Logs an overwrite of `block` of [`Fixture::changed`]. Returns the address of the copy.
+    pub(crate) fn log_write(&self, block: u32) -> u64 {
+        let log = self.superblock.layout.extent(SLAB, 10);
+        self.data(log, 32, block, 2);
+        let address = self.superblock.layout.extent_block(log, block);
+        self.append(&[Written::new(32, block, 2).record(subject(self.changed, 32, 10), Some(address))]);
+        address
     }
 
-    /// Stages and journals an overwrite of `block` of the open extent. Returns the address of the staged copy.
-    pub(crate) fn stage_write(&self, block: u32) -> u64 {
-        let staging = self.superblock.layout.extent(SLAB, 10);
-        self.data(staging, 32, block, 2);
-        let address = self.superblock.layout.extent_block(staging, block);
-        let blocks = Blocks::new(block, 1).expect("valid block range");
-        let checksums = [checksum(32, block, 2)];
-        self.append(&[
-            Record::Staged { extent: self.open, blocks, address },
-            Record::Write { subject: subject(self.open, 32, 10), blocks, checksums: checksums[..].into() },
-        ]);
-        address
+    /// Journals a commit watermark.
+    pub(crate) fn commit(&self, sequence: u64) {
+        self.append(&[Record::Committed { shard: SHARD, version: version(sequence) }]);
     }
 
     /// Writes a header of the slab.

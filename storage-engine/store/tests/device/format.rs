@@ -90,12 +90,12 @@ fn a_device_is_not_formatted_again_unless_forced() {
 }
 
 #[test]
-fn writes_are_staged_if_the_disk_can_tear_them_or_on_request() {
-    let is_staged =
+fn overwrites_are_logged_if_the_disk_can_tear_them_or_on_request() {
+    let is_logged =
         |disk, torn| format(&disk, &FormatOptions { torn, ..options(1) }).expect("format").non_atomic_writes;
-    assert!(is_staged(blank_disk(BLOCKS).tearing(), TornBlocks::Detect));
-    assert!(is_staged(blank_disk(BLOCKS), TornBlocks::Stage));
-    assert!(!is_staged(blank_disk(BLOCKS), TornBlocks::Detect));
+    assert!(is_logged(blank_disk(BLOCKS).tearing(), TornBlocks::Detect));
+    assert!(is_logged(blank_disk(BLOCKS), TornBlocks::Assume));
+    assert!(!is_logged(blank_disk(BLOCKS), TornBlocks::Detect));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn crash_at_every_write(disk: &SimDisk, options: &FormatOptions, mut verify: imp
 #[test]
 fn crash_leaves_unformatted_or_complete_device() {
     for disk in [blank_disk(BLOCKS), blank_disk(BLOCKS).tearing()] {
-        let options = FormatOptions { torn: TornBlocks::Stage, ..options(1) };
+        let options = FormatOptions { torn: TornBlocks::Assume, ..options(1) };
         let mut unformatted = 0;
         let mut complete = 0;
         crash_at_every_write(&disk, &options, |disk| match run(device::open(&world(), disk)) {

@@ -1,7 +1,7 @@
 //! Tests for offline device inspection.
 
 use ashlar_store::device;
-use ashlar_store::device::inspect::{JournalSummary, RootReport, SlabReport};
+use ashlar_store::device::inspect::{EventKind, JournalSummary, RootReport, SlabReport};
 use ashlar_store::format::Slot;
 
 use crate::device::disk::{run, world};
@@ -24,17 +24,16 @@ fn inspect_reports_state_after_crash() {
         end: 14,
         incarnation: 3,
         first_record: 100,
-        next_record: 108,
-        landed: 106,
+        next_record: 107,
+        landed: 105,
         gap: None,
     };
     assert_eq!(lane.journal, Some(journal));
     assert_eq!(lane.shards[0].committed, version(7), "the journal has a later mark than the root");
     assert_eq!(lane.slabs, [SlabReport { slab: SLAB, generation: 1, used: 3, free: 61 }]);
     let extents: Vec<_> =
-        lane.extents.iter().map(|extent| (extent.extent, extent.extent_id, extent.open)).collect();
-    let expected =
-        [(fixture.closed, id(0), false), (fixture.open, id(32), true), (fixture.fresh, id(64), false)];
+        lane.extents.iter().map(|extent| (extent.extent, extent.extent_id, extent.in_doubt_blocks)).collect();
+    let expected = [(fixture.unchanged, id(0), 0), (fixture.changed, id(32), 1), (fixture.fresh, id(64), 0)];
     assert_eq!(extents, expected);
     assert_eq!(lane.extents[1].last, version(9));
     assert_eq!(lane.extents[1].checksum_page, Some(2));
@@ -47,15 +46,24 @@ fn block_history_reports_page_records_and_data() {
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     let [history] = histories.as_slice() else { panic!("expected exactly one lane: {histories:?}") };
     assert_eq!(history.lane, LANE);
-    assert_eq!(history.extent, fixture.open);
-    assert_eq!(history.address, fixture.superblock.layout.extent_block(fixture.open, 5));
+    assert_eq!(history.extent, fixture.changed);
+    assert_eq!(history.address, fixture.superblock.layout.extent_block(fixture.changed, 5));
     assert_eq!(history.page, Ok(checksum(32, 5, 1)));
     let shown: Vec<_> = history.events.iter().map(|event| (event.record, event.landed, event.kind)).collect();
     assert_eq!(shown, events());
     assert_eq!(history.found, checksum(32, 5, 1), "the old bytes are still there");
-    fixture.data(fixture.open, 32, 5, 2);
+    fixture.data(fixture.changed, 32, 5, 2);
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     assert_eq!(histories[0].found, checksum(32, 5, 2));
+}
+
+#[test]
+fn block_history_locates_the_logged_copy() {
+    let fixture = Fixture::new();
+    let copy = fixture.log_write(3);
+    let histories = run(device::history(&world(), &fixture.disk, id(32), 3)).expect("open device");
+    let expected = EventKind::Written { checksum: checksum(32, 3, 2), log_address: Some(copy) };
+    assert_eq!(histories[0].events[0].kind, expected);
 }
 
 #[test]
@@ -68,7 +76,7 @@ fn unallocated_block_has_no_history() {
 #[test]
 fn history_reports_corrupt_checksum_page() {
     let fixture = Fixture::new();
-    fixture.corrupt(fixture.superblock.layout.checksum_page(fixture.open, Slot::Even));
+    fixture.corrupt(fixture.superblock.layout.checksum_page(fixture.changed, Slot::Even));
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
     assert!(histories[0].page.is_err());
 }

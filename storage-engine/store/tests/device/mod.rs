@@ -2,6 +2,7 @@
 
 mod catalog;
 mod check;
+mod conversion;
 mod crashed_lanes;
 mod disk;
 mod fixture;

@@ -1,11 +1,12 @@
 //! Tests for journal record round trips and rejection of malformed records.
 
 use ashlar_io::{PrimaryEpoch, SegmentIndex, VolumeId};
+use ashlar_store::checksum::Fingerprint;
 use ashlar_store::format::journal::{MAX_WRITE_BLOCKS, RECORD_BYTES};
 use ashlar_store::format::record::BadRecord;
 use ashlar_store::format::{
     ChangeSubject, JournalBlock, JournalBuilder, JournalHeader, PhysicalExtent, Record, RecordChecksums,
-    ShardEntry, Slab,
+    RecordData, ShardEntry, Slab,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
 use ashlar_store::{
@@ -15,20 +16,22 @@ use ashlar_store::{
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use crate::format::samples;
+use crate::format::{golden, samples};
 
-/// A record that owns its checksums.
+/// A record that owns its checksums and fingerprints.
 #[derive(Debug, Clone)]
 struct OwnedRecord {
     record: Record<'static>,
     checksums: Vec<Checksum>,
+    fingerprints: Vec<Fingerprint>,
 }
 
 impl OwnedRecord {
     fn get(&self) -> Record<'_> {
         match self.record {
-            Record::Write { subject, blocks, .. } => {
-                Record::Write { subject, blocks, checksums: RecordChecksums::from(self.checksums.as_slice()) }
+            Record::Write { subject, blocks, data, .. } => {
+                let data = data.map(|data| RecordData { fingerprints: self.fingerprints[..].into(), ..data });
+                Record::Write { subject, blocks, checksums: self.checksums[..].into(), data }
             }
             record => record,
         }
@@ -74,11 +77,10 @@ fn blocks(max_count: u32) -> impl Strategy<Value = Blocks> {
 }
 
 fn shard() -> impl Strategy<Value = ShardEntry> {
-    (any::<u32>(), segment(), any::<u32>(), any::<bool>(), version(), version()).prop_map(
-        |(slot, segment, index, single, committed, base)| ShardEntry {
+    (any::<u32>(), segment(), any::<u32>(), version(), version()).prop_map(
+        |(slot, segment, index, committed, base)| ShardEntry {
             slot: ShardSlot(slot),
             shard: ShardId { segment, index: ShardIndex(index) },
-            single,
             stage: [ShardStage::Live, ShardStage::Incoming, ShardStage::Retired][index as usize % 3],
             committed,
             base,
@@ -87,12 +89,17 @@ fn shard() -> impl Strategy<Value = ShardEntry> {
 }
 
 fn record() -> impl Strategy<Value = OwnedRecord> {
-    let plain = |record| OwnedRecord { record, checksums: Vec::new() };
-    let write =
-        (subject(), blocks(MAX_WRITE_BLOCKS), any::<u32>()).prop_map(|(subject, blocks, seed)| OwnedRecord {
-            record: Record::Write { subject, blocks, checksums: RecordChecksums::from(&[][..]) },
+    let plain = |record| OwnedRecord { record, checksums: Vec::new(), fingerprints: Vec::new() };
+    let log_address = 0..samples::layout().device_blocks() - u64::from(MAX_WRITE_BLOCKS);
+    let data = prop::option::of(log_address)
+        .prop_map(|log_address| RecordData { fingerprints: [][..].into(), log_address });
+    let write = (subject(), blocks(MAX_WRITE_BLOCKS), any::<u32>(), prop::option::of(data)).prop_map(
+        |(subject, blocks, seed, data)| OwnedRecord {
+            record: Record::Write { subject, blocks, checksums: RecordChecksums::from(&[][..]), data },
             checksums: (0..blocks.count()).map(|block| Checksum(seed.wrapping_mul(block + 1))).collect(),
-        });
+            fingerprints: (0..blocks.count()).map(|block| Fingerprint(!seed ^ block)).collect(),
+        },
+    );
     let mark = || (any::<u32>().prop_map(ShardSlot), version(), any::<bool>());
     prop_oneof![
         4 => write,
@@ -103,12 +110,6 @@ fn record() -> impl Strategy<Value = OwnedRecord> {
             plain(Record::Allocate { subject, extent_id: ExtentId { segment, index: ExtentIndex(index) } })
         }),
         1 => subject().prop_map(move |subject| plain(Record::Free { subject })),
-        1 => (extent(), blocks(EXTENT_BLOCKS)).prop_map(move |(extent, blocks)| {
-            plain(Record::Staged { extent, blocks, address: u64::from(extent.0) * 7 })
-        }),
-        1 => extent().prop_map(move |extent| plain(Record::Open { extent })),
-        1 => extent().prop_map(move |extent| plain(Record::Close { extent })),
-        1 => extent().prop_map(move |extent| plain(Record::Suspect { extent })),
         1 => (extent(), 0..EXTENT_BLOCKS as u16, any::<u32>().prop_map(Checksum))
             .prop_map(move |(extent, block, checksum)| plain(Record::Resolved { extent, block, checksum })),
         1 => mark().prop_map(move |(shard, version, _)| plain(Record::Committed { shard, version })),
@@ -138,10 +139,62 @@ fn every_kind_has_its_documented_length() {
 }
 
 #[test]
+fn golden_data_records_round_trip() {
+    let records = [None, Some(0x00a1_b2c3)].map(samples::data_records).concat();
+    let golden = golden::check("data-records", &Vec::from_iter(records.iter().flat_map(encoded)));
+    let mut rest = &golden[..];
+    for (expected, expected_length) in records.into_iter().zip([56, 68, 64, 76]) {
+        assert_eq!(Record::decode(rest, &samples::layout()), Ok((expected, expected_length)));
+        rest = &rest[expected_length..];
+    }
+}
+
+/// Recovery compares these with what an earlier version has journaled.
+#[test]
+fn fingerprints_are_stable() {
+    let blocks =
+        [vec![0; 4096], vec![0xff; 4096], Vec::from_iter((0..4096).map(|offset| (offset % 251) as u8))];
+    golden::check("fingerprints", blocks.map(|block| Fingerprint::of(&block).0.to_le_bytes()).as_flattened());
+}
+
+#[test]
+fn staged_record_of_version_0_4_is_skipped() {
+    let bytes = [14, 0, 20, 0, 70, 0, 0, 0, 3, 0, 1, 0, 9, 9, 0, 0, 0, 0, 0, 0];
+    assert!(matches!(Record::decode(&bytes, &samples::layout()), Ok((Record::Obsolete { .. }, 20))));
+}
+
+#[test]
+fn logged_copy_must_lie_on_the_device() {
+    let layout = samples::layout();
+    for address in [layout.device_blocks() - 2, u64::MAX] {
+        for record in samples::data_records(Some(address)) {
+            assert_eq!(
+                Record::decode(&encoded(&record), &layout),
+                Err(BadRecord::Address { address, count: 3 })
+            );
+        }
+    }
+}
+
+#[test]
+fn data_flags_must_match_the_body() {
+    const FINGERPRINTS: u8 = 1 << 2;
+    const LOGGED: u8 = 1 << 3;
+    for record in [None, Some(7)].map(samples::data_records).concat() {
+        let original = encoded(&record);
+        for flags in [0, FINGERPRINTS, LOGGED, FINGERPRINTS | LOGGED] {
+            let mut bytes = original.clone();
+            bytes[1] = flags;
+            assert_eq!(Record::decode(&bytes, &samples::layout()).is_ok(), flags == original[1], "{flags}");
+        }
+    }
+}
+
+#[test]
 fn out_of_range_extent_or_slab_is_rejected() {
     let layout = samples::layout();
     let extent = PhysicalExtent(layout.extents());
-    let bytes = encoded(&Record::Open { extent });
+    let bytes = encoded(&Record::Imported { extent, version: Version::ZERO });
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Extent(extent)));
     let slab = Slab(layout.slabs());
     let bytes = encoded(&Record::SlabAcquired { slab, generation: 1 });
@@ -151,15 +204,15 @@ fn out_of_range_extent_or_slab_is_rejected() {
 #[test]
 fn unknown_kind_or_flag_is_rejected() {
     let layout = samples::layout();
-    let mut bytes = encoded(&Record::Open { extent: PhysicalExtent(0) });
+    let mut bytes = encoded(&Record::ShardRemoved { shard: ShardSlot(0) });
     bytes[0] = 99;
     assert_eq!(Record::decode(&bytes, &layout), Err(BadRecord::Kind(99)));
-    bytes[0] = 5;
+    bytes[0] = 10;
     bytes[1] = 2;
     assert_eq!(
         Record::decode(&bytes, &layout),
         Err(BadRecord::Flags(2)),
-        "open records cannot have the carried flag"
+        "a removal cannot have the carried flag"
     );
 }
 
@@ -175,12 +228,14 @@ fn largest_write_record_fills_a_journal_block() {
     let checksums = vec![Checksum(7); MAX_WRITE_BLOCKS as usize];
     let Record::Write { subject, .. } = samples::records()[0] else { panic!("the first sample is a write") };
     let blocks = Blocks::new(0, MAX_WRITE_BLOCKS).expect("valid block range");
-    let record = Record::Write { subject, blocks, checksums: RecordChecksums::from(checksums.as_slice()) };
+    let fingerprints = vec![Fingerprint(8); MAX_WRITE_BLOCKS as usize];
+    let data = Some(RecordData { fingerprints: fingerprints[..].into(), log_address: Some(9) });
+    let record = Record::Write { subject, blocks, checksums: checksums[..].into(), data };
     assert_eq!(record.encoded_bytes(), RECORD_BYTES);
     let mut builder = JournalBuilder::new(vec![0; 4096]);
     assert_eq!(builder.push(&record), Some(0));
     assert_eq!(builder.remaining(), 0);
-    assert_eq!(builder.push(&Record::Open { extent: PhysicalExtent(0) }), None, "the block is full");
+    assert_eq!(builder.push(&Record::ShardRemoved { shard: ShardSlot(0) }), None, "the block is full");
     assert_eq!(builder.records(), 1);
 }
 

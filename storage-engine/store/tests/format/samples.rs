@@ -1,16 +1,17 @@
 //! A fully populated sample of each on-disk structure.
 
 use ashlar_io::{NodeId, PoolId, PrimaryEpoch, SegmentIndex, VolumeId};
+use ashlar_store::checksum::Fingerprint;
 use ashlar_store::format::layout::ENTRIES_PER_PAGE;
 use ashlar_store::format::superblock::Superblock;
 use ashlar_store::format::{
     Allocation, BadBlock, BlockLocation, CatalogHeader, CatalogImage, ChangeSubject, DeviceId, Entry,
     ExtentCounts, JournalBlock, JournalBuilder, JournalHeader, Label, Layout, PageRef, PhysicalExtent,
-    Record, RecordChecksums, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot, TablePage,
-    checksum_page, table,
+    Record, RecordChecksums, RecordData, Root, RootHeader, ShardEntry, Slab, SlabEntry, SlabHeader, Slot,
+    TablePage, Tag, TagKind, checksum_page, table,
 };
 use ashlar_store::lane::{Origin, ShardSlot, ShardStage};
-use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version};
+use ashlar_store::{Blocks, Checksum, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
 /// A device of 64 GiB: 64 extents in a slab, so that there is a second table page with one entry.
@@ -73,6 +74,7 @@ fn superblock() -> Superblock {
         formatted_at: 1_800_000_000,
         non_atomic_writes: true,
         layers: false,
+        write_log: false,
         label: Label::new("rack 4, bay 2 – größer").expect("valid label"),
     }
 }
@@ -105,7 +107,6 @@ pub(crate) fn shard_entry(slot: u32) -> ShardEntry {
     ShardEntry {
         slot: ShardSlot(slot),
         shard: ShardId { segment: SEGMENT, index: ShardIndex(slot % 32) },
-        single: slot.is_multiple_of(2),
         stage: ShardStage::Live,
         committed: Version { epoch: PrimaryEpoch(4), sequence: 1000 + u64::from(slot) },
         base: Version { epoch: PrimaryEpoch(3), sequence: 900 },
@@ -137,7 +138,7 @@ fn root_bytes() -> Vec<u8> {
     [image.first, image.body].concat()
 }
 
-fn open_root(bytes: &[u8]) -> Decoded {
+pub(crate) fn open_root(bytes: &[u8]) -> Decoded {
     let (first, body) = bytes.split_at(4096.min(bytes.len()));
     let layout = layout();
     let opened = RootHeader::decode(first, &layout, DEVICE, LANE, Slot::Odd)
@@ -176,7 +177,7 @@ fn entries() -> Vec<Entry> {
         shard: ShardSlot(index % 32),
         last: Version { epoch: PrimaryEpoch(4), sequence: 0x1_0000_0000 + u64::from(index) },
         open: index.is_multiple_of(2),
-        suspect: index.is_multiple_of(3),
+        needs_comparison: index.is_multiple_of(3),
         page_crc: (!index.is_multiple_of(5)).then_some(0xdead_0000 | index),
     };
     (0..ENTRIES_PER_PAGE)
@@ -232,7 +233,22 @@ fn subject(origin: Origin, carried: bool) -> ChangeSubject {
 
 const CHECKSUMS: [Checksum; 3] = [Checksum(2), Checksum(0xffff_ffff), Checksum(0x8000_0001)];
 
-/// Returns sample records of all kinds except `Staged`.
+const FINGERPRINTS: [Fingerprint; 3] = [Fingerprint(0), Fingerprint(0xf1f2_f3f4), Fingerprint(0xffff_ffff)];
+
+/// Returns a write and a placement with [`RecordData`].
+pub(crate) fn data_records(log_address: Option<u64>) -> [Record<'static>; 2] {
+    let subject = subject(Origin::Shard, false);
+    let blocks = Blocks::new(17, 3).expect("valid block range");
+    let tag = Tag { kind: TagKind::Data, layer: Layer(6), index: ExtentIndex(40), blocks };
+    let checksums = CHECKSUMS[..].into();
+    let data = Some(RecordData { fingerprints: FINGERPRINTS[..].into(), log_address });
+    [
+        Record::Write { subject, blocks, checksums, data },
+        Record::Placed { subject, blocks, tag, checksums, data },
+    ]
+}
+
+/// Returns the records of a journal block that version 0.4 has written.
 pub(crate) fn records() -> Vec<Record<'static>> {
     let extent = PhysicalExtent(70);
     let shard = ShardSlot(3);
@@ -243,6 +259,7 @@ pub(crate) fn records() -> Vec<Record<'static>> {
             subject: subject(Origin::Shard, false),
             blocks: blocks(1021, 3),
             checksums: RecordChecksums::from(&CHECKSUMS[..]),
+            data: None,
         },
         Record::Zero { subject: subject(Origin::Copy, false), blocks: Blocks::ALL },
         Record::Allocate {
@@ -250,9 +267,9 @@ pub(crate) fn records() -> Vec<Record<'static>> {
             extent_id: ExtentId { segment: SEGMENT, index: ExtentIndex(8000) },
         },
         Record::Free { subject: subject(Origin::Copy, true) },
-        Record::Open { extent },
-        Record::Close { extent },
-        Record::Suspect { extent },
+        Record::Obsolete { kind: 5, body: &[70, 0, 0, 0] },
+        Record::Obsolete { kind: 6, body: &[70, 0, 0, 0] },
+        Record::Obsolete { kind: 7, body: &[70, 0, 0, 0] },
         Record::Resolved { extent, block: 1023, checksum: CHECKSUMS[0] },
         Record::Committed { shard, version },
         Record::Shard(shard_entry(3)),

@@ -32,7 +32,7 @@ async fn contents(lane: &Lane<SimWorld>, number: u32) -> Vec<Option<u8>> {
     let read = async |index| match lane.read(id(number, index), blocks(0, 1)).await {
         Ok(ReadData::Zeroes) => Some(0),
         Ok(ReadData::Buffer(data)) => Some(data[0]),
-        Err(LaneError::Mismatch { suspect: false, .. }) => None,
+        Err(LaneError::Mismatch { .. }) => None,
         Err(error) => panic!("unexpected error: {error}"),
     };
     join_all(EXTENTS.map(read)).await
@@ -90,7 +90,7 @@ impl Fixture {
         self.journal_blocks(|block| block.records().any(|(_, record)| is_zero(record)))[0]
     }
 
-    fn newest_root(&self) -> Root {
+    pub(super) fn newest_root(&self) -> Root {
         let read = |slot| {
             let first = self.layout.root(0, slot).first;
             let header = RootHeader::decode(self.device.peek(first).bytes()?, &self.layout, DEVICE, 0, slot);
@@ -229,8 +229,11 @@ fn table_page_costs_only_the_missing_extents_of_its_shards() {
                 [[None, Some(0), None], EXPECTED]
             );
             assert_eq!(lane.checksums(id(0, 0)).await.expect("read checksums")[7], Checksum::LOST);
-            let listed = lane.extents(lane.slot(shard(0)).expect("shard exists"));
-            assert_eq!(Vec::from_iter(listed.iter().map(|extent| extent.suspect)), [true, false, true]);
+            let slot = lane.slot(shard(0)).expect("shard exists");
+            // Only a repair makes a block certain.
+            lane.mark_compared(slot);
+            let flags = Vec::from_iter(lane.extents(slot).iter().map(|extent| extent.needs_comparison));
+            assert_eq!(flags, [true, false, true]);
             assert_eq!(lane.begin_export(shard(0)), Err(TransferError::Damaged));
             fixture.checkpoint(&lane).await;
             lane = fixture.reopen(lane).await;

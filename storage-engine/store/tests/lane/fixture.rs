@@ -13,7 +13,7 @@ use ashlar_sim::process::ProcessSettings;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::format::{DeviceId, JournalBlock, Layout, Record, Root, RootHeader, Slab, Slot};
 use ashlar_store::lane::{
-    Change, Lane, LaneConfig, LaneError, LaneLocation, OpenError, Order, Origin, ShardSlot, SlabMap, Write,
+    Change, Lane, LaneConfig, LaneError, LaneLocation, OpenError, Origin, ShardSlot, SlabMap, Write,
 };
 use ashlar_store::{
     Blocks, Checksum, Checksummer, ExtentId, ExtentIndex, SegmentId, ShardId, ShardIndex, Version,
@@ -35,6 +35,13 @@ pub(crate) fn filled(count: u32, byte: u8) -> Vec<u8> {
     vec![byte; count as usize * BLOCK_BYTES]
 }
 
+/// Ends a block with its own CRC-32C, like the superblock of ext4. At one address, all such blocks have the same
+/// checksum.
+pub(crate) fn embed_crc(block: &mut [u8]) {
+    let (contents, crc) = block.split_at_mut(BLOCK_BYTES - size_of::<u32>());
+    crc.copy_from_slice(&crc32c::crc32c(contents).to_le_bytes());
+}
+
 /// A simulated device and the process that uses it.
 #[derive(Clone)]
 pub(crate) struct Fixture {
@@ -43,8 +50,6 @@ pub(crate) struct Fixture {
     pub(crate) layout: Layout,
     world: Rc<RefCell<SimWorld>>,
     version: Rc<Cell<u64>>,
-    /// Ordering used for writes.
-    pub(crate) order: Rc<Cell<Order>>,
 }
 
 /// Runs a test on a formatted device.
@@ -77,14 +82,7 @@ pub(crate) fn run_in<T: 'static>(
     }
     let world = simulation.start(ProcessSettings::named("store"));
     let world = Rc::new(RefCell::new(world));
-    let fixture = Fixture {
-        simulation: simulation.clone(),
-        device,
-        layout,
-        world,
-        version: Rc::default(),
-        order: Rc::new(Cell::new(Order::Parallel)),
-    };
+    let fixture = Fixture { simulation: simulation.clone(), device, layout, world, version: Rc::default() };
     let result = simulation.run(async move { test(fixture).await }).expect("simulation completes");
     simulation.finish();
     result
@@ -166,13 +164,23 @@ impl Fixture {
         blocks: Blocks,
         byte: u8,
     ) -> Result<Version, LaneError> {
+        self.write_bytes(lane, shard, extent, blocks, &filled(blocks.count(), byte)).await
+    }
+
+    pub(crate) async fn write_bytes(
+        &self,
+        lane: &Lane<SimWorld>,
+        shard: ShardSlot,
+        extent: ExtentId,
+        blocks: Blocks,
+        bytes: &[u8],
+    ) -> Result<Version, LaneError> {
         let mut buffer = self.world().buffer(blocks.count() as usize).await;
-        buffer.fill(byte);
+        buffer.copy_from_slice(bytes);
         let checksums: Vec<Checksum> = Checksummer::new(extent).checksums(blocks.first(), &buffer).collect();
         let change = self.change(shard, extent);
         let data = buffer.freeze();
-        lane.write(&Write { change, blocks, checksums: &checksums, data: &data, order: self.order.get() })
-            .await?;
+        lane.write(&Write { change, blocks, checksums: &checksums, data: &data }).await?;
         Ok(change.version)
     }
 
@@ -193,6 +201,16 @@ impl Fixture {
         extent: ExtentId,
     ) -> Result<(), LaneError> {
         lane.free(self.change(shard, extent)).await
+    }
+
+    /// Allocates all free extents to the shard, after those that it has, with committed writes of ones to block 0.
+    pub(crate) async fn fill(&self, lane: &Lane<SimWorld>, shard: ShardSlot) {
+        let block = Blocks::new(0, 1).expect("valid block range");
+        while lane.space().free > 0 {
+            let next = extent(lane.extent_count(shard) as u32);
+            let version = self.write(lane, shard, next, block, 1).await.expect("write to new extent");
+            lane.mark_committed(shard, version);
+        }
     }
 
     /// Requests a checkpoint and waits until one has ended.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::{SimWorld, Simulation};
-use ashlar_store::lane::{Lane, LaneConfig, Order, ReadData};
+use ashlar_store::lane::{Lane, LaneConfig, ReadData};
 use futures_util::future::{join_all, poll_immediate};
 
 use crate::lane::blocks;
@@ -107,19 +107,21 @@ fn flushed_writes_survive_power_loss_at_every_step() {
 
 #[test]
 fn force_unit_access_replaces_the_flush_of_a_record_that_precedes_its_data() {
-    for (fua, expected) in [(false, 50..=60), (true, 1..=5)] {
+    for (fua, expected) in [(false, 50..=60), (true, 0..=5)] {
         let mut settings = DeviceSettings::volatile(DEVICE_BLOCKS);
         settings.geometry.fua = fua;
         run_in(&Simulation::new(1), settings, 1, async move |fixture: Fixture| {
             let lane = fixture.open().await;
             let shard = fixture.shard(&lane).await;
-            fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("write block");
-            fixture.order.set(Order::RecordFirst);
+            // This leaves no room for a write log.
+            fixture.fill(&lane, shard).await;
+            fixture.checkpoint(&lane).await;
             let before = fixture.device.flushes();
             for byte in 2..52 {
                 fixture.write(&lane, shard, extent(0), blocks(0, 1), byte).await.expect("write block");
             }
             let flushes = fixture.device.flushes() - before;
+            assert_eq!(lane.counters().record_first_writes, 50);
             assert!(expected.contains(&flushes), "{flushes} flushes with FUA {fua}");
             fixture.lose_power();
             fixture.open().await.read(extent(0), blocks(0, 1)).await.expect("the data matches a record");

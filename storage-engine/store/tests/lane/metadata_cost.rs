@@ -104,14 +104,3 @@ fn checkpoints_realign_checksum_pages_so_that_they_share_an_io() {
         assert_eq!(checkpoint_cost(1).await, aligned);
     });
 }
-
-#[test]
-fn opening_an_extent_needs_no_journal_write_of_its_own() {
-    run(async |fixture: Fixture| {
-        let lane = cold_lane(&fixture).await;
-        let shard = fixture.shard(&lane).await;
-        let before = lane.counters().journal_writes;
-        fixture.write(&lane, shard, extent(0), blocks(2, 1), 8).await.expect("overwrite block");
-        assert_eq!(lane.counters().journal_writes - before, 1);
-    });
-}

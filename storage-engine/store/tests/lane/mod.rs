@@ -7,6 +7,7 @@ mod metadata_cost;
 mod recovery;
 mod snapshots;
 mod transfer;
+mod write_log;
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, SegmentIndex, VolumeId, World};
 use ashlar_store::format::{Slab, Slot};
-use ashlar_store::lane::{ExtentReport, LaneConfig, LaneError, Order, ReadData, TailKind, Verdict};
+use ashlar_store::lane::{LaneConfig, LaneError, ReadData, TailKind, Verdict};
 use ashlar_store::{Blocks, Checksum, Checksummer, SegmentId, ShardId, ShardIndex, Version};
 use fixture::{Fixture, extent, filled, run, run_sparse};
 use futures_util::future::{Either, join_all, select};
@@ -129,49 +130,6 @@ fn bad_sectors_in_redundant_metadata_are_tolerated() {
     });
 }
 
-/// A power failure in the middle of a write leaves the sector unreadable.
-#[test]
-fn torn_block_is_repaired_and_bad_staged_copy_is_tolerated() {
-    let config = LaneConfig { non_atomic_writes: true, ..LaneConfig::default() };
-    run(async move |fixture: Fixture| {
-        for (byte, copy_intact) in [(7, true), (8, false)] {
-            let lane = fixture.open_with(config).await;
-            let shard = fixture.shard(&lane).await;
-            fixture.write(&lane, shard, extent(byte.into()), blocks(0, 1), byte).await.expect("write blocks");
-            fixture.kill(lane).await;
-            let [copy, in_place] = fixture.find(&filled(1, byte))[..] else {
-                panic!("expected a staged and an in-place copy")
-            };
-            fixture.device.make_unreadable(if copy_intact { in_place } else { copy });
-            if !copy_intact {
-                fixture.device.corrupt(in_place);
-            }
-            let lane = fixture.open_with(config).await;
-            match lane.read(extent(byte.into()), blocks(0, 1)).await {
-                Ok(ReadData::Buffer(buffer)) if copy_intact => assert_eq!(&buffer[..], &filled(1, byte)[..]),
-                Err(LaneError::Mismatch { .. }) | Ok(ReadData::Zeroes) if !copy_intact => {}
-                other => panic!("{byte}: {other:?}"),
-            }
-            fixture.kill(lane).await;
-        }
-    });
-}
-
-#[test]
-fn landed_first_writes_are_pruned_in_single_replica_mode() {
-    run(async |fixture: Fixture| {
-        let lane = fixture.open().await;
-        let shard = fixture.shard(&lane).await;
-        fixture.order.set(Order::RecordFirst);
-        for round in 0..64 {
-            fixture.write(&lane, shard, extent(round), blocks(0, 32), 1).await.expect("write to new extent");
-        }
-        fixture.world().sleep(Duration::from_secs(2)).await;
-        fixture.write(&lane, shard, extent(0), blocks(0, 1), 2).await.expect("write blocks");
-        assert!(lane.counters().fresh_blocks < 32, "{:?}", lane.counters());
-    });
-}
-
 /// The slab's free records are still above the landed watermark because another write is delayed.
 #[test]
 fn slab_release_interrupted_by_crash_is_completed() {
@@ -182,8 +140,6 @@ fn slab_release_interrupted_by_crash_is_completed() {
         for index in 0..capacity {
             fixture.write(&lane, shard, extent(index), blocks(0, 1), 1).await.expect("write to new extent");
         }
-        // Overwrite the extent so that the root records it as open.
-        fixture.write(&lane, shard, extent(1), blocks(0, 1), 2).await.expect("write blocks");
         fixture.checkpoint(&lane).await;
         fixture.kill(lane).await;
         let lanes = fixture.open_lanes(&[0, 1], LaneConfig::default()).await;
@@ -220,48 +176,8 @@ fn slab_release_interrupted_by_crash_is_completed() {
 }
 
 #[test]
-fn verification_clears_suspect_flag() {
-    let config = LaneConfig { cache_pages: 1, close_after: Duration::ZERO, ..LaneConfig::default() };
-    run(async move |fixture: Fixture| {
-        for delay in 0..200 {
-            let lane = fixture.open_with(config).await;
-            let shard = fixture.shard(&lane).await;
-            for index in 0..4 {
-                // Most of the extent stays unwritten.
-                let version = fixture.write(&lane, shard, extent(index), blocks(0, 1), 1).await;
-                lane.mark_committed(shard, version.expect("write blocks"));
-            }
-            fixture.kill(lane).await;
-            let lane = fixture.open_with(config).await;
-            for suspect in lane.suspects() {
-                for chunk in 0..32 {
-                    lane.read(suspect, blocks(chunk * 32, 32)).await.expect("read blocks");
-                }
-            }
-            assert_eq!(lane.suspects(), []);
-            assert!(lane.extents(shard).iter().all(|extent| !extent.suspect));
-            // Crash during the checkpoint that closes the extents.
-            lane.request_checkpoint();
-            let writing = lane.clone();
-            let writer = fixture.clone();
-            fixture.world().spawn(async move {
-                drop(writer.write(&writing, shard, extent(5), blocks(0, 1), 1).await);
-            });
-            fixture.world().sleep(Duration::from_micros(delay * 5)).await;
-            fixture.kill(lane).await;
-            let lane = fixture.open_with(config).await;
-            let open = lane.suspects();
-            let stuck =
-                |extent: &ExtentReport| extent.suspect && open.iter().all(|id| id.index != extent.index);
-            assert_eq!(lane.extents(shard).into_iter().find(stuck), None, "after {delay}");
-            fixture.kill(lane).await;
-        }
-    });
-}
-
-#[test]
 fn extent_keeps_data_until_free_record_is_durable() {
-    let config = LaneConfig { cache_pages: 1, close_after: Duration::ZERO, ..LaneConfig::default() };
+    let config = LaneConfig { cache_pages: 1, ..LaneConfig::default() };
     run(async move |fixture: Fixture| {
         for delay in 0..300 {
             let lane = Rc::new(fixture.open_with(config).await);
@@ -310,10 +226,6 @@ fn journal_wraps_around() {
             let ReadData::Buffer(buffer) = read else { panic!("expected data, got zeroes") };
             assert_eq!(buffer[8], (round % 251) as u8, "round {round}");
         }
-        lane.close().await.expect("close lane");
-        fixture.kill(lane).await;
-        let lane = fixture.open().await;
-        assert!(lane.suspects().is_empty(), "a lane that was closed has nothing open");
     });
 }
 
@@ -354,7 +266,7 @@ fn bit_rot_is_reported_with_block_number() {
         assert_eq!(before.len(), 8, "expected eight identical blocks on disk");
         fixture.device.corrupt(before[5]);
         let error = lane.read(extent(0), blocks(0, 8)).await.expect_err("block is corrupt");
-        assert_eq!(error, LaneError::Mismatch { extent: extent(0), blocks: vec![5], suspect: false });
+        assert_eq!(error, LaneError::Mismatch { extent: extent(0), blocks: vec![5] });
     });
 }
 
@@ -484,7 +396,7 @@ fn full_backing_store_rejects_only_new_allocations() {
 }
 
 #[test]
-fn staged_writes_never_use_unreserved_space() {
+fn logged_writes_never_use_unreserved_space() {
     let config = LaneConfig { non_atomic_writes: true, ..LaneConfig::default() };
     run_sparse(async move |fixture: Fixture| {
         // First on a new device, then after a restart, when the write is an overwrite.
@@ -499,7 +411,7 @@ fn staged_writes_never_use_unreserved_space() {
             fixture.device.set_full(false);
             write(2).await.expect("write once there is space");
             fixture.device.set_full(true);
-            write(3).await.expect("overwrite using the reserved staging space");
+            write(3).await.expect("overwrite using the reserved log");
             fixture.kill(lane).await;
         }
     });

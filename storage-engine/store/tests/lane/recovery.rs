@@ -18,19 +18,15 @@ fn recovery_result_survives_a_second_crash_before_any_checkpoint() {
     run(async |fixture: Fixture| {
         let lane = fixture.open().await;
         let shard = fixture.shard(&lane).await;
-        for byte in [1, 2] {
-            fixture.write(&lane, shard, extent(0), blocks(0, 1), byte).await.expect("write block");
-        }
+        fixture.write(&lane, shard, extent(0), blocks(0, 32), 1).await.expect("write blocks");
+        fixture.write(&lane, shard, extent(0), blocks(0, 32), 2).await.expect("overwrite blocks");
         fixture.kill(lane).await;
-        // The overwrite's record is on the device, but its data is not.
+        // The overwrite's record is on the device, but the data of its first block is not.
         fixture.device.overwrite(fixture.find(&filled(1, 2))[0], Content::new(filled(1, 1)));
         let lane = fixture.open().await;
-        // In this mode, the next recovery does not mark the extent by itself.
-        lane.set_single(shard, true).await.expect("enter single-replica mode");
         assert_eq!(lane.counters().metadata_writes, 0);
         fixture.kill(lane).await;
         let lane = fixture.open().await;
-        assert_eq!(lane.suspects(), [extent(0)]);
         let read = lane.read(extent(0), blocks(0, 1)).await;
         assert!(matches!(read, Ok(ReadData::Buffer(data)) if data[0] == 1));
     });

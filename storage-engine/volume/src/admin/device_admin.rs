@@ -115,6 +115,9 @@ impl<P: Platform> DeviceAdmin<P> {
         if self.devices.is_attached(id) {
             return Ok(id);
         }
+        if self.attacher.upgrade().holds_devices() {
+            return Err(DeviceError::Held(id).into());
+        }
         self.metadata.update(move |state| state.added_devices.remove(&path)).await?;
         let fault = self.devices.fault(id);
         Err(fault.map_or(DeviceError::Removed(id), |fault| DeviceError::Unusable(id, fault)).into())

@@ -28,14 +28,14 @@ const BATCH_DELAY: Duration = Duration::from_millis(200);
 const IDLE_FACTOR: u32 = 9;
 
 /// Age at which a slot is rewritten instead of extended, which repairs any damage to it.
-const EXTEND_FOR: Duration = Duration::from_mins(10);
+const SLOT_AGE_MAX: Duration = Duration::from_mins(10);
 
-/// What the devices have of a revision of the node state.
+/// How the backups on the devices cover a revision of the node state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackupCoverage {
     /// A restore would include the revision, or the node has no attached device.
     Complete,
-    /// The state is too large. A restore would be refused as outdated.
+    /// The state is too large, so the previous backup was marked as outdated. A restore would be refused.
     MarkOnly,
 }
 
@@ -60,7 +60,7 @@ impl SlotContents {
         let changes = encode_changes(&self.state, state).ok()?;
         let total = self.header.body_blocks() * BLOCK_BYTES as u64 + changes.len() as u64;
         let fits = total <= capacity.min(2 * self.rewritten.bytes);
-        if fits && now.since(self.rewritten.at) < EXTEND_FOR {
+        if fits && now.since(self.rewritten.at) < SLOT_AGE_MAX {
             Some(Update::Extend(self.header, changes))
         } else {
             None
@@ -71,7 +71,7 @@ impl SlotContents {
 /// The result of the last write to a device's catalog.
 #[derive(Clone)]
 enum LastWrite {
-    /// A slot is `None` if it has a mark or is unknown.
+    /// A slot is `None` if its backup is marked as outdated or its contents are unknown.
     Succeeded {
         revision: u64,
         newer: Option<SlotContents>,
@@ -89,8 +89,9 @@ pub struct Backups<P: Platform> {
     attempted: Cell<u64>,
     /// The last revision that any device has stored.
     stored: Cell<u64>,
-    /// The last revision for which any device has stored a mark.
+    /// The last revision for which any device has marked its backup as outdated.
     marked: Cell<u64>,
+    /// Notified when `attempted` is updated.
     finished: Notify,
     /// Notified by tasks that wait for a backup.
     wanted: Notify,
@@ -175,6 +176,8 @@ impl<P: Platform> Backups<P> {
                 Some(LastWrite::Failed) | None => true,
             };
             let outdated: Vec<_> = self.devices.attached().values().filter(is_outdated).cloned().collect();
+
+            // The whole state is encoded at most once, and only if a device needs a rewrite.
             let json = LazyCell::new(|| serde_json::to_vec(&state).ok());
             let compressed = LazyCell::new(|| json.as_deref().map(compress));
             let encode = |capacity| match json.as_ref()? {
@@ -184,10 +187,12 @@ impl<P: Platform> Backups<P> {
             let writes = outdated.into_iter().map(async |device| {
                 let id = device.id();
                 let last = written.get(&id).cloned();
-                (id, self.back_up(device, last, &state, &encode).await.unwrap_or(LastWrite::Failed))
+                let result = self.back_up(device, last, &state, &encode).await;
+                (id, result.unwrap_or(LastWrite::Failed))
             });
             let results = join_all(writes).await;
             written.extend(results);
+
             debug_assert!(
                 self.attempted.get() <= state.revision,
                 "the revision of the node state never decreases"
@@ -198,8 +203,9 @@ impl<P: Platform> Backups<P> {
             );
             self.attempted.set(state.revision);
             self.finished.notify_all();
+
             let elapsed = platform.now().since(start);
-            // A snapshot or takeover that waits (SNAPSHOTS A1) shortens the pause, but leaves time for other work.
+            // A waiting snapshot or takeover shortens the pause, but leaves time for other work (SNAPSHOTS A1).
             let wanted = join(platform.sleep(elapsed.min(BATCH_DELAY)), self.wanted.notified());
             let pause = (elapsed * IDLE_FACTOR).clamp(BATCH_DELAY, WRITE_TIMEOUT);
             until(wanted.map(drop), platform.sleep(pause)).await;
@@ -219,7 +225,7 @@ impl<P: Platform> Backups<P> {
         let capacity = capacity(&device.superblock);
         let revision = state.revision;
         let now = self.platform.now();
-        let has_failed = matches!(last, Some(LastWrite::Failed));
+        let was_failing = matches!(last, Some(LastWrite::Failed));
         let (newer, older) = match last {
             Some(LastWrite::Succeeded { newer, older, .. }) => (newer, older),
             Some(LastWrite::Failed) | None => (None, None),
@@ -252,7 +258,7 @@ impl<P: Platform> Backups<P> {
                 Some(LastWrite::Succeeded { revision, newer: Some(contents), older: newer })
             }
             Err(error) => {
-                if !has_failed {
+                if !was_failing {
                     tracing::warn!(device = %id, %error, "failed to back up node state to device");
                 }
                 None

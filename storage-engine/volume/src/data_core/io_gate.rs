@@ -32,8 +32,7 @@ use crate::task::until;
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request is retried while shard moves free space or a replica returns. Also shorter than the host's
-/// timeout.
+/// How long a request is retried while shard moves free space. Also shorter than the host's timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -278,9 +277,8 @@ impl<C: GateCalls> IoGate<C> {
         since: &mut Option<Instant>,
     ) -> Result<(), IoError> {
         match error {
-            IoError::NotReady => self.wait_for_open(generation).await.map(drop),
             IoError::AwaitingSpace => self.wait_for_space(segment, since).await,
-            error => self.back_off(since, error).await,
+            _ => self.wait_for_open(generation).await.map(drop),
         }
     }
 
@@ -297,13 +295,8 @@ impl<C: GateCalls> IoGate<C> {
         if let Some(volume) = self.volume() {
             volume.record_space_wait(segment, waited);
         }
-        self.back_off(since, IoError::AwaitingSpace).await
-    }
-
-    /// Delays the retry of a request that has been failing with `error` since the given time, or gives up.
-    async fn back_off(&self, since: &mut Option<Instant>, error: IoError) -> Result<(), IoError> {
-        if self.world.now().since(*since.get_or_insert(self.world.now())) >= RETRY_TIMEOUT {
-            return Err(error);
+        if waited >= RETRY_TIMEOUT {
+            return Err(IoError::AwaitingSpace);
         }
         self.world.sleep(RETRY_DELAY).await;
         Ok(())
@@ -340,7 +333,7 @@ impl<C: GateCalls> IoGate<C> {
             };
             permit.complete(self.world.now());
             let error = match result {
-                Err(error @ (IoError::NotReady | IoError::AwaitingSpace | IoError::AwaitingReplica)) => error,
+                Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
                 Ok(ShardResponse::Blocks(mut blocks)) => {
                     return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
                 }

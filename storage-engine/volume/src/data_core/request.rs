@@ -52,9 +52,6 @@ pub enum IoError {
     /// A device is full, but a shard move is freeing space. The host should retry on this path.
     #[error("waiting for a shard move to free space")]
     AwaitingSpace,
-    /// No in-sync replica has valid data, but a replica that may be booting could. The host should retry on this path.
-    #[error("waiting for a replica that can verify the data")]
-    AwaitingReplica,
     /// No replica has valid data.
     #[error("unrecovered read error")]
     Unrecovered,
@@ -80,7 +77,6 @@ impl From<VolumeError> for IoError {
             VolumeError::Shard(
                 ShardError::NoSpace { .. } | ShardError::Failed { cause: PeerError::Full { .. }, .. },
             ) => Self::NoSpace,
-            VolumeError::Shard(ShardError::Unrecovered { is_temporary: true, .. }) => Self::AwaitingReplica,
             VolumeError::Shard(ShardError::Unrecovered { .. }) => Self::Unrecovered,
             VolumeError::Shard(ShardError::NoHead { .. }) => Self::NotPrimary,
             // The last in-sync device is missing but may return.

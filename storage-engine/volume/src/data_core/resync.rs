@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_io::ReplicaId;
 use ashlar_replication::{InSyncSet, PeerError, ResyncError, ShardError};
-use ashlar_store::{SegmentId, ShardIndex};
+use ashlar_store::{Layer, SegmentId, ShardIndex};
 
 use super::open_volume::{Eviction, Resync};
 use super::state::{CoreCalls, CoreError, DataCore};
@@ -13,7 +13,8 @@ use super::takeover::ReplicaLocation;
 
 impl<C: CoreCalls> DataCore<C> {
     /// Starts resyncing a replica, unless it is unreachable or already resyncing. `shards` must cover all of this
-    /// core's shards of the segment. Calls for one volume must not overlap.
+    /// core's shards of the segment. Calls for one volume must not overlap. For `snapshots`, see
+    /// [`ashlar_replication::Volume::set_snapshots_of`].
     ///
     /// # Errors
     /// Fails if a newer primary exists. Also returns the error of the previous attempt, after starting a new one.
@@ -22,11 +23,13 @@ impl<C: CoreCalls> DataCore<C> {
         SegmentId { volume: id, index: segment }: SegmentId,
         set: InSyncSet,
         replica: ReplicaId,
+        snapshots: Option<Layer>,
         shards: Vec<(ShardIndex, ReplicaLocation)>,
     ) -> Result<(), CoreError> {
         let Some(volume) = self.volume(id) else { return Ok(()) };
         // All cores must vote on the same in-sync set for the replica to be added.
         volume.apply_set(segment, set);
+        volume.shards.set_snapshots_of(replica, snapshots);
         if matches!(volume.resyncs.borrow().get(&replica), Some(Resync::Running)) {
             return Ok(());
         }

@@ -38,9 +38,6 @@ impl<C: ServerCalls> OpenVolume<C> {
             ShardError::Failed { cause: PeerError::Fenced { .. }, .. } => return,
             ShardError::Failed { shard, cause } => (shard, cause.to_string()),
             ShardError::NoSpace { shard, is_temporary: false, .. } => (shard, "no space left".to_owned()),
-            ShardError::Unrecovered { shard, is_temporary: true, .. } => {
-                (shard, IoError::AwaitingReplica.to_string())
-            }
             _ => return,
         };
         self.last_error.replace(Some(FailedRequest {

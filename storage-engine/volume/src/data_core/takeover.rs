@@ -270,7 +270,7 @@ impl<C: CoreCalls> DataCore<C> {
             volume.apply_set(*segment, set.clone());
         }
         volume.shards.set_absent_at_open(absent);
-        volume.spawn(async |volume| volume.shards.verify_suspects().await);
+        volume.spawn(async |volume| volume.shards.keep_repairing_damage().await);
         if let Some(flag) = route.dirty_flag(self.id) {
             volume.shards.publish_dirty(flag.clone());
         }

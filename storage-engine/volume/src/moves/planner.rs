@@ -326,7 +326,7 @@ mod tests {
                     lane.used.extents += shard.used;
                     lane.used.slabs = lane.used.extents.div_ceil(*gib);
                 }
-                (id, DeviceSpace { slabs: 253, slab_extents: *gib, staging: 0, lanes })
+                (id, DeviceSpace { slabs: 253, slab_extents: *gib, log_extents: 0, lanes })
             };
             (0..).zip(&self.sizes_gib).map(device).collect()
         }

@@ -7,9 +7,6 @@ use uuid::Uuid;
 /// Extents that the workload writes.
 pub(super) const EXTENTS: u32 = 6;
 
-/// Blocks used in each extent. Kept small so that requests often overlap.
-pub(super) const BLOCKS: u32 = 24;
-
 /// Number of shards, distributed over the lanes.
 pub(super) const SHARDS: u32 = 2;
 

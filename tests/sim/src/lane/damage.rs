@@ -3,16 +3,21 @@
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::disk::{Content, Device};
 use ashlar_sim::random::Random;
+use ashlar_sim::value::Value;
 use ashlar_store::format::{BlockCopy, JournalBlock, PhysicalExtent, RootHeader, Slab, Slot};
 use ashlar_store::lane::{LaneError, LaneLocation};
 
-use super::addresses::BLOCKS;
+use super::addresses::address;
 use super::media_faults::{Damage, Medium};
-use super::state::State;
+use super::state::{CorruptBlock, StartedWrite, State};
+use super::workload::Scale;
+
+/// Number of attempts to find a data block that holds a write.
+const AIM_ATTEMPTS: usize = 32;
 
 impl Medium {
-    /// Returns whether `error` is a permitted result of a read, given the earlier errors in `state`.
-    pub(super) fn permits(self, error: &LaneError, state: &mut State) -> bool {
+    /// Returns whether `error` is a permitted result of a read.
+    pub(super) fn permits(self, error: &LaneError, state: &State) -> bool {
         match (self, error) {
             (Self::Damaged(_), _) if !state.damaged => false,
             (Self::LosesChecksums | Self::BadSectors, LaneError::Disk(_) | LaneError::Mismatch { .. }) => {
@@ -21,8 +26,7 @@ impl Medium {
             (Self::Damaged(Damage::Root | Damage::TablePage), LaneError::Mismatch { .. }) => true,
             (Self::Damaged(Damage::JournalBlock), LaneError::Mismatch { .. }) => state.has_lost_records,
             (Self::Damaged(Damage::Data), LaneError::Mismatch { extent, blocks, .. }) => {
-                state.lost.extend(blocks.iter().map(|block| (*extent, *block)));
-                state.lost.len() == 1
+                blocks.iter().all(|block| state.is_corrupt(extent.index.0, *block))
             }
             _ => false,
         }
@@ -35,6 +39,7 @@ impl Damage {
         self,
         device: &Device,
         site: &LaneLocation,
+        scale: Scale,
         state: &mut State,
         random: &mut Random,
     ) -> bool {
@@ -48,9 +53,8 @@ impl Damage {
                 }
             }
             Self::Data => {
-                let extent = PhysicalExtent(random.below(u64::from(site.layout.extents())) as u32);
-                let block = random.below(u64::from(BLOCKS)) as u32;
-                device.corrupt(site.layout.extent_block(extent, block));
+                state.corrupt_block = corrupt_data(device, site, scale, state, random);
+                return state.corrupt_block.is_some();
             }
             Self::JournalBlock => {
                 let Some(last) = last_durable(device, site, &root) else { return false };
@@ -70,6 +74,32 @@ impl Damage {
         }
         true
     }
+}
+
+/// Corrupts a random block that holds the data of a write.
+fn corrupt_data(
+    device: &Device,
+    site: &LaneLocation,
+    scale: Scale,
+    state: &State,
+    random: &mut Random,
+) -> Option<CorruptBlock> {
+    for _ in 0..AIM_ATTEMPTS {
+        let extent = PhysicalExtent(random.below(site.layout.extents().into()) as u32);
+        let stored_at = site.layout.extent_block(extent, random.below(scale.blocks().into()) as u32);
+        if let Some(corrupt) = identify(&bytes(&device.peek(stored_at)), state) {
+            device.corrupt(stored_at);
+            return Some(corrupt);
+        }
+    }
+    None
+}
+
+fn identify(stored: &[u8], state: &State) -> Option<CorruptBlock> {
+    let StartedWrite { target, version } = *state.writes.get(&Value::named_in(stored)?)?;
+    let mut blocks = target.blocks.first()..target.blocks.end();
+    let block = blocks.find(|block| Value::decode(address(target.extent, *block), stored).is_some())?;
+    Some(CorruptBlock { extent: target.extent, block, version })
 }
 
 fn bytes(content: &Content) -> Vec<u8> {

@@ -13,8 +13,7 @@ pub(super) enum Medium {
     TransientErrors,
     /// Checksum pages are lost. Reads may fail but must not return wrong data.
     LosesChecksums,
-    /// Data blocks become unreadable until rewritten. Used only in single-replica mode, because otherwise bad data
-    /// could be attributed to a crash (PROTOCOL S2).
+    /// Data blocks become unreadable until rewritten, in place or in the write log.
     BadSectors,
     /// The device is damaged once, after the workload.
     Damaged(Damage),
@@ -31,7 +30,7 @@ pub(super) enum Damage {
     /// The newest root. The lane may open from the older root if the journal covers it. Results of the last recovery
     /// may be lost, which causes read errors.
     Root,
-    /// One data block. Exactly that block must fail to read.
+    /// One data block, in place or in the write log, before or after recovery. No other block may fail to read.
     Data,
 }
 

@@ -1,5 +1,6 @@
 //! Store scenario: random I/O on the lanes of one small device, with crashes and power loss at any step, checked
-//! against the model (PROTOCOL S1–S8, S12, S15, S16, S18).
+//! against the model (PROTOCOL S1–S9, S15, S16, S18, S20). Unless the device was damaged, every block must
+//! read after every crash, with its flushed data or newer.
 //!
 //! The scenario stands in for the replication layer: it assigns versions, orders overlapping requests, advances the
 //! commit watermark and processes recovery reports.
@@ -11,9 +12,10 @@ mod recovery;
 mod shard;
 mod state;
 mod worker;
+mod workload;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,16 +30,20 @@ use ashlar_sim::random::Random;
 use ashlar_sim::scenario::Scenario;
 use ashlar_sim::tiny_layout::{self, Capacity};
 use ashlar_sim::world::SimWorld;
-use ashlar_store::lane::{Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
+use ashlar_store::lane::{LOG_EXTENTS, Lane, LaneConfig, LaneLocation, OpenError, SlabMap};
+use ashlar_store::{Blocks, EXTENT_BLOCKS};
 
-use self::addresses::{BLOCKS, EXTENTS, SHARDS};
+use self::addresses::{EXTENTS, SHARDS};
 use self::media_faults::{Damage, Medium};
 use self::shard::Shard;
 use self::state::{ProcessState, State};
 use self::worker::Worker;
+use self::workload::{Scale, Workload};
 
-/// Staging extents needed on a non-atomic device: three for each of up to two lanes.
-const STAGING_EXTENTS: u32 = 6;
+/// Extents for the write logs of up to two lanes.
+const ALL_LOG_EXTENTS: u32 = 2 * LOG_EXTENTS as u32;
+/// Size of one lane's write log.
+const LOG_BLOCKS: u64 = LOG_EXTENTS as u64 * EXTENT_BLOCKS as u64;
 /// Operation timeout in virtual time, far above the slowest device operation with retries.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,7 +57,7 @@ impl Scenario for Lanes {
     }
 
     fn description(&self) -> &'static str {
-        "lanes of a small device with a tiny journal, crashes and power losses: S1-S8, S12, S15, S16, S18"
+        "lanes of a small device with a tiny journal, crashes and power losses: S1-S9, S15, S16, S18, S20"
     }
 
     fn run(&self, simulation: &Simulation) -> Result<(), RunError> {
@@ -78,6 +84,8 @@ struct Engine {
     sites: Rc<Vec<LaneLocation>>,
     config: LaneConfig,
     volatile: bool,
+    torn: bool,
+    scale: Scale,
     medium: Medium,
     state: Rc<RefCell<State>>,
 }
@@ -85,12 +93,12 @@ struct Engine {
 impl Engine {
     fn new(simulation: &Simulation, random: &mut Random) -> Self {
         let torn = random.one_in(4);
-        // Staged writes need extra extents (PROTOCOL S9).
-        let used = if torn { EXTENTS + STAGING_EXTENTS } else { EXTENTS };
-        let capacity = if !torn && random.one_in(3) { Capacity::Insufficient } else { Capacity::Sufficient };
+        // A drive that tears needs its write logs. Any other has them only while data leaves room (PROTOCOL S9).
+        let used = if torn || random.coin() { EXTENTS + ALL_LOG_EXTENTS } else { EXTENTS };
+        let capacity = if random.one_in(3) { Capacity::Insufficient } else { Capacity::Sufficient };
         let layout = tiny_layout::generate(used, capacity, random);
         let id = tiny_layout::device_id(random);
-        let volatile = random.one_in(3);
+        let volatile = random.coin();
         let settings = if volatile { DeviceSettings::volatile } else { DeviceSettings::durable };
         let mut settings = settings(layout.device_blocks());
         settings.geometry.fua = volatile && random.coin();
@@ -105,27 +113,19 @@ impl Engine {
         let durability = if volatile { Durability::Flushed } else { Durability::Acknowledged };
         let lanes = layout.lanes();
         let site = |lane| LaneLocation { device: id, layout, lane };
-        let medium = if torn { Medium::Healthy } else { Medium::draw(random) };
+        let medium = Medium::draw(random);
         device.set_faults(medium.faults(random));
-        let shards = (0..SHARDS).map(|index| Shard::new(index, lanes, medium, random)).collect();
+        let shards = (0..SHARDS).map(|index| Shard::new(index, lanes)).collect();
         let config = LaneConfig {
             cache_pages: random.between(1, u64::from(EXTENTS)) as usize,
-            close_after: Duration::from_millis(*random.pick(&[0, 0, 500, 60_000])),
             // Use the default, or a small value that keeps several journal blocks in flight at any load.
             early_bytes: if random.coin() { 2048 } else { random.between(1, 200) as usize },
             non_atomic_writes: false,
             ..LaneConfig::default()
         };
-        let blocks =
-            (0..EXTENTS).flat_map(|extent| (0..BLOCKS).map(move |block| addresses::address(extent, block)));
-        let mut to_forge = BTreeSet::new();
-        for block in blocks {
-            if random.one_in(4) {
-                to_forge.insert(block);
-            }
-        }
+        let scale = Scale::draw(random);
         simulation.note(format!(
-            "{:?}, {config:?}, volatile {volatile}, torn {torn}, medium {medium:?}",
+            "{:?}, {config:?}, volatile {volatile}, torn {torn}, medium {medium:?}, {scale:?}",
             layout.geometry()
         ));
         Self {
@@ -134,14 +134,16 @@ impl Engine {
             sites: Rc::new((0..lanes).map(site).collect()),
             config,
             volatile,
+            torn,
+            scale,
             medium,
             state: Rc::new(RefCell::new(State {
                 model: Model::new(durability),
                 shards,
                 damaged: false,
                 has_lost_records: false,
-                lost: BTreeSet::new(),
-                to_forge,
+                corrupt_block: None,
+                writes: BTreeMap::new(),
             })),
         }
     }
@@ -153,14 +155,21 @@ impl Engine {
         let engine = self.clone();
         let task_world = world.clone();
         let task = Rc::clone(&process_state);
+        let workload = Workload::draw(self.scale, random);
+        self.simulation.note(format!("{workload:?}"));
+        let reads_first = self.scale == Scale::Small && random.one_in(4);
         let mut fork = random.fork();
         world.spawn(async move {
             let Some(lanes) = engine.open(&task_world, epoch).await else { return };
-            let workers = fork.between(1, 12) as u32;
-            task.workers.set(workers);
-            for _ in 0..workers {
+            task.lanes.replace(lanes.clone());
+            // Otherwise, most blocks are overwritten before a read can show what the crash has left.
+            if reads_first {
+                engine.read_all(&task_world, &lanes, fork.fork()).await;
+            }
+            task.workers.set(workload.workers);
+            for _ in 0..workload.workers {
                 let worker = Worker::new(&engine, &task_world, &lanes, &task, fork.fork());
-                task_world.spawn(worker.work());
+                task_world.spawn(worker.work(workload));
             }
             while task.workers.get() > 0 {
                 task.changed.notified().await;
@@ -183,7 +192,35 @@ impl Engine {
             }
         }
         self.check_timeouts();
+        for lane in process_state.lanes.take() {
+            self.note_counters(&lane, &workload);
+        }
         self.crash(&world, random);
+    }
+
+    /// Traces the counters of a lane that is about to crash, and counts the situations that it has reached.
+    fn note_counters(&self, lane: &Lane<SimWorld>, workload: &Workload) {
+        let counters = lane.counters();
+        self.simulation.note(format!("{counters:?}"));
+        if counters.fresh_writes > 0 {
+            self.simulation.cover("lanes with fresh writes");
+        }
+        if counters.logged_writes > 0 && counters.record_first_writes > 0 {
+            self.simulation.cover(if self.volatile {
+                "volatile lanes with logged and record-first writes"
+            } else {
+                "durable lanes with logged and record-first writes"
+            });
+        }
+        if counters.logged_writes == 0 && counters.record_first_writes > 0 {
+            self.simulation.cover("lanes that overwrite without a log");
+        }
+        if counters.logged_writes * u64::from(workload.request_blocks_min) > LOG_BLOCKS {
+            self.simulation.cover("wrapped write logs");
+        }
+        if counters.log_blocks > 0 {
+            self.simulation.cover("crashes before write-back");
+        }
     }
 
     fn crash(&self, world: &SimWorld, random: &mut Random) {
@@ -267,13 +304,30 @@ impl Engine {
     /// Reopens the lanes and checks every block against the model.
     async fn verify(&self, random: &mut Random) {
         let engine = self.clone();
-        let fork = random.fork();
+        let mut fork = random.fork();
         self.run_verifier(async move |world| {
             if let Some(lanes) = engine.open(&world, PrimaryEpoch(u32::MAX)).await {
-                engine.read_all(&world, &lanes, fork).await;
+                engine.read_all(&world, &lanes, fork.fork()).await;
+                engine.check_capacity(&world, &lanes, fork).await;
             }
         })
         .await;
+    }
+
+    /// Checks that a drive with atomic writes gives up its write log when data needs the space (PROTOCOL S9).
+    async fn check_capacity(&self, world: &SimWorld, lanes: &[Lane<SimWorld>], random: Random) {
+        // With two lanes, free extents may lie in the other's slabs (S16).
+        let [lane] = lanes else { return };
+        if self.torn || self.medium != Medium::Healthy {
+            return;
+        }
+        Worker::new(self, world, lanes, &Rc::default(), random.clone()).allocate_all().await;
+        let expected = EXTENTS.min(self.sites[0].layout.extents());
+        let used = lane.space().used;
+        if used != u64::from(expected) {
+            self.simulation.fail(format!("only {used} of {expected} extents could be allocated (S9)"));
+        }
+        self.read_all(world, lanes, random).await;
     }
 
     /// Damages the idle device and checks that the damage is detected.
@@ -286,16 +340,17 @@ impl Engine {
                 world.sleep(Duration::from_millis(100)).await;
             }
             let site = *fork.pick(&engine.sites);
-            let is_damaged = damage != Damage::Data && engine.damage(damage, &site, &mut fork);
+            let precedes_recovery = damage != Damage::Data || fork.coin();
+            let is_damaged = precedes_recovery && engine.damage(damage, &site, &mut fork);
             match (engine.open_lanes(&world).await, damage) {
                 // The older root may need the whole journal, or be the only one.
                 (Err(OpenError::JournalFull { .. } | OpenError::NoRoot { .. }), Damage::Root)
                     if is_damaged => {}
                 (Ok(lanes), _) => {
                     engine.recover_shards(&lanes, PrimaryEpoch(u32::MAX)).await;
+                    engine.replace_uncommitted_damage(&world, &lanes, fork.fork()).await;
                     engine.read_all(&world, &lanes, fork.fork()).await;
-                    if damage == Damage::Data {
-                        // Corrupt data only now that no extent is suspect.
+                    if !precedes_recovery {
                         engine.damage(damage, &site, &mut fork);
                         engine.read_all(&world, &lanes, fork).await;
                     }
@@ -306,10 +361,21 @@ impl Engine {
         .await;
     }
 
+    /// Zeroes the corrupt block if its write was not committed. Recovery may have taken the damage for a write that
+    /// did not land, which only another replica can reveal. A committed write must never be undone (PROTOCOL S20).
+    async fn replace_uncommitted_damage(&self, world: &SimWorld, lanes: &[Lane<SimWorld>], random: Random) {
+        let Some(corrupt) = self.state.borrow().corrupt_block else { return };
+        let committed = self.state.borrow().shards[Shard::index_of(corrupt.extent)].recovered;
+        if corrupt.version > committed {
+            let blocks = Blocks::new(corrupt.block, 1).expect("block lies within the extent");
+            Worker::new(self, world, lanes, &Rc::default(), random).zero(corrupt.extent, blocks).await;
+        }
+    }
+
     /// Applies `damage`. Returns `false` if there was nothing to damage.
     fn damage(&self, damage: Damage, site: &LaneLocation, random: &mut Random) -> bool {
         let mut state = self.state.borrow_mut();
-        state.damaged = damage.apply(&self.device, site, &mut state, random);
+        state.damaged = damage.apply(&self.device, site, self.scale, &mut state, random);
         state.damaged
     }
 

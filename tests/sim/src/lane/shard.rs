@@ -6,13 +6,11 @@ use std::rc::Rc;
 
 use ashlar_io::PrimaryEpoch;
 use ashlar_io::sync::Notify;
-use ashlar_sim::random::Random;
 use ashlar_store::ids::{Blocks, ExtentId, ShardId, Version};
-use ashlar_store::lane::{Order, ShardSlot};
+use ashlar_store::lane::ShardSlot;
 use ashlar_store::{ExtentIndex, ShardIndex};
 
 use super::addresses::{SEGMENT, SHARDS};
-use super::media_faults::Medium;
 
 /// An acknowledged update.
 #[derive(Debug, Clone, Copy)]
@@ -38,20 +36,20 @@ pub(super) struct Shard {
     /// Index of the shard's lane.
     pub(super) lane: usize,
     pub(super) slot: ShardSlot,
-    /// Record-first in single-replica mode (PROTOCOL S2).
-    pub(super) order: Order,
-    /// Whether the shard is in single-replica mode for the whole run, so that a crash never explains a mismatch.
-    pub(super) always_single: bool,
     epoch: PrimaryEpoch,
     sequence: u64,
     /// In-flight updates by version.
     running: BTreeMap<Version, PendingUpdate>,
+    /// The updates of the current process, oldest first.
+    started: Vec<(Version, PendingUpdate)>,
+    /// The extent and blocks of each repeated read.
+    read_locks: Vec<(u32, Blocks)>,
     /// All versions assigned so far.
     pub(super) assigned: BTreeSet<Version>,
     /// Acknowledged updates above the last recovered commit watermark.
     pub(super) acknowledged: BTreeMap<Version, Acknowledged>,
-    /// Blocks whose stored data was accepted by arbitration (PROTOCOL S2).
-    pub(super) arbitrated: BTreeSet<(u32, u32)>,
+    /// The commit watermark that the last recovery has reported.
+    pub(super) recovered: Version,
     /// The latest commit watermark sent to the lane.
     pub(super) committed: Version,
     /// Notified when an update finishes.
@@ -59,20 +57,19 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    pub(super) fn new(index: u32, lanes: u32, medium: Medium, random: &mut Random) -> Self {
-        let always_single = medium == Medium::BadSectors || random.one_in(3);
+    pub(super) fn new(index: u32, lanes: u32) -> Self {
         Self {
             id: ShardId { segment: SEGMENT, index: ShardIndex(index) },
             lane: (index % lanes) as usize,
             slot: ShardSlot(0),
-            order: if always_single { Order::RecordFirst } else { Order::Parallel },
-            always_single,
             epoch: PrimaryEpoch::ZERO,
             sequence: 0,
             running: BTreeMap::new(),
+            started: Vec::new(),
+            read_locks: Vec::new(),
             assigned: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
-            arbitrated: BTreeSet::new(),
+            recovered: Version::ZERO,
             committed: Version::ZERO,
             ended: Rc::default(),
         }
@@ -87,16 +84,12 @@ impl Shard {
         ExtentId { segment: SEGMENT, index: ExtentIndex(index) }
     }
 
-    /// Chooses whether the next process runs the shard in single-replica mode.
-    pub(super) fn choose_order(&self, random: &mut Random) -> Order {
-        if self.always_single || random.one_in(4) { Order::RecordFirst } else { Order::Parallel }
-    }
-
-    /// Starts a new epoch after a restart.
-    pub(super) fn begin(&mut self, epoch: PrimaryEpoch, slot: ShardSlot, order: Order) {
+    /// Starts a new epoch after a recovery that has found the commit watermark `recovered`.
+    pub(super) fn begin(&mut self, epoch: PrimaryEpoch, slot: ShardSlot, recovered: Version) {
         self.epoch = epoch;
         self.slot = slot;
-        self.order = order;
+        self.recovered = recovered;
+        self.acknowledged.retain(|version, _| *version > recovered);
     }
 
     /// Returns whether an overlapping update is in flight.
@@ -104,12 +97,37 @@ impl Shard {
         self.running.values().any(|running| running.extent == extent && running.blocks.overlaps(blocks))
     }
 
+    /// Returns whether an overlapping update or repeated read is in flight.
+    pub(super) fn is_locked(&self, extent: u32, blocks: Blocks) -> bool {
+        let overlaps = |(locked, range): &(u32, Blocks)| *locked == extent && range.overlaps(blocks);
+        self.is_busy(extent, blocks) || self.read_locks.iter().any(overlaps)
+    }
+
+    /// Keeps overlapping updates from starting.
+    pub(super) fn lock_read(&mut self, extent: u32, blocks: Blocks) {
+        self.read_locks.push((extent, blocks));
+    }
+
+    pub(super) fn unlock_read(&mut self, extent: u32, blocks: Blocks) {
+        let position = self.read_locks.iter().position(|lock| *lock == (extent, blocks));
+        self.read_locks.swap_remove(position.expect("the read holds a lock"));
+        self.ended.notify_all();
+    }
+
+    /// Returns whether an update of any of `blocks` has a version above `version`.
+    pub(super) fn has_update_after(&self, version: Version, extent: u32, blocks: Blocks) -> bool {
+        let mut newer = self.started.iter().rev().take_while(|(started, _)| *started > version);
+        newer.any(|(_, update)| update.extent == extent && update.blocks.overlaps(blocks))
+    }
+
     /// Assigns a version to an update. No overlapping update may be in flight.
     pub(super) fn start(&mut self, extent: u32, blocks: Blocks, now_ns: u64) -> Version {
         self.sequence += 1;
         let version = Version { epoch: self.epoch, sequence: self.sequence };
         self.assigned.insert(version);
-        self.running.insert(version, PendingUpdate { extent, blocks, since_ns: now_ns });
+        let update = PendingUpdate { extent, blocks, since_ns: now_ns };
+        self.running.insert(version, update);
+        self.started.push((version, update));
         version
     }
 
@@ -147,6 +165,8 @@ impl Shard {
     /// Records a crash. With `cache_lost`, unflushed updates are no longer expected to survive.
     pub(super) fn crash(&mut self, cache_lost: bool) {
         self.running.clear();
+        self.started.clear();
+        self.read_locks.clear();
         if cache_lost {
             self.acknowledged.retain(|_, acknowledged| acknowledged.durable);
         }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::forge::forge;
 use ashlar_sim::model::Violation;
 use ashlar_sim::random::Random;
@@ -13,16 +14,14 @@ use ashlar_sim::world::SimWorld;
 use ashlar_store::Checksummer;
 use ashlar_store::checksum::Checksum;
 use ashlar_store::ids::{Blocks, Version};
-use ashlar_store::lane::{Change, Lane, LaneError, Order, Origin, ReadData, Write};
+use ashlar_store::lane::{BufferSource, Change, Lane, LaneError, Origin, ReadData, Write};
 
 use super::Engine;
-use super::addresses::{BLOCKS, EXTENTS, address, addresses};
-use super::media_faults::{Damage, Medium};
+use super::addresses::{EXTENTS, address, addresses};
+use super::media_faults::Medium;
 use super::shard::{Acknowledged, Shard};
-use super::state::{ProcessState, State};
-
-/// Maximum request size in blocks.
-const RANGE_MAX: u64 = 6;
+use super::state::{ProcessState, StartedWrite, State};
+use super::workload::{Contents, REQUEST_BLOCKS_MAX, Request, Target, Workload};
 
 /// Returns the reserved checksum value to forge for `block`, before remapping (PROTOCOL S4).
 fn reserved_checksum(block: u32) -> Checksum {
@@ -76,27 +75,21 @@ impl Worker {
         &self.lanes[self.engine.state.borrow().shards[Shard::index_of(extent)].lane]
     }
 
-    fn range(&self) -> (u32, Blocks) {
-        let mut random = self.random.borrow_mut();
-        let extent = random.below(u64::from(EXTENTS)) as u32;
-        let count = random.between(1, RANGE_MAX) as u32;
-        let first = random.below(u64::from(BLOCKS - count + 1)) as u32;
-        (extent, Blocks::new(first, count).expect("block range fits in an extent"))
-    }
-
     /// Issues requests until the process dies or the workload is stopped.
-    pub(super) async fn work(self) {
+    pub(super) async fn work(self, workload: Workload) {
         while !self.process_state.closing.get() {
-            let (extent, blocks) = self.range();
-            match self.below(100) {
-                0..55 => self.write(extent, blocks).await,
-                55..63 => self.zero(extent, blocks).await,
-                63..67 => self.free(extent).await,
-                67..69 => self.lane(extent).request_checkpoint(),
-                69..90 => self.read(extent, blocks).await,
-                90..94 => self.flush().await,
-                94..98 => self.commit(extent),
-                _ => self.world.sleep(Duration::from_millis(self.below(700))).await,
+            let Target { extent, blocks } = workload.target(&mut self.random.borrow_mut());
+            let request = workload.request(&mut self.random.borrow_mut());
+            let contents = workload.contents(&mut self.random.borrow_mut());
+            match request {
+                Request::Write => self.write(extent, blocks, contents).await,
+                Request::Zero => self.zero(extent, blocks).await,
+                Request::Free => self.free(extent).await,
+                Request::Checkpoint => self.lane(extent).request_checkpoint(),
+                Request::Read => self.read(extent, blocks).await,
+                Request::Flush => self.flush().await,
+                Request::Commit => self.commit(extent),
+                Request::Sleep => self.world.sleep(Duration::from_millis(self.below(700))).await,
             }
         }
         self.process_state.workers.set(self.process_state.workers.get() - 1);
@@ -104,17 +97,16 @@ impl Worker {
     }
 
     /// Waits for overlapping updates, then assigns a version.
-    async fn start(&self, extent: u32, blocks: Blocks) -> (Change, Order) {
+    async fn start(&self, extent: u32, blocks: Blocks) -> Change {
         loop {
             let ended = {
                 let mut state = self.state();
                 let shard = &mut state.shards[Shard::index_of(extent)];
-                if !shard.is_busy(extent, blocks) {
+                if !shard.is_locked(extent, blocks) {
                     let version = shard.start(extent, blocks, self.world.simulation().now_ns());
-                    let order = shard.order;
                     let shard = shard.slot;
                     let extent = Shard::extent(extent);
-                    return (Change { shard, extent, version, origin: Origin::Shard }, order);
+                    return Change { shard, extent, version, origin: Origin::Shard };
                 }
                 Rc::clone(&shard.ended)
             };
@@ -129,12 +121,17 @@ impl Worker {
         self.state().shards[Shard::index_of(extent)].end(version, Some(acknowledged));
     }
 
-    async fn write(&self, extent: u32, blocks: Blocks) {
+    async fn write(&self, extent: u32, blocks: Blocks, contents: Contents) {
         let mut buffer = self.world.buffer(blocks.count() as usize).await;
-        let (change, order) = self.start(extent, blocks).await;
-        let forges = addresses(extent, blocks).all(|address| self.state().should_forge(address));
-        let new_value = if forges { Value::forged } else { Value::new };
-        let value = new_value(&mut self.random.borrow_mut());
+        let change = self.start(extent, blocks).await;
+        let value = match contents {
+            Contents::Ordinary => Value::new(&mut self.random.borrow_mut()),
+            Contents::SelfChecksummed => Value::self_checksummed(&mut self.random.borrow_mut()),
+            Contents::Forged => Value::forged(&mut self.random.borrow_mut()),
+        };
+        let started = StartedWrite { target: Target { extent, blocks }, version: change.version };
+        self.state().writes.insert(value, started);
+        let forges = contents == Contents::Forged;
         let checksummer = Checksummer::new(change.extent);
         for (block, bytes) in (blocks.first()..).zip(buffer.chunks_exact_mut(BLOCK_BYTES)) {
             value.fill(address(extent, block), bytes);
@@ -150,7 +147,7 @@ impl Worker {
         let write = self.state().model.write(addresses(extent, blocks).map(|address| (address, value)));
         let data = buffer.freeze();
         self.note(&change, blocks, &format!("{value:x?}"));
-        let request = Write { change, blocks, checksums: &checksums, data: &data, order };
+        let request = Write { change, blocks, checksums: &checksums, data: &data };
         match self.lane(extent).write(&request).await {
             Ok(()) => {
                 self.state().model.acknowledge(write);
@@ -173,8 +170,8 @@ impl Worker {
         self.world.simulation().note(format!("{message} {version} extent {} blocks {blocks}", extent.index));
     }
 
-    async fn zero(&self, extent: u32, blocks: Blocks) {
-        let (change, _) = self.start(extent, blocks).await;
+    pub(super) async fn zero(&self, extent: u32, blocks: Blocks) {
+        let change = self.start(extent, blocks).await;
         self.note(&change, blocks, "zero");
         let write = self.state().model.write(addresses(extent, blocks).map(|address| (address, Value::Zero)));
         match self.lane(extent).zero(change, blocks).await {
@@ -187,9 +184,9 @@ impl Worker {
     }
 
     async fn free(&self, extent: u32) {
-        let (change, _) = self.start(extent, Blocks::ALL).await;
+        let change = self.start(extent, Blocks::ALL).await;
         self.note(&change, Blocks::ALL, "free");
-        let all = (0..BLOCKS).map(|block| (address(extent, block), Value::Zero));
+        let all = (0..self.engine.scale.blocks()).map(|block| (address(extent, block), Value::Zero));
         let write = self.state().model.write(all);
         match self.lane(extent).free(change).await {
             Ok(()) => {
@@ -235,23 +232,12 @@ impl Worker {
         }
     }
 
-    /// Reads like a shard: waits for overlapping updates, and retries a mismatch if an update started concurrently
-    /// (PROTOCOL R11, S8).
+    /// Reads blocks and checks them against the model.
     pub(super) async fn read(&self, extent: u32, blocks: Blocks) {
         self.wait_idle(extent, blocks).await;
         let read = self.state().model.read(addresses(extent, blocks));
         loop {
-            let next = {
-                let newest = self.state().shards[Shard::index_of(extent)].newest();
-                Version { sequence: newest.sequence + 1, ..newest }
-            };
-            let result = self.lane(extent).read(Shard::extent(extent), blocks).await;
-            let raced = self.state().shards[Shard::index_of(extent)].newest() >= next;
-            if raced {
-                // Do not expose an update before it is complete.
-                self.wait_idle(extent, blocks).await;
-            }
-            match result {
+            match self.read_in_order(extent, blocks).await {
                 Ok(ReadData::Zeroes) => {
                     self.world.simulation().note(format!("read extent {extent} blocks {blocks}: zeroes"));
                     let result = self.state().model.check_zero_read(read);
@@ -264,25 +250,11 @@ impl Worker {
                     let result = self.state().model.check_read(read, &bytes);
                     return self.check(result);
                 }
-                Err(LaneError::Mismatch { .. }) if raced => {}
-                Err(LaneError::Mismatch { blocks: bad, suspect: true, .. }) if !self.root_is_lost() => {
-                    if self.engine.state.borrow().shards[Shard::index_of(extent)].always_single {
-                        self.state().model.read_failed(read);
-                        return self.fail(format!(
-                            "blocks {bad:?} of extent {extent} are suspect in single mode (S2)"
-                        ));
-                    }
-                    for block in bad {
-                        self.arbitrate(extent, block).await;
-                    }
-                    // Other workers may have started writes during arbitration.
-                    self.wait_idle(extent, blocks).await;
-                }
                 Err(LaneError::Disk(_)) if self.engine.medium == Medium::TransientErrors => {}
                 Err(error) => {
                     self.state().model.read_failed(read);
                     let message = format!("read of extent {extent} blocks {blocks} failed: {error}");
-                    if self.engine.medium.permits(&error, &mut self.state()) {
+                    if self.engine.medium.permits(&error, &self.state()) {
                         self.world.simulation().note(message);
                     } else {
                         self.fail(message);
@@ -293,10 +265,22 @@ impl Worker {
         }
     }
 
-    /// Returns whether the newest root was destroyed. Suspect blocks may then contain garbage and must not be
-    /// arbitrated.
-    fn root_is_lost(&self) -> bool {
-        self.engine.medium == Medium::Damaged(Damage::Root) && self.state().damaged
+    /// Reads like a shard: waits for overlapping updates, and repeats the read under a lock if one has started
+    /// meanwhile (PROTOCOL R11, S8).
+    async fn read_in_order(&self, extent: u32, blocks: Blocks) -> Result<ReadData<SimBuffer>, LaneError> {
+        let shard = Shard::index_of(extent);
+        self.wait_idle(extent, blocks).await;
+        let newest = self.state().shards[shard].newest();
+        let result = self.lane(extent).read(Shard::extent(extent), blocks).await;
+        if !self.state().shards[shard].has_update_after(newest, extent, blocks) {
+            return result;
+        }
+        drop(result);
+        self.state().shards[shard].lock_read(extent, blocks);
+        self.wait_idle(extent, blocks).await;
+        let result = self.lane(extent).read_into(Shard::extent(extent), blocks, BufferSource::Spare).await;
+        self.state().shards[shard].unlock_read(extent, blocks);
+        result
     }
 
     async fn wait_idle(&self, extent: u32, blocks: Blocks) {
@@ -313,49 +297,23 @@ impl Worker {
         }
     }
 
-    /// Rewrites the stored data of a suspect block that fails its checksum, as replication does when another replica
-    /// confirms it (PROTOCOL R26).
-    async fn arbitrate(&self, extent: u32, block: u32) {
-        let blocks = Blocks::new(block, 1).expect("block is within the extent");
-        let (change, _) = self.start(extent, blocks).await;
-        let id = Shard::extent(extent);
-        match self.lane(extent).read_unverified(id, blocks).await {
-            Ok(Some(found)) if found.checksums.iter().all(|sum| sum.has_data()) => {
-                let sum = Checksummer::new(id).checksum(block, &found.buffer);
-                let model_address = address(extent, block);
-                let value = Value::decode(model_address, &found.buffer);
-                let possible = self.state().model.possible(model_address);
-                self.note(&change, blocks, "arbitrate");
-                if value.is_none_or(|value| !possible.contains(&value)) {
-                    self.fail(format!(
-                        "suspect block {model_address} holds {value:?}, expected one of {possible:?}"
-                    ));
-                }
-                self.state().shards[Shard::index_of(extent)].arbitrated.insert((extent, block));
-                let copy = Change { origin: Origin::Copy, ..change };
-                let data = found.buffer.freeze();
-                let write =
-                    Write { change: copy, blocks, checksums: &[sum], data: &data, order: Order::RecordFirst };
-                if let Err(error) = self.lane(extent).write(&write).await {
-                    self.fail(format!("failed to accept suspect block: {error}"));
-                }
-            }
-            // Overwritten or freed meanwhile.
-            Ok(_) => {}
-            Err(error) => self.fail(format!("failed to read suspect block: {error}")),
+    /// Overwrites a block in each extent, so that the lane wants a write log before it has allocated all of them.
+    pub(super) async fn allocate_all(&self) {
+        let blocks = Blocks::new(0, 1).expect("block lies within the extent");
+        for extent in 0..EXTENTS {
+            self.write(extent, blocks, Contents::Ordinary).await;
+            self.write(extent, blocks, Contents::Ordinary).await;
         }
-        // Arbitration does not consume the sequence number, so fill it.
-        if let Err(error) = self.lane(extent).empty(change.shard, change.version).await {
-            self.fail(format!("failed to record unused sequence number: {error}"));
-        }
-        self.end(extent, change.version, None);
     }
 
     /// Reads and checks every block that the workload uses.
     pub(super) async fn read_all(&self) {
+        let used = self.engine.scale.blocks();
+        // A read that may fail hides the other blocks in its range, so use several for each extent.
+        let count = REQUEST_BLOCKS_MAX.min(used / 4);
         for extent in 0..EXTENTS {
-            for first in (0..BLOCKS).step_by(RANGE_MAX as usize) {
-                let blocks = Blocks::new(first, RANGE_MAX as u32).expect("block range fits in an extent");
+            for first in (0..used).step_by(count as usize) {
+                let blocks = Blocks::new(first, count).expect("block range fits in an extent");
                 self.read(extent, blocks).await;
             }
         }

@@ -15,6 +15,7 @@ use ashlar_volume::ScrubSettings;
 use super::setup::{MIRROR, Setup};
 use crate::harness::Harness;
 use crate::health;
+use crate::history::BLOCKS;
 
 /// Needs 8 s for a mirrored extent, and scrubs only on request.
 pub(super) const SLOW_SCRUB: ScrubSettings = ScrubSettings { bytes_per_s: 1 << 20, interval: None };
@@ -40,9 +41,14 @@ async fn scrub_results(h: &Harness) -> ScrubCounts {
     scrubs().iter().fold(ScrubCounts::default(), |sum, scrub| sum.combine(scrub.counts, u64::saturating_add))
 }
 
-async fn ensure_scrub_finds(h: &Harness, lost_blocks: u64) {
+/// Scrubs the selected volume and its ancestors, and returns the findings.
+pub(super) async fn scrub(h: &Harness) -> ScrubCounts {
     request(h, IntegrityChange::StartScrub { volume: h.volume_id() }).await;
-    let counts = scrub_results(h).await;
+    scrub_results(h).await
+}
+
+async fn ensure_scrub_finds(h: &Harness, lost_blocks: u64) {
+    let counts = scrub(h).await;
     let message = format!("expected a scrub to find {lost_blocks} lost blocks (C46): {counts:?}");
     h.ensure(counts.verified_bytes > 0 && counts.lost_blocks == lost_blocks, &message).await;
 }
@@ -139,7 +145,8 @@ pub(super) async fn scrub_resumes_on_new_primary(h: &Harness) {
     let [_, second] = h.roles().await;
     h.overwrite().await;
     let bytes = h.volume().bytes;
-    let block = (bytes / EXTENT_BYTES - 1) * u64::from(EXTENT_BLOCKS);
+    // This block has not been written yet, so the drive has only one copy of it.
+    let block = (bytes / EXTENT_BYTES - 1) * u64::from(EXTENT_BLOCKS) + BLOCKS;
     let value = h.write_block(block).await;
     h.settle().await;
     let stored = h.cluster.drives().into_iter().find_map(|drive| Some((drive.find(block, value)?, drive)));

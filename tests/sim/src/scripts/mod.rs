@@ -19,6 +19,7 @@ mod maintenance;
 mod moves;
 mod operations;
 mod outage;
+mod overwrites;
 mod paths;
 mod qos;
 mod recovery;
@@ -32,6 +33,7 @@ mod snapshot_steps;
 mod snapshots;
 mod steps;
 mod unwritten;
+mod upgrade;
 
 use std::time::Duration;
 
@@ -90,6 +92,9 @@ scripts! {
     outage::wait_survives_leader_changes: Setup { nodes: FIVE_NODES.nodes, ..VOLATILE_TRIPLE },
     outage::operator_ends_unlimited_wait: VOLATILE_TRIPLE,
     outage::stale_replica_replaces_dead_drive: PAIR,
+    overwrites::hot_blocks_survive_on_one_replica: PAIR,
+    overwrites::first_replica_restarts_twice: PAIR,
+    overwrites::crash_counts_no_corruption: PAIR,
     rollback::older_drive_heals_when_replica_returns: PAIR,
     rollback::older_drive_heals_snapshots_and_clones: Setup { cache: Cache::Durable, ..FAMILY },
     rollback::damaged_replica_degrades_the_volume: Setup { replicas: 1, ..PAIR },
@@ -153,6 +158,8 @@ scripts! {
     cores::forwarded_write_outlives_connection: ONE_LANE,
     cores::forwarded_write_outlives_primary: ONE_LANE,
     // Enough lanes to hold the shards of all segments, should they be created.
+    upgrade::drives_are_converted_after_finalization: DURABLE_PAIR,
+    upgrade::late_drive_is_converted: DURABLE_PAIR,
     unwritten::cost_is_independent_of_size: Setup { cores: Some(2), lanes: Some(8), ..SPARSE },
     unwritten::first_write_without_quorum: SPARSE,
     unwritten::first_write_with_unreachable_replica: SPARSE,
@@ -235,7 +242,7 @@ scripts! {
     snapshots::failover_aborts_snapshot: BUSY_FAMILY,
     snapshots::replica_misses_snapshots: BUSY_FAMILY,
     snapshots::deletions_free_space: FAMILY,
-    snapshots::torn_block_is_reclaimed: Setup { cores: Some(1), ..MIRROR },
+    snapshots::reclamation_follows_crash: Setup { cores: Some(1), ..MIRROR },
     snapshots::clone_read_repairs_ancestor: FAMILY,
     snapshots::deleted_clone_is_still_read: Setup { replicas: 1, ..FAMILY },
     snapshots::flattened_clone_outlives_source: FAMILY,

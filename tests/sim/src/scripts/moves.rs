@@ -220,7 +220,7 @@ pub(super) async fn move_to_volatile_cache(h: &Harness) {
     h.write(0, 0).await;
     start_removal(h, 0, &h.drive(0, 0)).await;
     wait_for_removal(h, &h.drive(0, 0)).await;
-    // Unlike a write in single-replica mode, zeroing needs no flush of its own.
+    // Unlike an overwrite that waits for its record, zeroing needs no flush of its own.
     let flushes = drive.device.flushes();
     h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");
     h.ensure(drive.device.flushes() > flushes, "the update was not flushed (V3)").await;

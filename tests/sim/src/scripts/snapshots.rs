@@ -106,28 +106,19 @@ pub(super) async fn deletions_free_space(h: &Harness) {
     h.delete_volume().await;
 }
 
-/// A crash tears a block that reclamation is about to fold. The version that it hides is still freed (SNAPSHOTS A4).
-pub(super) async fn torn_block_is_reclaimed(h: &Harness) {
+/// A crash interrupts overwrites of blocks that reclamation is about to fold. The versions that they hide are still
+/// freed, at the first attempt (SNAPSHOTS A4).
+pub(super) async fn reclamation_follows_crash(h: &Harness) {
     h.overwrite().await;
     let snapshot = h.snapshot().await;
     h.settle().await;
     h.cluster.frozen_machine.set(Some(0));
     h.delete_snapshot(snapshot).await;
-    // The background scan of suspect extents reaches the last one after reclamation does.
     h.overwrite().await;
-    let block = u64::from(EXTENT_BLOCKS);
-    let value = h.write_block(block).await;
-    // Later records commit the write, so that recovery does not examine it.
-    for _ in 0..3 {
-        h.write_block(block + 1).await;
-    }
-    h.kill(0);
-    // The effect of an overwrite whose data reached a drive without its record (PROTOCOL S2).
-    let drive = h.drive(0, h.random().index(2));
-    drive.device.corrupt(drive.locate(block, value));
+    h.burst(200).await;
+    h.crash(0);
     h.cluster.frozen_machine.take();
     h.start(0);
-    // The first run counts. A later one would succeed only because the scan has repaired the block by then.
     h.wait("reclamation", || h.volume().history.reported_revision == h.volume().history.revision).await;
     h.ensure(h.volume().segments[0].history.usage.cells == 0, "reclamation leaked a cell (A4)").await;
 }

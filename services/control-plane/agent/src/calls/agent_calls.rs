@@ -63,6 +63,10 @@ impl<E: Environment> AgentCalls<E> {
             Operation::Verify { volume, segment, extent } => {
                 verify_extent(&Session::find(&self.node, &self.volumes, volume)?, segment, extent).await
             }
+            Operation::FindDamage { volume } => {
+                let session = Session::find(&self.node, &self.volumes, volume)?;
+                session.on_shards(async |shards| shards.find_damage().await).await.map(drop)
+            }
         }
     }
 

@@ -123,7 +123,10 @@ impl<E: Environment> Registration<E> {
     pub(super) async fn register(&self) -> Result<(), AgentError> {
         let info = self.info.lock().await;
         let Some(info) = info.as_ref() else { return Ok(()) };
-        self.reconcile_pool_owners().await?;
+        let is_upgraded = self.node.check_upgraded().await.is_ok();
+        if is_upgraded {
+            self.reconcile_pool_owners().await?;
+        }
         // The local state is enough to see that nothing needs doing, but it can be far behind after a start or join.
         let mut state = self.node.env().read_local().await?.state;
         if !self.plan_registration(&state, info)?.is_empty() {
@@ -132,7 +135,9 @@ impl<E: Environment> Registration<E> {
                 self.node.commit(command).await?;
             }
         }
-        self.caches.report().await?;
+        if is_upgraded {
+            self.caches.report().await?;
+        }
         match self.effective_name(&state, info)? {
             name if name == info.name => Ok(()),
             kept => Err(AgentError::NameInUse { name: info.name.clone(), kept: Some(kept) }),
@@ -165,7 +170,10 @@ impl<E: Environment> Registration<E> {
         if !is_current {
             commands.push(Command::RegisterNode { node, name, instance, member, addresses, topology });
         }
-        commands.extend(self.plan_storage(state)?);
+        // Devices that wait for their conversion are not missing.
+        if state.feature_level.allows_io() && !self.node.engine().upgrade().holds_devices() {
+            commands.extend(self.plan_storage(state)?);
+        }
         Ok(commands)
     }
 

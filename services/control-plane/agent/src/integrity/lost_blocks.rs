@@ -17,7 +17,7 @@ use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::Layer;
 use ashlar_control::state::{Acceptance, BLOCK_BYTES, LostRange, Volume, merge_lost_ranges};
 use ashlar_io::SegmentIndex;
-use ashlar_replication::{LostRange as ExtentRange, ShardError, VolumeError};
+use ashlar_replication::{LostRange as ExtentRange, VolumeError};
 use ashlar_volume::Platform;
 
 use crate::conversions::layout;
@@ -112,11 +112,7 @@ impl<'a, E: Environment> LostBlocks<'a, E> {
         } else {
             self.unverified.postpone(range);
         }
-        match result {
-            // The verdict has to wait for a replica that may still be booting.
-            Err(AgentError::Volume(VolumeError::Shard(ShardError::Unrecovered { .. }))) => Ok(()),
-            result => result,
-        }
+        result
     }
 
     /// Brings the record up to date.

@@ -50,21 +50,13 @@ impl CorruptionLog {
         let corrupted = increase(|counts| counts.corrupted);
         let repaired = increase(|counts| counts.repaired);
         let lost = increase(|counts| counts.lost);
-        let arbitrated = increase(|counts| counts.arbitrated);
         if lost > 0 {
             tracing::error!(volume, blocks = lost, offset, "unrecoverable read: no replica has valid data");
-        }
-        if arbitrated > 0 {
-            tracing::warn!(
-                volume,
-                blocks = arbitrated,
-                "reconstructed blocks whose writes a crash had interrupted from the data of several replicas"
-            );
         }
         if corrupted + repaired > 0 {
             tracing::warn!(volume, blocks = corrupted, repaired, "detected corrupt blocks");
         }
-        if corrupted + repaired + lost + arbitrated > 0 {
+        if corrupted + repaired + lost > 0 {
             self.0.insert(id, (counts, now));
         }
     }

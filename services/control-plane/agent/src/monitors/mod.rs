@@ -7,8 +7,10 @@
 //! | `isolation` | `IsolationMonitor`: withdraws the paths of a primary that is cut off from the cluster |
 //! | `gray_monitor` | `GrayMonitor`: measures the node for gray failure detection |
 //! | `corruption_log` | `CorruptionMonitor`: logs corrupt and lost blocks |
+//! | `damage_notices` | tells primaries that replicas on this node have lost metadata |
 
 pub(crate) mod corruption_log;
+pub(crate) mod damage_notices;
 pub(crate) mod gray_monitor;
 pub(crate) mod host_paths;
 pub(crate) mod isolation;

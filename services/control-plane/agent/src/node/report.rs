@@ -109,6 +109,12 @@ impl<E: Environment> Reporter<E> {
     }
 
     async fn collect(&self) -> Result<(), AgentError> {
+        let upgrade = self.node.engine().upgrade();
+        // Devices that wait for their conversion are not missing.
+        if upgrade.holds_devices() {
+            self.update(|report| report.summary.upgrade_blockers = upgrade.blockers());
+            return Ok(());
+        }
         let devices = self.node.engine().reporter().device_statuses().await?;
         let black_holes = self.node.env().black_holes();
         let mut damaged = BTreeMap::<VolumeId, BTreeSet<PoolId>>::new();
@@ -131,6 +137,7 @@ impl<E: Environment> Reporter<E> {
         let index_percent =
             index_bytes.saturating_mul(100) / self.node.engine().lanes().index_limit_bytes().max(1);
         self.update(|report| {
+            report.summary.upgrade_blockers.clear();
             report.summary.index_percent = index_percent;
             report.summary.devices = devices.iter().filter_map(device_report).collect();
             report.replace_field(

@@ -13,6 +13,7 @@ use ashlar_volume::Platform;
 use ashlar_volume::data_core::{CoreError, ReplicaLocation, ShardRoute};
 use futures_util::future::join_all;
 
+use crate::conversions::store_layer;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
@@ -69,10 +70,11 @@ pub(crate) async fn start_resyncs<E: Environment>(
             }
             let id = SegmentId { volume: primary.id(), index };
             let Some(by_core) = plan(&route, &locations, index, replica) else { continue };
+            let snapshots = primary.spec().newest_snapshot_on(segment, replica).map(store_layer);
             let starts = by_core.into_iter().map(|(core, shards)| {
                 let set = in_sync_set_of(segment);
                 node.platform().run_on(core, move |core| async move {
-                    core.start_resync(id, set, replica, shards).await
+                    core.start_resync(id, set, replica, snapshots, shards).await
                 })
             });
             for started in join_all(starts).await {

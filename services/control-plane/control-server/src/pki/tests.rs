@@ -29,15 +29,12 @@ fn generate_cas(count: usize) -> Vec<CaKey> {
     (1..).map(generate).take(count).collect()
 }
 
-/// Returns the keyring of a node that trusts only `ca`, which has signed its certificate. `held` are the signer's keys.
-fn node(number: u64, ca: &CaKey, held: &[CaKey]) -> Keyring {
+/// Returns the keyring of a node that trusts only `ca`, which has signed its certificate.
+fn node(number: u64, ca: &CaKey, signer_keys: &[CaKey]) -> Keyring {
     let mut keyring = Keyring::generate(Uuid::nil(), disk(number)).expect("generate key");
     let key = PublicKey::of(&keyring.node_key).expect("parse key");
-    keyring.enroll(
-        &ca.certificate,
-        ca.generation,
-        ca.sign(&key, &[], held, SystemTime::now()).expect("sign key"),
-    );
+    let signed = ca.sign(&key, &[], signer_keys, SystemTime::now()).expect("sign key");
+    keyring.enroll(&ca.certificate, ca.generation, signed);
     keyring
 }
 
@@ -69,7 +66,8 @@ async fn accepts(client: impl Into<Arc<ClientConfig>>, server: &Keyring) -> bool
     let name = ServerName::try_from(SERVER_NAME).expect("parse server name");
     let client = TlsConnector::from(client.into()).connect(name, client_io);
     let server = TlsAcceptor::from(pki(server).server().expect("node has a certificate")).accept(server_io);
-    tokio::join!(client, server).0.is_ok()
+    let (client_result, _server_result) = tokio::join!(client, server);
+    client_result.is_ok()
 }
 
 fn der(ca: &CaKey) -> CertificateDer<'static> {
@@ -99,6 +97,7 @@ async fn clients_tokens_and_stopped_nodes_follow_rotations() {
             accepts(joining, &server).await,
             accepts(stopped, &server).await,
         ];
+        // Only the oldest CA is more than `EARLIER_CAS_MAX` rotations behind the server.
         assert_eq!(accepted, [index > 0; 3], "CA {}", ca.generation);
     }
 }
@@ -150,6 +149,7 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
     };
     let (_kept_remote, kept_socket, _kept_guard) = connect(&staying).await.expect("admit");
     let (mut closed_remote, _closed_socket, _closed_guard) = connect(&removed).await.expect("admit");
+
     let before = state.clone();
     state.members.remove(&MemberId(3));
     state.revision.advance();
@@ -157,6 +157,7 @@ async fn removal_closes_connections_even_if_the_keyring_cannot_be_saved() {
     assert_eq!(closed_remote.read(&mut [0]).await.expect("read from closed connection"), 0);
     kept_socket.writable().await.expect("wait for the socket");
     kept_socket.try_write(b"x").expect("the other connection is open");
+
     local
         .update(disk(1), move |keyring| keyring.follow(&before))
         .await
@@ -198,8 +199,8 @@ fn stale_member_refuses_a_reported_removal_and_the_retired_ca() {
     );
 
     let after = without_members(&state(&cas[1], &[&stale, &honest, &removed, &joined]), &[3]);
-    let lie = state(&cas[1], &[&stale, &honest, &removed, &forged]);
-    local.add_reports([report(&honest, &after), report(&removed, &lie)].into());
+    let false_state = state(&cas[1], &[&stale, &honest, &removed, &forged]);
+    local.add_reports([report(&honest, &after), report(&removed, &false_state)].into());
     let disputed = Err(PeerError::Disputed);
     assert_eq!(verdicts(), [Ok(()), Ok(()), disputed, disputed], "honest, joined, removed, forged");
 

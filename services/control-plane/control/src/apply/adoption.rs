@@ -48,8 +48,9 @@ pub(super) fn mark_lost(state: &mut State, node: NodeId) -> Result<(), Rejection
         adoption.primary() == Some(node)
             || adoption.newest.volume.pools().into_iter().any(|pool| state.reporter_of(pool) == node)
     };
-    let may_be_unknown = state.adoptions.values().any(involves_node);
-    if !state.nodes.contains_key(&node) && !may_be_unknown {
+    // An adoption can refer to a node that the restored state does not list.
+    let is_involved = state.adoptions.values().any(involves_node);
+    if !state.nodes.contains_key(&node) && !is_involved {
         return Err(Rejection::NotFound(format!("node {node}")));
     }
     if !state.awaits_report(node) {
@@ -86,10 +87,10 @@ fn discard_pending(state: &mut State, id: VolumeId) {
     let Adoption { newest: VolumeRecord { volume, .. }, stored_replicas, .. } = adoption;
     state.paths.remove(&id);
     for (index, segment) in (0..).zip(&volume.segments) {
-        for (replica, info) in
-            segment.replicas.iter().filter(|(replica, _)| stored_replicas.contains_key(replica))
-        {
-            add_tombstone(state, id, info.pool, *replica, volume.segment_space(index));
+        for (replica_id, replica) in segment.replicas.iter() {
+            if stored_replicas.contains_key(replica_id) {
+                add_tombstone(state, id, replica.pool, *replica_id, volume.segment_space(index));
+            }
         }
     }
     discard_unlisted(state, id, &stored_replicas);
@@ -111,7 +112,7 @@ fn discard_unlisted(state: &mut State, id: VolumeId, stored: &BTreeMap<ReplicaId
 fn merge_report(state: &mut State, report: &VolumeReport) {
     let VolumeReport { volume, epoch, fence, record, stored_replicas } = report;
     if let Some(reported) = record.as_ref().and_then(|record| record.volume.encryption.as_ref()) {
-        encryption::catch_up(state, reported);
+        encryption::adopt_rotation(state, reported);
     }
     let known = state.adoptions.get(volume).cloned();
     let adoption = match (known, record) {
@@ -133,9 +134,8 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
     };
     let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
     let stored_replicas = adoption.stored_replicas.into_iter().chain(stored_replicas.clone()).collect();
-    state
-        .adoptions
-        .insert(*volume, Adoption { epoch, fence: adoption.fence.max(*fence), stored_replicas, ..adoption });
+    let fence = adoption.fence.max(*fence);
+    state.adoptions.insert(*volume, Adoption { epoch, fence, stored_replicas, ..adoption });
 }
 
 fn set_report_status(state: &mut State, node: NodeId, status: ReportStatus) {
@@ -150,14 +150,13 @@ pub(super) fn adopt_ready(state: &mut State) {
     while has_adopted {
         has_adopted = false;
         for id in Vec::from_iter(state.adoptions.keys().copied()) {
-            if let Some(resolved) = state.adoptions.get(&id).and_then(|adoption| resolve(state, id, adoption))
-            {
-                let stored = state.adoptions.remove(&id).map(|adoption| adoption.stored_replicas);
-                adopt(state, id, resolved);
-                discard_unlisted(state, id, &stored.unwrap_or_default());
-                snapshot_adoption::finish(state, id);
-                has_adopted = true;
-            }
+            let Some(adoption) = state.adoptions.get(&id) else { continue };
+            let Some(resolved) = resolve(state, id, adoption) else { continue };
+            let stored = state.adoptions.remove(&id).map(|adoption| adoption.stored_replicas);
+            adopt(state, id, resolved);
+            discard_unlisted(state, id, &stored.unwrap_or_default());
+            snapshot_adoption::finish(state, id);
+            has_adopted = true;
         }
     }
     snapshot_adoption::collect(state);
@@ -166,8 +165,14 @@ pub(super) fn adopt_ready(state: &mut State) {
 /// A volume that is ready for adoption, and the replicas to discard.
 struct ResolvedVolume {
     volume: Volume,
-    /// The pool, the ID and the provisioned bytes of each.
-    discarded: Vec<(PoolId, ReplicaId, u64)>,
+    discarded: Vec<DiscardedReplica>,
+}
+
+/// A replica on a lost node, which gets a tombstone when its volume is adopted.
+struct DiscardedReplica {
+    id: ReplicaId,
+    pool: PoolId,
+    provisioned_bytes: u64,
 }
 
 /// Computes a volume's adopted state. Returns `None` if reports are pending or a segment has no in-sync replica,
@@ -182,6 +187,7 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
     if !state.extra_pending_nodes_for(adoption).is_empty() {
         return None;
     }
+
     let volume = &snapshot_adoption::prepare(state, volume)?;
     let mut resolved = ResolvedVolume { volume: volume.clone(), discarded: Vec::new() };
     resolved.volume.segments = List::default();
@@ -204,14 +210,20 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
         if !retained.values().any(|replica| replica.in_sync.is_some()) {
             return None;
         }
-        let gone = segment
-            .replicas
-            .iter()
-            .filter(|(id, replica)| !retained.contains_key(id) && is_lost(&replica.pool));
-        // Replicas in an unknown pool are dealt with once that pool registers.
-        let known = gone.filter(|(_, replica)| state.pools.contains_key(&replica.pool));
-        let bytes = volume.segment_space(index.into());
-        resolved.discarded.extend(known.map(|(id, replica)| (replica.pool, *id, bytes)));
+
+        let provisioned_bytes = volume.segment_space(index.into());
+        for (replica_id, replica) in segment.replicas.iter() {
+            let is_dropped = !retained.contains_key(replica_id) && is_lost(&replica.pool);
+            // Replicas in an unknown pool are dealt with once that pool registers.
+            if is_dropped && state.pools.contains_key(&replica.pool) {
+                resolved.discarded.push(DiscardedReplica {
+                    id: *replica_id,
+                    pool: replica.pool,
+                    provisioned_bytes,
+                });
+            }
+        }
+
         let mut membership_epoch = segment.membership_epoch;
         if retained != segment.replicas {
             membership_epoch.advance();
@@ -219,6 +231,7 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
         let history = segment.history.clone();
         resolved.volume.segments.push(Segment { membership_epoch, replicas: retained, history });
     }
+
     // Keep a primary that is still running. Had another been promoted, a node would have reported a higher epoch.
     let live_primary = volume.primary.filter(|primary| {
         let instance = state.nodes.get(&primary.node).map(|node| node.instance);
@@ -231,18 +244,18 @@ fn resolve(state: &State, id: VolumeId, adoption: &Adoption) -> Option<ResolvedV
 
 fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     let ResolvedVolume { mut volume, discarded } = resolved;
-    if !volume.is_hidden() && state.volume(&volume.name).is_some_and(|(other, _)| other != id) {
-        // The name has been taken by another volume.
-        volume.name = format!("{}-{id}", volume.name);
-    }
     if !volume.is_hidden() {
+        let is_name_taken = state.volume(&volume.name).is_some_and(|(other, _)| other != id);
+        if is_name_taken {
+            volume.name = format!("{}-{id}", volume.name);
+        }
         // The schedules come from a backup of the control plane, which may predate a rename.
         state.backups.rename(id, &volume.name);
     }
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);
-    for (pool, replica, bytes) in discarded {
-        add_tombstone(state, id, pool, replica, bytes);
-        state.record_replica_event(id, pool, ReplicaChange::Removed);
+    for replica in discarded {
+        add_tombstone(state, id, replica.pool, replica.id, replica.provisioned_bytes);
+        state.record_replica_event(id, replica.pool, ReplicaChange::Removed);
     }
 }

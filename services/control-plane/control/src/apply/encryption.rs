@@ -119,7 +119,7 @@ fn rewrap(state: &mut State, secrets: &[(Wrapped, Wrapped)]) -> Result<(), Rejec
 }
 
 /// Makes a recovered control plane continue a rotation that its backup predates, instead of undoing it.
-pub(super) fn catch_up(state: &mut State, reported: &VolumeEncryption) {
+pub(super) fn adopt_rotation(state: &mut State, reported: &VolumeEncryption) {
     if reported.generation > current_generation(state) && !state.has_bug(Bug::UndoRotationAtRecovery) {
         set_current(state, reported.data_key.master_key, reported.generation);
     }

@@ -129,6 +129,13 @@ fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, node) in &view.state.nodes {
         if let Some(report) = view.report(*id) {
             versions.entry(&report.summary.version).or_default().push(&node.name);
+            if !report.summary.upgrade_blockers.is_empty() {
+                found.push(Kind::UpgradePending.on(
+                    Object::Node(*id),
+                    report.summary.upgrade_blockers.join("; "),
+                    "the upgrade cannot be finalized until this node passes the check",
+                ));
+            }
         }
     }
     let remedy = "upgrade all nodes, then run `ashlar cluster finalize-upgrade`";
@@ -140,6 +147,9 @@ fn check_versions(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             format!("version mismatch: {}", each.join("; ")),
             remedy,
         ));
+    } else if !view.state.feature_level.allows_io() {
+        let cause = "all volumes are offline until the upgrade from version 0.4 is finalized";
+        found.push(Kind::UpgradePending.on(Object::Cluster, cause, remedy));
     } else if view.state.feature_level < FeatureLevel::NEWEST {
         found.push(Kind::UpgradePending.on(Object::Cluster, "upgrade is not finalized", remedy));
     }

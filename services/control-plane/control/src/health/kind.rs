@@ -54,7 +54,7 @@ kinds! {
     QuorumInOneDomain: Warning,
     /// A restored or recovered control plane is waiting for nodes to report their volumes.
     RecoveryPending: Warning,
-    /// Nodes run different versions, or an upgrade has not been finalized.
+    /// Nodes run different versions, an upgrade has not been finalized, or a device of version 0.4 cannot be converted.
     UpgradePending: Warning,
     /// An API credential has expired or expires within 14 days.
     CredentialExpiring: Warning,

@@ -51,22 +51,22 @@ impl Observation {
     /// # Errors
     /// Returns the reasons to wait.
     pub fn plan_maintenance(&self, node: NodeId, reason: String) -> Result<Option<Command>, Vec<String>> {
-        let others = self.state.nodes_in_maintenance();
         let blockers = self.stop_blockers(&[node].into());
         if !blockers.is_empty() {
             return Err(blockers);
         }
-        if !others.contains(&node) {
+        let in_maintenance = self.state.nodes_in_maintenance();
+        if !in_maintenance.contains(&node) {
             return Ok(Some(Command::SetMaintenance {
                 node,
-                start: Some(MaintenanceStart { reason, others }),
+                start: Some(MaintenanceStart { reason, others: in_maintenance }),
             }));
         }
         let transfers = self.pending_transfers(node);
         if transfers.is_empty() { Ok(None) } else { Err(transfers) }
     }
 
-    /// Returns what has yet to move away from a node in maintenance, before it may even be powered off.
+    /// Describes the switchovers and the vote transfer that must finish before a node in maintenance is stopped.
     fn pending_transfers(&self, node: NodeId) -> Vec<String> {
         let view = self.view();
         let state = &self.state;
@@ -103,6 +103,7 @@ impl Observation {
         }
     }
 
+    /// Returns a blocker unless the up-to-date voters on the `remaining` nodes form a majority.
     fn quorum_blocker(&self, remaining: &BTreeSet<NodeId>) -> Option<String> {
         let members = remaining.iter().filter_map(|id| Some(self.state.nodes.get(id)?.member));
         let current = members.filter(|member| {
@@ -120,6 +121,7 @@ impl Observation {
     }
 }
 
+/// Checks the effect of stopping a set of nodes on volumes and host paths.
 struct StopCheck<'a> {
     view: ClusterView<'a>,
     stopping: &'a BTreeSet<NodeId>,
@@ -133,18 +135,14 @@ impl StopCheck<'_> {
         let mut replicated = Vec::new();
         let mut locked = Vec::new();
         for (&id, volume) in &self.view.state.volumes {
-            let is_served = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
-            let is_affected = |segment: &&Segment| {
-                let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
-                let mut nodes = in_sync.filter_map(|replica| self.view.state.node_of(replica.pool));
-                nodes.any(|node| self.stopping.contains(&node))
-            };
+            let loses_primary = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
             let sources = |segment| self.sources(id, volume, segment);
             let lacks_key = |node| self.view.can_unlock(node, volume) != Some(true);
-            if volume.segments.iter().filter(is_affected).any(|segment| sources(segment).next().is_none()) {
+            let mut affected = volume.segments.iter().filter(|segment| self.is_affected(segment));
+            if affected.any(|segment| sources(segment).next().is_none()) {
                 let names = if volume.replica_count == 1 { &mut single } else { &mut replicated };
                 names.push(volume.display_name(id));
-            } else if is_served
+            } else if loses_primary
                 && volume.encryption.is_some()
                 && volume.segments.iter().flat_map(sources).all(lacks_key)
             {
@@ -163,6 +161,13 @@ impl StopCheck<'_> {
         blockers.into_iter().flatten().collect()
     }
 
+    /// Returns whether a segment has an in-sync replica on a stopping node.
+    fn is_affected(&self, segment: &Segment) -> bool {
+        let in_sync = segment.replicas.values().filter(|replica| replica.in_sync.is_some());
+        let mut nodes = in_sync.filter_map(|replica| self.view.state.node_of(replica.pool));
+        nodes.any(|node| self.stopping.contains(&node))
+    }
+
     /// Returns the remaining nodes that have a complete and working replica of a segment.
     fn sources<'s>(
         &'s self,
@@ -173,7 +178,7 @@ impl StopCheck<'_> {
         let report = move |node| self.view.report(node)?.volumes.get(&id);
         let source = move |(replica_id, replica): (&ReplicaId, &Replica)| {
             let node = self.view.state.node_of(replica.pool).filter(|node| self.remaining.contains(node))?;
-            // These leave the in-sync set only with a delay, or when the volume is written.
+            // A broken replica leaves the in-sync set only after a delay, or when the volume is written.
             let is_broken = report(node).is_some_and(|own| {
                 own.missing_replicas.contains(replica_id) || own.damaged_pools.contains(&replica.pool)
             });
@@ -186,6 +191,7 @@ impl StopCheck<'_> {
         segment.replicas.iter().filter_map(source)
     }
 
+    /// Describes the paths that hosts must connect before the nodes stop.
     fn path_blockers(&self) -> Vec<String> {
         let paths = self.stopping.iter().flat_map(|node| {
             let mut live_nodes = self.remaining.clone();

@@ -564,3 +564,14 @@ fn last_path_of_a_host_prevents_a_stop() {
         expect_blockers(&seen, [1], expected);
     }
 }
+
+#[test]
+fn upgrade_from_0_4_names_the_devices_that_block_it() {
+    let mut seen = healthy();
+    seen.state.feature_level = crate::FeatureLevel(13);
+    expect(&seen, VolumeHealth::Healthy, &["offline until the upgrade from version 0.4"]);
+    report(&mut seen, 2, |report| {
+        report.summary.upgrade_blockers = vec!["device /dev/b: unclean".to_owned()]
+    });
+    expect(&seen, VolumeHealth::Healthy, &["offline until", "n2: device /dev/b: unclean"]);
+}

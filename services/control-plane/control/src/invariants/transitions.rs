@@ -22,7 +22,7 @@ pub(super) fn check_counters(before: &State, after: &State) -> Result<(), Violat
     );
     ensure!(
         after.feature_level >= before.feature_level,
-        "the feature level has fallen from {} to {} (C8)",
+        "the feature level has decreased from {} to {} (C8)",
         before.feature_level,
         after.feature_level
     );
@@ -36,7 +36,7 @@ pub(super) fn check_counters(before: &State, after: &State) -> Result<(), Violat
 pub(super) fn check_volume(id: VolumeId, old: &Volume, new: &Volume) -> Result<(), Violation> {
     ensure!(
         new.primary_epoch >= old.primary_epoch,
-        "the primary epoch of volume {id} has fallen from {} to {} (R1)",
+        "the primary epoch of volume {id} has decreased from {} to {} (R1)",
         old.primary_epoch,
         new.primary_epoch
     );
@@ -81,7 +81,9 @@ fn check_history(id: VolumeId, old: &History, new: &History) -> Result<(), Viola
     }
     for (layer, snapshot) in new.snapshots.iter() {
         let is_allowed = match old.snapshots.get(layer) {
-            Some(previous) => previous.id == snapshot.id && may_follow(previous.state, snapshot.state),
+            Some(previous) => {
+                previous.id == snapshot.id && is_valid_transition(previous.state, snapshot.state)
+            }
             None => *layer >= old.head,
         };
         ensure!(is_allowed, "layer {layer} of volume {id} was reused or revived (C31)");
@@ -90,7 +92,7 @@ fn check_history(id: VolumeId, old: &History, new: &History) -> Result<(), Viola
 }
 
 /// A snapshot is pending, then ready, then hidden, and never goes back.
-fn may_follow(old: SnapshotState, new: SnapshotState) -> bool {
+fn is_valid_transition(old: SnapshotState, new: SnapshotState) -> bool {
     match old {
         SnapshotState::Pending => true,
         SnapshotState::Ready => new != SnapshotState::Pending,
@@ -101,7 +103,7 @@ fn may_follow(old: SnapshotState, new: SnapshotState) -> bool {
 fn check_segment(id: SegmentId, old: &Segment, new: &Segment) -> Result<(), Violation> {
     ensure!(
         new.membership_epoch >= old.membership_epoch,
-        "the membership epoch of segment {id} has fallen from {} to {} (R15)",
+        "the membership epoch of segment {id} has decreased from {} to {} (R15)",
         old.membership_epoch,
         new.membership_epoch
     );

@@ -15,7 +15,7 @@ use crate::report::SharedSpace;
 use crate::state::{AbortCause, Schedule, SnapshotKey, SnapshotRef, SnapshotState, State};
 use crate::{ClusterView, Command, Rejection};
 
-/// How long a snapshot may be pending. Sealing it can include verifying suspect extents (PROTOCOL S2).
+/// How long a snapshot may be pending. Sealing it waits for every replica, including one that is about to be removed.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a temporary snapshot may be ready. The call that took it needs it for only one more command.

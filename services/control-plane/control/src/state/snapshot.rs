@@ -261,7 +261,7 @@ pub struct SegmentHistory {
     /// The last reported usage, plus the worst case for what has happened since.
     #[serde(skip_serializing_if = "is_default")]
     pub usage: SnapshotUsage,
-    /// The first snapshot that each out-of-sync replica has missed. Used only when data loss is accepted.
+    /// The first snapshot that each out-of-sync replica has missed. It has the earlier ones, unless it is blank.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub missed: BTreeMap<ReplicaId, Layer>,
 }

@@ -10,9 +10,9 @@ use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
     BlockSize, FailureDomain, History, Integrity, IoLimits, KeyVersion, List, Mechanism, PlacementSettings,
-    ReservationRecord, SegmentHistory, VolumeEncryption,
+    ReservationRecord, SegmentHistory, Snapshot, SnapshotState, VolumeEncryption,
 };
-use crate::ids::{Instance, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
 /// Maximum number of segments per volume: 512 TiB with 32 GiB segments.
 pub const SEGMENTS_MAX: u64 = 16_384;
@@ -199,6 +199,19 @@ impl Volume {
         self.domain = domain;
         self.class = class;
         self.history.next_placement = None;
+    }
+
+    /// Returns the layer up to which a replica of `segment` has all snapshots, even while out of sync (PROTOCOL R27).
+    pub fn newest_snapshot_on(&self, segment: &Segment, replica: ReplicaId) -> Option<Layer> {
+        // A flatten writes to the oldest snapshot, and marks the replicas that miss it as blank only afterwards.
+        if segment.replicas.get(&replica)?.is_blank || self.history.flatten.is_some() {
+            return None;
+        }
+        let first_missed = segment.history.missed.get(&replica);
+        let has_snapshot = |(layer, snapshot): &(&Layer, &Snapshot)| {
+            snapshot.state != SnapshotState::Pending && first_missed.is_none_or(|missed| *layer < missed)
+        };
+        self.history.snapshots.iter().rfind(has_snapshot).map(|(layer, _)| *layer)
     }
 
     /// Returns the pools that hold replicas of the volume.

@@ -40,7 +40,7 @@ pub(crate) enum ClusterCommand {
     Status(ListArgs),
     /// Check the health of members, nodes, clocks, devices and volumes
     Check(ApiArgs),
-    /// Finalize a rolling upgrade: enable new features and prevent rollback
+    /// Finalize an upgrade: enable new features and prevent rollback
     FinalizeUpgrade(ApiArgs),
     /// Permanently remove a control plane member, and revoke its key
     Remove(RemoveArgs),

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::offline::with_disk;
-use super::summary::{DeviceSummary, staging_note};
+use super::summary::{DeviceSummary, tearing_note};
 
 /// Options of `ashlar device format`.
 #[derive(Debug, Clone, Args)]
@@ -41,7 +41,7 @@ pub(crate) struct FormatArgs {
     /// Overwrite an existing file system, partition table or Ashlar device
     #[arg(long)]
     force: bool,
-    /// Write every block twice even if the device reports power-fail atomic 4 KiB writes
+    /// Always log an overwrite even if the device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
 }
@@ -101,7 +101,7 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         lanes: args.lanes,
         label,
         formatted_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        torn: if args.non_atomic_writes { TornBlocks::Stage } else { TornBlocks::Detect },
+        torn: if args.non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect },
         existing: if args.force { ExistingData::Overwrite } else { ExistingData::Refuse },
     };
     let superblock = with_disk(&args.path, "formatting", move |disk| async move {
@@ -128,7 +128,7 @@ pub(crate) fn run(args: &FormatArgs, output: Format) -> Outcome {
         Format::Table if superblock.non_atomic_writes && !args.non_atomic_writes => {
             let format_4k =
                 FileDevice::claim(&args.path).ok().and_then(|device| device.drive_info()?.format_4k);
-            let note = staging_note(&args.path.display().to_string(), format_4k.map(u32::from));
+            let note = tearing_note(&args.path.display().to_string(), format_4k.map(u32::from));
             output::print(&(summary.render() + &note))
         }
         Format::Table => output::print(&summary.render()),

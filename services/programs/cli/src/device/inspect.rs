@@ -91,8 +91,8 @@ struct LaneSummary {
     slabs: usize,
     used_extents: u32,
     free_extents: u32,
-    open_extents: usize,
-    suspect_extents: usize,
+    /// Blocks with writes that recovery will look for.
+    in_doubt_blocks: usize,
 }
 
 impl LaneSummary {
@@ -113,8 +113,7 @@ impl LaneSummary {
             slabs: lane.slabs.len(),
             used_extents: lane.slabs.iter().map(|slab| slab.used).sum(),
             free_extents: lane.slabs.iter().map(|slab| slab.free).sum(),
-            open_extents: lane.extents.iter().filter(|extent| extent.open).count(),
-            suspect_extents: lane.extents.iter().filter(|extent| extent.suspect).count(),
+            in_doubt_blocks: lane.extents.iter().map(|extent| extent.in_doubt_blocks).sum(),
         }
     }
 }
@@ -126,8 +125,8 @@ struct ExtentSummary {
     lane: u32,
     logical_extent: String,
     version: String,
-    open: bool,
-    suspect: bool,
+    in_doubt_blocks: usize,
+    needs_comparison: bool,
 }
 
 /// Device metadata, for display.
@@ -157,8 +156,8 @@ impl Inspection {
                 lane: lane.lane,
                 logical_extent: extent.extent_id.to_string(),
                 version: extent.last.to_string(),
-                open: extent.open,
-                suspect: extent.suspect,
+                in_doubt_blocks: extent.in_doubt_blocks,
+                needs_comparison: extent.needs_comparison,
             })
         });
         Self {
@@ -194,8 +193,7 @@ impl Inspection {
             Column::Number("slabs"),
             Column::Number("used"),
             Column::Number("free"),
-            Column::Number("open"),
-            Column::Number("suspect"),
+            Column::Number("blocks in doubt"),
         ]);
         let or_bad =
             |number: Option<u64>| number.map_or_else(|| "bad".to_owned(), |number| number.to_string());
@@ -209,8 +207,7 @@ impl Inspection {
                 lane.slabs.to_string(),
                 lane.used_extents.to_string(),
                 lane.free_extents.to_string(),
-                lane.open_extents.to_string(),
-                lane.suspect_extents.to_string(),
+                lane.in_doubt_blocks.to_string(),
             ]);
         }
         text.push('\n');
@@ -240,10 +237,10 @@ fn extent_table(extents: &[ExtentSummary]) -> String {
         Column::Text("state"),
     ]);
     for extent in extents {
-        let state = if extent.suspect {
-            "suspect"
-        } else if extent.open {
-            "open"
+        let state = if extent.needs_comparison {
+            "needs comparison"
+        } else if extent.in_doubt_blocks > 0 {
+            "in doubt"
         } else {
             ""
         };
@@ -262,6 +259,8 @@ struct JournalEvent {
     version: String,
     kind: &'static str,
     checksum: Option<String>,
+    /// Device block of the copy in the write log.
+    log_block: Option<u64>,
     landed: bool,
 }
 
@@ -287,11 +286,15 @@ fn checksum(stored: Checksum) -> String {
 impl History {
     fn from_report(history: &BlockHistory) -> Self {
         let events = history.events.iter().map(|event| {
-            let (kind, sum) = match event.kind {
-                EventKind::Written(sum) => ("written", Some(sum)),
-                EventKind::Zeroed => ("zeroed", None),
-                EventKind::Allocated => ("allocated", None),
-                EventKind::Freed => ("freed", None),
+            let kind = match event.kind {
+                EventKind::Written { .. } => "written",
+                EventKind::Zeroed => "zeroed",
+                EventKind::Allocated => "allocated",
+                EventKind::Freed => "freed",
+            };
+            let (sum, log_block) = match event.kind {
+                EventKind::Written { checksum, log_address } => (Some(checksum), log_address),
+                _ => (None, None),
             };
             JournalEvent {
                 journal_block: event.sequence,
@@ -299,6 +302,7 @@ impl History {
                 version: event.version.to_string(),
                 kind,
                 checksum: sum.map(checksum),
+                log_block,
                 landed: event.landed,
             }
         });
@@ -325,6 +329,7 @@ impl History {
             Column::Text("version"),
             Column::Text("type"),
             Column::Text("checksum"),
+            Column::Number("log block"),
             Column::Text("landed"),
         ]);
         for event in &self.events {
@@ -334,6 +339,7 @@ impl History {
                 event.version.clone(),
                 event.kind.to_owned(),
                 event.checksum.clone().unwrap_or_default(),
+                event.log_block.map(|block| block.to_string()).unwrap_or_default(),
                 if event.landed { "yes" } else { "no" }.to_owned(),
             ]);
         }

@@ -22,7 +22,7 @@ use comfy_table::Table;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::summary::staging_note;
+use super::summary::tearing_note;
 use crate::operation;
 use crate::wait::WaitArgs;
 use crate::watch::{ListArgs, WatchArgs};
@@ -60,7 +60,7 @@ struct FormattingArgs {
     /// Format a new device even if it is not blank, destroying its contents
     #[arg(long)]
     force: bool,
-    /// Write every block twice even if the device reports power-fail atomic 4 KiB writes
+    /// Always log an overwrite even if the device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
     /// Number of lanes, each with its own journal and served by one core. Defaults to 4 for a blank device. A device
@@ -207,7 +207,7 @@ fn added_message(device: &Device) -> String {
     let place = if device.node.is_empty() { String::new() } else { format!(" on node {}", device.node) };
     let mut message = format!("device {} added to pool {}{place}", device.uid, device.pool);
     if device.non_atomic_writes {
-        let note = staging_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
+        let note = tearing_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
         message = format!("{message}\n{}", note.trim_end());
     }
     message
@@ -329,7 +329,7 @@ fn details(device: &Device) -> Table {
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
     if device.non_atomic_writes {
-        details.add_row(["writes", "double-written (device lacks atomic 4 KiB writes)"]);
+        details.add_row(["writes", "overwrites are logged (device lacks atomic 4 KiB writes)"]);
     }
     if let Some(drive) = &device.drive {
         details.add_row(["model", &drive.model]).add_row(["serial", &drive.serial]);

@@ -63,14 +63,14 @@ impl DeviceSummary {
         rows.add_row(["extents", &self.extents.to_string()]);
         rows.add_row(["journals", &format_bytes(self.journal_bytes)]);
         if self.non_atomic_writes {
-            rows.add_row(["writes", "double-written (device lacks atomic 4 KiB writes)"]);
+            rows.add_row(["writes", "overwrites are logged (device lacks atomic 4 KiB writes)"]);
         }
         render_table(&rows)
     }
 }
 
 /// Explains what it costs that a device cannot write blocks atomically, and how to avoid that.
-pub(super) fn staging_note(path: &str, format_4k: Option<u32>) -> String {
+pub(super) fn tearing_note(path: &str, format_4k: Option<u32>) -> String {
     let remedy = format_4k.map_or_else(String::new, |index| {
         format!(
             "To avoid that, remove the device from its pool and switch the drive to 4 KiB sectors, which erases all \
@@ -78,7 +78,7 @@ pub(super) fn staging_note(path: &str, format_4k: Option<u32>) -> String {
         )
     });
     format!(
-        "{path} does not guarantee atomic 4 KiB writes, so every block is written twice. That halves its write \
-         throughput and doubles its wear.\n{remedy}"
+        "{path} does not guarantee atomic 4 KiB writes, so every overwrite goes through the write log and is \
+         written twice. That can halve its write throughput and double its wear.\n{remedy}"
     )
 }

@@ -50,10 +50,29 @@ pub(crate) struct SupportArgs {
 
 /// One file of the bundle, or the reason that it could not be collected.
 struct BundleFile {
-    file: String,
+    /// Path within the top-level directory of the archive.
+    name: String,
     text: io::Result<String>,
     /// Number of bytes over the size limit.
     truncated_bytes: usize,
+}
+
+impl BundleFile {
+    /// Redacts the output or the error of a collector, and applies the size limit.
+    fn new(name: String, collected: io::Result<String>, redactor: &Redactor) -> Self {
+        match collected {
+            Ok(text) => {
+                let text = redactor.redact(&text);
+                let keep = if name.starts_with("log") { Keep::End } else { Keep::Start };
+                let truncated_bytes = text.len().saturating_sub(FILE_BYTES_MAX);
+                Self { name, text: Ok(truncate(text, keep)), truncated_bytes }
+            }
+            Err(error) => {
+                let reason = io::Error::other(redactor.redact(&error.to_string()));
+                Self { name, text: Err(reason), truncated_bytes: 0 }
+            }
+        }
+    }
 }
 
 /// Runs `ashlar support-bundle`.
@@ -65,14 +84,14 @@ pub(crate) fn run(args: &SupportArgs, format: Format) -> Outcome {
     let name = format!("ashlar-support-{}", now.replace([':', '-'], ""));
     let path = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     let action = format!("writing {}", path.display());
+    let file_error = |error: io::Error| Failure::file(&action, &error);
     // Mode 0600, because the bundle contains volume and host names.
-    let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let file = file.map_err(|error| Failure::file(&action, &error))?;
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(file_error)?;
+
     let parts = collect_all(collectors::all(args), args, &redactor);
     let entries: Vec<Value> = parts.iter().map(manifest_entry).collect();
     let manifest = json!({ "created": now, "ashlar": env!("CARGO_PKG_VERSION"), "parts": entries });
-    let bytes =
-        write(file, &name, seconds, &manifest, &parts).map_err(|error| Failure::file(&action, &error))?;
+    let bytes = write_archive(file, &name, seconds, &manifest, &parts).map_err(file_error)?;
     match format {
         Format::Structured => {
             output::print_document(&json!({ "file": path, "bytes": bytes, "parts": entries }))
@@ -89,25 +108,23 @@ fn collect_all(
 ) -> Vec<BundleFile> {
     let timeout = args.node.timeout();
     let deadline = Instant::now() + timeout;
-    let spawn = |(file, collect): (String, Collector)| {
+    let mut pending = Vec::new();
+    for (name, collect) in collectors {
         let (sender, receiver) = mpsc::channel();
         // The thread is detached, so a hung collector does not block exit.
         std::thread::spawn(move || sender.send(collect()));
-        (file, receiver)
-    };
-    let pending: Vec<_> = collectors.into_iter().map(spawn).collect();
-    let finish = |(file, receiver): (String, mpsc::Receiver<io::Result<String>>)| {
-        let timed_out = |_| Err(io::Error::other(format!("timed out after {timeout:?}; increase --timeout")));
-        let text = receiver
-            .recv_timeout(deadline.saturating_duration_since(Instant::now()))
-            .unwrap_or_else(timed_out);
-        let text = text.map(|text| redactor.redact(&text));
-        let text = text.map_err(|error| io::Error::other(redactor.redact(&error.to_string())));
-        let keep = if file.starts_with("log") { Keep::End } else { Keep::Start };
-        let truncated_bytes = text.as_ref().map_or(0, |text| text.len().saturating_sub(FILE_BYTES_MAX));
-        BundleFile { file, text: text.map(|text| truncate(text, keep)), truncated_bytes }
-    };
-    pending.into_iter().map(finish).collect()
+        pending.push((name, receiver));
+    }
+
+    let mut files = Vec::new();
+    for (name, receiver) in pending {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let collected = receiver.recv_timeout(time_left).unwrap_or_else(|_| {
+            Err(io::Error::other(format!("timed out after {timeout:?}; increase --timeout")))
+        });
+        files.push(BundleFile::new(name, collected, redactor));
+    }
+    files
 }
 
 /// The part of an oversized file that goes into the bundle.
@@ -142,14 +159,20 @@ fn truncate(text: String, keep: Keep) -> String {
 fn manifest_entry(part: &BundleFile) -> Value {
     match &part.text {
         Ok(text) => {
-            json!({ "file": part.file, "bytes": text.len(), "truncated_bytes": part.truncated_bytes })
+            json!({ "file": part.name, "bytes": text.len(), "truncated_bytes": part.truncated_bytes })
         }
-        Err(reason) => json!({ "file": part.file, "missing": reason.to_string() }),
+        Err(reason) => json!({ "file": part.name, "missing": reason.to_string() }),
     }
 }
 
-/// Writes the archive. Returns its size.
-fn write(file: File, directory: &str, mtime: i64, manifest: &Value, parts: &[BundleFile]) -> io::Result<u64> {
+/// Writes the archive. Returns its size in bytes.
+fn write_archive(
+    file: File,
+    directory: &str,
+    mtime: i64,
+    manifest: &Value,
+    parts: &[BundleFile],
+) -> io::Result<u64> {
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let mut add = |name: &str, text: &str| {
         let mut header = tar::Header::new_gnu();
@@ -161,7 +184,7 @@ fn write(file: File, directory: &str, mtime: i64, manifest: &Value, parts: &[Bun
     add("about.json", &serde_json::to_string_pretty(manifest)?)?;
     for part in parts {
         if let Ok(text) = &part.text {
-            add(&part.file, text)?;
+            add(&part.name, text)?;
         }
     }
     let file = archive.into_inner()?.finish()?;
@@ -174,7 +197,7 @@ fn summary(path: &Path, bytes: u64, parts: &[BundleFile]) -> String {
     let mut missing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for part in parts {
         if let Err(reason) = &part.text {
-            missing.entry(reason.to_string()).or_default().push(&part.file);
+            missing.entry(reason.to_string()).or_default().push(&part.name);
         }
     }
     let mut text = format!("support bundle saved to {} ({})", path.display(), format_bytes(bytes));

@@ -64,7 +64,7 @@ pub(crate) struct BootstrapArgs {
     /// Pool to add the devices to
     #[arg(long)]
     pool: String,
-    /// Write every block twice even if a device reports power-fail atomic 4 KiB writes
+    /// Always log an overwrite even if a device reports power-fail atomic 4 KiB writes
     #[arg(long)]
     non_atomic_writes: bool,
     /// Secret for the credential with which nodes join

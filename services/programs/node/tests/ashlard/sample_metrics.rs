@@ -93,7 +93,6 @@ pub(crate) fn volume() -> VolumeStatus {
         repaired_blocks: 6,
         lost_blocks: 1,
         lost_bytes: 8192,
-        arbitrated_blocks: 0,
         copied_blocks: 0,
         scrub: ScrubProgress {
             stage: ScrubStage::Running,

@@ -13,45 +13,27 @@
 //! Access, the block is written with that instead. It then counts as flushed, provided that all earlier blocks are
 //! (S6).
 
-mod progress;
+mod commit;
+pub(super) mod progress;
+mod state;
+mod watermarks;
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
+use ashlar_io::{Bug, Disk, World};
 
-use self::progress::{BlockState, Progress};
-use super::flush::DeviceFlushes;
-use super::types::{DataOf, JournalPosition, LaneError, LaneLocation};
+use self::progress::{Progress, Ticket};
+use self::state::JournalState;
+use super::flush::FlushCoalescer;
+use super::types::{JournalPosition, LaneError, LaneLocation};
 use crate::format::journal::RECORD_BYTES;
-use crate::format::journal_anchor::ANCHOR_INTERVAL;
-use crate::format::{JournalAnchor, JournalBuilder, JournalHeader, RecentBlocks, Record};
-
-pub(super) use self::progress::Ticket;
-
-/// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
-const BLOCKS_IN_FLIGHT: usize = 4;
-
-/// The device counts as saturated if recent journal writes took this many times longer than the fastest.
-const SATURATION_FACTOR: u32 = 8;
-
-/// Number of journal writes over which the latency is averaged, so that a short burst of speed does not end saturation.
-const LATENCY_SAMPLES: u32 = 8;
-
-/// Minimum number of data writes in flight for which a block waits on a saturated device. Shallow queues never wait.
-const SATURATED_WRITES_MIN: u32 = 4;
-
-/// A block stops collecting writes from further reactor iterations at this count, which meets the target of S10.
-const COLLECT_WRITES: u32 = 20;
-
-/// Maximum time for which a block collects writes from further reactor iterations.
-const COLLECT_TIME: Duration = Duration::from_micros(200);
+use crate::format::{JournalBuilder, RecentBlocks, Record};
 
 /// Bytes per block reserved for commit watermark records and the summary of the previous block (S21).
 const MARK_BYTES: usize = 512;
@@ -100,125 +82,8 @@ pub(super) struct Tail {
 pub(super) enum SpaceClass {
     /// Must leave 10% free.
     Ordinary,
-    /// May use half of that reserve: watermark, close and free records.
+    /// May use half of that reserve: watermark and free records.
     Reserve,
-}
-
-/// A journal block that has not been submitted yet.
-struct PendingBlock<B> {
-    builder: JournalBuilder<B>,
-    state: Rc<BlockState>,
-}
-
-/// A block that is ready to be written.
-struct SealedBlock<D> {
-    sequence: u64,
-    data: D,
-    /// Whether to write it with Force Unit Access.
-    wants_fua: bool,
-}
-
-/// A block that is being written.
-struct InFlightBlock {
-    state: Rc<BlockState>,
-    written: bool,
-    is_fua: bool,
-    /// Landed watermark in the block's header.
-    landed: u64,
-    changes_shards: bool,
-}
-
-/// What a flush covers.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct FlushCoverage {
-    written: u64,
-    change_written: u64,
-    landed_written: u64,
-    completed: u64,
-}
-
-struct JournalState<B> {
-    next_sequence: u64,
-    tail: u64,
-    incarnation: u32,
-    /// Sequence of the first block of this incarnation.
-    incarnation_start: u64,
-    /// Minimum incarnation of the blocks before that.
-    oldest_incarnation: u32,
-    previous_crc: u32,
-    recent: RecentBlocks,
-    /// Whether the newest block needs a successor, without which its loss could not be detected (S21).
-    needs_successor: bool,
-    /// First record number of each block from the tail to the newest sealed block.
-    first_records: VecDeque<u64>,
-    /// Full blocks, oldest first, followed by the block being filled.
-    queue: VecDeque<PendingBlock<B>>,
-    in_flight: VecDeque<InFlightBlock>,
-    /// All blocks below are written.
-    written: u64,
-    /// With a volatile cache: all blocks below are flushed (S5, S6).
-    flushed: u64,
-    /// The written blocks from this one on have used Force Unit Access.
-    fua_from: u64,
-    /// The newest written and the newest durable block of this incarnation that change a shard, or 0 (S25).
-    change_written: u64,
-    change_durable: u64,
-    progress: Progress,
-    /// All records below have landed: completed and, on a volatile device, flushed.
-    landed: u64,
-    /// Whether in-doubt records from an earlier incarnation are still in the journal. The landed watermark is held
-    /// until their outcome is durable or the tail has passed them; otherwise the next recovery would trust them.
-    in_doubt: bool,
-    /// Landed watermark in the newest submitted block.
-    landed_sent: u64,
-    /// Landed watermark in the newest written block.
-    landed_written: u64,
-    /// Landed watermark in the newest durable block.
-    landed_durable: u64,
-}
-
-impl<B: Buffer> JournalState<B> {
-    /// Asserts the order of the journal's positions and watermarks (S1, S5).
-    fn assert_ordered(&self) {
-        debug_assert!(self.tail <= self.written, "the tail passes only written blocks");
-        debug_assert!(self.flushed <= self.written, "only written blocks are flushed");
-        debug_assert_eq!(
-            self.written + self.in_flight.len() as u64,
-            self.next_sequence,
-            "a sealed block is written or in flight"
-        );
-        debug_assert_eq!(
-            self.tail + self.first_records.len() as u64,
-            self.next_sequence,
-            "the first record of each live block is known"
-        );
-        debug_assert!(self.change_durable <= self.change_written, "a change is written before it is durable");
-        debug_assert!(
-            self.landed_durable <= self.landed_written,
-            "a watermark is written before it is durable"
-        );
-        debug_assert!(
-            self.landed_written <= self.landed_sent,
-            "a watermark is submitted before it is written"
-        );
-        debug_assert!(self.landed_sent <= self.landed, "the landed watermark never moves backward");
-        debug_assert!(self.landed <= self.progress.completed, "only completed records have landed");
-    }
-
-    /// Begins a block in `buffer`.
-    fn start_block(&mut self, buffer: B) {
-        let state = self.progress.begin_block();
-        self.queue.push_back(PendingBlock { builder: JournalBuilder::new(buffer), state });
-    }
-
-    /// Counts all written blocks as flushed if those that no flush has covered have used Force Unit Access.
-    fn flush_fua_blocks(&mut self) {
-        if (self.fua_from..self.written).contains(&self.flushed) {
-            self.flushed = self.written;
-            self.landed_durable = self.landed_written;
-            self.change_durable = self.change_written;
-        }
-    }
 }
 
 /// Supplies commit watermark records for a block that is about to be sealed (S1).
@@ -238,7 +103,7 @@ pub(super) struct Journal<W: World> {
     /// Ring size in blocks.
     blocks: u64,
     pub(super) volatile: bool,
-    /// See [`super::LaneConfig::early_bytes`].
+    /// See [`crate::lane::LaneConfig::early_bytes`].
     early_bytes: usize,
     state: RefCell<JournalState<W::Buffer>>,
     marks: RefCell<Option<Weak<dyn MarkSource<W::Buffer>>>>,
@@ -252,10 +117,11 @@ pub(super) struct Journal<W: World> {
     pub(super) freed: Notify,
     /// Notified when a checkpoint is due.
     pub(super) checkpoint_due: Notify,
-    flushes: Arc<DeviceFlushes>,
+    checkpoint_requested: Cell<bool>,
+    flushes: Rc<FlushCoalescer<W>>,
     stopped: RefCell<Option<String>>,
     /// Notified when the lane stops.
-    pub(super) on_stop: Notify,
+    on_stop: Notify,
     /// Blocks written since opening.
     pub(super) blocks_written: Cell<u64>,
 }
@@ -266,7 +132,7 @@ impl<W: World> Journal<W> {
         disk: W::Disk,
         site: LaneLocation,
         early_bytes: usize,
-        flushes: Arc<DeviceFlushes>,
+        flushes: Rc<FlushCoalescer<W>>,
         resume: ResumePoint,
     ) -> Rc<Self> {
         let volatile = disk.geometry().volatile_cache;
@@ -309,6 +175,7 @@ impl<W: World> Journal<W> {
             saturated: Cell::new(false),
             freed: Notify::new(),
             checkpoint_due: Notify::new(),
+            checkpoint_requested: Cell::new(false),
             flushes,
             stopped: RefCell::new(None),
             on_stop: Notify::new(),
@@ -343,6 +210,22 @@ impl<W: World> Journal<W> {
     /// Returns whether journal usage requires a checkpoint (S15).
     pub(super) fn is_checkpoint_due(&self) -> bool {
         self.used() * 100 >= self.blocks * CHECKPOINT_PERCENT
+    }
+
+    /// Asks for a checkpoint even if none is due.
+    pub(super) fn request_checkpoint(&self) {
+        self.checkpoint_requested.set(true);
+        self.checkpoint_due.notify_one();
+    }
+
+    /// Returns whether a checkpoint has been requested since the last one began.
+    pub(super) fn is_checkpoint_requested(&self) -> bool {
+        self.checkpoint_requested.get()
+    }
+
+    /// Notes that a checkpoint begins, which serves all requests so far.
+    pub(super) fn clear_checkpoint_request(&self) {
+        self.checkpoint_requested.set(false);
     }
 
     /// Returns whether records of this class may be appended.
@@ -412,6 +295,16 @@ impl<W: World> Journal<W> {
         }
     }
 
+    /// Waits until the lane stops, and returns the cause.
+    pub(super) async fn stopped(&self) -> LaneError {
+        loop {
+            if let Err(error) = self.check() {
+                return error;
+            }
+            self.on_stop.notified().await;
+        }
+    }
+
     /// Stops the lane and fails all waiters.
     #[cold]
     pub(super) fn stop(&self, cause: &str) {
@@ -463,9 +356,12 @@ impl<W: World> Journal<W> {
         Record::decode(&bytes[..length], &self.site.layout).is_ok()
     }
 
-    /// Has the block of a record that was just appended written with Force Unit Access, if the device has that.
-    pub(super) fn request_fua(&self, ticket: &Ticket) {
+    /// Records that the data of a record that was just appended waits for it. Its block is written with Force Unit
+    /// Access, if the device has that.
+    #[inline]
+    pub(super) fn begin_record_first_write(&self, ticket: &Ticket) {
         debug_assert_eq!(ticket.block.sequence.get(), 0, "the block has not been sealed");
+        ticket.block.writes.update(|count| count + 1);
         ticket.block.wants_fua.set(self.disk.geometry().fua);
     }
 
@@ -477,6 +373,7 @@ impl<W: World> Journal<W> {
 
     /// Records that the data of `ticket` is being written without waiting for the record.
     pub(super) fn begin_parallel_write(&self, ticket: &Ticket) {
+        ticket.block.writes.update(|count| count + 1);
         ticket.block.parallel_writes.update(|count| count + 1);
     }
 
@@ -551,290 +448,6 @@ impl<W: World> Journal<W> {
             ticket.block.register(&mut waiter, context.waker());
             Poll::Pending
         })
-    }
-
-    /// Updates the completed, applied and landed watermarks.
-    fn update_watermarks(&self, state: &mut JournalState<W::Buffer>) {
-        state.progress.advance();
-        if (!self.volatile && !state.in_doubt) || self.world.bug(Bug::MarkLandedEarly) {
-            state.landed = state.progress.completed;
-        }
-        state.assert_ordered();
-    }
-
-    /// Schedules a block write if one is due.
-    #[inline]
-    fn schedule_write(self: &Rc<Self>) {
-        if !self.write_scheduled.get() && self.should_write() {
-            self.spawn_writer();
-        }
-    }
-
-    #[inline(never)]
-    fn spawn_writer(self: &Rc<Self>) {
-        self.write_scheduled.set(true);
-        let journal = Rc::clone(self);
-        self.world.spawn(async move {
-            journal.collect_writes().await;
-            journal.write_scheduled.set(false);
-            let Some(SealedBlock { sequence, data, wants_fua }) = journal.seal() else { return };
-            // The next block may be due as well.
-            journal.schedule_write();
-            let address = journal.site.layout.journal_block(journal.site.lane, sequence);
-            if let Some((anchor, anchor_address)) = journal.anchor_for(sequence)
-                && let Err(error) = journal.write_anchor(anchor, anchor_address).await
-            {
-                journal.stop(&format!("failed to write journal anchor: {error}"));
-                return;
-            }
-            let started = journal.world.now();
-            // A failed write is retried without Force Unit Access, so that its waiters flush.
-            let is_fua = wants_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
-            let written = match is_fua {
-                true => Ok(()),
-                false => super::retry::write(&journal.world, &journal.disk, address, &data).await,
-            };
-            match written {
-                Ok(()) => journal.block_written(sequence, is_fua, journal.world.now().since(started)),
-                Err(error) => journal.stop(&format!("failed to write journal: {error}")),
-            }
-        });
-    }
-
-    /// Returns the anchor to write with a block, and its address. The block waits for it, so that the journal cannot
-    /// run ahead of the anchor (S5).
-    fn anchor_for(&self, sequence: u64) -> Option<(JournalAnchor, u64)> {
-        let state = self.state.borrow();
-        let is_due = sequence.is_multiple_of(ANCHOR_INTERVAL) || sequence == state.incarnation_start;
-        if !is_due {
-            return None;
-        }
-        let address = JournalAnchor::address(&self.site.layout, self.site.lane)?;
-        Some((JournalAnchor { sequence, incarnation: state.incarnation }, address))
-    }
-
-    async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
-        let mut buffer = self.world.spare_buffer(1);
-        anchor.encode(&mut buffer, self.site.device, address);
-        super::retry::write(&self.world, &self.disk, address, &buffer.freeze()).await
-    }
-
-    /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A
-    /// single write is never delayed beyond its own iteration.
-    async fn collect_writes(&self) {
-        let deadline = self.world.now() + COLLECT_TIME;
-        self.world.drained().await;
-        let mut collected = 1;
-        loop {
-            let writes =
-                self.state.borrow().queue.front().map_or(0, |block| block.state.parallel_writes.get());
-            if writes <= collected || writes >= COLLECT_WRITES || self.world.now() >= deadline {
-                return;
-            }
-            collected = writes;
-            self.world.yield_now().await;
-            self.world.drained().await;
-        }
-    }
-
-    fn should_write(&self) -> bool {
-        let state = self.state.borrow();
-        let Some(block) = state.queue.front() else { return false };
-        if self.stopped.borrow().is_some() || state.next_sequence - state.tail >= self.blocks {
-            return false;
-        }
-        let done = block.state.parallel_writes_done.get();
-        let writing = block.state.parallel_writes.get() - done;
-        if state.in_flight.len() >= BLOCKS_IN_FLIGHT {
-            return false;
-        }
-        let is_full = state.queue.len() > 1;
-        if is_full {
-            return true;
-        }
-        let awaits_data = self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done;
-        if awaits_data {
-            return false;
-        }
-        state.in_flight.is_empty() || RECORD_BYTES - block.builder.remaining() >= self.early_bytes
-    }
-
-    /// Seals the oldest pending block if a write is still due.
-    fn seal(&self) -> Option<SealedBlock<DataOf<W>>> {
-        if !self.should_write() {
-            return None;
-        }
-        let mut state = self.state.borrow_mut();
-        if state.queue.len() == 1 {
-            self.append_marks(&mut state);
-        }
-        self.update_watermarks(&mut state);
-        let block = state.queue.pop_front()?;
-        let sequence = state.next_sequence;
-        assert!(sequence - state.tail < self.blocks, "the head never overwrites the tail");
-        debug_assert_eq!(
-            block.state.end_record(),
-            block.state.first_record + u64::from(block.builder.records()),
-            "replay numbers the records as their tickets do"
-        );
-        state.next_sequence += 1;
-        block.state.sequence.set(sequence);
-        // Only a flush also covers an anchor.
-        let wants_fua = block.state.wants_fua.get()
-            && !sequence.is_multiple_of(ANCHOR_INTERVAL)
-            && sequence != state.incarnation_start;
-        // On a volatile device a block is durable once it was flushed (S5, S6).
-        let durable = if self.volatile { state.flushed } else { state.written };
-        let landed = state.landed;
-        let header = JournalHeader {
-            sequence,
-            incarnation: state.incarnation,
-            predecessor: state.previous_crc,
-            first_record: block.state.first_record,
-            acked_through: durable - 1,
-            landed,
-        };
-        assert!(header.acked_through < sequence, "a block declares only earlier blocks durable");
-        state.landed_sent = landed;
-        let changes_shards = block.builder.changes_shards();
-        state.needs_successor = changes_shards;
-        state.first_records.push_back(block.state.first_record);
-        state.in_flight.push_back(InFlightBlock {
-            state: block.state,
-            written: false,
-            is_fua: false,
-            landed,
-            changes_shards,
-        });
-        let LaneLocation { device, layout, lane } = &self.site;
-        let (buffer, crc) =
-            block.builder.seal_with_copies(&header, &mut state.recent, layout, *device, *lane);
-        state.previous_crc = crc;
-        debug_assert!(state.in_flight.len() <= BLOCKS_IN_FLIGHT, "journal writes are bounded");
-        drop(state);
-        self.blocks_written.set(self.blocks_written.get() + 1);
-        if self.is_checkpoint_due() {
-            self.checkpoint_due.notify_one();
-        }
-        Some(SealedBlock { sequence, data: buffer.freeze(), wants_fua })
-    }
-
-    /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
-    fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool, latency: Duration) {
-        self.min_latency.update(|min| min.min(latency));
-        self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
-        self.saturated
-            .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
-        let mut state = self.state.borrow_mut();
-        let index = (sequence - state.written) as usize;
-        let sent = state.in_flight.get_mut(index).expect("a block is in flight until it is written");
-        debug_assert!(!sent.written, "each block is written once");
-        sent.written = true;
-        sent.is_fua = is_fua;
-        if self.world.bug(Bug::AcknowledgeOutOfOrder) {
-            sent.state.mark_durable();
-        }
-        while state.in_flight.front().is_some_and(|sent| sent.written) {
-            let Some(sent) = state.in_flight.pop_front() else { break };
-            sent.state.mark_durable();
-            debug_assert_eq!(sent.state.sequence.get(), state.written, "blocks are acknowledged in order");
-            if sent.changes_shards {
-                state.change_written = state.written;
-            }
-            state.written += 1;
-            state.landed_written = sent.landed;
-            if sent.is_fua {
-                state.flush_fua_blocks();
-            } else {
-                state.fua_from = state.written;
-            }
-        }
-        if !self.volatile {
-            state.landed_durable = state.landed_written;
-            state.change_durable = state.change_written;
-        }
-        state.assert_ordered();
-        drop(state);
-        self.schedule_write();
-    }
-
-    /// Returns what a flush covers that starts now.
-    pub(super) fn before_flush(&self) -> FlushCoverage {
-        let mut state = self.state.borrow_mut();
-        self.update_watermarks(&mut state);
-        let JournalState { written, change_written, landed_written, .. } = *state;
-        FlushCoverage { written, change_written, landed_written, completed: state.progress.completed }
-    }
-
-    /// Records a successful flush.
-    pub(super) fn after_flush(&self, covered: FlushCoverage) {
-        let mut state = self.state.borrow_mut();
-        state.flushed = state.flushed.max(covered.written);
-        state.change_durable = state.change_durable.max(covered.change_written);
-        state.landed_durable = state.landed_durable.max(covered.landed_written);
-        state.flush_fua_blocks();
-        if self.volatile && !state.in_doubt {
-            state.landed = state.landed.max(covered.completed);
-        }
-        state.assert_ordered();
-    }
-
-    /// Lets the landed watermark pass the in-doubt records. Their outcome and all records so far must be flushed.
-    pub(super) fn end_doubt(&self) {
-        let mut state = self.state.borrow_mut();
-        state.progress.advance();
-        assert_eq!(state.progress.completed, state.progress.next, "recovery journals no data");
-        state.in_doubt = false;
-        state.landed = state.progress.completed;
-    }
-
-    /// Returns whether the next recovery would resolve the in-doubt records of an earlier incarnation again.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        self.state.borrow().in_doubt
-    }
-
-    /// Returns the durable landed watermark.
-    pub(super) fn landed_durable(&self) -> u64 {
-        self.state.borrow().landed_durable
-    }
-
-    /// Returns whether any completed record is still unflushed.
-    pub(super) fn is_flush_due(&self) -> bool {
-        let mut state = self.state.borrow_mut();
-        self.update_watermarks(&mut state);
-        self.volatile && state.landed < state.progress.completed
-    }
-
-    /// Returns the tail for a checkpoint of the currently applied records.
-    pub(super) fn next_tail(&self) -> Tail {
-        let mut state = self.state.borrow_mut();
-        self.update_watermarks(&mut state);
-        let applied = match self.world.bug(Bug::CheckpointUnlanded) {
-            true => state.progress.next,
-            false => state.progress.applied,
-        };
-        let written = (state.written - state.tail) as usize;
-        // Keep the newest written block that starts at or below the applied watermark: it may be only partly applied.
-        let blocks = state.first_records.iter().take(written).take_while(|&&first| first <= applied).count();
-        let passed = blocks.saturating_sub(1);
-        let first_record = state.first_records.get(passed).copied().unwrap_or(applied);
-        Tail { sequence: state.tail + passed as u64, first_record }
-    }
-
-    /// Frees the blocks before `tail` after a checkpoint.
-    pub(super) fn move_tail(self: &Rc<Self>, tail: u64) {
-        {
-            let mut state = self.state.borrow_mut();
-            assert!(state.tail <= tail, "the tail never moves backward");
-            assert!(tail < state.written, "the journal keeps its newest written block");
-            let freed = (tail - state.tail) as usize;
-            state.first_records.drain(..freed);
-            state.tail = tail;
-            state.in_doubt &= tail < state.incarnation_start;
-            self.update_watermarks(&mut state);
-        }
-        self.freed.notify_all();
-        self.schedule_write();
     }
 
     /// Returns the sequence number of the oldest live block.

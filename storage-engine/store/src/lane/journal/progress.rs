@@ -20,6 +20,8 @@ pub(super) struct BlockState {
     records: Cell<u32>,
     completed: Cell<u32>,
     applied: Cell<u32>,
+    /// Number of records that have data.
+    pub(super) writes: Cell<u32>,
     /// Number of records whose data is written in parallel with the block, and how many of these have completed.
     pub(super) parallel_writes: Cell<u32>,
     pub(super) parallel_writes_done: Cell<u32>,
@@ -80,7 +82,7 @@ impl Ticket {
         self.block.durable.get()
     }
 
-    /// Marks the record's data as written. Call exactly once.
+    /// Marks the record's data as written in place. Call exactly once.
     pub(in crate::lane) fn mark_completed(&self) {
         let completed = self.block.completed.get();
         // Counting a record twice would let the landed watermark pass another whose data is not written.
@@ -95,7 +97,7 @@ impl Ticket {
         self.block.applied.set(applied + 1);
     }
 
-    /// Marks a record that has no data as both completed and applied.
+    /// Marks the record as both completed and applied.
     pub(in crate::lane) fn done(&self) {
         self.mark_completed();
         self.mark_applied();

@@ -8,9 +8,11 @@ use std::ops::Range;
 
 use ashlar_io::{Bug, World};
 
-use super::types::{Ancestor, Head, Retention};
+use super::Layers;
+use crate::format::shard::ShardSlot;
 use crate::ids::{Delta, Layer};
-use crate::lane::{Inner, LaneError, ShardSlot};
+use crate::lane::layer_types::{Ancestor, Head, Retention};
+use crate::lane::types::LaneError;
 
 /// The layers of a shard whose snapshots are known to be deleted. The ranges are sorted, and a snapshot that may still
 /// exist separates each from the next.
@@ -36,12 +38,12 @@ impl DeletedSnapshots {
     }
 }
 
-impl<W: World> Inner<W> {
+impl<W: World> Layers<W> {
     /// Records the deletions that `delta` implies. Must precede any change to it.
     #[inline]
     pub(super) fn record_delta(&self, slot: ShardSlot, delta: Delta) {
         if delta.first() < delta.last() {
-            self.layers.deleted.borrow_mut().entry(slot).or_default().insert(delta.first()..delta.last());
+            self.deleted.borrow_mut().entry(slot).or_default().insert(delta.first()..delta.last());
         }
     }
 
@@ -59,7 +61,7 @@ impl<W: World> Inner<W> {
 
     /// Fails if one of `ancestors` has been deleted. A read must call this after its data has arrived.
     pub(super) fn check_ancestors(&self, ancestors: &[Ancestor]) -> Result<(), LaneError> {
-        let deleted = self.layers.deleted.borrow();
+        let deleted = self.deleted.borrow();
         let tables = self.tables.borrow();
         if deleted.is_empty() {
             return Ok(());
@@ -68,12 +70,22 @@ impl<W: World> Inner<W> {
             if let Some(slot) = tables.slot(shard)
                 && let Some(layers) = deleted.get(&slot)
                 && layers.contains(layer)
-                && !self.world.bug(Bug::ReadDeletedAncestor)
+                && !self.device.world.bug(Bug::ReadDeletedAncestor)
             {
                 return Err(LaneError::DeletedAncestor { segment: shard.segment, layer });
             }
         }
         Ok(())
+    }
+
+    /// Returns the deletions that a copy of the shard must know too.
+    pub(in crate::lane) fn deleted_snapshots(&self, slot: ShardSlot) -> Option<DeletedSnapshots> {
+        self.deleted.borrow().get(&slot).cloned()
+    }
+
+    /// Gives the copy of a shard the deletions of its source.
+    pub(in crate::lane) fn set_deleted_snapshots(&self, slot: ShardSlot, deleted: DeletedSnapshots) {
+        self.deleted.borrow_mut().insert(slot, deleted);
     }
 }
 

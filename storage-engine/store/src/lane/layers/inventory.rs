@@ -4,98 +4,89 @@ use std::collections::BTreeMap;
 
 use ashlar_io::World;
 
-use super::types::{Footprint, LayerUpdate, Lineage, PackUsage};
+use super::Layers;
 use super::view::{LastHome, Search, Source};
 use crate::checksum::Checksum;
-use crate::format::Tag;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
+use crate::format::shard::ShardSlot;
 use crate::ids::{Blocks, Delta, ExtentId, ExtentIndex, Layer, ShardId, Version};
 use crate::lane::checksum_cache::PageChecksums;
-use crate::lane::tables::{Uncommitted, UncommittedKind};
-use crate::lane::{ExtentReport, Lane, LaneError, ShardSlot};
+use crate::lane::layer_types::{Footprint, LayerUpdate, Lineage, PackUsage};
+use crate::lane::tables::shards::Uncommitted;
+use crate::lane::types::{ExtentReport, LaneError};
 
-impl Uncommitted {
-    /// Returns the change to a layer that the record describes, if any.
-    pub(in crate::lane) fn layer_update(&self) -> Option<LayerUpdate> {
-        let UncommittedKind::Layered { kind, layer, blocks, ref checksums } = self.kind else { return None };
-        let tag = Tag { kind, layer, index: self.subject.index, blocks };
-        Some(LayerUpdate { version: self.subject.version, tag, checksums: checksums.to_vec() })
-    }
-}
-
-impl<W: World> Lane<W> {
-    /// Returns the logical extents in which a delta holds anything. Versions and suspect flags are kept per pack, so
-    /// they may be too high, but never too low (PROTOCOL R5, S2).
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub async fn delta_extents(&self, shard: ShardId, delta: Delta) -> Result<Vec<ExtentReport>, LaneError> {
-        self.0.load_index(self.0.require_shard(shard)?).await?;
-        let slot = self.0.require_shard(shard)?;
+impl<W: World> Layers<W> {
+    /// Implements [`crate::lane::Lane::delta_extents`].
+    pub(in crate::lane) async fn delta_extents(
+        &self,
+        shard: ShardId,
+        delta: Delta,
+    ) -> Result<Vec<ExtentReport>, LaneError> {
+        self.index.load_index(self.index.require_shard(shard)?).await?;
+        let slot = self.index.require_shard(shard)?;
         let physical: BTreeMap<_, _> =
-            self.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
+            self.shards.extents_and_packs(slot).into_iter().map(|all| (all.index, all)).collect();
         let mut reports = BTreeMap::new();
         if delta.is_base() {
             reports.extend(physical.range(..ExtentIndex::FIRST_PACK).map(|(index, home)| (*index, *home)));
         }
-        let layers = self.0.layers.index.borrow();
+        let layers = self.index.cells();
         for index in layers.extents(slot) {
             let entries = layers.entries(slot, index).filter(|entry| delta.contains(entry.layer));
             for pack in entries.filter_map(|entry| physical.get(&entry.cell.index)) {
                 let report = reports.entry(index).or_insert(ExtentReport {
                     index,
                     last: Version::ZERO,
-                    suspect: false,
+                    needs_comparison: false,
                 });
                 report.last = report.last.max(pack.last);
-                report.suspect |= pack.suspect;
+                report.needs_comparison |= pack.needs_comparison;
             }
         }
         let mut reports = reports.into_values().collect();
-        self.0.add_uncertain_extents(slot, delta, &mut reports);
+        self.damage.add_uncertain_extents(slot, delta, &mut reports);
         Ok(reports)
     }
 
-    /// Like [`Lane::delta_extents`] for all layers up to `last`, but performs no I/O and is less exact: an extent whose
-    /// older cells are gone may be listed, and an extent with cells has the newest version of any pack.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub fn view_extents(&self, shard: ShardId, last: Layer) -> Result<Vec<ExtentReport>, LaneError> {
-        let slot = self.0.require_shard(shard)?;
+    /// Implements [`crate::lane::Lane::view_extents`].
+    pub(in crate::lane) fn view_extents(
+        &self,
+        shard: ShardId,
+        last: Layer,
+    ) -> Result<Vec<ExtentReport>, LaneError> {
+        let slot = self.index.require_shard(shard)?;
         let (homes, packs): (Vec<_>, Vec<_>) =
-            self.extents_and_packs(slot).into_iter().partition(|extent| !extent.index.is_pack());
+            self.shards.extents_and_packs(slot).into_iter().partition(|extent| !extent.index.is_pack());
         let newest = packs.iter().map(|pack| pack.last).max().unwrap_or(Version::ZERO);
-        let has_suspect_pack = packs.iter().any(|pack| pack.suspect);
+        let packs_need_comparison = packs.iter().any(|pack| pack.needs_comparison);
         let mut reports: BTreeMap<_, _> = homes.into_iter().map(|home| (home.index, home)).collect();
-        if let Some(layers) = self.0.layers.index.borrow().get(slot) {
+        if let Some(layers) = self.index.cells().get(slot) {
             for index in layers.extents_through(last) {
-                let report =
-                    reports.entry(index).or_insert(ExtentReport { index, last: newest, suspect: false });
+                let report = reports.entry(index).or_insert(ExtentReport {
+                    index,
+                    last: newest,
+                    needs_comparison: false,
+                });
                 report.last = report.last.max(newest);
-                report.suspect |= has_suspect_pack && layers.totals.suspects.contains(&index);
+                report.needs_comparison |= packs_need_comparison;
             }
         }
         let mut reports = reports.into_values().collect();
-        self.0.add_uncertain_extents(slot, Delta::through(last), &mut reports);
+        self.damage.add_uncertain_extents(slot, Delta::through(last), &mut reports);
         Ok(reports)
     }
 
-    /// Like [`Lane::checksums`], for one delta. [`Checksum::UNWRITTEN`] means that a block is inherited. The result
-    /// does not depend on where the blocks are stored.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub async fn delta_checksums(
+    /// Implements [`crate::lane::Lane::delta_checksums`].
+    pub(in crate::lane) async fn delta_checksums(
         &self,
         shard: ShardId,
         delta: Delta,
         index: ExtentIndex,
     ) -> Result<PageChecksums, LaneError> {
-        let _guard = self.0.layers.locks.lock(super::logical_extent(shard, index)?, Blocks::ALL).await;
+        let _guard = self.locks.lock(super::logical_extent(shard, index)?, Blocks::ALL).await;
         let search = Search::delta(shard, delta, index, Blocks::ALL);
-        let sources = self.0.locate(&search, LastHome::Assumed).await?;
-        let uncertain = self.0.uncertain_sources(&search, &sources);
+        let sources = self.locate(&search, LastHome::Assumed).await?;
+        let uncertain = self.uncertain_sources(&search, &sources);
         let mut checksums = Box::new([Checksum::UNWRITTEN; PAGE_CHECKSUMS]);
         let mut stored = Vec::new();
         for (block, source) in sources.into_iter().enumerate() {
@@ -108,7 +99,10 @@ impl<W: World> Lane<W> {
         stored.sort_unstable();
         for blocks in stored.chunk_by(|(a, _), (b, _)| a.index == b.index) {
             let (first, _) = blocks[0];
-            let page = self.stored_checksums(ExtentId { segment: shard.segment, index: first.index }).await?;
+            let page = self
+                .checksums
+                .stored_checksums(ExtentId { segment: shard.segment, index: first.index })
+                .await?;
             for (location, block) in blocks {
                 checksums[*block] = page[location.block as usize];
             }
@@ -119,21 +113,17 @@ impl<W: World> Lane<W> {
         Ok(checksums)
     }
 
-    /// Returns the ranges of a logical extent that were written or discarded in `layers`. With the layers after one
-    /// snapshot up to a later one, these are the changes between the two.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub async fn changed_ranges(
+    /// Implements [`crate::lane::Lane::changed_ranges`].
+    pub(in crate::lane) async fn changed_ranges(
         &self,
         shard: ShardId,
         layers: Delta,
         index: ExtentIndex,
     ) -> Result<Vec<Blocks>, LaneError> {
         let search = Search::delta(shard, layers, index, Blocks::ALL);
-        let mut sources = self.0.locate(&search, LastHome::Checked).await?;
+        let mut sources = self.locate(&search, LastHome::Checked).await?;
         // An uncertain block may have changed.
-        for bad in self.0.uncertain_sources(&search, &sources) {
+        for bad in self.uncertain_sources(&search, &sources) {
             sources[bad.block as usize] = Source::Zero { depth: 0, layer: layers.last() };
         }
         let mut ranges = Vec::new();
@@ -147,34 +137,33 @@ impl<W: World> Lane<W> {
         Ok(ranges)
     }
 
-    /// Returns a shard's replicated changes to layers above its commit watermark, in version order. After a crash, any
-    /// of their blocks may be missing; [`Lane::read_delta`] shows what the lane holds.
-    pub fn uncommitted_layers(&self, shard: ShardSlot) -> Vec<LayerUpdate> {
-        let tables = self.0.tables.borrow();
+    /// Implements [`crate::lane::Lane::uncommitted_layers`].
+    pub(in crate::lane) fn uncommitted_layers(&self, shard: ShardSlot) -> Vec<LayerUpdate> {
+        let tables = self.tables.borrow();
         let Some(state) = tables.shards.get(&shard) else { return Vec::new() };
         state.uncommitted.iter().filter_map(Uncommitted::layer_update).collect()
     }
 
-    /// Returns the space in a shard's packs. They count as full until the shard is first loaded (SNAPSHOTS L16).
-    pub fn pack_usage(&self, shard: ShardSlot) -> PackUsage {
-        self.0.layers.index.borrow().get(shard).map(|index| index.packs.usage()).unwrap_or_default()
+    /// Implements [`crate::lane::Lane::pack_usage`].
+    pub(in crate::lane) fn pack_usage(&self, shard: ShardSlot) -> PackUsage {
+        self.index.cells().get(shard).map(|index| index.packs.usage()).unwrap_or_default()
     }
 
-    /// Returns what snapshots cost in a shard whose head, if it has one, has the delta `head`. Performs no I/O, so
-    /// the result is too high until the shard is first loaded.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub fn footprint(&self, shard: ShardId, head: Option<Delta>) -> Result<Footprint, LaneError> {
-        let slot = self.0.require_shard(shard)?;
+    /// Implements [`crate::lane::Lane::footprint`].
+    pub(in crate::lane) fn footprint(
+        &self,
+        shard: ShardId,
+        head: Option<Delta>,
+    ) -> Result<Footprint, LaneError> {
+        let slot = self.index.require_shard(shard)?;
         let extent_blocks = u64::from(Blocks::ALL.count());
         let PackUsage { packs, used_cells: cells, .. } = self.pack_usage(slot);
         let has_homes = head.is_some_and(|head| head.is_base());
-        if has_homes && self.0.lineage(slot) == Lineage::Original {
+        if has_homes && self.lineage(slot) == Lineage::Original {
             // Reclamation folds the head's cells into its homes.
             return Ok(Footprint { held_blocks: packs * extent_blocks, cells });
         }
-        let layers = self.0.layers.index.borrow();
+        let layers = self.index.cells();
         let own_cells = if let Some(index) = layers.get(slot)
             && let Some(head) = head
         {
@@ -184,7 +173,7 @@ impl<W: World> Lane<W> {
         } else {
             0
         };
-        let extents = if has_homes { packs } else { self.0.tables.borrow().extent_count(slot) };
+        let extents = if has_homes { packs } else { self.tables.borrow().extent_count(slot) };
         Ok(Footprint { held_blocks: (extents * extent_blocks).saturating_sub(own_cells), cells })
     }
 }

@@ -4,14 +4,11 @@
 //! to the cells of *packs*, each tagged with its logical address and layer. A view sees the newest version up to its
 //! layer. A clone is another shard, which inherits the blocks that it has no version of.
 //!
-//! The lane does not know which snapshots exist. Each request names the layers that it applies to.
+//! The lane does not know which snapshots exist. Each request names the layers that it applies to. The cells
+//! of each block are found through `layer_index`.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `index`, `versions`, `data_entries`, `entry` | find the versions of a block |
-//! | `loading` | keeps the index within its memory limit |
-//! | `packs` | finds free cells |
-//! | `maps` | reads, checkpoints and scrubs pack maps |
 //! | `placement` | allocates cells, and journals what cells and homes hold |
 //! | `update` | writes, discards and erasures |
 //! | `view` | reads |
@@ -21,44 +18,43 @@
 //! | `deletions` | keeps clones from reading deleted snapshots |
 //! | `locks` | orders reclamation and updates |
 
-mod data_entries;
-mod deletions;
-mod entry;
-mod index;
+pub(super) mod deletions;
 mod inventory;
-mod loading;
 mod locks;
-mod maps;
-mod packs;
-mod placement;
+pub(super) mod placement;
 mod reclaim;
-mod types;
 mod update;
 mod usage;
-mod versions;
 mod view;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
-use ashlar_io::{Bug, World};
+use ashlar_io::World;
 
-use self::index::Index;
-use self::loading::Loading;
+use self::deletions::DeletedSnapshots;
 use self::locks::RangeLocks;
-use super::journal::SpaceClass;
-use super::types::{LaneError, ShardSlot};
-use super::{Inner, Lane, POLL_INTERVAL};
-use crate::format::Superblock;
+use super::allocator::Allocator;
+use super::base::LaneBase;
+use super::checksums::Checksums;
+use super::damage::DamageTracker;
+use super::device::LaneDevice;
+use super::exports::Exports;
+use super::journal::Journal;
+use super::layer_index::LayerIndex;
+use super::layer_index::packs::SHARDS_MAX;
+use super::layer_types::Lineage;
+use super::log::WriteLog;
+use super::metadata::LaneMetadata;
+use super::read::BlockReader;
+use super::shards::Shards;
+use super::tables::Tables;
+use super::tasks::BackgroundTasks;
+use super::types::LaneError;
+use super::write::BlockWriter;
+use crate::format::shard::ShardSlot;
 use crate::ids::{ExtentId, ExtentIndex, ShardId};
-
-pub(super) use self::deletions::DeletedSnapshots;
-pub use self::loading::IndexUsage;
-pub(super) use self::placement::Mark;
-pub use self::types::{
-    Ancestor, DeltaData, Footprint, Head, LayerUpdate, Lineage, PackUsage, Reclaimed, Retention, View,
-    ViewUsage,
-};
 
 /// The allocations that have failed for lack of space.
 #[derive(Clone, Copy, Default)]
@@ -68,104 +64,84 @@ struct Refusals {
     is_temporary: bool,
 }
 
-/// The layer state of a lane that is not persisted.
-#[derive(Default)]
-pub(super) struct Layers {
-    is_allowed: Cell<bool>,
-    index: RefCell<Index>,
-    loading: Loading,
+/// Reads, changes and reclaims the layers of shards. Its own state is not persisted.
+pub(super) struct Layers<W: World> {
+    device: Rc<LaneDevice<W>>,
+    tasks: Rc<BackgroundTasks<W>>,
+    journal: Rc<Journal<W>>,
+    log: Rc<WriteLog<W>>,
+    tables: Rc<RefCell<Tables>>,
+    checksums: Rc<Checksums<W>>,
+    damage: Rc<DamageTracker<W>>,
+    exports: Rc<Exports<W>>,
+    index: Rc<LayerIndex<W>>,
+    allocator: Rc<Allocator<W>>,
+    reader: Rc<BlockReader<W>>,
+    writer: Rc<BlockWriter<W>>,
+    shards: Rc<Shards<W>>,
     locks: RangeLocks,
-    pub(super) deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
-    /// See [`Lane::set_lineage`].
-    pub(super) clones: RefCell<BTreeSet<ShardSlot>>,
+    deleted: RefCell<BTreeMap<ShardSlot, DeletedSnapshots>>,
+    /// The shards that have ancestors.
+    clones: RefCell<BTreeSet<ShardSlot>>,
     refusals: Cell<Refusals>,
     /// The shard for which a step of reclamation is running.
     reclaiming: Cell<Option<ShardId>>,
 }
 
-impl Layers {
-    /// Returns the state of a lane whose index may take `index_bytes`.
-    pub(super) fn new(index_bytes: usize) -> Self {
-        let layers = Self::default();
-        layers.loading.limit_bytes.set(index_bytes);
-        layers
+impl<W: World> Layers<W> {
+    pub(super) fn new(
+        base: &LaneBase<W>,
+        metadata: &LaneMetadata<W>,
+        reader: &Rc<BlockReader<W>>,
+        writer: &Rc<BlockWriter<W>>,
+        shards: &Rc<Shards<W>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            device: Rc::clone(&base.device),
+            tasks: Rc::clone(&base.tasks),
+            journal: Rc::clone(&base.journal),
+            log: Rc::clone(&base.log),
+            tables: Rc::clone(&base.tables),
+            checksums: Rc::clone(&metadata.checksums),
+            damage: Rc::clone(&metadata.damage),
+            exports: Rc::clone(&metadata.exports),
+            index: Rc::clone(&metadata.index),
+            allocator: Rc::clone(&metadata.allocator),
+            reader: Rc::clone(reader),
+            writer: Rc::clone(writer),
+            shards: Rc::clone(shards),
+            locks: RangeLocks::default(),
+            deleted: RefCell::default(),
+            clones: RefCell::default(),
+            refusals: Cell::default(),
+            reclaiming: Cell::new(None),
+        })
     }
-}
 
-impl<W: World> Lane<W> {
-    /// Allows changes to layers until the lane closes. `superblock` must come from [`crate::device::enable_layers`] or
-    /// from the device (SNAPSHOTS L12).
-    ///
-    /// # Errors
-    /// Fails if the superblock lacks the feature or belongs to another device.
-    pub fn allow_layers(&self, superblock: &Superblock) -> Result<(), LaneError> {
-        if superblock.layers && superblock.device == self.device() {
-            self.0.layers.is_allowed.set(true);
-            return Ok(());
-        }
-        Err(LaneError::LayersDisabled { device: self.device() })
-    }
-
-    /// Tells the lane whether a shard has ancestors, in which case scattered writes allocate no homes (SNAPSHOTS L14).
-    /// This affects only placement. It moves with the shard, but is not persisted.
-    pub fn set_lineage(&self, shard: ShardSlot, lineage: Lineage) {
-        let mut clones = self.0.layers.clones.borrow_mut();
+    /// Implements [`crate::lane::Lane::set_lineage`].
+    pub(super) fn set_lineage(&self, shard: ShardSlot, lineage: Lineage) {
+        let mut clones = self.clones.borrow_mut();
         match lineage {
             Lineage::Clone => clones.insert(shard),
             Lineage::Original => clones.remove(&shard),
         };
     }
 
-    /// Makes all completed changes durable, and ensures that recovery will not treat them as in doubt (PROTOCOL S1).
-    /// From then on, damage to their data is reported as a mismatch and never exposes an older version.
-    ///
-    /// # Errors
-    /// Fails if the lane has stopped.
-    pub async fn settle(&self) -> Result<(), LaneError> {
-        let inner = &self.0;
-        inner.wait_for_recovery_result().await?;
-        inner.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        inner.flush().await?;
-        let end = inner.journal.barrier().record;
-        inner.sync_journal().await?;
-        self.wait_landed(end).await
-    }
-}
-
-impl<W: World> Inner<W> {
     pub(super) fn lineage(&self, shard: ShardSlot) -> Lineage {
-        if self.layers.clones.borrow().contains(&shard) { Lineage::Clone } else { Lineage::Original }
+        if self.clones.borrow().contains(&shard) { Lineage::Clone } else { Lineage::Original }
     }
 
-    pub(super) fn check_layers_allowed(&self) -> Result<(), LaneError> {
-        if self.layers.is_allowed.get() || self.world.bug(Bug::LayersWithoutFeature) {
-            return Ok(());
-        }
-        Err(LaneError::LayersDisabled { device: self.site.device })
-    }
-
-    /// Waits until the result of recovery is durable, which it is at once unless the journal was full. Until then,
-    /// another recovery could revive a cell that this one has freed (SNAPSHOTS L3).
-    pub(super) async fn wait_for_recovery_result(&self) -> Result<(), LaneError> {
-        while self.journal.is_in_doubt() {
-            self.journal.check()?;
-            self.request_checkpoint();
-            self.world.sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Returns the slot of a shard. A missing shard is never treated as empty (PROTOCOL R4).
-    fn require_shard(&self, shard: ShardId) -> Result<ShardSlot, LaneError> {
-        self.journal.check()?;
-        self.tables.borrow().slot(shard).ok_or(LaneError::MissingShard { segment: shard.segment })
+    /// Clears the state of a removed shard, whose slot may be reused.
+    pub(super) fn forget_shard(&self, shard: ShardSlot) {
+        self.deleted.borrow_mut().remove(&shard);
+        self.clones.borrow_mut().remove(&shard);
     }
 }
 
 /// Returns the ID of a logical extent of `shard`.
 fn logical_extent(shard: ShardId, index: ExtentIndex) -> Result<ExtentId, LaneError> {
     let extent = ExtentId { segment: shard.segment, index };
-    if extent.is_pack() || shard.index.0 >= packs::SHARDS_MAX {
+    if extent.is_pack() || shard.index.0 >= SHARDS_MAX {
         return Err(LaneError::OutOfRange { extent });
     }
     Ok(extent)

@@ -5,22 +5,20 @@
 
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
+use ashlar_io::{BLOCK_BYTES, Data, World};
 use futures_util::future::join_all;
 
-use super::Refusals;
-use super::entry::{Entry, Location, PerBlock};
-use super::packs::pack_ids;
+use super::{Layers, Refusals};
 use crate::checksum::Checksum;
-use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::pack::PACK_CELLS;
-use crate::format::{ChangeSubject, Record, Tag, TagKind};
+use crate::format::{Record, Tag, TagKind};
 use crate::ids::{Blocks, ExtentId, ExtentIndex, Layer, ShardId};
-use crate::lane::export::ExportChange;
-use crate::lane::journal::{SpaceClass, Ticket};
-use crate::lane::types::DataOf;
-use crate::lane::write::{Recorder, subject};
-use crate::lane::{Change, Inner, LaneError, Write};
+use crate::lane::allocator::subject;
+use crate::lane::exports::ExportChange;
+use crate::lane::journal::SpaceClass;
+use crate::lane::layer_index::entry::{Entry, Location, PerBlock};
+use crate::lane::layer_index::packs::pack_ids;
+use crate::lane::types::{Change, DataOf, LaneError, Write};
 
 /// Marks that are appended after one check for journal space: three journal blocks.
 const MARKS_PER_BATCH: usize = 224;
@@ -66,7 +64,7 @@ impl Mark {
 /// Cells that are set aside for one change. Those that have no tag are released on drop, so this must not outlive the
 /// change's lock.
 pub(super) struct Reservation<'a, W: World> {
-    inner: &'a Inner<W>,
+    layers: &'a Layers<W>,
     change: Change,
     pub(super) cells: PerBlock<Location>,
 }
@@ -74,8 +72,8 @@ pub(super) struct Reservation<'a, W: World> {
 impl<W: World> Drop for Reservation<'_, W> {
     fn drop(&mut self) {
         for cell in &self.cells {
-            if self.inner.is_free_cell(self.change, *cell)
-                && let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.change.shard)
+            if self.layers.is_free_cell(self.change, *cell)
+                && let Some(index) = self.layers.index.cells_mut().get_mut(self.change.shard)
             {
                 index.packs.release(cell.index, cell.block..cell.block + 1);
             }
@@ -83,51 +81,29 @@ impl<W: World> Drop for Reservation<'_, W> {
     }
 }
 
-impl Recorder for Tag {
-    fn append<W: World>(
-        self,
-        inner: &Inner<W>,
-        subject: ChangeSubject,
-        write: &Write<'_, DataOf<W>>,
-    ) -> Ticket {
-        let blocks = write.blocks;
-        let checksums = write.checksums.into();
-        inner.journal.append(&Record::Placed { subject, blocks, tag: self, checksums })
-    }
-
-    fn publish<W: World>(self, inner: &Inner<W>, write: &Write<'_, DataOf<W>>) {
-        inner.publish_tags(write.change.extent, write.blocks, self);
-    }
-}
-
-/// Returns `change` for another extent of the same segment.
-pub(super) fn redirect(change: Change, index: ExtentIndex) -> Change {
-    Change { extent: ExtentId { index, ..change.extent }, ..change }
-}
-
-impl<W: World> Inner<W> {
+impl<W: World> Layers<W> {
     /// Returns whether the map of a pack in the segment of `change` has no tag for `cell`.
     pub(super) fn is_free_cell(&self, change: Change, cell: Location) -> bool {
-        self.tag(ExtentId { index: cell.index, ..change.extent }, cell.block) == Some(Tag::FREE)
+        self.index.tag(ExtentId { index: cell.index, ..change.extent }, cell.block) == Some(Tag::FREE)
     }
 
     /// Reserves cells in the shard's existing packs.
     pub(super) fn try_reserve_cells(&self, change: Change, count: usize) -> Option<Reservation<'_, W>> {
         let cells = match count {
             0 => PerBlock::new(),
-            _ => self.layers.index.borrow_mut().get_mut(change.shard)?.packs.reserve(count)?,
+            _ => self.index.cells_mut().get_mut(change.shard)?.packs.reserve(count)?,
         };
         debug_assert_eq!(cells.len(), count, "a reservation is complete");
         debug_assert!(
             cells.iter().all(|cell| self.is_free_cell(change, *cell)),
             "a reserved cell has no tag"
         );
-        Some(Reservation { inner: self, change, cells })
+        Some(Reservation { layers: self, change, cells })
     }
 
     /// Reserves cells, and allocates packs as needed.
     pub(super) async fn reserve_cells(
-        self: &Rc<Self>,
+        &self,
         shard: ShardId,
         change: Change,
         count: usize,
@@ -154,33 +130,29 @@ impl<W: World> Inner<W> {
     }
 
     /// Allocates an extent unless it exists. Does not wait for the record, which can therefore share a journal block
-    /// with the first write (PROTOCOL S12).
-    pub(super) async fn begin_allocation(self: &Rc<Self>, change: Change) -> Result<(), LaneError> {
+    /// with the first write.
+    pub(super) async fn begin_allocation(&self, change: Change) -> Result<(), LaneError> {
         self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-        let allocated = self.allocate(change).await;
+        let allocated = self.allocator.allocate(change).await;
         if let Err(LaneError::NoSpace { is_temporary, .. }) = allocated {
-            self.layers.refusals.update(|old| Refusals { count: old.count + 1, is_temporary });
+            self.refusals.update(|old| Refusals { count: old.count + 1, is_temporary });
         }
         let Some(target) = allocated? else { return Ok(()) };
-        let inner = Rc::clone(self);
-        self.spawn_background(async move {
+        let journal = Rc::clone(&self.journal);
+        let allocator = Rc::clone(&self.allocator);
+        self.tasks.spawn(async move {
             if let Some(ticket) = &target.allocation
-                && inner.journal.wait_durable(ticket).await.is_ok()
+                && journal.wait_durable(ticket).await.is_ok()
             {
-                inner.end_write(&target);
+                allocator.end_write(&target);
             }
         });
         Ok(())
     }
 
-    /// Returns whether an extent can probably be allocated without waiting.
-    pub(super) fn has_free_extent(&self) -> bool {
-        self.tables.borrow().next_free().is_some() || self.slabs.unowned() > 0
-    }
-
     /// Writes data to the pack or home that `write` names.
     pub(in crate::lane) fn place_data(
-        self: &Rc<Self>,
+        &self,
         write: &Write<'_, DataOf<W>>,
         tag: Tag,
     ) -> impl Future<Output = Result<(), LaneError>> {
@@ -193,12 +165,12 @@ impl<W: World> Inner<W> {
                 "a home stores each block at its own address"
             );
         }
-        self.write_with(write, tag)
+        self.writer.write_with(write, tag)
     }
 
     /// Writes each block of a logical write to its target, in parallel. The target extents must be allocated.
     pub(super) async fn scatter(
-        self: &Rc<Self>,
+        &self,
         write: &Write<'_, DataOf<W>>,
         targets: &[(Location, Layer)],
     ) -> Result<(), LaneError> {
@@ -218,7 +190,6 @@ impl<W: World> Inner<W> {
                     blocks: target.blocks(run.len()),
                     checksums: &write.checksums[start..end],
                     data: &write.data.slice(start * BLOCK_BYTES..end * BLOCK_BYTES),
-                    order: write.order,
                 };
                 let blocks = Location { index, block: write.blocks.first() + start as u32 }.blocks(run.len());
                 self.place_data(&piece, Tag { kind: TagKind::Data, layer, index, blocks }).await
@@ -244,6 +215,7 @@ impl<W: World> Inner<W> {
                     blocks,
                     tag,
                     checksums: [][..].into(),
+                    data: None,
                 };
                 let ticket = self.journal.append(&record);
                 ticket.mark_completed();
@@ -251,27 +223,26 @@ impl<W: World> Inner<W> {
             }
             let Some((last, ..)) = records.last() else { continue };
             self.journal.wait_durable(last).await?;
-            // SNAPSHOTS L4: the next write to an unwritten block does not wait for any record.
-            if batch.iter().any(|mark| mark.tag.kind == TagKind::Absent)
-                && !self.world.bug(Bug::ReuseCellBeforeFlush)
-            {
-                self.flush().await?;
-            }
             for (ticket, id, extent, blocks, tag, marker) in records {
                 debug_assert!(ticket.is_written(), "a map reflects only written records");
-                self.publish(extent, change.version, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
-                self.publish_tags(id, blocks, tag);
+                self.writer.publish_cleared(extent, change.version, blocks, marker);
+                self.index.publish_tags(id, blocks, tag);
                 if marker == Checksum::UNWRITTEN && !id.is_pack() {
                     // An export skips unwritten blocks, so it has to start the extent over.
-                    self.track_export(extent, ExportChange::Freed);
-                    self.track_export(extent, ExportChange::Changed(Blocks::ALL));
+                    self.exports.track_export(extent, ExportChange::Freed);
+                    self.exports.track_export(extent, ExportChange::Changed(Blocks::ALL));
                 }
                 ticket.mark_applied();
             }
-            if let Some(index) = self.layers.index.borrow_mut().get_mut(change.shard) {
+            if let Some(index) = self.index.cells_mut().get_mut(change.shard) {
                 index.last_reclaim.is_outdated = true;
             }
         }
         Ok(())
     }
+}
+
+/// Returns `change` for another extent of the same segment.
+pub(super) fn redirect(change: Change, index: ExtentIndex) -> Change {
+    Change { extent: ExtentId { index, ..change.extent }, ..change }
 }

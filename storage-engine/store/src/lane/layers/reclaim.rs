@@ -14,20 +14,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{Buffer, Bug, World};
 use futures_util::future::join_all;
 
-use super::entry::{Entry, Location, PerBlock};
-use super::logical_extent;
 use super::placement::{Mark, redirect};
-use super::types::{Head, Lineage, Reclaimed, Retention};
+use super::{Layers, logical_extent};
 use crate::checksum::{Checksum, Checksummer};
 use crate::format::pack::PACK_CELLS;
+use crate::format::shard::{Origin, ShardSlot, ShardStage};
 use crate::format::{Tag, TagKind};
 use crate::ids::{Blocks, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, ShardId, Version};
+use crate::lane::damage::ShardCondition;
 use crate::lane::journal::SpaceClass;
-use crate::lane::tables::ExtentState;
-use crate::lane::{
-    Change, Inner, Lane, LaneError, Order, Origin, POLL_INTERVAL, ShardCondition, ShardSlot, ShardStage,
-    Write,
-};
+use crate::lane::layer_index::entry::{Entry, Location, PerBlock};
+use crate::lane::layer_types::{Head, Lineage, Reclaimed, Retention};
+use crate::lane::tables::extents::ExtentState;
+use crate::lane::tasks::POLL_INTERVAL;
+use crate::lane::types::{Change, LaneError, Write};
 
 /// Blocks that one step copies (128 KiB), which bounds the delay of host writes. Fits a buffer of every [`World`].
 const MOVES_PER_STEP: usize = 32;
@@ -40,8 +40,10 @@ const FREE_PERCENT_MAX: u64 = 10;
 const CLONE_HOME_CELLS_MIN: usize = EXTENT_BLOCKS as usize / 2;
 
 /// One run of [`Lane::reclaim`].
+///
+/// [`Lane::reclaim`]: crate::lane::Lane::reclaim
 struct Reclaimer<'a, W: World> {
-    lane: &'a Lane<W>,
+    layers: &'a Layers<W>,
     shard: ShardId,
     retention: &'a Retention,
     /// Cells that could not be read or verified.
@@ -89,88 +91,110 @@ impl Actions {
 
 /// Announces a step to exports, and reserves the drained pack, until dropped.
 struct StepGuard<'a, W: World> {
-    inner: &'a Inner<W>,
+    layers: &'a Layers<W>,
     slot: ShardSlot,
 }
 
 impl<'a, W: World> StepGuard<'a, W> {
-    fn new(inner: &'a Inner<W>, shard: ShardId, slot: ShardSlot, draining: Option<ExtentIndex>) -> Self {
-        debug_assert!(inner.import_lock.is_locked(), "a step excludes imports and deletions");
-        debug_assert!(inner.layers.reclaiming.get().is_none(), "one step runs at a time");
-        debug_assert!(!inner.is_exporting(slot), "no step starts during an export");
-        inner.layers.reclaiming.set(Some(shard));
-        if let Some(index) = inner.layers.index.borrow_mut().get_mut(slot) {
+    fn new(layers: &'a Layers<W>, shard: ShardId, slot: ShardSlot, draining: Option<ExtentIndex>) -> Self {
+        debug_assert!(layers.shards.import_lock().is_locked(), "a step excludes imports and deletions");
+        debug_assert!(layers.reclaiming.get().is_none(), "one step runs at a time");
+        debug_assert!(!layers.exports.is_exporting(slot), "no step starts during an export");
+        layers.reclaiming.set(Some(shard));
+        if let Some(index) = layers.index.cells_mut().get_mut(slot) {
             index.packs.draining = draining;
         }
-        Self { inner, slot }
+        Self { layers, slot }
     }
 }
 
 impl<W: World> Drop for StepGuard<'_, W> {
     fn drop(&mut self) {
-        self.inner.layers.reclaiming.set(None);
-        if let Some(index) = self.inner.layers.index.borrow_mut().get_mut(self.slot) {
+        self.layers.reclaiming.set(None);
+        if let Some(index) = self.layers.index.cells_mut().get_mut(self.slot) {
             index.packs.draining = None;
         }
     }
 }
 
-impl<W: World> Lane<W> {
-    /// Frees what none of the views in `retention` sees. Works on a full device, may run during any other I/O, and can
-    /// be repeated at any time. A volume without any view is removed with [`Lane::delete_shard`] instead.
-    ///
-    /// `pace` is called after each step with the number of blocks copied, while no lock is held (PROTOCOL Q3). Only
-    /// there may the future be dropped.
-    ///
-    /// # Errors
-    /// Fails if layers are not allowed, the shard is missing or the lane has stopped.
-    pub async fn reclaim(
+impl<W: World> Layers<W> {
+    /// Implements [`crate::lane::Lane::reclaim`].
+    pub(in crate::lane) async fn reclaim(
         &self,
         shard: ShardId,
         retention: &Retention,
         mut pace: impl AsyncFnMut(u64),
     ) -> Result<Reclaimed, LaneError> {
-        let inner = &self.0;
-        inner.check_layers_allowed()?;
-        inner.wait_for_recovery_result().await?;
+        self.index.check_layers_allowed()?;
+        self.journal.wait_for_recovery_result().await?;
         let mut reclaimer = Reclaimer {
-            lane: self,
+            layers: self,
             shard,
             retention,
             corrupt: BTreeSet::new(),
             has_waited: false,
             result: Reclaimed::default(),
         };
-        let slot = inner.require_shard(shard)?;
-        inner.record_retention(slot, retention);
+        let slot = self.index.require_shard(shard)?;
+        self.record_retention(slot, retention);
         self.set_lineage(slot, retention.lineage);
-        if self.condition(shard) == ShardCondition::Damaged {
+        if self.damage.condition(shard) == ShardCondition::Damaged {
             Box::pin(self.forget_hidden_damage(shard, retention)).await?;
         }
         if !reclaimer.begin()? {
             return Ok(reclaimer.result);
         }
-        inner.load_index(inner.require_shard(shard)?).await?;
-        let extents = inner.layers.index.borrow().extents(inner.require_shard(shard)?);
+        self.index.load_index(self.index.require_shard(shard)?).await?;
+        let extents = self.index.cells().extents(self.index.require_shard(shard)?);
         reclaimer.pass(extents, None, &mut pace).await?;
         let mut drained = BTreeSet::new();
         while let Some(pack) = reclaimer.pack_to_drain(&drained)? {
             drained.insert(pack);
-            inner.load_index(inner.require_shard(shard)?).await?;
-            let extent = inner.tables.borrow().find(ExtentId { segment: shard.segment, index: pack });
-            let extents = BTreeSet::from_iter(extent.into_iter().flat_map(|extent| inner.extents_in(extent)));
+            self.index.load_index(self.index.require_shard(shard)?).await?;
+            let extent = self.tables.borrow().find(ExtentId { segment: shard.segment, index: pack });
+            let extents =
+                BTreeSet::from_iter(extent.into_iter().flat_map(|extent| self.index.extents_in(extent)));
             reclaimer.pass(extents, Some(pack), &mut pace).await?;
         }
         reclaimer.finish()
     }
-}
 
-impl<W: World> Inner<W> {
     /// Waits for a step that began before the shard's export. No further step starts during the export.
     pub(in crate::lane) async fn wait_for_reclaim_step(&self, shard: ShardId) -> Result<(), LaneError> {
-        while self.layers.reclaiming.get() == Some(shard) {
+        while self.reclaiming.get() == Some(shard) {
             self.journal.check()?;
-            self.world.sleep(POLL_INTERVAL).await;
+            self.device.world.sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Forgets the uncertainty that no view in `retention` can see any more. A deleted snapshot may have been the only
+    /// view of an uncertain block, which no read would then ever repair.
+    async fn forget_hidden_damage(&self, shard: ShardId, retention: &Retention) -> Result<(), LaneError> {
+        if retention.head == Head::Deleted
+            && let Some(&last) = retention.snapshots.last()
+        {
+            self.damage.limit_damaged_layers(shard, last);
+        }
+        let extents = self.damage.damaged_extents(shard);
+        let Some(extents) = extents else { return Ok(()) };
+        for index in extents {
+            for delta in retention.deltas() {
+                if !self.damage.has_uncertain_blocks(shard, index, delta) {
+                    continue;
+                }
+                let checksums = self.delta_checksums(shard, delta, index).await?;
+                let mut first = 0;
+                for run in checksums.chunk_by(|a, b| (*a == Checksum::LOST) == (*b == Checksum::LOST)) {
+                    let count = run.len() as u32;
+                    if run[0] != Checksum::LOST
+                        && let Some(certain) = Blocks::new(first, count)
+                    {
+                        self.damage.mark_repaired(shard, Some(delta), index, certain).await?;
+                    }
+                    first += count;
+                }
+            }
         }
         Ok(())
     }
@@ -179,12 +203,12 @@ impl<W: World> Inner<W> {
 impl<W: World> Reclaimer<'_, W> {
     /// Returns false if the previous run has shown that this one would do nothing. That keeps idle shards unloaded.
     fn begin(&self) -> Result<bool, LaneError> {
-        let slot = self.lane.0.require_shard(self.shard)?;
-        let mut index = self.lane.0.layers.index.borrow_mut();
+        let slot = self.layers.index.require_shard(self.shard)?;
+        let mut index = self.layers.index.cells_mut();
         let Some(last) = index.get_mut(slot).map(|index| &mut index.last_reclaim) else { return Ok(true) };
         let is_due = std::mem::take(&mut last.is_outdated)
             || last.idle_for.as_ref() != Some(self.retention)
-            || self.lane.condition(self.shard) != ShardCondition::Intact;
+            || self.layers.damage.condition(self.shard) != ShardCondition::Intact;
         if is_due {
             last.idle_for = None;
         }
@@ -193,11 +217,11 @@ impl<W: World> Reclaimer<'_, W> {
 
     /// Records what the run has established, and returns its result.
     fn finish(self) -> Result<Reclaimed, LaneError> {
-        let slot = self.lane.0.require_shard(self.shard)?;
+        let slot = self.layers.index.require_shard(self.shard)?;
         let mut result = Reclaimed { corrupt_blocks: self.corrupt.len() as u64, ..self.result };
-        if let Some(index) = self.lane.0.layers.index.borrow_mut().get_mut(slot) {
+        if let Some(index) = self.layers.index.cells_mut().get_mut(slot) {
             // No takeover has seen this damage, so only a scrub will repair it.
-            if self.lane.condition(self.shard) != ShardCondition::Intact {
+            if self.layers.damage.condition(self.shard) != ShardCondition::Intact {
                 result.corrupt_blocks += index.lost_maps;
             }
             if let Head::Live(head) = self.retention.head
@@ -233,7 +257,7 @@ impl<W: World> Reclaimer<'_, W> {
                 }
                 pace(self.result.moved_blocks - moved_before).await;
             }
-            self.lane.0.world.yield_now().await;
+            self.layers.device.world.yield_now().await;
         }
         while self.free_empty_pack().await? {}
         Ok(())
@@ -242,10 +266,10 @@ impl<W: World> Reclaimer<'_, W> {
     /// Returns the slot of the shard, or `None` if it is being exported. A damaged shard must wait too, because folding
     /// would move repaired blocks to layers that are still uncertain (PROTOCOL S22).
     fn available_slot(&mut self) -> Result<Option<ShardSlot>, LaneError> {
-        let slot = self.lane.0.require_shard(self.shard)?;
-        let is_moving =
-            self.lane.0.is_exporting(slot) || self.lane.stage(self.shard) != Some(ShardStage::Live);
-        let must_wait = is_moving || self.lane.condition(self.shard) != ShardCondition::Intact;
+        let slot = self.layers.index.require_shard(self.shard)?;
+        let is_moving = self.layers.exports.is_exporting(slot)
+            || self.layers.shards.stage(self.shard) != Some(ShardStage::Live);
+        let must_wait = is_moving || self.layers.damage.condition(self.shard) != ShardCondition::Intact;
         self.has_waited |= must_wait;
         self.result.is_deferred |= must_wait;
         Ok((!must_wait).then_some(slot))
@@ -257,13 +281,13 @@ impl<W: World> Reclaimer<'_, W> {
     }
 
     async fn free_empty_pack(&mut self) -> Result<bool, LaneError> {
-        let inner = &self.lane.0;
-        let _serial = inner.import_lock.lock().await;
+        let layers = self.layers;
+        let _serial = layers.shards.import_lock().lock().await;
         // With space in the journal, the pack leaves the index before any write can reserve a cell in it.
-        inner.journal.wait_for_space(SpaceClass::Reserve).await?;
+        layers.journal.wait_for_space(SpaceClass::Reserve).await?;
         let Some(slot) = self.available_slot()? else { return Ok(false) };
-        let empty = inner.layers.index.borrow().get(slot).and_then(|index| {
-            let tables = inner.tables.borrow();
+        let empty = layers.index.cells().get(slot).and_then(|index| {
+            let tables = layers.tables.borrow();
             let empty = index.packs.iter().filter(|(_, free)| *free == PACK_CELLS);
             empty.map(|(pack, _)| self.change(slot, pack)).find(|pack| {
                 tables
@@ -273,23 +297,27 @@ impl<W: World> Reclaimer<'_, W> {
         });
         let Some(pack) = empty else { return Ok(false) };
         debug_assert!(
-            inner.tables.borrow().find(pack.extent).is_some_and(|extent| inner.extents_in(extent).is_empty()),
+            layers
+                .tables
+                .borrow()
+                .find(pack.extent)
+                .is_some_and(|extent| layers.index.extents_in(extent).is_empty()),
             "a pack without used cells has no tags"
         );
-        self.lane.free_unreported(pack).await?;
+        self.layers.free_unreported(pack).await?;
         self.result.freed_extents += 1;
         Ok(true)
     }
 
     fn pack_to_drain(&mut self, drained: &BTreeSet<ExtentIndex>) -> Result<Option<ExtentIndex>, LaneError> {
         let Some(slot) = self.available_slot()? else { return Ok(None) };
-        let usage = self.lane.pack_usage(slot);
+        let usage = self.layers.pack_usage(slot);
         let tolerated =
             u64::from(PACK_CELLS) + (usage.used_cells + usage.free_cells) * FREE_PERCENT_MAX / 100;
         if usage.free_cells <= tolerated {
             return Ok(None);
         }
-        let index = self.lane.0.layers.index.borrow();
+        let index = self.layers.index.cells();
         let packs = index.get(slot).expect("a shard with free cells has an index").packs.iter();
         let emptiest = packs.max_by_key(|(pack, free)| (*free, *pack));
         Ok(emptiest.map(|(pack, _)| pack).filter(|pack| !drained.contains(pack)))
@@ -297,7 +325,7 @@ impl<W: World> Reclaimer<'_, W> {
 
     fn delta_of(&self, layer: Layer) -> Option<Delta> {
         match self.retention.head {
-            Head::Live(head) if layer >= head && self.lane.0.world.bug(Bug::ReclaimUnknownLayers) => {
+            Head::Live(head) if layer >= head && self.layers.device.world.bug(Bug::ReclaimUnknownLayers) => {
                 Delta::new(self.retention.snapshots.last().copied(), Layer(u32::MAX))
             }
             _ => self.retention.delta_of(layer),
@@ -305,16 +333,16 @@ impl<W: World> Reclaimer<'_, W> {
     }
 
     fn plan(&self, slot: ShardSlot, index: ExtentIndex) -> Plan {
-        let layers = self.lane.0.layers.index.borrow();
+        let cells = self.layers.index.cells();
         let mut deltas: BTreeMap<_, Vec<Entry>> = BTreeMap::new();
-        for entry in layers.entries(slot, index) {
+        for entry in cells.entries(slot, index) {
             deltas.entry(self.delta_of(entry.layer)).or_default().push(entry);
         }
         let mut plan = Plan { dead: deltas.remove(&None).unwrap_or_default(), ..Plan::default() };
         for (delta, entries) in deltas {
             let Some(delta) = delta else { continue };
             for entry in entries {
-                let newest = layers.newest(slot, index, delta, entry.blocks);
+                let newest = cells.newest(slot, index, delta, entry.blocks);
                 // Zero ranges of one layer do not hide each other, because any of them may carry the newest version.
                 let is_visible = |newest: &Option<Entry>| match entry.kind {
                     TagKind::Zero => {
@@ -334,7 +362,7 @@ impl<W: World> Reclaimer<'_, W> {
                 list.push(entry);
             }
             if delta.is_base() && !plan.base_ranges.is_empty() {
-                let newest = Blocks::ALL.singles().zip(layers.newest(slot, index, delta, Blocks::ALL));
+                let newest = Blocks::ALL.singles().zip(cells.newest(slot, index, delta, Blocks::ALL));
                 let zeroes =
                     newest.filter(|(_, newest)| newest.is_some_and(|entry| entry.kind == TagKind::Zero));
                 plan.base_zeroes = zeroes.map(|(block, _)| block).collect();
@@ -345,22 +373,21 @@ impl<W: World> Reclaimer<'_, W> {
     }
 
     async fn step(&mut self, index: ExtentIndex, draining: Option<ExtentIndex>) -> Result<(), LaneError> {
-        let lane = self.lane;
-        let inner = &self.lane.0;
-        let _serial = inner.import_lock.lock().await;
-        let lock = inner.layers.locks.lock(logical_extent(self.shard, index)?, Blocks::ALL).await;
-        let _lock = (!inner.world.bug(Bug::ReclaimWithoutLock)).then_some(lock);
-        let _pin = inner.pin_index(inner.require_shard(self.shard)?).await?;
+        let layers = self.layers;
+        let _serial = layers.shards.import_lock().lock().await;
+        let lock = layers.locks.lock(logical_extent(self.shard, index)?, Blocks::ALL).await;
+        let _lock = (!layers.device.world.bug(Bug::ReclaimWithoutLock)).then_some(lock);
+        let _pin = layers.index.pin_index(layers.index.require_shard(self.shard)?).await?;
         let Some(slot) = self.available_slot()? else { return Ok(()) };
-        let _step = StepGuard::new(inner, self.shard, slot, draining);
+        let _step = StepGuard::new(layers, self.shard, slot, draining);
         let mut plan = self.plan(slot, index);
         let change = self.change(slot, index);
         let mut actions = Actions { released: std::mem::take(&mut plan.dead), ..Actions::default() };
-        let can_write = inner.check_staging(change).await.is_ok();
+        let can_write = layers.allocator.require_log(change).await.is_ok();
         self.has_waited |= !can_write;
         if self.is_base_empty(change, &plan).await? {
-            if lane.contains(change.extent) {
-                lane.free_unreported(change).await?;
+            if layers.shards.contains(change.extent) {
+                layers.free_unreported(change).await?;
                 self.result.freed_extents += 1;
             }
             actions.released.append(&mut plan.base_ranges);
@@ -372,7 +399,7 @@ impl<W: World> Reclaimer<'_, W> {
             can_write && Some(entry.cell.index) == draining && !self.corrupt.contains(&entry.cell)
         });
         drained.truncate(MOVES_PER_STEP - actions.moves.len());
-        let reservation = inner.try_reserve_cells(change, drained.len());
+        let reservation = layers.try_reserve_cells(change, drained.len());
         for (entry, cell) in drained.into_iter().zip(reservation.iter().flat_map(|all| &all.cells)) {
             actions.relocate(index, entry, *cell);
         }
@@ -398,8 +425,7 @@ impl<W: World> Reclaimer<'_, W> {
 
     /// Copies data, waits until it has landed, and then releases cells. The caller holds the locks of a step.
     async fn execute(&mut self, change: Change, actions: Actions) -> Result<(), LaneError> {
-        let lane = self.lane;
-        let inner = &lane.0;
+        let layers = self.layers;
         let Actions { moves, mut marks, mut released } = actions;
         debug_assert!(moves.len() <= MOVES_PER_STEP, "the blocks of a step fit in one buffer");
         released.extend(self.copy(change, &moves).await?);
@@ -407,19 +433,19 @@ impl<W: World> Reclaimer<'_, W> {
             return Ok(());
         }
         // SNAPSHOTS L9: this covers the copies, and the host's writes that hide the dead versions.
-        if !inner.world.bug(Bug::ReclaimBeforeLanded) {
-            lane.settle().await?;
+        if !layers.device.world.bug(Bug::ReclaimBeforeLanded) {
+            layers.log.settle().await?;
         }
         let ranges = released.iter().filter(|entry| entry.kind == TagKind::Zero);
-        inner.place_marks(self.with_version_of(change, ranges), &marks).await?;
+        layers.place_marks(self.with_version_of(change, ranges), &marks).await?;
         self.result.released_cells += released.len() as u64;
         marks.clear();
         debug_assert!(
-            released.iter().all(|entry| !inner.is_free_cell(change, entry.cell)),
+            released.iter().all(|entry| !layers.is_free_cell(change, entry.cell)),
             "no update has changed the extent during the step"
         );
         Mark::push_releases(released, &mut marks);
-        inner.place_marks(change, &marks).await
+        layers.place_marks(change, &marks).await
     }
 
     /// Returns whether the base delta has zero ranges and reads the same without them and without the home.
@@ -430,7 +456,7 @@ impl<W: World> Reclaimer<'_, W> {
         {
             return Ok(false);
         }
-        let mut home = self.lane.checksums(change.extent).await?;
+        let mut home = self.layers.reader.checksums(change.extent).await?;
         for blocks in &plan.base_zeroes {
             home[blocks.indices()].fill(Checksum::ZERO);
         }
@@ -440,11 +466,11 @@ impl<W: World> Reclaimer<'_, W> {
     /// Allocates the home if there is enough data to fold. Returns whether it exists.
     async fn ensure_home(&mut self, change: Change, plan: &Plan) -> Result<bool, LaneError> {
         let cells_min = if self.retention.lineage == Lineage::Clone { CLONE_HOME_CELLS_MIN } else { 1 };
-        if self.lane.contains(change.extent) || plan.base_data.len() < cells_min {
-            return Ok(self.lane.contains(change.extent));
+        if self.layers.shards.contains(change.extent) || plan.base_data.len() < cells_min {
+            return Ok(self.layers.shards.contains(change.extent));
         }
-        if self.lane.0.has_free_extent() {
-            match self.lane.ensure_allocated(change).await {
+        if self.layers.allocator.has_free_extent() {
+            match self.layers.allocator.ensure_allocated(change).await {
                 Ok(_) => return Ok(true),
                 Err(LaneError::NoSpace { .. } | LaneError::Full(_)) => {}
                 Err(error) => return Err(error),
@@ -456,7 +482,7 @@ impl<W: World> Reclaimer<'_, W> {
 
     /// Gives `change` the newest version of the packs of `entries`, so that resync still finds them after a move.
     fn with_version_of<'e>(&self, change: Change, entries: impl Iterator<Item = &'e Entry>) -> Change {
-        let tables = self.lane.0.tables.borrow();
+        let tables = self.layers.tables.borrow();
         let packs = entries.filter_map(|entry| tables.find(redirect(change, entry.cell.index).extent));
         Change { version: packs.map(|pack| tables.info(pack).last).max().unwrap_or(Version::ZERO), ..change }
     }
@@ -484,32 +510,25 @@ impl<W: World> Reclaimer<'_, W> {
     /// Copies consecutive blocks of one layer with their checksums. If any is corrupt, copies none and returns the
     /// corrupt ones (SNAPSHOTS L11).
     async fn copy_run(&self, change: Change, run: &[(Entry, Location)]) -> Result<Vec<u32>, LaneError> {
-        let inner = &self.lane.0;
+        let layers = self.layers;
         let index = change.extent.index;
         let (Entry { layer, blocks, .. }, _) = run[0];
         let blocks = Location { index, block: blocks.first() }.blocks(run.len());
         let all = || (blocks.first()..blocks.end()).collect();
-        let mut read = match self.lane.read_delta(self.shard, Delta::single(layer), index, blocks).await {
+        let mut read = match self.layers.read_delta(self.shard, Delta::single(layer), index, blocks).await {
             Err(LaneError::Disk(_)) => return Ok(all()),
             result => result?,
         };
         let Some(buffer) = read.buffer else { return Ok(all()) };
-        if inner.world.bug(Bug::ReclaimCorruptBlock) {
+        if layers.device.world.bug(Bug::ReclaimCorruptBlock) {
             read.checksums = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
         } else if !read.corrupt.is_empty() {
             return Ok(read.corrupt);
         }
         let change = self.with_version_of(change, run.iter().map(|(entry, _)| entry));
-        // With the record first, a crash cannot leave a home with data that matches no checksum (PROTOCOL S2).
-        let write = Write {
-            change,
-            blocks,
-            checksums: &read.checksums,
-            data: &buffer.freeze(),
-            order: Order::RecordFirst,
-        };
+        let write = Write { change, blocks, checksums: &read.checksums, data: &buffer.freeze() };
         let targets: PerBlock<_> = run.iter().map(|(_, target)| (*target, layer)).collect();
-        inner.scatter(&write, &targets).await?;
+        layers.scatter(&write, &targets).await?;
         Ok(Vec::new())
     }
 }

@@ -1,23 +1,22 @@
 //! Writes, discards and erasures within a delta. None of them affects another delta (SNAPSHOTS L1).
 
-use std::rc::Rc;
-
 use ashlar_io::{Bug, World};
 
-use super::entry::{Entry, Location, PerBlock, Run};
 use super::locks::RangeGuard;
 use super::placement::{Mark, Reservation, redirect};
-use super::types::Lineage;
-use super::{Refusals, logical_extent};
+use super::{Layers, Refusals, logical_extent};
 use crate::checksum::Checksum;
+use crate::format::shard::Origin;
 use crate::format::{PhysicalExtent, Record, Tag, TagKind};
 use crate::ids::{Blocks, Delta, ExtentId, Layer, ShardId, Version};
-use crate::lane::journal::{SpaceClass, Ticket};
+use crate::lane::allocator::subject;
+use crate::lane::journal::SpaceClass;
+use crate::lane::journal::progress::Ticket;
+use crate::lane::layer_index::entry::{Entry, Location, PerBlock, Run};
+use crate::lane::layer_types::Lineage;
 use crate::lane::shard_guard::ShardGuard;
-use crate::lane::tables::UncommittedKind;
-use crate::lane::types::DataOf;
-use crate::lane::write::subject;
-use crate::lane::{Change, Inner, Lane, LaneError, Origin, Write};
+use crate::lane::tables::shards::UncommittedKind;
+use crate::lane::types::{Change, DataOf, LaneError, Write};
 
 /// A write of at least this many blocks to the start of a clone's untouched extent is taken for part of a stream. Few
 /// random writes hit that place, so they at most double the space that the clone needs.
@@ -32,7 +31,7 @@ struct UpdateGuard<'a> {
 /// Finds space for one update. A full lane waits for a slab before it refuses an allocation (PROTOCOL S16). Updates
 /// that were queued meanwhile are refused at once, or their waits would add up to a replica timeout.
 struct UpdateSpace<'a, W: World> {
-    inner: &'a Rc<Inner<W>>,
+    layers: &'a Layers<W>,
     shard: ShardId,
     change: Change,
     /// The lane's number of refusals when the update arrived.
@@ -41,8 +40,8 @@ struct UpdateSpace<'a, W: World> {
 
 impl<'a, W: World> UpdateSpace<'a, W> {
     fn check_not_refused(&self) -> Result<(), LaneError> {
-        let Refusals { count, is_temporary } = self.inner.layers.refusals.get();
-        if count == self.refusals || self.inner.has_free_extent() {
+        let Refusals { count, is_temporary } = self.layers.refusals.get();
+        if count == self.refusals || self.layers.allocator.has_free_extent() {
             return Ok(());
         }
         Err(LaneError::NoSpace { extent: self.change.extent, is_temporary })
@@ -50,80 +49,79 @@ impl<'a, W: World> UpdateSpace<'a, W> {
 
     async fn reserve_cells(&self, count: usize) -> Result<Reservation<'a, W>, LaneError> {
         match self.check_not_refused() {
-            Ok(()) => self.inner.reserve_cells(self.shard, self.change, count).await,
-            Err(error) => self.inner.try_reserve_cells(self.change, count).ok_or(error),
+            Ok(()) => self.layers.reserve_cells(self.shard, self.change, count).await,
+            Err(error) => self.layers.try_reserve_cells(self.change, count).ok_or(error),
         }
     }
 }
 
-impl<W: World> Lane<W> {
-    /// Like [`Lane::write`], for a volume that is a clone or has ever had a snapshot. A block that the delta already
-    /// has data for is overwritten in place. Nothing is read or copied.
-    ///
-    /// # Errors
-    /// Fails like [`Lane::write`], or if layers are not allowed. A `NoSpace` error changes no block.
+impl<W: World> Layers<W> {
+    /// Implements [`crate::lane::Lane::write_layer`].
     #[inline]
-    pub async fn write_layer(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
+    pub(in crate::lane) async fn write_layer(
+        &self,
+        delta: Delta,
+        write: &Write<'_, DataOf<W>>,
+    ) -> Result<(), LaneError> {
         // This future is part of every write command, so it contains only the waits of the common case.
-        let Some((_guard, placed, tag)) = self.0.try_begin_run(delta, write) else {
+        let Some((_guard, placed, tag)) = self.try_begin_run(delta, write) else {
             return Box::pin(self.write_scattered(delta, write)).await;
         };
         // An error has stopped the lane, so the cells need not be released.
-        self.0.place_data(&placed, tag).await
+        self.place_data(&placed, tag).await
     }
 
     /// Implements [`Lane::write_layer`] for writes that have to wait or need several device I/Os.
+    ///
+    /// [`Lane::write_layer`]: crate::lane::Lane::write_layer
     async fn write_scattered(&self, delta: Delta, write: &Write<'_, DataOf<W>>) -> Result<(), LaneError> {
-        let inner = &self.0;
         let change = write.change;
-        let (space, _guard) = inner.begin_update(change, write.blocks).await?;
-        inner.record_delta(change.shard, delta);
-        inner.check_staging(change).await?;
-        let existing = inner.existing_targets(delta, change, write.blocks);
+        let (space, _guard) = self.begin_update(change, write.blocks).await?;
+        self.record_delta(change.shard, delta);
+        self.allocator.require_log(change).await?;
+        let existing = self.existing_targets(delta, change, write.blocks);
         let missing = existing.iter().filter(|target| target.is_none()).count();
         let reservation = space.reserve_cells(missing).await?;
         let mut new = reservation.cells.iter().map(|cell| (*cell, delta.last()));
         let targets: PerBlock<_> =
             existing.iter().filter_map(|target| target.or_else(|| new.next())).collect();
         debug_assert!(
-            targets.iter().all(|(_, layer)| inner.overwritable(delta).contains(*layer)),
+            targets.iter().all(|(_, layer)| self.overwritable(delta).contains(*layer)),
             "a write changes only its own delta"
         );
         let needs_home = targets.iter().any(|(target, _)| target.index == change.extent.index);
-        if needs_home && inner.home(change, delta).is_none() {
+        if needs_home && self.home(change, delta).is_none() {
             space.check_not_refused()?;
-            Box::pin(inner.begin_allocation(change)).await?;
+            Box::pin(self.begin_allocation(change)).await?;
         }
-        inner
-            .journal_update(change, tag(TagKind::Data, delta, change, write.blocks), write.checksums)
-            .await?;
-        inner.scatter(write, &targets).await
+        self.journal_update(change, tag(TagKind::Data, delta, change, write.blocks), write.checksums).await?;
+        self.scatter(write, &targets).await
     }
 
-    /// Makes blocks read as zeroes in a delta, whatever they would inherit, and releases the delta's own data
-    /// (SNAPSHOTS L2). Takes one cell, unless the blocks can be marked in an existing home.
-    ///
-    /// # Errors
-    /// Fails if layers are not allowed or the lane has stopped. A `NoSpace` error changes no block.
-    pub async fn zero_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
-        let inner = &self.0;
-        let (space, _guard) = inner.begin_update(change, Blocks::ALL).await?;
+    /// Implements [`crate::lane::Lane::zero_layer`].
+    pub(in crate::lane) async fn zero_layer(
+        &self,
+        delta: Delta,
+        change: Change,
+        blocks: Blocks,
+    ) -> Result<(), LaneError> {
+        let (space, _guard) = self.begin_update(change, Blocks::ALL).await?;
         let tag = tag(TagKind::Zero, delta, change, blocks);
-        inner.record_delta(change.shard, delta);
-        let mut obsolete = inner.overlapping_entries(delta, change, blocks);
+        self.record_delta(change.shard, delta);
+        let mut obsolete = self.overlapping_entries(delta, change, blocks);
         let covering = obsolete
             .iter()
             .copied()
             .find(|old| old.kind == TagKind::Zero && old.layer == tag.layer && old.blocks.contains(blocks));
         obsolete.retain(|old| blocks.contains(old.blocks) && Some(*old) != covering);
-        let has_home = inner.home(change, delta).is_some();
+        let has_home = self.home(change, delta).is_some();
         let reservation = match (covering, has_home) {
             (Some(_), _) => None,
             (None, false) => Some(space.reserve_cells(1).await?),
             // One cell can replace the whole home, but a discard must not fail for lack of that cell.
             (None, true) if blocks != Blocks::ALL => None,
-            (None, true) if inner.has_free_extent() => space.reserve_cells(1).await.ok(),
-            (None, true) => inner.try_reserve_cells(change, 1),
+            (None, true) if self.allocator.has_free_extent() => space.reserve_cells(1).await.ok(),
+            (None, true) => self.try_reserve_cells(change, 1),
         };
         let mark = match (covering, &reservation) {
             // The tag is unchanged, but the record updates the pack's version for resync.
@@ -132,41 +130,40 @@ impl<W: World> Lane<W> {
             (None, None) => Mark { index: tag.index, blocks, tag },
         };
         let mut marks = Vec::new();
-        if !inner.world.bug(Bug::DiscardExposesInherited) {
+        if !self.device.world.bug(Bug::DiscardExposesInherited) {
             marks.push(mark);
         }
         Mark::push_releases(obsolete, &mut marks);
-        inner.journal_update(change, tag, &[]).await?;
-        inner.place_marks(change, &marks).await?;
+        self.journal_update(change, tag, &[]).await?;
+        self.place_marks(change, &marks).await?;
         if has_home && blocks == Blocks::ALL && mark.index != tag.index {
             self.free_unreported(change).await?;
         }
         Ok(())
     }
 
-    /// Removes everything that a delta holds for `blocks`, so that they are inherited again. This undoes uncommitted
-    /// changes and removes surplus blocks during a resync. It must not remove committed changes, because it may leave
-    /// no version for [`Lane::delta_extents`] to report. It takes a cell for each zero range that it splits.
-    ///
-    /// # Errors
-    /// See [`Lane::zero_layer`].
-    pub async fn erase_layer(&self, delta: Delta, change: Change, blocks: Blocks) -> Result<(), LaneError> {
-        let inner = &self.0;
+    /// Implements [`crate::lane::Lane::erase_layer`].
+    pub(in crate::lane) async fn erase_layer(
+        &self,
+        delta: Delta,
+        change: Change,
+        blocks: Blocks,
+    ) -> Result<(), LaneError> {
         let index = change.extent.index;
-        let (space, _guard) = inner.begin_update(change, Blocks::ALL).await?;
-        let mut entries = inner.overlapping_entries(delta, change, blocks);
-        if inner.world.bug(Bug::RemoveNewestVersionOnly) {
-            let newest = inner.layers.index.borrow().newest(change.shard, index, delta, blocks);
+        let (space, _guard) = self.begin_update(change, Blocks::ALL).await?;
+        let mut entries = self.overlapping_entries(delta, change, blocks);
+        if self.device.world.bug(Bug::RemoveNewestVersionOnly) {
+            let newest = self.index.cells().newest(change.shard, index, delta, blocks);
             entries.retain(|entry| newest.contains(&Some(*entry)));
         }
-        inner.record_delta(change.shard, delta);
+        self.record_delta(change.shard, delta);
         let splits = entries.iter().filter(|entry| remainders(entry.blocks, blocks).count() == 2).count();
         let reservation = space.reserve_cells(splits).await?;
         let mut spare = reservation.cells.iter();
-        let update = inner.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
+        let update = self.journal_update(change, tag(TagKind::Absent, delta, change, blocks), &[]).await?;
         // Oldest first, starting with the home, so that a crash cannot expose an older version (SNAPSHOTS L5).
         let mut marks = Vec::new();
-        match inner.home(change, delta) {
+        match self.home(change, delta) {
             Some(_) if blocks == Blocks::ALL => self.free_unreported(change).await?,
             Some(_) => marks.push(Mark { index, blocks, tag: Tag::FREE }),
             None => {}
@@ -184,35 +181,22 @@ impl<W: World> Lane<W> {
             Mark::cell(entry.cell, first).push_to(&mut marks);
         }
         debug_assert!(spare.next().is_none(), "each split zero range takes one cell");
-        inner.place_marks(change, &marks).await?;
+        self.place_marks(change, &marks).await?;
         match update {
-            Some(ticket) => inner.journal.wait_durable(&ticket).await,
+            Some(ticket) => self.journal.wait_durable(&ticket).await,
             None => Ok(()),
         }
     }
 
     /// Frees a home or pack with a record that recovery does not report to replication.
     pub(super) async fn free_unreported(&self, change: Change) -> Result<(), LaneError> {
-        self.free(Change { version: Version::ZERO, origin: Origin::Copy, ..change }).await
+        self.writer.free(Change { version: Version::ZERO, origin: Origin::Copy, ..change }).await
     }
-}
 
-fn tag(kind: TagKind, delta: Delta, change: Change, blocks: Blocks) -> Tag {
-    Tag { kind, layer: delta.last(), index: change.extent.index, blocks }
-}
-
-/// Iterates over the parts of `range` before and after `removed`, which overlaps it.
-fn remainders(range: Blocks, removed: Blocks) -> impl Iterator<Item = Blocks> {
-    let before = Blocks::new(range.first(), removed.first().saturating_sub(range.first()));
-    let after = Blocks::new(removed.end(), range.end().saturating_sub(removed.end()));
-    before.into_iter().chain(after)
-}
-
-impl<W: World> Inner<W> {
     /// Validates an update, and returns its shard and logical extent.
     #[inline]
     fn check_update(&self, change: Change) -> Result<(ShardId, ExtentId), LaneError> {
-        self.check_layers_allowed()?;
+        self.index.check_layers_allowed()?;
         let segment = change.extent.segment;
         let shard = self.tables.borrow().shards.get(&change.shard).map(|state| state.id);
         let Some(shard) = shard.filter(|shard| shard.segment == segment) else {
@@ -223,19 +207,19 @@ impl<W: World> Inner<W> {
 
     /// Validates an update and locks `blocks`. Updates that edit zero ranges lock the whole extent.
     async fn begin_update<'a>(
-        self: &'a Rc<Self>,
+        &'a self,
         change: Change,
         blocks: Blocks,
     ) -> Result<(UpdateSpace<'a, W>, UpdateGuard<'a>), LaneError> {
         let (shard, extent) = self.check_update(change)?;
-        let space = UpdateSpace { inner: self, shard, change, refusals: self.layers.refusals.get().count };
-        let waiting = ShardGuard::new(&self.layers.loading.waiting, change.shard);
-        self.wait_for_index_room().await;
+        let space = UpdateSpace { layers: self, shard, change, refusals: self.refusals.get().count };
+        let waiting = self.index.begin_waiting(change.shard);
+        self.index.wait_for_index_room().await;
         drop(waiting);
-        let preparing = ShardGuard::new(&self.preparing, change.shard);
-        let range = self.layers.locks.lock(extent, blocks).await;
-        self.wait_for_recovery_result().await?;
-        self.load_index(change.shard).await?;
+        let preparing = self.index.begin_preparing(change.shard);
+        let range = self.locks.lock(extent, blocks).await;
+        self.journal.wait_for_recovery_result().await?;
+        self.index.load_index(change.shard).await?;
         Ok((space, UpdateGuard { _range: range, _preparing: preparing }))
     }
 
@@ -248,17 +232,16 @@ impl<W: World> Inner<W> {
         write: &Write<'a, DataOf<W>>,
     ) -> Option<(UpdateGuard<'_>, Write<'a, DataOf<W>>, Tag)> {
         let Write { change, blocks, .. } = *write;
-        let must_wait =
-            self.stage_writes || self.journal.is_in_doubt() || self.layers.loading.lacks_room.get();
+        let must_wait = self.allocator.lacks_log() || self.journal.is_in_doubt() || self.index.lacks_room();
         if must_wait || !self.journal.has_space(SpaceClass::Ordinary) {
             return None;
         }
         self.journal.check().ok()?;
         let (_, extent) = self.check_update(change).ok()?;
-        let range = self.layers.locks.try_lock(extent, blocks)?;
+        let range = self.locks.try_lock(extent, blocks)?;
         self.record_delta(change.shard, delta);
         let overwritten = self.overwritable(delta);
-        let run = self.layers.index.borrow().run(change.shard, extent.index, overwritten, blocks)?;
+        let run = self.index.cells().run(change.shard, extent.index, overwritten, blocks)?;
         let (first, layer) = match run {
             Run::Cells(first, layer) => (first, layer),
             Run::Absent if self.uses_home(change, overwritten, blocks) => {
@@ -266,7 +249,7 @@ impl<W: World> Inner<W> {
                 (Location { index: extent.index, block: blocks.first() }, Layer::BASE)
             }
             Run::Absent => {
-                let mut index = self.layers.index.borrow_mut();
+                let mut index = self.index.cells_mut();
                 let index = index.get_mut(change.shard)?;
                 index.prefetch::<W>(extent.index, blocks.first());
                 (index.packs.reserve_run(blocks.count())?, delta.last())
@@ -275,7 +258,7 @@ impl<W: World> Inner<W> {
         assert!(overwritten.contains(layer), "a write changes only its own delta");
         let tag = tag(TagKind::Data, delta, change, blocks);
         self.append_update(change, tag, write.checksums);
-        let guard = UpdateGuard { _range: range, _preparing: ShardGuard::new(&self.preparing, change.shard) };
+        let guard = UpdateGuard { _range: range, _preparing: self.index.begin_preparing(change.shard) };
         let change = redirect(change, first.index);
         let blocks = first.blocks(blocks.count() as usize);
         Some((guard, Write { change, blocks, ..*write }, Tag { layer, ..tag }))
@@ -283,11 +266,11 @@ impl<W: World> Inner<W> {
 
     /// Returns the layers whose data a write to `delta` overwrites in place.
     fn overwritable(&self, delta: Delta) -> Delta {
-        if self.world.bug(Bug::OverwriteSnapshotBlock) { Delta::through(delta.last()) } else { delta }
+        if self.device.world.bug(Bug::OverwriteSnapshotBlock) { Delta::through(delta.last()) } else { delta }
     }
 
     /// Returns the extent's home, if it is allocated and part of `delta`.
-    pub(super) fn home(&self, change: Change, delta: Delta) -> Option<PhysicalExtent> {
+    fn home(&self, change: Change, delta: Delta) -> Option<PhysicalExtent> {
         if delta.is_base() { self.tables.borrow().find(change.extent) } else { None }
     }
 
@@ -296,7 +279,7 @@ impl<W: World> Inner<W> {
         let starts_stream = || {
             blocks.first() == 0
                 && blocks.count() >= STREAM_BLOCKS_MIN
-                && !self.layers.index.borrow().contains(change.shard, change.extent.index)
+                && !self.index.cells().contains(change.shard, change.extent.index)
         };
         delta.is_base()
             && (self.lineage(change.shard) == Lineage::Original
@@ -313,7 +296,7 @@ impl<W: World> Inner<W> {
     ) -> PerBlock<Option<(Location, Layer)>> {
         let delta = self.overwritable(delta);
         let index = change.extent.index;
-        let newest = self.layers.index.borrow().newest(change.shard, index, delta, blocks);
+        let newest = self.index.cells().newest(change.shard, index, delta, blocks);
         let uses_home = self.uses_home(change, delta, blocks);
         let target = |(block, newest): (u32, Option<Entry>)| match newest {
             Some(entry) => (entry.kind == TagKind::Data).then_some((entry.cell, entry.layer)),
@@ -323,7 +306,7 @@ impl<W: World> Inner<W> {
     }
 
     fn overlapping_entries(&self, delta: Delta, change: Change, blocks: Blocks) -> Vec<Entry> {
-        let index = self.layers.index.borrow();
+        let index = self.index.cells();
         let entries = index.entries(change.shard, change.extent.index);
         entries.filter(|entry| delta.contains(entry.layer) && entry.blocks.overlaps(blocks)).collect()
     }
@@ -342,10 +325,7 @@ impl<W: World> Inner<W> {
     /// Like [`Self::journal_update`], if the journal has space.
     #[inline]
     fn append_update(&self, change: Change, tag: Tag, checksums: &[Checksum]) -> Option<Ticket> {
-        debug_assert!(
-            self.layers.locks.is_requested(change.extent, tag.blocks),
-            "an update locks its blocks"
-        );
+        debug_assert!(self.locks.is_requested(change.extent, tag.blocks), "an update locks its blocks");
         debug_assert!(!self.journal.is_in_doubt(), "no later recovery can revive a freed cell");
         if change.origin != Origin::Shard {
             return None;
@@ -355,7 +335,22 @@ impl<W: World> Inner<W> {
         let ticket = self.journal.append(&Record::Updated { subject, tag, checksums: checksums.into() });
         ticket.done();
         let checksums = self.tables.borrow_mut().copy_checksums(checksums);
-        self.track_uncommitted(&ticket, subject, UncommittedKind::Layered { kind, layer, blocks, checksums });
+        self.writer.track_uncommitted(
+            &ticket,
+            subject,
+            UncommittedKind::Layered { kind, layer, blocks, checksums },
+        );
         Some(ticket)
     }
+}
+
+fn tag(kind: TagKind, delta: Delta, change: Change, blocks: Blocks) -> Tag {
+    Tag { kind, layer: delta.last(), index: change.extent.index, blocks }
+}
+
+/// Iterates over the parts of `range` before and after `removed`, which overlaps it.
+fn remainders(range: Blocks, removed: Blocks) -> impl Iterator<Item = Blocks> {
+    let before = Blocks::new(range.first(), removed.first().saturating_sub(range.first()));
+    let after = Blocks::new(removed.end(), range.end().saturating_sub(removed.end()));
+    before.into_iter().chain(after)
 }

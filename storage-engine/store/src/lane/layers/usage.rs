@@ -7,12 +7,13 @@ use std::ops::Range;
 
 use ashlar_io::World;
 
-use super::entry::Entry;
-use super::types::{Retention, ViewUsage};
+use super::Layers;
 use crate::EXTENT_BLOCKS;
 use crate::format::TagKind;
 use crate::ids::{Delta, ShardId};
-use crate::lane::{Lane, LaneError};
+use crate::lane::layer_index::entry::Entry;
+use crate::lane::layer_types::{Retention, ViewUsage};
+use crate::lane::types::LaneError;
 
 /// Number of block versions to count before yielding to host I/O.
 const VERSIONS_PER_YIELD: u64 = 4096;
@@ -96,31 +97,28 @@ impl UsageCounter {
     }
 }
 
-impl<W: World> Lane<W> {
-    /// Returns the exclusive and shared space of each view, oldest first. Reads no data or checksums.
-    ///
-    /// # Errors
-    /// Fails if the shard is missing or the lane has stopped.
-    pub async fn view_usage(
+impl<W: World> Layers<W> {
+    /// Implements [`crate::lane::Lane::view_usage`].
+    pub(in crate::lane) async fn view_usage(
         &self,
         shard: ShardId,
         retention: &Retention,
     ) -> Result<Vec<ViewUsage>, LaneError> {
-        let mut slot = self.0.require_shard(shard)?;
-        let _pin = self.0.pin_index(slot).await?;
-        let homes = self.extents(slot);
-        let redirected = self.0.layers.index.borrow().extents(slot);
+        let mut slot = self.index.require_shard(shard)?;
+        let _pin = self.index.pin_index(slot).await?;
+        let homes = self.shards.extents(slot);
+        let redirected = self.index.cells().extents(slot);
         let mut counter = UsageCounter::new(retention.deltas(), homes.len());
         let mut versions = 0;
         for index in redirected {
-            let entries = self.0.layers.index.borrow().entries(slot, index).collect();
+            let entries = self.index.cells().entries(slot, index).collect();
             let has_home = homes.binary_search_by_key(&index, |home| home.index).is_ok();
             versions += counter.add_extent(entries, has_home);
             if versions >= VERSIONS_PER_YIELD {
-                self.0.world.yield_now().await;
-                slot = self.0.require_shard(shard)?;
+                self.device.world.yield_now().await;
+                slot = self.index.require_shard(shard)?;
                 versions = 0;
-                self.0.load_index(slot).await?;
+                self.index.load_index(slot).await?;
             }
         }
         Ok(counter.finish())

@@ -4,14 +4,15 @@ use ashlar_io::{BLOCK_BYTES, Bug, World};
 use futures_util::future::join_all;
 use smallvec::{SmallVec, smallvec};
 
-use super::entry::{Location, PerBlock, Run};
-use super::logical_extent;
-use super::types::{Ancestor, DeltaData, View};
+use super::{Layers, logical_extent};
 use crate::checksum::{Checksum, Checksummer};
-use crate::format::{PhysicalExtent, TagKind};
+use crate::format::TagKind;
 use crate::ids::{Blocks, Delta, ExtentId, ExtentIndex, Layer, LogicalBlock, ShardId};
-use crate::lane::read::RawRead;
-use crate::lane::{BufferSource, Inner, Lane, LaneError, ReadData};
+use crate::lane::layer_index::entry::{Location, PerBlock, Run};
+use crate::lane::layer_types::{Ancestor, DeltaData, View};
+use crate::lane::read::{BlockReader, RawRead};
+use crate::lane::tables::io_guard::IoGuard;
+use crate::lane::types::{BufferSource, LaneError, ReadData};
 
 /// The layers that a read searches: a delta of one shard, and then the ancestors.
 #[derive(Clone, Copy)]
@@ -89,19 +90,6 @@ impl Span {
     }
 }
 
-fn spans(sources: &[Source], gaps: Gaps) -> SmallVec<[Span; 2]> {
-    let mut spans = SmallVec::<[Span; 2]>::new();
-    for (offset, &source) in sources.iter().enumerate() {
-        let Source::Stored { depth, location, .. } = source else { continue };
-        let is_near = |span: &Span| gaps == Gaps::Included || span.offset + span.count == offset;
-        match spans.iter_mut().find(|span| span.lines_up(offset, source) && is_near(span)) {
-            Some(span) => span.count = offset + 1 - span.offset,
-            None => spans.push(Span { depth, start: location, offset, count: 1 }),
-        }
-    }
-    spans
-}
-
 /// Unverified data, if there is any, and the stored checksums.
 struct Fetched<B> {
     buffer: Option<B>,
@@ -114,17 +102,11 @@ pub(super) struct Corrupt {
     pub(super) block: u32,
     depth: usize,
     layer: Layer,
-    is_suspect: bool,
 }
 
-impl<W: World> Lane<W> {
-    /// Reads and verifies blocks of the logical extent `index` as a view sees them.
-    ///
-    /// # Errors
-    /// Fails on an I/O error, if the shard or a needed ancestor is missing, or if an ancestor was deleted. Corrupt
-    /// blocks are reported as [`LaneError::Mismatch`] if they belong to the view's own delta, and otherwise, for one
-    /// layer at a time, as [`LaneError::InheritedMismatch`].
-    pub async fn read_view(
+impl<W: World> Layers<W> {
+    /// Implements [`crate::lane::Lane::read_view`].
+    pub(in crate::lane) async fn read_view(
         &self,
         view: View<'_>,
         index: ExtentIndex,
@@ -133,31 +115,26 @@ impl<W: World> Lane<W> {
     ) -> Result<ReadData<W::Buffer>, LaneError> {
         let View { shard, delta, ancestors } = view;
         let search = Search { shard, delta: Delta::through(delta.last()), ancestors, index, blocks };
-        if let Some(span) = self.0.locate_span(&search) {
+        if let Some(span) = self.locate_span(&search) {
             let id = search.extent(span.depth, span.start.index);
             let stored = span.start.blocks(span.count);
-            let verify = |inner: &Inner<W>, _, read| Ok(inner.verify_span(&search, span, read));
-            match self.0.read_with(id, stored, source, verify).await? {
+            let verify = |_: &BlockReader<W>, _, read| Ok(self.verify_span(&search, span, read));
+            match self.reader.read_with(id, stored, source, verify).await? {
                 Some(data) => {
-                    self.0.check_ancestors(ancestors)?;
+                    self.check_ancestors(search.ancestors)?;
                     return Ok(data);
                 }
                 None => source = BufferSource::Spare,
             }
         }
-        let (fetched, mut corrupt) = Box::pin(self.0.read_search(&search, source)).await?;
-        self.0.check_ancestors(ancestors)?;
+        let (fetched, mut corrupt) = Box::pin(self.read_search(&search, source)).await?;
+        self.check_ancestors(search.ancestors)?;
         if corrupt.is_empty() {
             return Ok(fetched.buffer.map_or(ReadData::Zeroes, ReadData::Buffer));
         }
         let inherited = corrupt.iter().find(|bad| bad.depth > 0 || !delta.contains(bad.layer));
         let Some(&Corrupt { depth, layer, .. }) = inherited else {
-            let suspect = corrupt.iter().all(|bad| bad.is_suspect);
-            return Err(LaneError::Mismatch {
-                extent: search.extent(0, index),
-                blocks: indices(&corrupt),
-                suspect,
-            });
+            return Err(LaneError::Mismatch { extent: search.extent(0, index), blocks: indices(&corrupt) });
         };
         corrupt.retain(|bad| bad.depth == depth && bad.layer == layer);
         Err(LaneError::InheritedMismatch {
@@ -167,12 +144,8 @@ impl<W: World> Lane<W> {
         })
     }
 
-    /// Reads and verifies only what one delta holds for `blocks`, for resync, repair and scrub. Corrupt blocks are
-    /// listed in the result and returned as they are.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or if the shard is missing.
-    pub async fn read_delta(
+    /// Implements [`crate::lane::Lane::read_delta`].
+    pub(in crate::lane) async fn read_delta(
         &self,
         shard: ShardId,
         delta: Delta,
@@ -182,8 +155,8 @@ impl<W: World> Lane<W> {
         self.read_unverified_search(&Search::delta(shard, delta, index, blocks)).await
     }
 
-    /// Like [`Lane::read_delta`], for everything that a view sees.
-    pub(crate) async fn read_view_unverified(
+    /// Implements [`crate::lane::Lane::read_view_unverified`].
+    pub(in crate::lane) async fn read_view_unverified(
         &self,
         view: View<'_>,
         index: ExtentIndex,
@@ -195,18 +168,10 @@ impl<W: World> Lane<W> {
     }
 
     async fn read_unverified_search(&self, search: &Search<'_>) -> Result<DeltaData<W::Buffer>, LaneError> {
-        let (Fetched { buffer, checksums }, corrupt) =
-            self.0.read_search(search, BufferSource::Spare).await?;
-        let suspect = !corrupt.is_empty() && corrupt.iter().all(|bad| bad.is_suspect);
-        Ok(DeltaData { buffer, checksums: checksums.into_vec(), corrupt: indices(&corrupt), suspect })
+        let (Fetched { buffer, checksums }, corrupt) = self.read_search(search, BufferSource::Spare).await?;
+        Ok(DeltaData { buffer, checksums: checksums.into_vec(), corrupt: indices(&corrupt) })
     }
-}
 
-fn indices(corrupt: &[Corrupt]) -> Vec<u32> {
-    corrupt.iter().map(|bad| bad.block).collect()
-}
-
-impl<W: World> Inner<W> {
     /// Finds the newest version of each block.
     pub(super) async fn locate(
         &self,
@@ -219,24 +184,24 @@ impl<W: World> Inner<W> {
         let mut depth = 0;
         while depth <= search.ancestors.len() && sources.contains(&Source::Absent) {
             let (shard, delta) = search.level(depth);
-            let slot = self.require_shard(shard)?;
+            let slot = self.index.require_shard(shard)?;
             let id = logical_extent(shard, index)?;
-            if !self.layers.index.borrow().is_loaded(slot) {
-                self.load_index(slot).await?;
+            if !self.index.cells().is_loaded(slot) {
+                self.index.load_index(slot).await?;
                 continue;
             }
             let home = if delta.is_base() { self.tables.borrow().find(id) } else { None };
             let is_checked = last_home == LastHome::Checked || depth < search.ancestors.len();
             let mut stored = None;
             if is_checked && let Some(home) = home {
-                stored = self.cache.borrow_mut().get_all(home, blocks).map(PerBlock::from_iter);
+                stored = self.checksums.cache_mut().get_all(home, blocks).map(PerBlock::from_iter);
                 if stored.is_none() {
-                    let _guard = self.io_guard(home);
-                    Box::pin(self.load_page(home)).await?;
+                    let _guard = IoGuard::new(&self.tables, home);
+                    Box::pin(self.checksums.load_page(home)).await?;
                     continue;
                 }
             }
-            let newest = self.layers.index.borrow().newest(slot, index, delta, blocks);
+            let newest = self.index.cells().newest(slot, index, delta, blocks);
             for (offset, source) in
                 sources.iter_mut().enumerate().filter(|(_, source)| **source == Source::Absent)
             {
@@ -258,7 +223,7 @@ impl<W: World> Inner<W> {
     /// Returns the blocks for which a lost version may hide the one that was found, each with the newest layer in which
     /// that is possible (PROTOCOL S22).
     pub(super) fn uncertain_sources(&self, search: &Search<'_>, sources: &[Source]) -> Vec<Corrupt> {
-        if self.damage.is_absent() {
+        if self.damage.state().is_absent() {
             return Vec::new();
         }
         let uncertain = |(block, source): (u32, &Source)| {
@@ -270,8 +235,8 @@ impl<W: World> Inner<W> {
                 let (shard, delta) = search.level(depth);
                 let first = if depth == found_at { found_in.max(delta.first()) } else { delta.first() };
                 let address = LogicalBlock { extent: search.index, block };
-                let layer = self.damage.uncertain_layer(shard, address, first..=delta.last())?;
-                Some(Corrupt { block, depth, layer, is_suspect: false })
+                let layer = self.damage.state().uncertain_layer(shard, address, first..=delta.last())?;
+                Some(Corrupt { block, depth, layer })
             })
         };
         (search.blocks.first()..).zip(sources).filter_map(uncertain).collect()
@@ -283,18 +248,21 @@ impl<W: World> Inner<W> {
         let blocks = search.blocks;
         for depth in 0..=search.ancestors.len() {
             let (shard, delta) = search.level(depth);
-            let slot = self.require_shard(shard).ok()?;
+            let slot = self.index.require_shard(shard).ok()?;
             let id = logical_extent(shard, index).ok()?;
-            if self.damage.contains(shard) {
+            if self.damage.state().contains(shard) {
                 return None;
             }
             let span = |start| Some(Span { depth, start, offset: 0, count: blocks.count() as usize });
-            if let Run::Cells(first, _) = self.layers.index.borrow().run(slot, index, delta, blocks)? {
+            if let Run::Cells(first, _) = self.index.cells().run(slot, index, delta, blocks)? {
                 return span(first);
             }
             if depth < search.ancestors.len() {
                 let Some(home) = self.tables.borrow().find(id) else { continue };
-                match self.count_checksums(home, blocks, |checksum| checksum == Checksum::UNWRITTEN)? {
+                match self
+                    .checksums
+                    .count_checksums(home, blocks, |checksum| checksum == Checksum::UNWRITTEN)?
+                {
                     0 => {}
                     inherited if inherited == blocks.count() => continue,
                     _ => return None,
@@ -305,16 +273,6 @@ impl<W: World> Inner<W> {
         None
     }
 
-    /// Returns how many checksums of `blocks` match `predicate`, if they are cached.
-    fn count_checksums(
-        &self,
-        extent: PhysicalExtent,
-        blocks: Blocks,
-        predicate: impl Fn(Checksum) -> bool,
-    ) -> Option<u32> {
-        Some(self.cache.borrow_mut().get_all(extent, blocks)?.map(predicate).map(u32::from).sum())
-    }
-
     /// Returns the data of a span from [`Self::locate_span`], unless a block has moved (SNAPSHOTS L7) or is corrupt.
     fn verify_span(
         &self,
@@ -322,19 +280,19 @@ impl<W: World> Inner<W> {
         span: Span,
         read: RawRead<W::Buffer>,
     ) -> Option<ReadData<W::Buffer>> {
-        if self.locate_span(search) != Some(span) && !self.world.bug(Bug::ReadMovedCell) {
+        if self.locate_span(search) != Some(span) && !self.device.world.bug(Bug::ReadMovedCell) {
             return None;
         }
         let stored = span.start.blocks(span.count);
         // A cell with a data tag never reads as zeroes.
         if span.start.index != search.index {
             let RawRead::Data(pack, _) = read else { return None };
-            if self.count_checksums(pack, stored, Checksum::has_data) != Some(stored.count()) {
+            if self.checksums.count_checksums(pack, stored, Checksum::has_data) != Some(stored.count()) {
                 return None;
             }
         }
         let first = LogicalBlock { extent: search.index, block: search.blocks.first() };
-        self.verify(stored, Some(first), read).ok()
+        self.reader.verify(stored, Some(first), read).ok()
     }
 
     async fn read_search(
@@ -361,7 +319,7 @@ impl<W: World> Inner<W> {
             let current = self.locate(search, LastHome::Assumed).await?;
             // Nor does the repair of an ancestor, which replaces uncertain contents in place (PROTOCOL S22).
             let is_unchanged = current == sources && self.uncertain_sources(search, &sources) == uncertain;
-            if is_unchanged || self.world.bug(Bug::ReadMovedCell) {
+            if is_unchanged || self.device.world.bug(Bug::ReadMovedCell) {
                 let mut corrupt = self.verify_fetched(search, &sources, &mut fetched);
                 for bad in uncertain {
                     fetched.checksums[(bad.block - search.blocks.first()) as usize] = Checksum::LOST;
@@ -395,8 +353,8 @@ impl<W: World> Inner<W> {
             let buffer = if is_whole(span) { buffer.take() } else { None };
             let buffer = buffer.unwrap_or(BufferSource::Spare);
             let id = search.extent(span.depth, span.start.index);
-            self.read_with(id, span.start.blocks(span.count), buffer, |inner, blocks, read| {
-                Ok(inner.fetched(blocks, read))
+            self.reader.read_with(id, span.start.blocks(span.count), buffer, |_, blocks, read| {
+                Ok(self.fetched(blocks, read))
             })
         };
         let mut parts = SmallVec::<[Fetched<W::Buffer>; 1]>::new();
@@ -408,8 +366,8 @@ impl<W: World> Inner<W> {
         let mut output = spans.iter().position(is_whole).and_then(|whole| parts[whole].buffer.take());
         if has_data && output.is_none() {
             output = Some(match buffer.unwrap_or(BufferSource::Spare) {
-                BufferSource::Pool => self.world.buffer(sources.len()).await,
-                BufferSource::Spare => self.world.spare_buffer(sources.len()),
+                BufferSource::Pool => self.device.world.buffer(sources.len()).await,
+                BufferSource::Spare => self.device.world.spare_buffer(sources.len()),
                 BufferSource::Provided(buffer) => buffer,
             });
         }
@@ -443,7 +401,7 @@ impl<W: World> Inner<W> {
             RawRead::Zeroes(extent) => (extent, None),
             RawRead::Data(extent, buffer) => (extent, Some(buffer)),
         };
-        let mut cache = self.cache.borrow_mut();
+        let mut cache = self.checksums.cache_mut();
         Fetched {
             buffer,
             checksums: cache.get_all(extent, blocks).expect("read_with has loaded the checksums").collect(),
@@ -477,18 +435,8 @@ impl<W: World> Inner<W> {
                 // A cell with a data tag never reads as zeroes.
                 None => !id.is_pack(),
             };
-            let suspect = {
-                let tables = self.tables.borrow();
-                tables.find(id).filter(|extent| tables.info(*extent).suspect)
-            };
             if !is_valid {
-                // A crash can explain unrecorded data, but not a lost checksum.
-                let is_suspect = *checksum != Checksum::LOST
-                    && suspect
-                        .is_some_and(|extent| !self.suspects.borrow().is_verified(extent, location.block));
-                corrupt.push(Corrupt { block, depth, layer, is_suspect });
-            } else if let Some(extent) = suspect {
-                self.mark_verified(extent, location.blocks(1));
+                corrupt.push(Corrupt { block, depth, layer });
             }
         }
         drop(data);
@@ -497,4 +445,21 @@ impl<W: World> Inner<W> {
         }
         corrupt
     }
+}
+
+fn spans(sources: &[Source], gaps: Gaps) -> SmallVec<[Span; 2]> {
+    let mut spans = SmallVec::<[Span; 2]>::new();
+    for (offset, &source) in sources.iter().enumerate() {
+        let Source::Stored { depth, location, .. } = source else { continue };
+        let is_near = |span: &Span| gaps == Gaps::Included || span.offset + span.count == offset;
+        match spans.iter_mut().find(|span| span.lines_up(offset, source) && is_near(span)) {
+            Some(span) => span.count = offset + 1 - span.offset,
+            None => spans.push(Span { depth, start: location, offset, count: 1 }),
+        }
+    }
+    spans
+}
+
+fn indices(corrupt: &[Corrupt]) -> Vec<u32> {
+    corrupt.iter().map(|bad| bad.block).collect()
 }

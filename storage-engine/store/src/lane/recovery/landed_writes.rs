@@ -7,7 +7,8 @@ use crate::checksum::Checksum;
 use crate::format::{ChangeSubject, PhysicalExtent};
 use crate::ids::{Blocks, Version};
 use crate::lane::checksum_cache::ChecksumCache;
-use crate::lane::tables::{ExtentState, Tables};
+use crate::lane::tables::Tables;
+use crate::lane::tables::extents::ExtentState;
 
 /// Extents per region. The metadata of a region fits in a level 2 cache.
 const REGION_EXTENTS: usize = 1024;

@@ -12,14 +12,15 @@ use std::collections::BTreeMap;
 
 use ashlar_io::{Bug, World};
 
+use super::Recovery;
 use super::scan::Gap;
+use crate::format::shard::ShardSlot;
 use crate::format::{Root, ShardDamage, ShardMask};
 use crate::ids::{Blocks, Layer, ShardId, Version};
-use crate::lane::Inner;
 use crate::lane::census::Census;
-use crate::lane::damage::PLAIN;
-use crate::lane::tables::ExtentState;
-use crate::lane::types::{LaneLocation, ShardSlot};
+use crate::lane::damage::state::PLAIN;
+use crate::lane::tables::extents::ExtentState;
+use crate::lane::types::LaneLocation;
 
 /// What a shard may have lost, in increasing order of uncertainty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,7 +79,7 @@ impl Losses {
     }
 }
 
-impl<W: World> Inner<W> {
+impl<W: World> Recovery<W> {
     /// Frees the extents that lost records have left without a shard, or that a later allocation has replaced.
     pub(super) fn free_orphans(&self, losses: &Losses) {
         if losses.gaps.iter().all(|gap| gap.shards == ShardMask::EMPTY) {
@@ -96,7 +97,7 @@ impl<W: World> Inner<W> {
             info.state == ExtentState::Allocated && !(has_shard && tables.find(info.id) == Some(*extent))
         });
         for extent in Vec::from_iter(orphans.map(|(extent, _)| extent)) {
-            self.cache.borrow_mut().remove(extent);
+            self.checksums.cache_mut().remove(extent);
             tables.finish_free(extent);
         }
     }
@@ -104,10 +105,10 @@ impl<W: World> Inner<W> {
     /// Marks the shards that are affected by `losses` as damaged.
     pub(super) fn mark_damage(&self, losses: &Losses) {
         let tables = self.tables.borrow();
-        let mut state = self.damage.state.borrow_mut();
-        let LaneLocation { device, lane, .. } = self.site;
+        let mut state = self.damage.state().state.borrow_mut();
+        let LaneLocation { device, lane, .. } = self.device.site;
         state.shards.retain(|shard, _| tables.slot(*shard).is_some());
-        if !losses.any() || self.world.bug(Bug::ServeUncertainBlocks) {
+        if !losses.any() || self.device.world.bug(Bug::ServeUncertainBlocks) {
             return;
         }
         let (restored, lost): (Vec<&Gap>, _) =

@@ -8,16 +8,19 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::landed_writes::LandedWrites;
-use crate::checksum::Checksum;
+use crate::checksum::{Checksum, Fingerprint};
+use crate::format::shard::ShardSlot;
 use crate::format::{
-    ChangeSubject, JournalBlock, LaneDamage, PhysicalExtent, Record, RecordChecksums, ShardEntry, Slab, Tag,
+    ChangeSubject, JournalBlock, LaneDamage, PhysicalExtent, Record, RecordChecksums, RecordData, ShardEntry,
+    Slab, Tag,
 };
 use crate::ids::{Blocks, ExtentId, Version};
 use crate::lane::checksum_cache::ChecksumCache;
-use crate::lane::damage::Damage;
+use crate::lane::damage::state::Damage;
 use crate::lane::slabs::{Claim, SlabMap};
-use crate::lane::tables::{ExtentState, OpenState, ShardState, Tables, Uncommitted, UncommittedKind};
-use crate::lane::types::ShardSlot;
+use crate::lane::tables::Tables;
+use crate::lane::tables::extents::ExtentState;
+use crate::lane::tables::shards::{ShardState, Uncommitted, UncommittedKind};
 
 /// An extent record, queued in journal order until the landed watermark passes it.
 pub(super) enum PendingRecord {
@@ -25,6 +28,9 @@ pub(super) enum PendingRecord {
         subject: ChangeSubject,
         blocks: Blocks,
         checksums: SmallVec<[Checksum; 4]>,
+        /// Empty if the record has none.
+        fingerprints: SmallVec<[Fingerprint; 4]>,
+        log_address: Option<u64>,
     },
     /// Gives blocks a checksum that stands for no data.
     Zero {
@@ -45,13 +51,6 @@ pub(super) enum PendingRecord {
     Free {
         subject: ChangeSubject,
     },
-    SetOpen {
-        extent: PhysicalExtent,
-        open: OpenState,
-    },
-    Suspect {
-        extent: PhysicalExtent,
-    },
     Imported {
         extent: PhysicalExtent,
         version: Version,
@@ -60,12 +59,6 @@ pub(super) enum PendingRecord {
         extent: PhysicalExtent,
         block: u32,
         checksum: Checksum,
-    },
-    /// Staged copy of blocks that may be torn (PROTOCOL S9).
-    Staged {
-        extent: PhysicalExtent,
-        blocks: Blocks,
-        address: u64,
     },
 }
 
@@ -131,16 +124,13 @@ impl Replay {
             let Some((_, record)) = self.window.pop_front() else { break };
             let Self { tables, cache, landed_writes, .. } = self;
             match &record {
-                PendingRecord::Write { subject, blocks, checksums } => {
+                PendingRecord::Write { subject, blocks, checksums, .. } => {
                     if landed_writes.push(subject, *blocks, checksums) {
                         landed_writes.apply_region(subject.extent, tables, cache);
                     }
                 }
-                // These commute with writes.
-                PendingRecord::SetOpen { .. }
-                | PendingRecord::Suspect { .. }
-                | PendingRecord::Tags { .. } => apply(tables, cache, &record, WriteState::Landed),
-                PendingRecord::Staged { .. } => {}
+                // Tags commute with writes.
+                PendingRecord::Tags { .. } => apply(tables, cache, &record, WriteState::Landed),
                 _ => {
                     landed_writes.apply_region(record.extent(), tables, cache);
                     apply(tables, cache, &record, WriteState::Landed);
@@ -158,14 +148,11 @@ impl Replay {
 
     fn replay_record(&mut self, number: u64, record: &Record<'_>) {
         match record {
-            Record::Write { subject, blocks, checksums } => {
-                let checksums: SmallVec<[Checksum; 4]> = checksums.iter().collect();
-                let kind = UncommittedKind::Write { blocks: *blocks, checksums: checksums.clone() };
-                self.track_uncommitted(number, *subject, kind);
+            &Record::Write { subject, blocks, checksums, data } => {
+                let kind = UncommittedKind::Write { blocks, checksums: checksums.iter().collect() };
+                self.track_uncommitted(number, subject, kind);
                 if !subject.carried {
-                    let blocks = *blocks;
-                    self.window
-                        .push_back((number, PendingRecord::Write { subject: *subject, blocks, checksums }));
+                    self.window.push_back((number, PendingRecord::write(subject, blocks, checksums, data)));
                 }
             }
             Record::Zero { subject, blocks } => {
@@ -178,8 +165,15 @@ impl Replay {
                     self.window.push_back((number, PendingRecord::Zero { subject, blocks, checksum }));
                 }
             }
-            &Record::Placed { subject, blocks, tag, checksums } => {
-                self.placed(number, subject, blocks, tag, checksums)
+            // A placement affects checksums exactly like a write or zero record (SNAPSHOTS L3).
+            &Record::Placed { subject, blocks, tag, checksums, data } => {
+                let record = match tag.kind.marker() {
+                    Some(checksum) => PendingRecord::Zero { subject, blocks, checksum },
+                    None => PendingRecord::write(subject, blocks, checksums, data),
+                };
+                let tags = PendingRecord::Tags { extent: subject.extent, cells: blocks, tag };
+                self.window.push_back((number, tags));
+                self.window.push_back((number, record));
             }
             &Record::Updated { subject, tag: Tag { kind, layer, blocks, .. }, checksums } => {
                 let checksums = checksums.iter().collect();
@@ -208,15 +202,7 @@ impl Replay {
                     UncommittedKind::Empty,
                 );
             }
-            Record::Open { extent } => self.set_open(number, *extent, OpenState::Open),
-            Record::Close { extent } => self.set_open(number, *extent, OpenState::Closed),
-            Record::Suspect { extent } => {
-                self.window.push_back((number, PendingRecord::Suspect { extent: *extent }));
-            }
-            Record::Staged { extent, blocks, address } => {
-                let staged = PendingRecord::Staged { extent: *extent, blocks: *blocks, address: *address };
-                self.window.push_back((number, staged));
-            }
+            Record::Obsolete { .. } => {}
             Record::Resolved { extent, block, checksum } => {
                 let resolved =
                     PendingRecord::Resolved { extent: *extent, block: (*block).into(), checksum: *checksum };
@@ -262,23 +248,6 @@ impl Replay {
         self.tails.remove(&shard);
     }
 
-    /// Queues a placement, which affects checksums exactly like a write or zero record (SNAPSHOTS L3).
-    fn placed(
-        &mut self,
-        number: u64,
-        subject: ChangeSubject,
-        blocks: Blocks,
-        tag: Tag,
-        checksums: RecordChecksums<'_>,
-    ) {
-        self.window.push_back((number, PendingRecord::Tags { extent: subject.extent, cells: blocks, tag }));
-        let record = match tag.kind.marker() {
-            Some(checksum) => PendingRecord::Zero { subject, blocks, checksum },
-            None => PendingRecord::Write { subject, blocks, checksums: checksums.iter().collect() },
-        };
-        self.window.push_back((number, record));
-    }
-
     /// Replays a slab acquisition. The header is written before the record, so an older header means that the current
     /// one was lost.
     fn slab_acquired(&mut self, slab: Slab, generation: u64) {
@@ -307,10 +276,6 @@ impl Replay {
                 self.tables.finish_free(extent);
             }
         }
-    }
-
-    fn set_open(&mut self, number: u64, extent: PhysicalExtent, open: OpenState) {
-        self.window.push_back((number, PendingRecord::SetOpen { extent, open }));
     }
 
     fn mark_committed(&mut self, shard: ShardSlot, version: Version) {
@@ -342,18 +307,30 @@ impl Replay {
 }
 
 impl PendingRecord {
+    fn write(
+        subject: ChangeSubject,
+        blocks: Blocks,
+        checksums: RecordChecksums<'_>,
+        data: Option<RecordData<'_>>,
+    ) -> Self {
+        Self::Write {
+            subject,
+            blocks,
+            checksums: checksums.iter().collect(),
+            fingerprints: data.iter().flat_map(|data| data.fingerprints.iter()).collect(),
+            log_address: data.and_then(|data| data.log_address),
+        }
+    }
+
     pub(super) fn extent(&self) -> PhysicalExtent {
         match self {
             PendingRecord::Write { subject, .. }
             | PendingRecord::Zero { subject, .. }
             | PendingRecord::Allocate { subject, .. }
             | PendingRecord::Free { subject } => subject.extent,
-            PendingRecord::SetOpen { extent, .. }
-            | PendingRecord::Suspect { extent }
-            | PendingRecord::Tags { extent, .. }
+            PendingRecord::Tags { extent, .. }
             | PendingRecord::Imported { extent, .. }
-            | PendingRecord::Resolved { extent, .. }
-            | PendingRecord::Staged { extent, .. } => *extent,
+            | PendingRecord::Resolved { extent, .. } => *extent,
         }
     }
 }
@@ -393,20 +370,10 @@ pub(super) fn apply(
         return;
     }
     match record {
-        PendingRecord::Allocate { .. } | PendingRecord::Staged { .. } => {}
+        PendingRecord::Allocate { .. } => {}
         PendingRecord::Free { .. } => {
             cache.remove(extent);
             tables.finish_free(extent);
-        }
-        PendingRecord::SetOpen { open, .. } => {
-            tables.set_open(extent, *open);
-            // An extent is closed only after it has been verified.
-            tables.modify(extent).suspect &= *open != OpenState::Closed;
-        }
-        PendingRecord::Suspect { .. } => {
-            // If the extent is closed, the table is newer than this record and the extent has since been verified.
-            let info = tables.modify(extent);
-            info.suspect = info.open != OpenState::Closed;
         }
         PendingRecord::Resolved { block, checksum, .. } => {
             if write_state == WriteState::Landed {

@@ -10,7 +10,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::{ControlFlow, Range};
 
 use ashlar_io::{BLOCK_BYTES, Bug, DiskError, World};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
+use futures_util::stream::StreamExt;
 
 use crate::format::block::unverified_generation;
 use crate::format::journal::RECORD_BYTES;

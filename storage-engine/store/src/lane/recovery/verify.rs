@@ -1,22 +1,26 @@
-//! Resolves in-doubt writes by comparing each block's data with all of its journaled checksums (PROTOCOL S1).
+//! Resolves in-doubt writes: finds the newest version of each block that the device has, in place or in the write log
+//! (PROTOCOL S1, S9, S20).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
+use ashlar_io::{Buffer, Bug, World};
 use rustc_hash::FxHashMap;
-use smallvec::SmallVec;
 
-use super::OpenError;
+use super::Recovery;
+use super::chain::{BlockSource, Candidate, Chain, Contents, Resolution};
+use super::error::OpenError;
 use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
 use crate::checksum::{Checksum, Checksummer};
+use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
-use crate::ids::ExtentId;
+use crate::ids::Version;
 use crate::lane::concurrency::try_for_each_concurrent;
-use crate::lane::tables::{ExtentState, Uncommitted, UncommittedKind};
-use crate::lane::types::{LaneError, Origin, ShardReport, ShardSlot, TailKind, TailRecord, Verdict};
-use crate::lane::{Inner, retry};
+use crate::lane::retry;
+use crate::lane::tables::extents::ExtentState;
+use crate::lane::tables::shards::{Uncommitted, UncommittedKind};
+use crate::lane::types::{LaneError, ShardReport, TailKind, TailRecord, Verdict};
 
 /// A block of a physical extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,62 +29,114 @@ pub(super) struct BlockKey {
     block: u32,
 }
 
-/// The checksums that an in-doubt block may have: a floor (the oldest acceptable state) and newer candidates, oldest
-/// first.
+/// The in-doubt records of a block.
 #[derive(Default)]
-struct Chain {
-    /// Checksum of the newest committed write, if it is among the in-doubt records (PROTOCOL S1).
-    floor: Option<Checksum>,
-    candidates: SmallVec<[Checksum; 4]>,
+struct InDoubtBlock {
+    chain: Chain,
     /// The checksum that replay would assign if all these records counted as landed.
     replayed: Option<Checksum>,
-    /// Addresses of staged copies, oldest first (PROTOCOL S9).
-    staged: SmallVec<[u64; 1]>,
 }
 
-/// Blocks whose data matches no known checksum.
-pub(super) type CorruptBlocks = BTreeSet<BlockKey>;
+/// The in-doubt data that recovery did not find.
+#[derive(Default)]
+pub(super) struct MissingData {
+    /// Blocks whose data matches no known checksum.
+    corrupt: BTreeSet<BlockKey>,
+    /// Writes that are newer than their intact block. Their checksums may still be equal (PROTOCOL S20).
+    not_landed: BTreeSet<WrittenBlock>,
+}
 
-impl<W: World> Inner<W> {
-    /// Applies the in-doubt records, choosing for each block the checksum that matches its data. A block that matches
-    /// none gets the newest checksum, so that reads report a mismatch. Also returns the records that a later
-    /// replay needs to reach the same result without reading the data.
+/// One block of a replicated write, wherever it was placed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WrittenBlock {
+    shard: ShardSlot,
+    version: Version,
+    /// Index in the logical extent.
+    block: u32,
+}
+
+impl MissingData {
+    /// Returns whether the write of `subject` is known not to have reached its logical block `block`.
+    fn lacks(&self, subject: &ChangeSubject, block: u32) -> bool {
+        let written = WrittenBlock { shard: subject.shard, version: subject.version, block };
+        subject.origin == Origin::Shard && self.not_landed.contains(&written)
+    }
+
+    /// Replication compares the checksums of a layer's update with the stored ones. This makes them differ for the
+    /// blocks that did not land.
+    fn mark_lacking_blocks(&self, record: &mut Uncommitted) {
+        let UncommittedKind::Layered { blocks, checksums, .. } = &mut record.kind else { return };
+        for (block, checksum) in (blocks.first()..).zip(checksums) {
+            if self.lacks(&record.subject, block) {
+                *checksum = Checksum::LOST;
+            }
+        }
+    }
+}
+
+/// Reads the versions of an in-doubt block.
+struct VersionReader<'a, W: World> {
+    recovery: &'a Recovery<W>,
+    key: BlockKey,
+    last_read: Option<W::Buffer>,
+}
+
+impl<W: World> BlockSource for VersionReader<'_, W> {
+    type Error = LaneError;
+
+    fn can_tear(&self) -> bool {
+        self.recovery.device.tears_blocks
+    }
+
+    async fn read(&mut self, address: u64) -> Result<Option<Contents>, LaneError> {
+        let (id, logical) = self.recovery.tables.borrow().logical_address(self.key.extent, self.key.block);
+        self.last_read = self.recovery.read_block(address).await?;
+        Ok(self.last_read.as_ref().map(|bytes| Contents::of(Checksummer::new(id), logical, bytes)))
+    }
+
+    async fn landed_checksum(&mut self) -> Result<Checksum, LaneError> {
+        self.recovery.checksums.stored_checksum(self.key.extent, self.key.block).await
+    }
+}
+
+impl<W: World> Recovery<W> {
+    /// Applies the in-doubt records, choosing for each block the newest version that the device has. Also returns the
+    /// records that a later replay needs to reach the same result without reading the data.
     pub(super) async fn resolve_in_doubt(
         &self,
         window: VecDeque<(u64, PendingRecord)>,
         losses: &mut Losses,
-    ) -> Result<(CorruptBlocks, Vec<Record<'static>>), OpenError> {
-        let mut chains: BTreeMap<BlockKey, Chain> = BTreeMap::new();
+    ) -> Result<(MissingData, Vec<Record<'static>>), OpenError> {
+        let mut chains: BTreeMap<BlockKey, InDoubtBlock> = BTreeMap::new();
         {
             let mut tables = self.tables.borrow_mut();
-            let mut cache = self.cache.borrow_mut();
+            let mut cache = self.checksums.cache_mut();
             for (_, record) in &window {
                 let extent = record.extent();
                 let allocated = tables.owns(extent) && tables.info(extent).state == ExtentState::Allocated;
                 match record {
-                    PendingRecord::Write { subject, blocks, checksums } if allocated => {
-                        let shard = tables.shards.get(&subject.shard);
-                        let committed = subject.origin == Origin::Shard
-                            && shard.is_some_and(|shard| subject.version <= shard.committed);
-                        for (block, checksum) in (blocks.first()..).zip(checksums) {
-                            let chain = chains.entry(BlockKey { extent, block }).or_default();
-                            if committed {
-                                *chain = Chain { floor: Some(*checksum), ..Chain::default() };
-                            } else {
-                                chain.candidates.push(*checksum);
+                    PendingRecord::Write { subject, blocks, checksums, fingerprints, log_address }
+                        if allocated =>
+                    {
+                        let committed = tables.shards.get(&subject.shard).map(|shard| shard.committed);
+                        for (offset, &checksum) in checksums.iter().enumerate() {
+                            let block = blocks.first() + offset as u32;
+                            let mut fingerprint = fingerprints.get(offset).copied();
+                            if self.device.world.bug(Bug::TrustEqualChecksum) {
+                                fingerprint = None;
                             }
-                            chain.replayed = Some(*checksum);
+                            let log_address = log_address.map(|first| first + offset as u64);
+                            let candidate =
+                                Candidate { subject: *subject, checksum, fingerprint, log_address };
+                            let in_doubt = chains.entry(BlockKey { extent, block }).or_default();
+                            in_doubt.chain.push(candidate, committed);
+                            in_doubt.replayed = Some(checksum);
                         }
                     }
                     // Left by an interrupted recovery, whose result may differ from this one's.
                     PendingRecord::Resolved { block, checksum, .. } if allocated => {
                         chains.entry(BlockKey { extent, block: *block }).or_default().replayed =
                             Some(*checksum);
-                    }
-                    PendingRecord::Staged { blocks, address, .. } if allocated => {
-                        for (block, address) in (blocks.first()..blocks.end()).zip(*address..) {
-                            chains.entry(BlockKey { extent, block }).or_default().staged.push(address);
-                        }
                     }
                     // A zero record has no data that could be missing, so it becomes the new floor.
                     PendingRecord::Zero { blocks, .. } => {
@@ -102,137 +158,83 @@ impl<W: World> Inner<W> {
         }
         // Only now is it known which of the checkpointed packs still exist.
         let extents = BTreeSet::from_iter(chains.keys().map(|key| key.extent));
-        self.recover_maps(extents, &mut losses.maps, drop).await?;
-        let corrupt = RefCell::new(CorruptBlocks::new());
+        self.index.recover_maps(extents, &mut losses.maps, drop).await?;
+        let missing = RefCell::new(MissingData::default());
         let resolved = RefCell::new(Vec::new());
-        let chains: Vec<(BlockKey, Chain)> = chains.into_iter().collect();
-        try_for_each_concurrent(&chains, async |(key, chain): &(BlockKey, Chain)| {
+        let chains: Vec<(BlockKey, InDoubtBlock)> = chains.into_iter().collect();
+        try_for_each_concurrent(&chains, async |(key, in_doubt): &(BlockKey, InDoubtBlock)| {
             let BlockKey { extent, block } = *key;
-            let (checksum, is_intact) = self.resolve_block(extent, block, chain).await?;
-            debug_assert!(
-                chain.floor.is_none_or(|floor| checksum == floor || chain.candidates.contains(&checksum)),
-                "a committed write is never undone"
-            );
-            self.cache.borrow_mut().set(extent, block, checksum);
-            if !self.world.bug(Bug::KeepUnlandedCell) {
+            let Resolution { checksum, is_intact, not_landed, .. } =
+                self.resolve_block(*key, &in_doubt.chain).await?;
+            let (_, logical) = self.tables.borrow().logical_address(extent, block);
+            self.checksums.cache_mut().set(extent, block, checksum);
+            if !self.device.world.bug(Bug::KeepUnlandedCell) {
                 self.tables.borrow_mut().free_unlanded_cell(extent, block, checksum);
             }
-            if chain.replayed != Some(checksum) && !self.world.bug(Bug::ForgetRecoveryResult) {
+            if in_doubt.replayed != Some(checksum) && !self.device.world.bug(Bug::ForgetRecoveryResult) {
                 resolved.borrow_mut().push(Record::Resolved { extent, block: block as u16, checksum });
             }
+            let mut missing = missing.borrow_mut();
             if !is_intact {
-                corrupt.borrow_mut().insert(*key);
+                missing.corrupt.insert(*key);
+            }
+            for candidate in not_landed {
+                if let Some(version) = candidate.own_version() {
+                    let shard = candidate.subject.shard;
+                    missing.not_landed.insert(WrittenBlock { shard, version, block: logical });
+                }
             }
             Ok::<_, LaneError>(())
         })
         .await?;
-        Ok((corrupt.into_inner(), resolved.into_inner()))
+        Ok((missing.into_inner(), resolved.into_inner()))
     }
 
-    /// Returns the stored checksum of a block, loading its page if necessary.
-    async fn stored_checksum(&self, extent: PhysicalExtent, block: u32) -> Result<Checksum, LaneError> {
-        loop {
-            if let Some(checksum) = self.cache.borrow_mut().get(extent, block) {
-                return Ok(checksum);
-            }
-            let _guard = self.io_guard(extent);
-            self.load_page(extent).await?;
+    /// Determines the version of one block, and restores it from the write log if it is not in place.
+    async fn resolve_block<'c>(&self, key: BlockKey, chain: &'c Chain) -> Result<Resolution<'c>, LaneError> {
+        let address = self.device.site.layout.extent_block(key.extent, key.block);
+        let mut reader = VersionReader { recovery: self, key, last_read: None };
+        let resolution = chain.resolve(&self.device.world, &mut reader, address).await?;
+        if resolution.is_logged {
+            let copy = reader.last_read.expect("the matching copy was read last");
+            retry::write(&self.device.world, &self.device.disk, address, &copy.freeze()).await?;
         }
+        Ok(resolution)
     }
 
-    /// Determines the checksum of one block, and whether the data on disk is valid for it.
-    async fn resolve_block(
-        &self,
-        extent: PhysicalExtent,
-        block: u32,
-        chain: &Chain,
-    ) -> Result<(Checksum, bool), LaneError> {
-        let (id, logical) = self.tables.borrow().logical_address(extent, block);
-        let address = self.site.layout.extent_block(extent, block);
+    /// Reads one block, or returns `None` for a bad sector. Only a device failure keeps the lane from opening.
+    async fn read_block(&self, address: u64) -> Result<Option<W::Buffer>, LaneError> {
         let (result, buffer) =
-            retry::read(&self.world, &self.disk, address, self.world.spare_buffer(1)).await;
-        let found = Checksummer::new(id).checksum(logical, &buffer[..BLOCK_BYTES]);
-        // Most writes have landed, and then the checksum page is not needed.
-        if result.is_ok() && chain.candidates.last() == Some(&found) {
-            return Ok((found, true));
+            retry::read(&self.device.world, &self.device.disk, address, self.device.world.spare_buffer(1))
+                .await;
+        let Err(error) = result else { return Ok(Some(buffer)) };
+        match self.device.read_failed(error).await {
+            stopped @ LaneError::Stopped(_) => Err(stopped),
+            _ => Ok(None),
         }
-        let floor = match chain.floor {
-            Some(floor) => floor,
-            None => self.stored_checksum(extent, block).await?,
-        };
-        let newest = chain.candidates.last().copied().unwrap_or(floor);
-        if let Err(error) = result {
-            // A bad sector must not prevent the lane from opening; only a device failure does.
-            if let stopped @ LaneError::Stopped(_) = self.read_failed(error).await {
-                return Err(stopped);
-            }
-            // A power failure during the write can leave the sector unreadable.
-            let repaired = self.repair_torn(address, id, logical, chain).await?;
-            return Ok((repaired.unwrap_or(newest), repaired.is_some()));
-        }
-        let chosen = if self.world.bug(Bug::CheckNewestRecordOnly) {
-            (found == newest).then_some(newest)
-        } else if chain.candidates.contains(&found) || floor == found {
-            Some(found)
-        } else if let Some(repaired) = self.repair_torn(address, id, logical, chain).await? {
-            Some(repaired)
-        } else if floor.has_data() {
-            None
-        } else {
-            // If the floor reads as zeroes, any on-disk content is acceptable.
-            Some(floor)
-        };
-        // If the previous checksum was lost, keep it so: the mismatch must not be attributed to the crash.
-        let fallback = if floor == Checksum::LOST { floor } else { newest };
-        Ok((chosen.unwrap_or(fallback), chosen.is_some()))
-    }
-
-    /// Restores a torn block from its newest intact staged copy, if any, and returns the checksum (PROTOCOL S9).
-    async fn repair_torn(
-        &self,
-        address: u64,
-        id: ExtentId,
-        block: u32,
-        chain: &Chain,
-    ) -> Result<Option<Checksum>, LaneError> {
-        for copy in chain.staged.iter().rev() {
-            let (read, buffer) =
-                retry::read(&self.world, &self.disk, *copy, self.world.spare_buffer(1)).await;
-            if let Err(error) = read {
-                if let stopped @ LaneError::Stopped(_) = self.read_failed(error).await {
-                    return Err(stopped);
-                }
-                continue;
-            }
-            let checksum = Checksummer::new(id).checksum(block, &buffer[..BLOCK_BYTES]);
-            if chain.candidates.contains(&checksum) {
-                retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?;
-                return Ok(Some(checksum));
-            }
-        }
-        Ok(None)
     }
 
     /// Builds the per-shard reports of uncommitted records for replication (PROTOCOL S1). The records stay in the
     /// journal until they are committed.
-    pub(super) async fn report(
+    pub(super) async fn build_reports(
         &self,
         mut tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
-        corrupt: &CorruptBlocks,
+        missing: &MissingData,
     ) -> Result<Vec<ShardReport>, LaneError> {
-        let slots = self.shard_slots().to_vec();
+        let slots = self.checkpointer.shard_slots().to_vec();
         let mut reports = Vec::with_capacity(slots.len());
         for slot in slots {
-            let tail = tails.remove(&slot).unwrap_or_default();
+            let mut tail = tails.remove(&slot).unwrap_or_default();
             let mut records = Vec::with_capacity(tail.len());
-            for record in &tail {
+            for record in &mut tail {
+                missing.mark_lacking_blocks(record);
                 let ChangeSubject { index, version, origin, .. } = record.subject;
-                let kind = self.tail_kind(record, corrupt).await?;
+                let kind = self.tail_kind(record, missing).await?;
                 records.push(TailRecord { extent: index, version, origin, kind });
             }
             let mut tables = self.tables.borrow_mut();
             let Some(shard) = tables.shards.get_mut(&slot) else { continue };
-            if self.world.bug(Bug::HideInvalidTail) {
+            if self.device.world.bug(Bug::HideInvalidTail) {
                 records.retain(|record| match &record.kind {
                     TailKind::Write { checksums, .. } => {
                         checksums.iter().all(|(_, verdict)| *verdict == Verdict::Valid)
@@ -245,7 +247,6 @@ impl<W: World> Inner<W> {
                 slot,
                 committed: shard.committed,
                 base: shard.base,
-                single: shard.single,
                 tail: records,
                 layer_updates: tail.iter().filter_map(Uncommitted::layer_update).collect(),
             });
@@ -260,7 +261,7 @@ impl<W: World> Inner<W> {
         Ok(reports)
     }
 
-    async fn tail_kind(&self, record: &Uncommitted, corrupt: &CorruptBlocks) -> Result<TailKind, LaneError> {
+    async fn tail_kind(&self, record: &Uncommitted, missing: &MissingData) -> Result<TailKind, LaneError> {
         let UncommittedKind::Write { blocks, checksums } = &record.kind else {
             return Ok(record.report().kind);
         };
@@ -277,12 +278,15 @@ impl<W: World> Inner<W> {
         };
         let mut verdicts = Vec::with_capacity(checksums.len());
         for (block, checksum) in (blocks.first()..).zip(checksums) {
+            let key = BlockKey { extent: subject.extent, block };
             let verdict = if !still_allocated {
                 Verdict::NotLanded
-            } else if corrupt.contains(&BlockKey { extent: subject.extent, block }) {
+            } else if missing.corrupt.contains(&key) {
                 Verdict::Corrupt
+            } else if missing.lacks(subject, block) {
+                Verdict::NotLanded
             } else {
-                let stored = self.stored_checksum(subject.extent, block).await?;
+                let stored = self.checksums.stored_checksum(subject.extent, block).await?;
                 if stored == *checksum { Verdict::Valid } else { Verdict::NotLanded }
             };
             verdicts.push((*checksum, verdict));

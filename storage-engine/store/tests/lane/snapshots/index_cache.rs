@@ -202,7 +202,7 @@ fn map_that_is_lost_while_evicted_never_exposes_older_versions() {
             fixture.device.overwrite(address, Content::ZERO);
         }
         let read = async |lane: &SimLane, index| volume.read(lane, volume.head(), index, blocks(0, 1)).await;
-        assert!(matches!(read(&lane, 0).await, Err(LaneError::Mismatch { suspect: false, .. })));
+        assert!(matches!(read(&lane, 0).await, Err(LaneError::Mismatch { .. })));
         assert_eq!(read(&lane, 1).await, Ok(vec![1]), "this extent had no cells");
         assert_eq!(volume.read(&lane, Layer::BASE, 0, blocks(0, 1)).await, Ok(vec![1]), "nor had this layer");
         assert_eq!(volume.reclaim(&lane).await.expect("reclaim space").corrupt_blocks, 1, "a scrub is due");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_store::lane::{BadSectors, Change, Origin};
-use ashlar_store::{Checksum, Delta, ShardId, Version};
+use ashlar_store::{Checksum, Delta, EXTENT_BLOCKS, ShardId, Version};
 
 use super::model::{Expected, Model};
 use super::volume::{CHUNK, SimLane, Volume, chunks, decode, write_values};
@@ -49,13 +49,27 @@ async fn resync_extent(
     let index = change.extent.index;
     let wanted = source.delta_checksums(shard, delta, index).await?;
     let found = destination.delta_checksums(shard, delta, index).await?;
-    let differences = wanted
-        .iter()
-        .zip(found.iter())
-        .map(|(wanted, found)| (wanted != found).then_some(wanted.0.min(Checksum::LOST.0)));
+    let mut differences = Vec::new();
+    for range in chunks(EXTENT_BLOCKS) {
+        let is_ambiguous = |block: usize| wanted[block].has_data() && wanted[block] == found[block];
+        // Equal checksums do not prove equal data (PROTOCOL S13).
+        let mut has_other_data = [false; CHUNK as usize];
+        if range.indices().any(is_ambiguous) {
+            let ours = source.read_delta(shard, delta, index, range).await?.buffer.ok_or("no data")?;
+            let theirs = destination.read_delta(shard, delta, index, range).await?.buffer.ok_or("no data")?;
+            let pairs = ours.chunks_exact(BLOCK_BYTES).zip(theirs.chunks_exact(BLOCK_BYTES));
+            for (differs, (ours, theirs)) in has_other_data.iter_mut().zip(pairs) {
+                *differs = ours != theirs;
+            }
+        }
+        for (block, has_other_data) in range.indices().zip(has_other_data) {
+            let differs = wanted[block] != found[block] || has_other_data;
+            differences.push(differs.then_some(wanted[block].0.min(Checksum::LOST.0)));
+        }
+    }
     let mut first = 0;
     let mut copied = 0;
-    for run in Vec::from_iter(differences).chunk_by(|a, b| a == b) {
+    for run in differences.chunk_by(|a, b| a == b) {
         let range = blocks(first, run.len() as u32);
         first = range.end();
         match run[0].map(Checksum) {

@@ -2,8 +2,9 @@
 
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
-use ashlar_store::ExtentIndex;
+use ashlar_store::format::PhysicalExtent;
 use ashlar_store::lane::{Head, LaneConfig, LaneError};
+use ashlar_store::{Checksum, ExtentIndex};
 
 use super::replica::copy_shard;
 use super::volume::Volume;
@@ -56,6 +57,27 @@ fn cell_is_reused_only_after_its_release_is_flushed() {
         )
     };
     assert!((0..32).all(survives));
+}
+
+/// Replication tells by the checksums whether an update has landed, and those of 1 and 3 are equal.
+#[test]
+fn update_that_did_not_land_is_reported_without_its_checksum() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.layered_lane().await;
+        let mut volume = Volume::new(0);
+        volume.snapshot();
+        volume.write(&fixture, &lane, 0, blocks(64, 32), 1).await.expect("write blocks");
+        let cell = fixture.layout.extent_block(PhysicalExtent(0), 1);
+        let old = fixture.device.peek(cell);
+        volume.write(&fixture, &lane, 0, blocks(64, 32), 3).await.expect("overwrite blocks");
+        fixture.kill(lane).await;
+        fixture.device.poke(cell, old);
+        let lane = fixture.layered_lane().await;
+        assert_eq!(volume.read(&lane, volume.head(), 0, blocks(64, 3)).await, Ok(vec![3, 1, 3]));
+        let updates = lane.uncommitted_layers(lane.slot(volume.shard).expect("shard exists"));
+        let is_lost = Vec::from_iter(updates[1].checksums[..3].iter().map(|sum| *sum == Checksum::LOST));
+        assert_eq!(is_lost, [false, true, false]);
+    });
 }
 
 #[test]

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use ashlar_io::BLOCK_BYTES;
+use ashlar_sim::Simulation;
+use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::device::{self, Defect, Salvage, SalvagePlan, SegmentPlan};
 use ashlar_store::format::{PhysicalExtent, Slab, Slot};
 use ashlar_store::{Layer, ShardIndex};
 
 use super::volume::{Volume, decode};
 use crate::lane::blocks;
-use crate::lane::fixture::{Fixture, run};
+use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, run, run_in};
 
 /// Makes a volume use shard 0, which has all extents of a segment with one shard.
 fn unsharded(mut volume: Volume) -> Volume {
@@ -115,5 +117,22 @@ fn damaged_and_outdated_ranges_are_listed() {
         let (image, defects) = salvage(&fixture, &plan).await;
         assert_eq!(image.len(), 3);
         assert_eq!(defects[0], (0, 1024, Defect::Missing));
+    });
+}
+
+#[test]
+fn data_that_is_only_in_the_write_log_is_read() {
+    run_in(&Simulation::new(1), DeviceSettings::volatile(DEVICE_BLOCKS), 2, async |fixture: Fixture| {
+        let lane = fixture.layered_lane().await;
+        let volume = unsharded(Volume::new(0));
+        while lane.counters().logged_writes == 0 {
+            volume.write(&fixture, &lane, 0, blocks(0, 2), 1).await.expect("write blocks");
+        }
+        volume.write(&fixture, &lane, 0, blocks(1, 1), 3).await.expect("write block");
+        fixture.kill(lane).await;
+        let in_place = fixture.device.peek(fixture.layout.extent_block(PhysicalExtent(0), 1));
+        assert_eq!(in_place.bytes().map(decode), Some(1));
+        let plan = plan(&volume, None, SegmentPlan::default());
+        assert_eq!(salvage(&fixture, &plan).await, (vec![(0, 1), (1, 3)], Vec::new()));
     });
 }

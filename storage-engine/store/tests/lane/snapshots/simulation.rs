@@ -12,12 +12,12 @@ use ashlar_sim::disk::DeviceSettings;
 use ashlar_sim::executor::Simulation;
 use ashlar_sim::random::Random;
 use ashlar_store::device::Severity;
-use ashlar_store::lane::{LaneConfig, LaneError, Order, ShardSlot, ShardStage};
-use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, Version};
+use ashlar_store::lane::{LaneConfig, ShardSlot, ShardStage};
+use ashlar_store::{EXTENT_BLOCKS, Version};
 
-use super::model::{EXTENTS, Model};
+use super::model::Model;
 use super::replica::{copy_shard, resync, scrub};
-use super::volume::{SimLane, chunks};
+use super::volume::SimLane;
 use super::workload::Workload;
 use super::{Outcome, ensure};
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, run_in};
@@ -38,12 +38,24 @@ fn views_match_the_model_for_many_seeds() {
 }
 
 fn run_seeds(seeds: Range<u64>) {
-    let failures = seeds.filter_map(|seed| Some(format!("seed {seed}: {}", run_seed(seed).err()?)));
-    let failures = Vec::from_iter(failures.take(5));
+    let is_single = seeds.end - seeds.start == 1;
+    let mut failures = Vec::new();
+    let mut logged_crashes = 0;
+    for seed in seeds {
+        match run_seed(seed) {
+            Ok(count) => logged_crashes += count,
+            Err(error) => failures.push(format!("seed {seed}: {error}")),
+        }
+        if failures.len() == 5 {
+            break;
+        }
+    }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(is_single || logged_crashes >= 10, "only {logged_crashes} crashes found writes in the log");
 }
 
-fn run_seed(seed: u64) -> Outcome {
+/// Returns the number of crashes at which logged writes waited for write-back.
+fn run_seed(seed: u64) -> Outcome<u32> {
     let mut random = Random::new(seed);
     let mut settings = *random.pick(&[DeviceSettings::durable as fn(u64) -> _, DeviceSettings::volatile]);
     if random.one_in(8) {
@@ -56,23 +68,21 @@ fn run_seed(seed: u64) -> Outcome {
     let config = LaneConfig {
         cache_pages: *random.pick(&[1, 4, 4096]),
         index_bytes: [0, 4096, usize::MAX][seed as usize % 3],
-        close_after: *random.pick(&[Duration::ZERO, Duration::from_secs(60)]),
         ..LaneConfig::default()
     };
     // Only whole extents fill several packs, but they are slow to check.
     let (window, rounds) = if seed % 16 == 15 { (EXTENT_BLOCKS, 12) } else { (48, 24) };
     run_in(&Simulation::new(seed), settings, 3, async move |fixture: Fixture| {
-        if random.one_in(4) {
-            fixture.order.set(Order::RecordFirst);
-        }
         let lanes = fixture.open_layered(config).await?;
         let model = Rc::new(RefCell::new(Model::new(window)));
         model.borrow_mut().has_erasures = random.coin();
-        let mut run = Run { fixture, config, random, lanes, primary: 0, model, base: Version::ZERO };
+        let mut run =
+            Run { fixture, config, random, lanes, primary: 0, model, base: Version::ZERO, logged_crashes: 0 };
         for round in 0..rounds {
             run.round().await.map_err(|error| format!("round {round}: {error}"))?;
         }
-        run.finish().await
+        run.finish().await?;
+        Ok(run.logged_crashes)
     })
 }
 
@@ -85,6 +95,7 @@ struct Run {
     model: Rc<RefCell<Model>>,
     /// The version at which the second replica was last in sync.
     base: Version,
+    logged_crashes: u32,
 }
 
 impl Run {
@@ -119,6 +130,7 @@ impl Run {
             let micros_max =
                 *self.random.pick(&[1, 4]) * if self.lane().is_volatile() { 15_000 } else { 800 };
             clock.sleep(Duration::from_micros(self.random.below(micros_max))).await;
+            self.logged_crashes += u32::from(self.lane().counters().log_blocks > 0);
             match self.random.one_in(4) {
                 true => self.fixture.kill(()).await,
                 false => self.fixture.lose_power(),
@@ -199,16 +211,9 @@ impl Run {
                 let block = crate::lane::blocks(position as u32 % model.window, 1);
                 allowed.push(model.get(number).views[&volume.head()][position]);
                 let is_damaged = allowed.iter().any(|value| model.corrupted.contains(value));
-                // PROTOCOL S2: only a parallel write can leave data without its record.
-                let may_be_unrecorded = self.fixture.order.get() == Order::Parallel
-                    && allowed[1..].iter().any(|value| *value != 0);
                 let value = match volume.read(self.lane(), volume.head(), index, block).await {
                     Ok(values) if allowed.contains(&values[0]) => values[0],
-                    Err(error)
-                        if is_damaged
-                            || may_be_unrecorded
-                                && matches!(error, LaneError::Mismatch { suspect: true, .. }) =>
-                    {
+                    Err(_) if is_damaged => {
                         let value = model.new_value(number);
                         volume.write(&self.fixture, self.lane(), index, block, value).await?;
                         value
@@ -284,7 +289,7 @@ impl Run {
         Ok(())
     }
 
-    /// Deletes the snapshots and then the volumes, and checks that nothing stays suspect or allocated.
+    /// Deletes the snapshots and then the volumes, and checks that nothing needs a comparison or stays allocated.
     async fn finish(&mut self) -> Outcome {
         let mut model = self.model.replace(Model::new(0));
         let lane = self.lane().clone();
@@ -295,16 +300,9 @@ impl Run {
             let volume = &expected.volume;
             volume.reclaim(&lane).await?;
             for delta in volume.retention.deltas() {
-                for (index, blocks) in
-                    (0..EXTENTS).flat_map(|index| chunks(EXTENT_BLOCKS).map(move |all| (index, all)))
-                {
-                    lane.read_delta(volume.shard, delta, ExtentIndex(index), blocks).await?;
-                }
-            }
-            for delta in volume.retention.deltas() {
                 ensure!(
-                    lane.delta_extents(volume.shard, delta).await?.iter().all(|all| !all.suspect),
-                    "{delta:?} is suspect"
+                    lane.delta_extents(volume.shard, delta).await?.iter().all(|all| !all.needs_comparison),
+                    "{delta:?} needs a comparison"
                 );
             }
             let slot = lane.slot(volume.shard).ok_or("lost shard")?;

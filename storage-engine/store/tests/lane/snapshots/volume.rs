@@ -17,7 +17,7 @@ use ashlar_store::{
 use uuid::Uuid;
 
 use super::Outcome;
-use crate::lane::fixture::{DEVICE, Fixture};
+use crate::lane::fixture::{DEVICE, Fixture, embed_crc};
 
 pub(super) type SimLane = Lane<SimWorld>;
 
@@ -29,10 +29,14 @@ pub(super) fn chunks(count: u32) -> impl Iterator<Item = Blocks> {
     (0..count).step_by(CHUNK as usize).map(move |first| crate::lane::blocks(first, CHUNK.min(count - first)))
 }
 
+/// Blocks with odd values embed their own CRC, so all of those have the same checksum at one address (PROTOCOL S20).
 fn encode(value: u64, block: &mut [u8]) {
     block.fill(value as u8);
     block[..8].copy_from_slice(&value.to_le_bytes());
     block[BLOCK_BYTES - 8..].copy_from_slice(&value.to_le_bytes());
+    if value % 2 == 1 {
+        embed_crc(block);
+    }
 }
 
 /// Returns the number in a block, or `u64::MAX` if it holds anything else.
@@ -45,7 +49,7 @@ pub(super) fn decode(block: &[u8]) -> u64 {
 
 impl Fixture {
     /// Adds a catalog and superblocks without the layers feature.
-    pub(super) fn add_superblocks(&self) -> Superblock {
+    pub(crate) fn add_superblocks(&self) -> Superblock {
         let catalog = CatalogImage::new(&self.layout, DEVICE, 1, &[]).expect("encode empty catalog");
         self.device.poke(catalog.slot.first, Content::new(catalog.first));
         let [_, newest] = [1, 2].map(|generation| {
@@ -59,6 +63,7 @@ impl Fixture {
                 formatted_at: 0,
                 non_atomic_writes: false,
                 layers: false,
+                write_log: true,
                 label: Default::default(),
             };
             for address in superblock.copies().map(|copy| self.layout.superblocks()[copy]) {
@@ -95,7 +100,7 @@ impl Fixture {
     }
 
     /// Runs the offline check and returns the findings of one severity. No lane may be open.
-    pub(super) async fn findings(&self, severity: Severity) -> Outcome<Vec<Finding>> {
+    pub(crate) async fn findings(&self, severity: Severity) -> Outcome<Vec<Finding>> {
         let report = device::check(&self.world(), &self.open_disk().await, Depth::Data, |_| {}).await?;
         Ok(report.findings.into_iter().filter(|finding| finding.severity == severity).collect())
     }
@@ -241,7 +246,6 @@ pub(super) async fn write_values(
         encode(*value, block);
     }
     let checksums: Vec<_> = Checksummer::new(change.extent).checksums(blocks.first(), &buffer).collect();
-    let write =
-        Write { change, blocks, checksums: &checksums, data: &buffer.freeze(), order: fixture.order.get() };
+    let write = Write { change, blocks, checksums: &checksums, data: &buffer.freeze() };
     lane.write_layer(delta, &write).await
 }

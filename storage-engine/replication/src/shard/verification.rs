@@ -1,0 +1,80 @@
+//! Verifies blocks on all in-sync replicas, and repairs those that are corrupt or differ (PROTOCOL S23, R28).
+
+use std::rc::Rc;
+
+use ashlar_io::World;
+use ashlar_store::{Blocks, ExtentIndex, Layer};
+
+use super::error::ShardError;
+use super::state::{Shard, ShardState};
+use crate::peer::Peer;
+use crate::range_lock::LockMode;
+use crate::runs::{chunks, max_read_blocks};
+
+impl<W: World, P: Peer<W>> ShardState<W, P> {
+    /// Verifies and repairs blocks in the delta of `layer` on all in-sync replicas.
+    pub(super) async fn verify_blocks(
+        self: &Rc<Self>,
+        layer: Layer,
+        extent: ExtentIndex,
+        blocks: Blocks,
+    ) -> Result<(), ShardError> {
+        for member in self.members.in_sync() {
+            // A repair that fails has tried all replicas, and has repaired what it could on each.
+            self.verify_replica(member, layer, extent, blocks).await.result?;
+        }
+        Ok(())
+    }
+
+    /// Returns the chunks of an extent in which the delta of `layer` has data on some replica. Most deltas are sparse.
+    pub(crate) async fn chunks_to_verify(self: &Rc<Self>, layer: Layer, index: ExtentIndex) -> Vec<Blocks> {
+        let mut remaining = Vec::from_iter(chunks(Blocks::ALL, max_read_blocks::<W>()));
+        if self.is_plain() {
+            return remaining;
+        }
+        let lock = self.lock(index, Blocks::ALL, LockMode::Optimistic).await;
+        let mut selected = Vec::new();
+        let Some(extent) = self.in_layer(layer, index) else { return selected };
+        for member in self.members.in_sync() {
+            let checksums = self.checksums(&member, &lock, extent).await.ok();
+            selected.extend(remaining.extract_if(.., |chunk| {
+                checksums.as_ref().is_none_or(|all| all[chunk.indices()].iter().any(|sum| sum.has_data()))
+            }));
+        }
+        selected
+    }
+
+    /// See [`Shard::verify`].
+    pub(super) async fn verify(self: &Rc<Self>, extent: ExtentIndex) -> Result<(), ShardError> {
+        let mut outcome = Ok(());
+        for layer in self.views() {
+            for chunk in self.chunks_to_verify(layer, extent).await {
+                self.pace_in_sync(chunk.count()).await;
+                if self.is_identical(layer, extent, chunk).await {
+                    continue;
+                }
+                match self.verify_blocks(layer, extent, chunk).await {
+                    Ok(()) => {}
+                    Err(lost @ ShardError::Unrecovered { .. }) => outcome = Err(lost),
+                    Err(error) => return Err(error),
+                }
+                if self.members.in_sync().len() > 1 && !self.is_identical(layer, extent, chunk).await {
+                    self.resolve_divergence(layer, extent, chunk).await?;
+                }
+            }
+        }
+        self.flush().await?;
+        outcome
+    }
+}
+
+impl<W: World, P: Peer<W>> Shard<W, P> {
+    /// Verifies and compares an extent in all deltas on all in-sync replicas, and durably repairs it.
+    ///
+    /// # Errors
+    /// Fails if the last replica has failed or the shard is demoted, or after all other repairs if a block is valid on
+    /// no replica.
+    pub async fn verify(&self, extent: ExtentIndex) -> Result<(), ShardError> {
+        self.0.verify(extent).await
+    }
+}

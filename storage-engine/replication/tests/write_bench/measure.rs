@@ -1,0 +1,138 @@
+//! The measurements, which run one after the other on a volume that has been filled completely.
+
+use ashlar_io::{BLOCK_BYTES, Bugs};
+use ashlar_sim::Simulation;
+
+use super::drive::Drive;
+use super::load::{Load, Pattern};
+use super::mirror::{MIB, Mirror, VOLUME_BLOCKS};
+
+/// Enough random writes to reach every extent.
+const WARMUP_WRITES: u64 = 5_000;
+
+/// Writes that a secondary misses, about one per 256 blocks of the volume.
+const MISSED_WRITES: u64 = 2_000;
+
+/// Writes between the last checkpoint and a power cut.
+const WRITES_BEFORE_CRASH: u64 = 5_000;
+
+/// The steady state of a load.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Rate {
+    /// Requests per second.
+    pub(super) iops: f64,
+    /// Mean latency of a request.
+    pub(super) latency_us: f64,
+    /// Blocks written to one drive for each block that the host wrote.
+    pub(super) amplification: f64,
+}
+
+/// The results on one type of drive. Loads are random overwrites of 4 KiB, unless their name says otherwise.
+#[derive(Debug)]
+pub(super) struct Results {
+    pub(super) raw_iops: f64,
+    pub(super) depth_1: Rate,
+    pub(super) depth_16: Rate,
+    pub(super) depth_128: Rate,
+    pub(super) commit_depth_1: Rate,
+    pub(super) commit_depth_16: Rate,
+    pub(super) sequential: Rate,
+    pub(super) hot_block: Rate,
+    /// Writes to 256 MiB at depth 1.
+    pub(super) small_range: Rate,
+    pub(super) degraded_depth_1: Rate,
+    pub(super) degraded_depth_128: Rate,
+    /// Blocks that a resync reads on the busier side, for each block that it has to copy.
+    pub(super) resync_amplification: f64,
+    pub(super) recovery_ms_depth_1: f64,
+    pub(super) recovery_ms_depth_128: f64,
+}
+
+pub(super) fn measure(drive: Drive) -> Results {
+    let simulation = Simulation::with_limit(1, Bugs::NONE, u64::MAX);
+    simulation.schedule_in_order();
+    let results = simulation.world().run(async {
+        let mirror = &mut Mirror::create(&simulation, drive).await;
+        let mebibytes = VOLUME_BLOCKS / MIB;
+        Load::start(mirror, Pattern::Sequential, 8, mebibytes).wait_for(mebibytes).await;
+        // The first overwrite of an extent was slower in version 0.4, which would flatter the comparison.
+        Load::start(mirror, Pattern::RANDOM, 128, WARMUP_WRITES).wait_for(WARMUP_WRITES).await;
+        // The last measurements leave the volume degraded, so the order matters.
+        Results {
+            raw_iops: drive.raw_iops(),
+            depth_1: rate(mirror, Pattern::RANDOM, 1, 4_000).await,
+            depth_16: rate(mirror, Pattern::RANDOM, 16, 6_000).await,
+            depth_128: rate(mirror, Pattern::RANDOM, 128, 12_000).await,
+            commit_depth_1: rate(mirror, Pattern::Commit, 1, 1_000).await,
+            commit_depth_16: rate(mirror, Pattern::Commit, 16, 2_000).await,
+            sequential: rate(mirror, Pattern::Sequential, 8, 256).await,
+            hot_block: rate(mirror, Pattern::Random { blocks: 1 }, 1, 2_000).await,
+            small_range: rate(mirror, Pattern::Random { blocks: 256 * MIB }, 1, 4_000).await,
+            resync_amplification: resync_amplification(mirror).await,
+            recovery_ms_depth_1: recovery_ms(mirror, 1).await,
+            recovery_ms_depth_128: recovery_ms(mirror, 128).await,
+            degraded_depth_1: degraded_rate(mirror, 1, 4_000).await,
+            degraded_depth_128: degraded_rate(mirror, 128, 12_000).await,
+        }
+    });
+    simulation.finish();
+    results
+}
+
+/// Measures `requests` in the middle of a load. The warm-up fills the write log, so that it cannot hide any work.
+async fn rate(mirror: &Mirror, pattern: Pattern, depth: u64, requests: u64) -> Rate {
+    mirror.settle().await;
+    let warmup = requests / 4;
+    let total = warmup + requests + depth;
+    let load = Load::start(mirror, pattern, depth, total);
+    load.wait_for(warmup).await;
+    let start_ns = mirror.simulation.now_ns();
+    let written_before = mirror.counts()[0].blocks_written;
+    load.wait_for(warmup + requests).await;
+    let seconds = (mirror.simulation.now_ns() - start_ns) as f64 / 1e9;
+    let written = mirror.counts()[0].blocks_written - written_before;
+    load.wait_for(total).await;
+    let iops = requests as f64 / seconds;
+    Rate {
+        iops,
+        latency_us: depth as f64 / iops * 1e6,
+        amplification: written as f64 / (requests * pattern.request_blocks()) as f64,
+    }
+}
+
+async fn degraded_rate(mirror: &Mirror, depth: u64, requests: u64) -> Rate {
+    mirror.stop_secondary();
+    let rate = rate(mirror, Pattern::RANDOM, depth, requests).await;
+    assert_eq!(mirror.in_sync_replicas(), 1);
+    rate
+}
+
+/// Kills the secondary under load, and resyncs it from a primary that has stayed up.
+async fn resync_amplification(mirror: &mut Mirror) -> f64 {
+    mirror.settle().await;
+    let load = Load::start(mirror, Pattern::RANDOM, 16, 2 * MISSED_WRITES);
+    load.wait_for(MISSED_WRITES).await;
+    mirror.stop_secondary();
+    load.wait_for(2 * MISSED_WRITES).await;
+    mirror.settle().await;
+    mirror.restart_secondary().await;
+    let before = mirror.counts();
+    mirror.resync_secondary().await;
+    let after = mirror.counts();
+    let copied = mirror.volume.counts().copied;
+    assert!(copied.abs_diff(MISSED_WRITES) < MISSED_WRITES / 10, "copied {copied} blocks");
+    let read = |node: usize| after[node].blocks_read - before[node].blocks_read;
+    read(0).max(read(1)) as f64 / copied as f64
+}
+
+/// Cuts the power of both nodes under load, and returns the time until a read completes.
+async fn recovery_ms(mirror: &mut Mirror, depth: u64) -> f64 {
+    mirror.settle().await;
+    Load::start(mirror, Pattern::RANDOM, depth, u64::MAX).wait_for(WRITES_BEFORE_CRASH).await;
+    let start_ns = mirror.simulation.now_ns();
+    mirror.power_cycle().await;
+    let piece = mirror.volume.layout().single_piece(0, BLOCK_BYTES as u64).expect("a block is one piece");
+    mirror.volume.read(&piece).await.expect("read first block");
+    assert_eq!(mirror.in_sync_replicas(), 2);
+    (mirror.simulation.now_ns() - start_ns) as f64 / 1e6
+}

@@ -1,0 +1,51 @@
+//! The lowest parts of a lane, on which all others build.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_io::World;
+
+use super::device::LaneDevice;
+use super::flush::FlushCoalescer;
+use super::journal::Journal;
+use super::log::WriteLog;
+use super::slabs::SlabMap;
+use super::tables::Tables;
+use super::tasks::BackgroundTasks;
+use super::write_load::WriteLoad;
+
+/// Handles from which each higher part takes those that it needs when it is built.
+pub(super) struct LaneBase<W: World> {
+    pub(super) device: Rc<LaneDevice<W>>,
+    pub(super) tasks: Rc<BackgroundTasks<W>>,
+    pub(super) slabs: Arc<SlabMap>,
+    pub(super) flushes: Rc<FlushCoalescer<W>>,
+    pub(super) journal: Rc<Journal<W>>,
+    pub(super) load: Rc<WriteLoad>,
+    pub(super) log: Rc<WriteLog<W>>,
+    pub(super) tables: Rc<RefCell<Tables>>,
+}
+
+impl<W: World> LaneBase<W> {
+    /// Builds the write log and the other parts around a recovered journal and its tables.
+    pub(super) fn new(
+        device: Rc<LaneDevice<W>>,
+        slabs: Arc<SlabMap>,
+        flushes: Rc<FlushCoalescer<W>>,
+        journal: Rc<Journal<W>>,
+        tables: Tables,
+    ) -> Self {
+        let load = Rc::<WriteLoad>::default();
+        let log = WriteLog::new(
+            device.world.clone(),
+            device.disk.clone(),
+            device.site.layout,
+            Rc::clone(&journal),
+            Rc::clone(&flushes),
+            Rc::clone(&load),
+        );
+        let tasks = BackgroundTasks::new(device.world.clone());
+        Self { device, tasks, slabs, flushes, journal, load, log, tables: Rc::new(RefCell::new(tables)) }
+    }
+}

@@ -1,0 +1,79 @@
+//! The part of a device that one lane uses: its disk and location, probes and metadata I/O.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Buffer, Disk, DiskError, Tearing, World};
+
+use super::journal::Journal;
+use super::retry;
+use super::types::{LaneConfig, LaneError, LaneLocation};
+use crate::format::Slot;
+
+/// Delay before the second probe read. Well below host I/O timeouts.
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The disk of a lane and the lane's place on it. The public fields never change.
+pub(super) struct LaneDevice<W: World> {
+    pub(super) world: W,
+    pub(super) disk: W::Disk,
+    pub(super) site: LaneLocation,
+    /// Whether a power failure can tear a block, so that every overwrite must be logged (PROTOCOL S9).
+    pub(super) tears_blocks: bool,
+    journal: Rc<Journal<W>>,
+    metadata_ios: Cell<u64>,
+}
+
+impl<W: World> LaneDevice<W> {
+    /// `journal` is stopped when the device turns out to have failed.
+    pub(super) fn new(
+        world: W,
+        disk: W::Disk,
+        site: LaneLocation,
+        config: LaneConfig,
+        journal: Rc<Journal<W>>,
+    ) -> Rc<Self> {
+        let tears_blocks = config.non_atomic_writes || disk.geometry().tearing == Tearing::Torn;
+        Rc::new(Self { world, disk, site, tears_blocks, journal, metadata_ios: Cell::new(0) })
+    }
+
+    /// Returns the number of reads and writes of metadata since the lane was opened.
+    pub(super) fn metadata_ios(&self) -> u64 {
+        self.metadata_ios.get()
+    }
+
+    /// Counts a read or write of metadata. [`LaneDevice::write_metadata`] does that by itself.
+    pub(super) fn count_metadata_io(&self) {
+        self.metadata_ios.update(|count| count + 1);
+    }
+
+    /// Checks that the device responds by reading a root slot. Falls back to the other slot after a delay, so that one
+    /// bad sector or transient error is not mistaken for a dead device.
+    pub(super) async fn probe(&self) -> Result<(), DiskError> {
+        let address = |slot| self.site.layout.root(self.site.lane, slot).first;
+        let (read, buffer) = self.disk.read(address(Slot::Even), self.world.spare_buffer(1)).await;
+        if read.is_ok() {
+            return read;
+        }
+        self.world.sleep(PROBE_RETRY_DELAY).await;
+        self.disk.read(address(Slot::Odd), buffer).await.0
+    }
+
+    /// Classifies a read error by probing the device, and stops the lane if the whole device has failed.
+    pub(super) async fn read_failed(&self, error: DiskError) -> LaneError {
+        match self.probe().await {
+            Ok(()) => LaneError::Disk(error),
+            Err(_) => {
+                self.journal.stop(&error.to_string());
+                LaneError::Stopped(error.to_string())
+            }
+        }
+    }
+
+    /// Writes metadata with retries. An error does not stop the lane.
+    pub(super) async fn write_metadata(&self, address: u64, buffer: W::Buffer) -> Result<(), LaneError> {
+        self.count_metadata_io();
+        Ok(retry::write(&self.world, &self.disk, address, &buffer.freeze()).await?)
+    }
+}

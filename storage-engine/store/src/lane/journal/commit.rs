@@ -1,0 +1,237 @@
+//! Group commit: decides when a block is sealed, writes it and acknowledges it in order (PROTOCOL S5, S10).
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_io::{Buffer, Bug, Disk, DiskError, World};
+
+use super::Journal;
+use super::state::InFlightBlock;
+use crate::format::journal::RECORD_BYTES;
+use crate::format::journal_anchor::ANCHOR_INTERVAL;
+use crate::format::{JournalAnchor, JournalHeader};
+use crate::lane::retry;
+use crate::lane::types::{DataOf, LaneLocation};
+
+/// Maximum concurrent journal writes. More would shrink group commit batches (S10); fewer would underuse the device.
+const BLOCKS_IN_FLIGHT: usize = 4;
+
+/// The device counts as saturated if recent journal writes took this many times longer than the fastest.
+const SATURATION_FACTOR: u32 = 8;
+
+/// Number of journal writes over which the latency is averaged, so that a short burst of speed does not end saturation.
+const LATENCY_SAMPLES: u32 = 8;
+
+/// Minimum number of data writes in flight for which a block waits on a saturated device. Shallow queues never wait.
+const SATURATED_WRITES_MIN: u32 = 4;
+
+/// A block stops collecting writes from further reactor iterations at this count, which meets the target of S10.
+const COLLECT_WRITES: u32 = 20;
+
+/// Maximum time for which a block collects writes from further reactor iterations.
+const COLLECT_TIME: Duration = Duration::from_micros(200);
+
+/// A block that is ready to be written.
+struct SealedBlock<D> {
+    sequence: u64,
+    data: D,
+    /// Whether to write it with Force Unit Access.
+    wants_fua: bool,
+}
+
+impl<W: World> Journal<W> {
+    /// Schedules a block write if one is due.
+    #[inline]
+    pub(super) fn schedule_write(self: &Rc<Self>) {
+        if !self.write_scheduled.get() && self.should_write() {
+            self.spawn_writer();
+        }
+    }
+
+    #[inline(never)]
+    fn spawn_writer(self: &Rc<Self>) {
+        self.write_scheduled.set(true);
+        let journal = Rc::clone(self);
+        self.world.spawn(async move {
+            journal.collect_writes().await;
+            journal.write_scheduled.set(false);
+            let Some(SealedBlock { sequence, data, wants_fua }) = journal.seal() else { return };
+            // The next block may be due as well.
+            journal.schedule_write();
+            let address = journal.site.layout.journal_block(journal.site.lane, sequence);
+            if let Some((anchor, anchor_address)) = journal.anchor_for(sequence)
+                && let Err(error) = journal.write_anchor(anchor, anchor_address).await
+            {
+                journal.stop(&format!("failed to write journal anchor: {error}"));
+                return;
+            }
+            let started = journal.world.now();
+            // A failed write is retried without Force Unit Access, so that its waiters flush.
+            let is_fua = wants_fua && journal.disk.write_fua(address, data.clone()).await.is_ok();
+            let written = match is_fua {
+                true => Ok(()),
+                false => retry::write(&journal.world, &journal.disk, address, &data).await,
+            };
+            match written {
+                Ok(()) => journal.block_written(sequence, is_fua, journal.world.now().since(started)),
+                Err(error) => journal.stop(&format!("failed to write journal: {error}")),
+            }
+        });
+    }
+
+    /// Returns the anchor to write with a block, and its address. The block waits for it, so that the journal cannot
+    /// run ahead of the anchor (S5).
+    fn anchor_for(&self, sequence: u64) -> Option<(JournalAnchor, u64)> {
+        let state = self.state.borrow();
+        let is_due = sequence.is_multiple_of(ANCHOR_INTERVAL) || sequence == state.incarnation_start;
+        if !is_due {
+            return None;
+        }
+        let address = JournalAnchor::address(&self.site.layout, self.site.lane)?;
+        Some((JournalAnchor { sequence, incarnation: state.incarnation }, address))
+    }
+
+    async fn write_anchor(&self, anchor: JournalAnchor, address: u64) -> Result<(), DiskError> {
+        let mut buffer = self.world.spare_buffer(1);
+        anchor.encode(&mut buffer, self.site.device, address);
+        retry::write(&self.world, &self.disk, address, &buffer.freeze()).await
+    }
+
+    /// Waits for the writes of this reactor iteration, and for those of the next as long as more keep arriving. A
+    /// single write is never delayed beyond its own iteration.
+    async fn collect_writes(&self) {
+        let deadline = self.world.now() + COLLECT_TIME;
+        self.world.drained().await;
+        let mut collected = 1;
+        loop {
+            let writes = self.state.borrow().queue.front().map_or(0, |block| block.state.writes.get());
+            if writes <= collected || writes >= COLLECT_WRITES || self.world.now() >= deadline {
+                return;
+            }
+            collected = writes;
+            self.world.yield_now().await;
+            self.world.drained().await;
+        }
+    }
+
+    fn should_write(&self) -> bool {
+        let state = self.state.borrow();
+        let Some(block) = state.queue.front() else { return false };
+        if self.stopped.borrow().is_some() || state.next_sequence - state.tail >= self.blocks {
+            return false;
+        }
+        let done = block.state.parallel_writes_done.get();
+        let writing = block.state.parallel_writes.get() - done;
+        if state.in_flight.len() >= BLOCKS_IN_FLIGHT {
+            return false;
+        }
+        let is_full = state.queue.len() > 1;
+        if is_full {
+            return true;
+        }
+        let awaits_data = self.saturated.get() && writing >= SATURATED_WRITES_MIN && writing > done;
+        if awaits_data {
+            return false;
+        }
+        state.in_flight.is_empty() || RECORD_BYTES - block.builder.remaining() >= self.early_bytes
+    }
+
+    /// Seals the oldest pending block if a write is still due.
+    fn seal(&self) -> Option<SealedBlock<DataOf<W>>> {
+        if !self.should_write() {
+            return None;
+        }
+        let mut state = self.state.borrow_mut();
+        if state.queue.len() == 1 {
+            self.append_marks(&mut state);
+        }
+        self.update_watermarks(&mut state);
+        let block = state.queue.pop_front()?;
+        let sequence = state.next_sequence;
+        assert!(sequence - state.tail < self.blocks, "the head never overwrites the tail");
+        debug_assert_eq!(
+            block.state.end_record(),
+            block.state.first_record + u64::from(block.builder.records()),
+            "replay numbers the records as their tickets do"
+        );
+        state.next_sequence += 1;
+        block.state.sequence.set(sequence);
+        // Only a flush also covers an anchor.
+        let wants_fua = block.state.wants_fua.get()
+            && !sequence.is_multiple_of(ANCHOR_INTERVAL)
+            && sequence != state.incarnation_start;
+        // On a volatile device a block is durable once it was flushed (S5, S6).
+        let durable = if self.volatile { state.flushed } else { state.written };
+        let landed = state.landed;
+        let header = JournalHeader {
+            sequence,
+            incarnation: state.incarnation,
+            predecessor: state.previous_crc,
+            first_record: block.state.first_record,
+            acked_through: durable - 1,
+            landed,
+        };
+        assert!(header.acked_through < sequence, "a block declares only earlier blocks durable");
+        state.landed_sent = landed;
+        let changes_shards = block.builder.changes_shards();
+        state.needs_successor = changes_shards;
+        state.first_records.push_back(block.state.first_record);
+        state.in_flight.push_back(InFlightBlock {
+            state: block.state,
+            written: false,
+            is_fua: false,
+            landed,
+            changes_shards,
+        });
+        let LaneLocation { device, layout, lane } = &self.site;
+        let (buffer, crc) =
+            block.builder.seal_with_copies(&header, &mut state.recent, layout, *device, *lane);
+        state.previous_crc = crc;
+        debug_assert!(state.in_flight.len() <= BLOCKS_IN_FLIGHT, "journal writes are bounded");
+        drop(state);
+        self.blocks_written.set(self.blocks_written.get() + 1);
+        if self.is_checkpoint_due() {
+            self.checkpoint_due.notify_one();
+        }
+        Some(SealedBlock { sequence, data: buffer.freeze(), wants_fua })
+    }
+
+    /// Handles a completed block write. Blocks are acknowledged in sequence order (S5).
+    fn block_written(self: &Rc<Self>, sequence: u64, is_fua: bool, latency: Duration) {
+        self.min_latency.update(|min| min.min(latency));
+        self.mean_latency.update(|mean| mean - mean / LATENCY_SAMPLES + latency / LATENCY_SAMPLES);
+        self.saturated
+            .set(self.mean_latency.get() > self.min_latency.get().saturating_mul(SATURATION_FACTOR));
+        let mut state = self.state.borrow_mut();
+        let index = (sequence - state.written) as usize;
+        let sent = state.in_flight.get_mut(index).expect("a block is in flight until it is written");
+        debug_assert!(!sent.written, "each block is written once");
+        sent.written = true;
+        sent.is_fua = is_fua;
+        if self.world.bug(Bug::AcknowledgeOutOfOrder) {
+            sent.state.mark_durable();
+        }
+        while state.in_flight.front().is_some_and(|sent| sent.written) {
+            let Some(sent) = state.in_flight.pop_front() else { break };
+            sent.state.mark_durable();
+            debug_assert_eq!(sent.state.sequence.get(), state.written, "blocks are acknowledged in order");
+            if sent.changes_shards {
+                state.change_written = state.written;
+            }
+            state.written += 1;
+            state.landed_written = sent.landed;
+            if sent.is_fua {
+                state.flush_fua_blocks();
+            } else {
+                state.fua_from = state.written;
+            }
+        }
+        if !self.volatile {
+            state.landed_durable = state.landed_written;
+            state.change_durable = state.change_written;
+        }
+        state.assert_ordered();
+        drop(state);
+        self.schedule_write();
+    }
+}

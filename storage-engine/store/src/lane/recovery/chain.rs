@@ -1,0 +1,179 @@
+//! Decides which version an in-doubt block has (PROTOCOL S1, S9, S20). Recovery and the offline check share this.
+
+use ashlar_io::{Bug, World};
+use smallvec::SmallVec;
+
+use crate::checksum::{Checksum, Checksummer, Fingerprint};
+use crate::format::ChangeSubject;
+use crate::format::shard::Origin;
+use crate::ids::Version;
+
+/// What identifies the contents of a block.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Contents {
+    checksum: Checksum,
+    fingerprint: Fingerprint,
+}
+
+impl Contents {
+    /// `block` is the logical index with which the checksum is seeded.
+    pub(crate) fn of(checksummer: Checksummer, block: u32, bytes: &[u8]) -> Self {
+        Self { checksum: checksummer.checksum(block, bytes), fingerprint: Fingerprint::of(bytes) }
+    }
+}
+
+/// A version that an in-doubt record gives to a block.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Candidate {
+    pub(crate) subject: ChangeSubject,
+    pub(crate) checksum: Checksum,
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// Device address of the block's copy in the write log.
+    pub(crate) log_address: Option<u64>,
+}
+
+impl Candidate {
+    /// Returns `None` for a resync copy or repair, which has no version of its own and is never committed.
+    pub(crate) fn own_version(&self) -> Option<Version> {
+        (self.subject.origin == Origin::Shard).then_some(self.subject.version)
+    }
+
+    /// Returns whether `contents` are the data of this record. A write that marks a block as lost has a checksum that
+    /// deliberately differs from its data (PROTOCOL R27).
+    fn matches(&self, contents: Contents) -> bool {
+        let Some(fingerprint) = self.fingerprint else { return self.checksum == contents.checksum };
+        let checksums = [contents.checksum, contents.checksum.withheld(), Checksum::LOST];
+        fingerprint == contents.fingerprint && checksums.contains(&self.checksum)
+    }
+}
+
+/// Reads what a device has of one block.
+pub(crate) trait BlockSource {
+    /// A failure of the whole device.
+    type Error;
+
+    /// Returns whether a power failure can leave the block torn or unreadable.
+    fn can_tear(&self) -> bool;
+
+    /// Returns the contents at a device address, or `None` for a bad sector.
+    async fn read(&mut self, address: u64) -> Result<Option<Contents>, Self::Error>;
+
+    /// Returns the block's checksum without its in-doubt records.
+    async fn landed_checksum(&mut self) -> Result<Checksum, Self::Error>;
+}
+
+/// The outcome for an in-doubt block.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Resolution<'a> {
+    pub(crate) checksum: Checksum,
+    /// Whether the data matches `checksum`, so that the block can be read.
+    pub(crate) is_intact: bool,
+    /// Whether the data is not in place, but is the copy that was read last.
+    pub(crate) is_logged: bool,
+    /// The newer records, whose data the device lacks.
+    pub(crate) not_landed: &'a [Candidate],
+}
+
+/// The versions that an in-doubt block may have.
+#[derive(Debug, Default)]
+pub(crate) struct Chain {
+    /// Oldest first.
+    candidates: SmallVec<[Candidate; 2]>,
+    /// Whether the oldest candidate is committed. It was then durable, so nothing older is acceptable (PROTOCOL S1).
+    starts_committed: bool,
+}
+
+impl Chain {
+    /// Adds the newest version so far. `committed` is the commit watermark of its shard, if that still exists.
+    pub(crate) fn push(&mut self, candidate: Candidate, committed: Option<Version>) {
+        if let Some(version) = candidate.own_version()
+            && let Some(committed) = committed
+            && version <= committed
+        {
+            self.candidates.clear();
+            self.starts_committed = true;
+        }
+        self.candidates.push(candidate);
+    }
+
+    /// Finds the newest version that the device has of the block at `address`, there or in the write log.
+    pub(crate) async fn resolve<S: BlockSource>(
+        &self,
+        world: &impl World,
+        source: &mut S,
+        address: u64,
+    ) -> Result<Resolution<'_>, S::Error> {
+        let in_place = source.read(address).await?;
+        let mut newer = 0..self.candidates.len();
+        if world.bug(Bug::CheckNewestRecordOnly) {
+            newer.start = newer.end.saturating_sub(1);
+        }
+
+        // The version in place. Most writes have landed, and then the checksum page is not needed.
+        let mut resolution = None;
+        let mut floor = None;
+        if let Some(contents) = in_place
+            && let Some(position) =
+                newer.clone().rfind(|position| self.candidates[*position].matches(contents))
+        {
+            resolution = Some(self.found(position, contents));
+            newer.start = position + 1;
+        } else if !self.starts_committed {
+            let checksum = source.landed_checksum().await?;
+            floor = Some(checksum);
+            let has_landed_version = match in_place {
+                // A block without data reads as zeroes, whatever is in its place.
+                Some(contents) => !checksum.has_data() || checksum == contents.checksum,
+                // A power failure during a fresh write can leave the sector unreadable.
+                None => !checksum.has_data() && source.can_tear(),
+            };
+            if has_landed_version {
+                let not_landed = &self.candidates[..];
+                resolution = Some(Resolution { checksum, is_intact: true, is_logged: false, not_landed });
+            }
+        }
+
+        // A newer version in the log.
+        for position in newer.rev() {
+            let candidate = &self.candidates[position];
+            let Some(log_address) = candidate.log_address else {
+                if resolution.is_none() {
+                    // All older copies were durably in place before this write, so the block is damaged. That may have
+                    // destroyed this write, which an older copy would then undo.
+                    break;
+                }
+                continue;
+            };
+            match source.read(log_address).await? {
+                Some(contents) if candidate.matches(contents) => {
+                    return Ok(Resolution { is_logged: true, ..self.found(position, contents) });
+                }
+                // No crash explains the bad sector, and the write may have been flushed.
+                None if !source.can_tear() => return Ok(self.damaged(in_place, floor)),
+                _ => {}
+            }
+        }
+        Ok(resolution.unwrap_or_else(|| self.damaged(in_place, floor)))
+    }
+
+    /// Returns the outcome if the block has the data of the candidate at `position`, which is `contents`.
+    fn found(&self, position: usize, contents: Contents) -> Resolution<'_> {
+        let checksum = self.candidates[position].checksum;
+        Resolution {
+            checksum,
+            is_intact: checksum == contents.checksum,
+            is_logged: false,
+            not_landed: &self.candidates[position + 1..],
+        }
+    }
+
+    /// Returns the outcome if no acceptable version was found. The block keeps the newest checksum, by which another
+    /// replica's data can be recognized, unless an outdated version would pass for that.
+    fn damaged(&self, in_place: Option<Contents>, floor: Option<Checksum>) -> Resolution<'_> {
+        let newest = self.candidates.last().map(|candidate| candidate.checksum).or(floor);
+        let newest = newest.expect("a committed chain has a candidate");
+        let is_ambiguous = in_place.is_some_and(|contents| contents.checksum == newest);
+        let checksum = if is_ambiguous || floor == Some(Checksum::LOST) { Checksum::LOST } else { newest };
+        Resolution { checksum, is_intact: false, is_logged: false, not_landed: &[] }
+    }
+}

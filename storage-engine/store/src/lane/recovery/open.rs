@@ -1,0 +1,136 @@
+//! Opens a lane: runs the steps of recovery in order, and builds each part as soon as its state is known.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_io::{Bug, World};
+use rustc_hash::FxHashMap;
+
+use super::Recovery;
+use super::error::OpenError;
+use super::load::{read_root, replay};
+use super::losses::Losses;
+use super::replay::{PendingRecord, Replay};
+use super::scan::JournalEnd;
+use crate::format::shard::ShardSlot;
+use crate::format::{Record, Root, Slab};
+use crate::lane::base::LaneBase;
+use crate::lane::checkpoint::Checkpointer;
+use crate::lane::device::LaneDevice;
+use crate::lane::flush::FlushCoalescer;
+use crate::lane::handle::Lane;
+use crate::lane::journal::{Journal, MarkSource, ResumePoint};
+use crate::lane::metadata::LaneMetadata;
+use crate::lane::slabs::SlabMap;
+use crate::lane::tables::shards::Uncommitted;
+use crate::lane::types::{LaneConfig, LaneLocation, ShardReport};
+use crate::qos::{FairQueue, Scope};
+
+impl<W: World> Lane<W> {
+    /// Opens and recovers a lane. On return the recovered state is durable, and [`Lane::reports`] lists the records
+    /// that replication must reconcile.
+    ///
+    /// # Errors
+    /// Fails on an I/O error or unrecoverable metadata corruption.
+    pub async fn open(
+        world: W,
+        disk: W::Disk,
+        site: LaneLocation,
+        slabs: Arc<SlabMap>,
+        config: LaneConfig,
+    ) -> Result<Self, OpenError> {
+        // A killed process may have left unflushed writes in the device cache. Recovery reads them and the first new
+        // journal block declares them durable, so flush first (PROTOCOL S5, S6).
+        let flushes = FlushCoalescer::new(world.clone(), disk.clone(), site.lane, Arc::clone(&slabs.flushes));
+        flushes.flush().await?;
+        let mut losses = Losses::default();
+        let root = read_root(&world, &disk, &site, &mut losses).await?;
+        let (replay, end) = replay(&world, &disk, &site, &slabs, &root, config, &mut losses).await?;
+        let resume = resume_point(&world, &root, &replay, &end);
+        let journal =
+            Journal::new(world.clone(), disk.clone(), site, config.early_bytes, Rc::clone(&flushes), resume);
+        journal.set_recovered(end.first_records, end.recent);
+
+        let Replay { tables, cache, window, tails, released, lost_headers, damage, .. } = replay;
+        let queue = FairQueue::new(Scope::Lane {
+            device: Arc::clone(&slabs.contention),
+            throttle: Arc::clone(&slabs.throttle),
+        });
+        let device = LaneDevice::new(world, disk, site, config, Rc::clone(&journal));
+        let base = LaneBase::new(device, slabs, flushes, journal, tables);
+        let metadata = LaneMetadata::new(&base, cache, damage, config.index_bytes);
+        let checkpointer = Checkpointer::new(&base, &metadata, root.generation);
+        let recovery = Recovery::new(&base, &metadata, &checkpointer);
+
+        let Findings { reports, result } = recovery.examine(&root, window, tails, &mut losses).await?;
+        recovery.persist(&result, lost_headers, released, &losses).await?;
+        Ok(Self::start(base, metadata, queue, checkpointer, reports))
+    }
+}
+
+/// What recovery has found out about the records that were in doubt.
+struct Findings {
+    reports: Vec<ShardReport>,
+    /// The records with which a later replay reaches the same state.
+    result: Vec<Record<'static>>,
+}
+
+impl<W: World> Recovery<W> {
+    /// Completes the state in memory, from the records in doubt and the metadata that was lost. Journals nothing.
+    async fn examine(
+        &self,
+        root: &Root,
+        window: VecDeque<(u64, PendingRecord)>,
+        tails: FxHashMap<ShardSlot, Vec<Uncommitted>>,
+        losses: &mut Losses,
+    ) -> Result<Findings, OpenError> {
+        let (missing, mut result) = self.resolve_in_doubt(window, losses).await?;
+        self.free_orphans(losses);
+        // Lost metadata may have hidden changes that the summaries reflect.
+        let summaries = if losses.any() { &[][..] } else { &root.summaries };
+        self.index.index_packs(summaries, &mut losses.maps).await?;
+        if losses.any() && self.device.world.bug(Bug::FailDeviceOnBadMetadata) {
+            return Err(OpenError::Damaged { lane: self.device.site.lane });
+        }
+        let reports = self.build_reports(tails, &missing).await?;
+        self.mark_damage(losses);
+        self.list_new_slabs(root, &mut result);
+        self.checkpointer.assert_consistent();
+        Ok(Findings { reports, result })
+    }
+
+    /// Makes the recovered state durable in a new incarnation, and prepares the lane for writes.
+    async fn persist(
+        &self,
+        result: &[Record<'_>],
+        lost_headers: Vec<(Slab, u64)>,
+        released: Vec<(Slab, u64)>,
+        losses: &Losses,
+    ) -> Result<(), OpenError> {
+        let marks: Rc<dyn MarkSource<W::Buffer>> = Rc::clone(&self.tables) as _;
+        self.journal.set_marks(&marks);
+        self.restore_headers(lost_headers).await?;
+        self.begin_incarnation(result, released).await?;
+        if losses.any() || !self.damage.state().is_empty() {
+            Box::pin(self.replace_roots()).await?;
+        }
+        Ok(self.allocator.prepare_log().await?)
+    }
+}
+
+/// Returns where the new incarnation continues the journal that was replayed.
+fn resume_point(world: &impl World, root: &Root, replay: &Replay, end: &JournalEnd) -> ResumePoint {
+    ResumePoint {
+        sequence: end.sequence,
+        tail: end.tail,
+        record: end.next_record,
+        landed: replay.window.front().map_or(end.next_record, |(number, _)| end.next_record.min(*number)),
+        incarnation: match world.bug(Bug::KeepOldIncarnation) {
+            true => end.incarnation.max(1),
+            false => end.incarnation + 1,
+        },
+        oldest_incarnation: root.incarnation,
+        previous_crc: end.crc,
+    }
+}

@@ -1,0 +1,161 @@
+//! The choice between fresh, record-first and logged writes, and what each costs.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use ashlar_io::World;
+use ashlar_store::EXTENT_BLOCKS;
+use futures_util::future::{join, join_all};
+
+use super::setup::{Checksums, Drive, OLD, Part, Setup, run, run_all};
+use crate::lane::blocks;
+use crate::lane::fixture::extent;
+
+/// Numbers of writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Methods {
+    fresh: u64,
+    record_first: u64,
+    logged: u64,
+}
+
+const NONE: Methods = Methods { fresh: 0, record_first: 0, logged: 0 };
+const FRESH: Methods = Methods { fresh: 1, ..NONE };
+const RECORD_FIRST: Methods = Methods { record_first: 1, ..NONE };
+const LOGGED: Methods = Methods { logged: 1, ..NONE };
+
+async fn methods(setup: &Setup, work: impl Future) -> Methods {
+    let before = setup.lane.counters();
+    work.await;
+    let after = setup.lane.counters();
+    Methods {
+        fresh: after.fresh_writes - before.fresh_writes,
+        record_first: after.record_first_writes - before.record_first_writes,
+        logged: after.logged_writes - before.logged_writes,
+    }
+}
+
+#[test]
+fn first_write_is_fresh_and_its_overwrite_is_logged() {
+    run_all(async |setup: Setup| {
+        let write = async |range| setup.write_to(extent(1), range, 2).await.expect("write blocks");
+        assert_eq!(methods(&setup, write(blocks(0, 1))).await, FRESH);
+        assert_eq!(methods(&setup, write(blocks(1, 4))).await, FRESH);
+        assert_eq!(methods(&setup, write(blocks(0, 1))).await, LOGGED);
+        assert_eq!(methods(&setup, write(blocks(4, 2))).await, LOGGED, "one of the blocks has data");
+    });
+}
+
+#[test]
+fn deep_queue_is_record_first_beyond_the_limit_of_the_drive() {
+    for (drive, limit) in [(Drive::Protected, 8), (Drive::Consumer, 256)] {
+        run(drive, Checksums::Distinct, async move |setup: Setup| {
+            let shallow = methods(&setup, setup.write_concurrently(blocks(0, limit), 2)).await;
+            assert_eq!(shallow, Methods { logged: limit.into(), ..NONE });
+            setup.wait_until_idle().await;
+            let deep = methods(&setup, setup.write_concurrently(blocks(0, limit + 100), 3)).await;
+            assert_eq!(deep, Methods { fresh: 0, record_first: 100, logged: limit.into() });
+        });
+    }
+}
+
+#[test]
+fn large_write_to_a_protected_drive_is_written_once() {
+    run(Drive::Protected, Checksums::Distinct, async |setup: Setup| {
+        assert_eq!(methods(&setup, setup.write(blocks(0, 32), 2)).await, RECORD_FIRST);
+        assert!(setup.take_writes().iter().all(|write| write.part != Part::Copy));
+    });
+}
+
+#[test]
+fn drive_that_tears_logs_every_overwrite() {
+    run(Drive::Tearing, Checksums::Distinct, async |setup: Setup| {
+        let used = methods(&setup, setup.write_concurrently(blocks(0, 600), 2)).await;
+        assert_eq!(used, Methods { logged: 600, ..NONE });
+    });
+}
+
+/// Otherwise the write-back of the older version could land on top of it.
+#[test]
+fn write_over_a_waiting_block_is_logged_in_a_deep_queue() {
+    run(Drive::Consumer, Checksums::Equal, async |setup: Setup| {
+        setup.write(blocks(0, 1), 2).await;
+        let burst = setup.write_concurrently(blocks(100, 300), 3);
+        let used = methods(&setup, join(burst, setup.write(blocks(0, 2), 3))).await;
+        assert_eq!(used, Methods { fresh: 0, record_first: 300 - 256, logged: 256 + 1 });
+        setup.wait_until_idle().await;
+        assert_eq!(setup.in_place(0), 3);
+    });
+}
+
+#[test]
+fn zeroed_block_is_fresh_only_after_a_flush() {
+    run(Drive::Consumer, Checksums::Distinct, async |setup: Setup| {
+        setup.fixture.zero(&setup.lane, setup.shard, extent(0), blocks(0, 2)).await.expect("zero blocks");
+        assert_eq!(methods(&setup, setup.write(blocks(0, 1), 2)).await, LOGGED);
+        setup.lane.flush().await.expect("flush lane");
+        assert_eq!(methods(&setup, setup.write(blocks(1, 1), 2)).await, FRESH);
+    });
+}
+
+#[test]
+fn logged_write_needs_no_flush_and_is_not_written_back_before_one() {
+    run(Drive::Consumer, Checksums::Distinct, async |setup: Setup| {
+        let flushes = setup.fixture.device.flushes();
+        setup.write(blocks(0, 1), 2).await;
+        setup.fixture.world().sleep(Duration::from_millis(10)).await;
+        assert_eq!(setup.fixture.device.flushes(), flushes);
+        assert_eq!(setup.in_place(0), OLD);
+        setup.lane.flush().await.expect("flush lane");
+        setup.fixture.world().sleep(Duration::from_millis(10)).await;
+        assert_eq!(setup.in_place(0), 2);
+        assert_eq!(setup.fixture.device.flushes(), flushes + 1, "write-back has no flush of its own");
+    });
+}
+
+#[test]
+fn hot_block_is_written_back_about_once_per_flush() {
+    run(Drive::Consumer, Checksums::Equal, async |setup: Setup| {
+        let before = setup.fixture.device.flushes();
+        for round in 0..2000 {
+            let version = setup.write(blocks(0, 1), 2 + (round % 200) as u8).await;
+            setup.lane.mark_committed(setup.shard, version);
+        }
+        let flushes = setup.fixture.device.flushes() - before;
+        let in_place = setup.take_writes().iter().filter(|write| write.part == Part::InPlace).count() as u64;
+        // Most are those of checkpoints, because the journal is small.
+        assert!(flushes <= 2000 / 20, "{flushes} flushes");
+        assert!((1..=flushes).contains(&in_place), "{in_place} writes in place for {flushes} flushes");
+        setup.wait_until_idle().await;
+        assert_eq!(setup.in_place(0), 201);
+    });
+}
+
+#[test]
+fn slow_device_neither_exceeds_the_memory_bound_nor_stalls() {
+    const WRITERS: u32 = 16;
+    const WRITE_TIME: Duration = Duration::from_millis(2);
+    for drive in Drive::ALL {
+        run(drive, Checksums::Distinct, async move |setup: Setup| {
+            let world = setup.fixture.world();
+            let most_blocks = Cell::new(0);
+            let longest = Cell::new(Duration::ZERO);
+            setup.fixture.device.set_slowdown(Duration::ZERO, WRITE_TIME);
+            // Together, the writers fill the log several times.
+            let writer = async |number: u32| {
+                for value in 2..40 {
+                    let start = world.now();
+                    let first = number * (EXTENT_BLOCKS / WRITERS) + u32::from(value % 4) * 16;
+                    let version = setup.write(blocks(first, 16), value).await;
+                    setup.lane.mark_committed(setup.shard, version);
+                    longest.update(|time| time.max(world.now().since(start)));
+                    most_blocks.update(|count| count.max(setup.lane.counters().log_blocks));
+                }
+            };
+            join_all((0..WRITERS).map(writer)).await;
+            assert!(most_blocks.get() <= 1024, "{drive:?}: {} blocks waited", most_blocks.get());
+            // A write that depended on the periodic task would take up to 500 ms.
+            assert!(longest.get() < 50 * WRITE_TIME, "{drive:?}: a write took {:?}", longest.get());
+        });
+    }
+}

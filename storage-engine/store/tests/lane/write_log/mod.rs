@@ -1,0 +1,8 @@
+//! Tests that a lane recovers every block by itself, whichever way it was written (PROTOCOL S2, S9, S20).
+
+mod interleavings;
+mod methods;
+mod recovery;
+mod setup;
+mod space;
+mod visibility;
