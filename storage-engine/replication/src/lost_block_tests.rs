@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
-use ashlar_store::{ExtentIndex, Layer, Version};
+use ashlar_store::{EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 use futures_util::future::{Either, select};
 
 use crate::fake::{
@@ -303,6 +303,21 @@ fn extent_with_a_lost_block_is_verified_again_only_after_new_damage() {
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 1), 2).await;
         damaged.lose_checksum(ExtentIndex(0), 0);
         assert_eq!(find_and_repair().await.repaired, 1);
+    });
+}
+
+#[test]
+fn holes_that_have_lost_their_checksums_are_repaired_with_one_update() {
+    run(async |world| {
+        let (mirror, volume) = written(&world, 2).await;
+        let damaged = &mirror.peers[0];
+        for block in 8..EXTENT_BLOCKS {
+            damaged.lose_checksum(ExtentIndex(0), block);
+        }
+        damaged.updates.set(0);
+        shard(&volume).verify(ExtentIndex(0)).await.expect("verify extent");
+        assert_eq!(damaged.updates.get(), 1);
+        assert_eq!(volume.counts().corrupted, 0);
     });
 }
 

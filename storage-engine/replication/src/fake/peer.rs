@@ -66,6 +66,7 @@ pub(crate) struct MemoryPeer {
     /// Whether the lease has expired. Cleared by a successful renewal.
     pub(crate) lease_expired: Cell<bool>,
     pub(crate) flushes: Cell<u32>,
+    pub(crate) updates: Cell<u32>,
     pub(crate) reads: Cell<u32>,
     pub(crate) blocks_read: Cell<u32>,
     /// Number of upcoming reads that report a spurious checksum mismatch.
@@ -98,6 +99,7 @@ impl MemoryPeer {
             is_volatile: Cell::default(),
             lease_expired: Cell::default(),
             flushes: Cell::default(),
+            updates: Cell::default(),
             reads: Cell::default(),
             blocks_read: Cell::default(),
             misreads: Cell::default(),
@@ -309,6 +311,7 @@ impl Peer<SimWorld> for MemoryPeer {
             in_flight.swap_remove(index.expect("update is in flight"));
         }
         ready?;
+        self.updates.update(|count| count + 1);
         if let Some(changes) = &mut *self.changes.borrow_mut() {
             changes.record(update);
         }

@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use ashlar_io::World;
 use ashlar_store::{Checksum, Delta, ExtentIndex};
+use futures_util::future::join_all;
 
 use super::error::ShardError;
 use super::state::ShardState;
@@ -16,6 +17,9 @@ use crate::history::DeltaExtent;
 use crate::member::Member;
 use crate::peer::{Condition, Peer, PeerError, ReplicaReport};
 use crate::range_lock::RangeLock;
+
+/// Number of extents that a shard repairs at once. They share the flushes that each repair waits for.
+const CONCURRENT_REPAIRS: usize = 8;
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Returns the report of a replica that may have been reopened. A damaged one is told the highest layer, because it
@@ -100,6 +104,19 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         if !self.damage.has_pending() {
             return Ok(());
         }
+        // No task is canceled, because it would drop its extent.
+        for outcome in join_all((0..CONCURRENT_REPAIRS).map(|_| self.repair_pending())).await {
+            outcome?;
+        }
+        // A replica that has failed may have been skipped, and is compared by its resync.
+        for member in self.members.in_sync().iter().filter(|member| member.failure.borrow().is_none()) {
+            let lock = self.watch_lock();
+            let _repeated_after_next_takeover = self.call(member, &lock, member.peer.mark_compared()).await;
+        }
+        Ok(())
+    }
+
+    async fn repair_pending(self: &Rc<Self>) -> Result<(), ShardError> {
         while let Some(extent) = self.damage.take_pending() {
             match self.verify(extent).await {
                 Ok(()) => self.damage.mark_repaired(extent),
@@ -110,11 +127,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
             }
             self.world.yield_now().await;
-        }
-        // A replica that has failed may have been skipped, and is compared by its resync.
-        for member in self.members.in_sync().iter().filter(|member| member.failure.borrow().is_none()) {
-            let lock = self.watch_lock();
-            let _repeated_after_next_takeover = self.call(member, &lock, member.peer.mark_compared()).await;
         }
         Ok(())
     }

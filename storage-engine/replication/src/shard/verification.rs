@@ -3,13 +3,14 @@
 use std::rc::Rc;
 
 use ashlar_io::World;
-use ashlar_store::{Blocks, ExtentIndex, Layer};
+use ashlar_store::qos::Urgency;
+use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use super::error::ShardError;
 use super::state::{Shard, ShardState};
 use crate::peer::Peer;
 use crate::range_lock::LockMode;
-use crate::runs::{chunks, max_read_blocks};
+use crate::runs::{chunks, group_runs, max_read_blocks};
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
     /// Verifies and repairs blocks in the delta of `layer` on all in-sync replicas.
@@ -44,10 +45,38 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         selected
     }
 
+    /// Repairs the blocks that have lost their checksums on one in-sync replica, and have no data on another. Most
+    /// uncertain blocks are such holes, and each repair waits for a flush, so this handles whole runs without reading.
+    /// What fails here is left to the verification.
+    async fn restore_holes(self: &Rc<Self>, layer: Layer, index: ExtentIndex) {
+        for member in self.members.in_sync() {
+            // One block stands for the checksums and the records.
+            self.pace(&member, 1, Urgency::Maintenance).await;
+            let lock = self.lock(index, Blocks::ALL, LockMode::Exclusive).await;
+            let Some(extent) = self.in_layer(layer, index) else { return };
+            let Ok(own) = self.checksums(&member, &lock, extent).await else { continue };
+            if !own.contains(&Checksum::LOST) {
+                continue;
+            }
+            let contents = self.contents(&lock, extent).await;
+            let content_if_lost = |block: u32| {
+                if own[block as usize] == Checksum::LOST { contents[block as usize] } else { None }
+            };
+            for (run, content) in group_runs(Blocks::ALL, EXTENT_BLOCKS, content_if_lost) {
+                if let Some(kind) = content.and_then(|content| content.update(run))
+                    && self.apply_to_one(&lock, &member, extent, kind).await.is_err()
+                {
+                    break;
+                }
+            }
+        }
+    }
+
     /// See [`Shard::verify`].
     pub(super) async fn verify(self: &Rc<Self>, extent: ExtentIndex) -> Result<(), ShardError> {
         let mut outcome = Ok(());
         for layer in self.views() {
+            self.restore_holes(layer, extent).await;
             for chunk in self.chunks_to_verify(layer, extent).await {
                 self.pace_in_sync(chunk.count()).await;
                 if self.is_identical(layer, extent, chunk).await {
