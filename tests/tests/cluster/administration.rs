@@ -170,7 +170,7 @@ fn cli_replaces_a_device() {
     let new = fixture.node(0).directory().join("new");
     let new = new.to_str().expect("valid UTF-8");
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("new"));
-    // Staging takes 192 MiB of this device.
+    // The write logs take 128 MiB of this device.
     succeed(ashlar().args([
         "device",
         "format",
@@ -182,7 +182,7 @@ fn cli_replaces_a_device() {
         new,
     ]));
     // With a replica on every node, the data must stay in the pool, and the new device is too small for it.
-    fixture.run(&["volume", "create", "everywhere", "--size", "800m", "--replicas", "3", "--host", HOST]);
+    fixture.run(&["volume", "create", "everywhere", "--size", "864m", "--replicas", "3", "--host", HOST]);
     wait_until("all replicas are in sync", || fixture.is_healthy("everywhere"));
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
     assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
