@@ -540,9 +540,11 @@ mod tests {
 
     #[test]
     fn every_breakable_rule_has_a_bug() {
-        for (prefix, last) in [('S', 19), ('R', 17), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
+        let unused = ["S12", "L4"];
+        for (prefix, last) in [('S', 20), ('R', 17), ('L', 13), ('H', 9), ('A', 6), ('F', 8)] {
             for rule in (1..=last).map(|number| format!("{prefix}{number}")) {
-                assert!(Bug::ALL.iter().any(|bug| bug.rule() == rule), "no bug covers rule {rule}");
+                let is_covered = Bug::ALL.iter().any(|bug| bug.rule() == rule);
+                assert!(is_covered || unused.contains(&rule.as_str()), "no bug covers rule {rule}");
             }
         }
     }

@@ -35,7 +35,7 @@ const EPOCH: [u8; 4] = 1_u32.to_le_bytes();
 
 fn hello() -> Vec<u8> {
     let ids = [PRIMARY.cluster, PRIMARY.node.0, PRIMARY.instance.0].map(|id| id.into_bytes());
-    [&2_u32.to_le_bytes(), ids.as_flattened(), &[0; 2]].concat()
+    [&3_u32.to_le_bytes(), ids.as_flattened(), &[0; 2]].concat()
 }
 
 fn take_over() -> Vec<u8> {
@@ -122,8 +122,7 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: u8, blocks: u8, body: &[u8]| [&[kind, blocks], &string(body)[..]].concat();
     let version = |sequence: u64| [&EPOCH[..], &sequence.to_le_bytes()].concat();
-    let apply =
-        |sequence, change: &[u8]| [&[1, 0, 0, 0, 0], &version(sequence)[..], &[0, 0], change].concat();
+    let apply = |sequence, change: &[u8]| [&[1, 0, 0, 0, 0], &version(sequence)[..], &[0], change].concat();
     let checksum =
         Checksummer::new(ExtentId { segment: SEGMENT, index: ExtentIndex(0) }).checksum(0, &[1; 4096]);
     let write = [&[0, 0, 0, 1, 0, 1, 0, 0, 0], &checksum.0.to_le_bytes()[..]].concat();
@@ -138,7 +137,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         vec![4, 0, 0, 0, 0],
         read(5),
         [&[7, 1], &version(1)[..]].concat(),
-        vec![8, 1],
+        vec![8],
         vec![9],
         vec![10],
         read(20),
