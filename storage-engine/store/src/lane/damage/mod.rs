@@ -133,7 +133,8 @@ impl<W: World> DamageTracker<W> {
     }
 
     /// Adds the extents with uncertain blocks in `delta` to a sorted listing. They need a comparison, and count as
-    /// changed by the newest version that may have been lost, so that a resync neither skips nor frees them (PROTOCOL R5).
+    /// changed by the newest version that may have been lost, so that a resync neither skips nor frees them (PROTOCOL
+    /// R5).
     pub(super) fn add_uncertain_extents(
         &self,
         slot: ShardSlot,

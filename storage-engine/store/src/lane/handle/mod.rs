@@ -202,8 +202,8 @@ impl<W: World> Lane<W> {
         self.0.base.journal.checkpoint_due.notify_all();
     }
 
-    /// Shuts down the lane: stops background tasks, empties the write log and writes a final checkpoint. No I/O may be in
-    /// flight.
+    /// Shuts down the lane: stops background tasks, empties the write log and writes a final checkpoint. No I/O may be
+    /// in flight.
     ///
     /// # Errors
     /// Fails if the lane has stopped or the checkpoint cannot be written.

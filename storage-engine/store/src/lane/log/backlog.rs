@@ -148,8 +148,8 @@ impl<D: Data> Backlog<D> {
         Some(self.entries.front()?.write.as_ref()?.durable_at)
     }
 
-    /// Selects the oldest entries that are durable at `now`, and appends their in-place writes to `writes`. These do not
-    /// overlap: of a block that the batch has several times, only the newest version is written.
+    /// Selects the oldest entries that are durable at `now`, and appends their in-place writes to `writes`. These do
+    /// not overlap: of a block that the batch has several times, only the newest version is written.
     pub(super) fn begin_batch(
         &mut self,
         now: FlushSequence,
