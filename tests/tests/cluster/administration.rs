@@ -187,7 +187,7 @@ fn cli_replaces_a_device() {
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
     assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
     fixture.run(&["volume", "delete", "everywhere", "--yes"]);
-    fixture.run(&["volume", "create", "small", "--size", "64m", "--replicas", "3", "--host", HOST]);
+    fixture.run(&["volume", "create", "small", "--size", "32m", "--replicas", "3", "--host", HOST]);
     wait_until("all replicas are in sync", || fixture.is_healthy("small"));
     let response = fixture.run(&["device", "replace", &old, new]);
     assert!(response.contains("added to pool fast") && response.contains("removed ("), "{response}");

@@ -7,7 +7,7 @@ use ashlar_sim::Simulation;
 use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_store::format::JournalAnchor;
-use ashlar_store::lane::ReadData;
+use ashlar_store::lane::{LaneConfig, ReadData};
 use futures_util::future::join;
 
 use crate::lane::blocks;
@@ -126,5 +126,55 @@ fn recreated_shard_has_no_recovery_report() {
         lane.remove_shard(slot).await.expect("remove shard");
         fixture.shard(&lane).await;
         assert!(lane.report(id).is_none());
+    });
+}
+
+/// Replay ends at the first block that was never written (PROTOCOL S5).
+#[test]
+fn write_is_not_acknowledged_ahead_of_an_earlier_journal_block() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open_with(LaneConfig { early_bytes: 1, ..LaneConfig::default() }).await;
+        let shard = fixture.shard(&lane).await;
+        fixture.write(&lane, shard, extent(0), blocks(0, 1), 1).await.expect("allocate extent");
+        fixture.delay_journal();
+        let delayed = fixture.clone();
+        let delayed_lane = lane.clone();
+        fixture.world().spawn(async move {
+            delayed.write(&delayed_lane, shard, extent(0), blocks(1, 1), 2).await.expect("write block");
+        });
+        fixture.world().sleep(Duration::from_millis(1)).await;
+        fixture.write(&lane, shard, extent(0), blocks(2, 1), 3).await.expect("write block");
+        fixture.lose_power();
+        drop(lane);
+        let read = fixture.open().await.read(extent(0), blocks(2, 1)).await;
+        assert!(matches!(&read, Ok(ReadData::Buffer(data)) if data[..] == filled(1, 3)), "{read:?}");
+    });
+}
+
+/// Writes leave a reserve in the journal for the records that release space (PROTOCOL S15).
+#[test]
+fn extent_is_freed_while_writes_wait_for_a_checkpoint() {
+    run(async |fixture: Fixture| {
+        let lane = fixture.open().await;
+        let shard = fixture.shard(&lane).await;
+        for index in 0..2 {
+            fixture.write(&lane, shard, extent(index), blocks(0, 1), 1).await.expect("allocate extent");
+        }
+        fixture.checkpoint(&lane).await;
+        let checkpoints = lane.counters().checkpoints;
+        // The next checkpoint needs all retries for its only checksum page, which takes over half a second.
+        fixture.delay_data(3);
+        let busy = fixture.clone();
+        let busy_lane = lane.clone();
+        fixture.world().spawn(async move {
+            while busy_lane.counters().checkpoints == checkpoints {
+                busy.zero(&busy_lane, shard, extent(0), blocks(0, 1)).await.expect("append a record");
+            }
+        });
+        fixture.world().sleep(Duration::from_millis(100)).await;
+        let journal_blocks = fixture.layout.journal(0).blocks;
+        assert!(lane.counters().journal_writes > journal_blocks * 4 / 5, "the journal is nearly full");
+        fixture.free(&lane, shard, extent(1)).await.expect("free extent");
+        assert_eq!(lane.counters().checkpoints, checkpoints);
     });
 }

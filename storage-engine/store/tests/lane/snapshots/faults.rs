@@ -178,6 +178,29 @@ fn draining_survives_repeated_power_loss() {
     }
 }
 
+/// A cell is released only after its copy in the home has landed (SNAPSHOTS L9).
+#[test]
+fn folding_survives_a_power_loss() {
+    for seed in 0..64 {
+        run_in(
+            &Simulation::new(seed),
+            DeviceSettings::volatile(DEVICE_BLOCKS),
+            1,
+            async |fixture: Fixture| {
+                let (lane, mut volume) = one_snapshot(&fixture).await;
+                lane.settle().await.expect("settle changes");
+                volume.retention.snapshots.clear();
+                let reclaimed = volume.clone();
+                fixture.world().spawn(async move { drop(reclaimed.reclaim(&lane).await) });
+                let delay = Duration::from_micros(fixture.simulation.random().below(6000));
+                fixture.simulation.world().sleep(delay).await;
+                fixture.lose_power();
+                assert_head(&fixture.layered_lane().await, &volume).await;
+            },
+        );
+    }
+}
+
 #[test]
 fn folding_is_deferred_without_space_for_the_home() {
     run(async |fixture: Fixture| {
