@@ -1,5 +1,6 @@
 //! Recovery tests for crashes that random schedules rarely produce, and for large journals (PROTOCOL S1, S2, S5, S7).
 
+use std::pin::pin;
 use std::time::Duration;
 
 use ashlar_io::World;
@@ -8,7 +9,7 @@ use ashlar_sim::disk::{Content, DeviceSettings};
 use ashlar_sim::fault_matrix::Zone;
 use ashlar_store::format::JournalAnchor;
 use ashlar_store::lane::{LaneConfig, ReadData};
-use futures_util::future::join;
+use futures_util::future::{Either, join, select};
 
 use crate::lane::blocks;
 use crate::lane::fixture::{DEVICE_BLOCKS, Fixture, extent, filled, run, run_in};
@@ -174,7 +175,10 @@ fn extent_is_freed_while_writes_wait_for_a_checkpoint() {
         fixture.world().sleep(Duration::from_millis(100)).await;
         let journal_blocks = fixture.layout.journal(0).blocks;
         assert!(lane.counters().journal_writes > journal_blocks * 4 / 5, "the journal is nearly full");
-        fixture.free(&lane, shard, extent(1)).await.expect("free extent");
+        let world = fixture.world();
+        let free = pin!(fixture.free(&lane, shard, extent(1)));
+        let timeout = pin!(world.sleep(Duration::from_millis(100)));
+        assert!(matches!(select(free, timeout).await, Either::Left((Ok(_), _))), "the free waits too");
         assert_eq!(lane.counters().checkpoints, checkpoints);
     });
 }
