@@ -1,6 +1,6 @@
 //! Verifies the data blocks of one extent for the offline check, with the same result as recovery (PROTOCOL S2, S20).
 
-use ashlar_io::{BLOCK_BYTES, Disk, DiskError, Tearing, World};
+use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
 use super::block_io::BlockIo;
 use super::lane_view::{JournaledBlock, LaneView};
@@ -118,10 +118,6 @@ struct BlockReader<'a, W: World> {
 
 impl<W: World> BlockSource for BlockReader<'_, W> {
     type Error = DiskError;
-
-    fn can_tear(&self) -> bool {
-        self.check.superblock.non_atomic_writes || self.check.io.disk.geometry().tearing == Tearing::Torn
-    }
 
     async fn read(&mut self, address: u64) -> Result<Option<Contents>, DiskError> {
         let check = self.check;

@@ -52,9 +52,6 @@ pub(crate) trait BlockSource {
     /// A failure of the whole device.
     type Error;
 
-    /// Returns whether a power failure can leave the block torn or unreadable.
-    fn can_tear(&self) -> bool;
-
     /// Returns the contents at a device address, or `None` for a bad sector.
     async fn read(&mut self, address: u64) -> Result<Option<Contents>, Self::Error>;
 
@@ -121,12 +118,9 @@ impl Chain {
         } else if !self.starts_committed {
             let checksum = source.landed_checksum().await?;
             floor = Some(checksum);
-            let has_landed_version = match in_place {
-                // A block without data reads as zeroes, whatever is in its place.
-                Some(contents) => !checksum.has_data() || checksum == contents.checksum,
-                // A power failure during a fresh write can leave the sector unreadable.
-                None => !checksum.has_data() && source.can_tear(),
-            };
+            // A block without data reads as zeroes, whatever is in its place.
+            let has_landed_version =
+                in_place.is_some_and(|contents| !checksum.has_data() || checksum == contents.checksum);
             if has_landed_version {
                 let not_landed = &self.candidates[..];
                 resolution = Some(Resolution { checksum, is_intact: true, is_logged: false, not_landed });
@@ -148,9 +142,9 @@ impl Chain {
                 Some(contents) if candidate.matches(contents) => {
                     return Ok(Resolution { is_logged: true, ..self.found(position, contents) });
                 }
-                // No crash explains the bad sector, and the write may have been flushed.
-                None if !source.can_tear() => return Ok(self.damaged(in_place, floor)),
-                _ => {}
+                // The write may have been flushed, so the older version must not take its place.
+                None => return Ok(self.damaged(in_place, floor)),
+                Some(_) => {}
             }
         }
         Ok(resolution.unwrap_or_else(|| self.damaged(in_place, floor)))

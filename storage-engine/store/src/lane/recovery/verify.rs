@@ -84,10 +84,6 @@ struct VersionReader<'a, W: World> {
 impl<W: World> BlockSource for VersionReader<'_, W> {
     type Error = LaneError;
 
-    fn can_tear(&self) -> bool {
-        self.recovery.device.tears_blocks
-    }
-
     async fn read(&mut self, address: u64) -> Result<Option<Contents>, LaneError> {
         let (id, logical) = self.recovery.tables.borrow().logical_address(self.key.extent, self.key.block);
         self.last_read = self.recovery.read_block(address).await?;

@@ -131,17 +131,13 @@ fn torn_copy_is_ignored() {
 }
 
 #[test]
-fn unreadable_copy_is_damage_unless_the_drive_tears() {
+fn unreadable_copy_is_damage() {
     for drive in Drive::ALL {
         for checksums in Checksums::ALL {
             run(drive, checksums, async move |mut setup: Setup| {
                 let copy = setup.crash_during_overwrite(&[Part::Record, Part::Copy]).await;
                 setup.fixture.device.make_unreadable(copy);
-                if drive == Drive::Tearing {
-                    setup.assert_recovers(OLD).await;
-                } else {
-                    setup.assert_damaged().await;
-                }
+                setup.assert_damaged().await;
             });
         }
     }
