@@ -147,8 +147,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             extent.delta.or_else(|| history.delta_of(Layer::BASE)).unwrap_or(Delta::single(Layer::BASE));
         // Clones read snapshots without this primary. They cannot have seen a block that has no checksum.
         let mut in_sync = inspections.iter().filter(|inspection| inspection.role.is_required());
-        let is_hidden_from_clones = history.head() == Head::Live(delta.last())
-            || in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
+        let has_no_checksum = in_sync.all(|inspection| inspection.block(block).stored == Checksum::LOST);
+        let is_hidden_from_clones = history.head() == Head::Live(delta.last()) || has_no_checksum;
         let single = Blocks::new(block, 1).expect("an inspected block is within its extent");
         let is_unseen = delta.last() >= history.opened_in
             && is_hidden_from_clones
@@ -161,7 +161,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             } else if self.world.bug(Bug::TrustOutdatedReplica) {
                 Standing::Current
             } else {
-                member.proofs.borrow().standing(lost)
+                // The checksum may be that of an acknowledged write, which the replica has lost with its cache.
+                let is_unseen = is_unseen && (has_no_checksum || !member.peer.volatile());
+                member.proofs.borrow().standing(LostBlock { is_unseen, ..lost })
             }
         };
         inspections.iter().map(standing).collect()
