@@ -4,7 +4,7 @@ use ashlar_io::PrimaryEpoch;
 use ashlar_sim::world::SimWorld;
 use ashlar_store::ExtentIndex;
 use ashlar_store::ids::{Blocks, Version};
-use ashlar_store::lane::{Lane, Origin, ShardReport, TailKind, TailRecord, Verdict};
+use ashlar_store::lane::{Lane, Origin, ShardCondition, ShardReport, TailKind, TailRecord, Verdict};
 
 use super::Engine;
 use super::media_faults::{Damage, Medium};
@@ -19,8 +19,13 @@ impl Engine {
             let lane = &lanes[self.state.borrow().shards[index].lane];
             let report = lane.report(id);
             let checked = check(&self.state.borrow(), index, report, self.medium);
+            // The older root may need journal blocks that have been overwritten. The lane must then say so (S22).
+            let reports_lost_records = self.medium == Medium::Damaged(Damage::Root)
+                && self.state.borrow().damaged
+                && lane.condition(id) != ShardCondition::Intact;
             if let Err(violation) = checked
                 && !self.state.borrow().has_lost_records
+                && !reports_lost_records
             {
                 self.simulation.fail(format!("shard {}: {violation}", id.index));
             }
