@@ -47,7 +47,7 @@ pub(crate) struct LostBlock {
     pub(crate) block: u32,
     /// Whether a flatten may have copied it into the delta.
     pub(crate) may_be_flattened: bool,
-    /// Whether the takeover found it damaged, and nobody can have read or written it since.
+    /// Whether the takeover found it damaged, and no host or clone can have read or written it since.
     pub(crate) is_unseen: bool,
 }
 
