@@ -312,6 +312,9 @@ pub enum Command {
         /// Logical block size presented to hosts.
         #[serde(default, skip_serializing_if = "BlockSize::is_default")]
         block_size: BlockSize,
+        /// Write-through needs feature level 14.
+        #[serde(default, skip_serializing_if = "WriteCache::is_default")]
+        write_cache: WriteCache,
         /// Topology labels of the preferred location for the primary.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         preferred_topology: BTreeMap<String, String>,

@@ -55,6 +55,7 @@ pub(crate) fn cluster(volumes: u128) -> State {
             domain: FailureDomain::Node,
             class: None,
             block_size: BlockSize::default(),
+            write_cache: Default::default(),
             preferred_topology: BTreeMap::new(),
             hosts: BTreeSet::new(),
             segments: vec![vec![placement(1), placement(2)]],

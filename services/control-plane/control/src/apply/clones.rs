@@ -7,16 +7,14 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{self, CapacityDemand};
 use super::snapshot_space::update;
-use super::{
-    Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots, write_cache,
-};
+use super::{Rejection, SnapshotError, family_limits, hosts, snapshot_space as space, snapshots};
 use crate::command::{CloneLayout, Placement, Proposer};
 use crate::ids::{Layer, ReplicaId, SegmentId, VolumeId};
 use crate::size::Size;
 use crate::state::{
     AbortCause, Access, BLOCK_BYTES, CopyStage, History, List, Provisioning, Replica, SEGMENTS_MAX, Segment,
     SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, State, Volume, VolumeChange,
-    round_up_to_extents,
+    WriteCache, round_up_to_extents,
 };
 
 /// Returns the volume and layer of the snapshot `source` in its copy `id`, if new clones can inherit from that.
@@ -181,6 +179,7 @@ pub(super) fn create(
     name: &str,
     access: Access,
     preferred_topology: &BTreeMap<String, String>,
+    write_cache: WriteCache,
 ) -> Result<(), Rejection> {
     records::check_name(state, name)?;
     let spec = CloneSpec {
@@ -192,8 +191,7 @@ pub(super) fn create(
         replica_count: Some(layout.replica_count),
     };
     let volume = draft(state, spec)?;
-    insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), ..volume })?;
-    write_cache::choose_default(state, layout.volume)?;
+    insert(state, layout, Volume { preferred_topology: preferred_topology.clone(), write_cache, ..volume })?;
     state.record_volume_event(layout.volume, VolumeChange::Created);
     Ok(())
 }

@@ -27,8 +27,8 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::ReportUsage { proposer, revision, segments } => {
             report_usage(state, *proposer, *revision, segments)
         }
-        SnapshotChange::Clone { layout, name, access, preferred_topology } => {
-            clones::create(state, layout, name, *access, preferred_topology)
+        SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache } => {
+            clones::create(state, layout, name, *access, preferred_topology, *write_cache)
         }
         SnapshotChange::CreateCopy { layout, leaving } => clones::create_copy(state, layout, leaving),
         SnapshotChange::ReleaseCopy { volume } => clones::release_copy(state, *volume),

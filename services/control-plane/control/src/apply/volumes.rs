@@ -7,7 +7,7 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
 };
-use super::{Rejection, adoption, backups, clones, family, family_limits, hosts, write_cache};
+use super::{Rejection, adoption, backups, clones, family, family_limits, hosts};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
@@ -25,6 +25,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         domain,
         class,
         block_size,
+        write_cache,
         preferred_topology,
         hosts: allowed_hosts,
         segments,
@@ -49,7 +50,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         domain: domain.clone(),
         class: class.clone(),
         block_size: *block_size,
-        write_cache: Default::default(),
+        write_cache: *write_cache,
         encryption: None,
         preferred_topology: preferred_topology.clone(),
         resync_limit: None,
@@ -73,7 +74,6 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     add_segments(state, &mut volume, segments, &mut demand)?;
     demand.provision(state)?;
     state.volumes.insert(id, volume);
-    write_cache::choose_default(state, id)?;
     hosts::update_volume(state, id);
     state.record_volume_event(id, VolumeChange::Created);
     Ok(())

@@ -2,27 +2,42 @@
 
 use super::{Rejection, records, snapshots};
 use crate::FeatureLevel;
+use crate::command::Placement;
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, State, WriteCache};
 
 /// The first level at which volumes have a mode. Below it, all are write-back.
 const LEVEL: FeatureLevel = FeatureLevel(14);
 
-/// Fails while the cluster may have members that do not know the mode.
-pub(crate) fn check_level(state: &State) -> Result<(), Rejection> {
+/// Returns the mode for the command that creates a volume with the replicas in `segments`. Unless one is `requested`,
+/// that is write-through if none of their pools has a volatile cache.
+///
+/// # Errors
+/// Fails if write-through is requested while the cluster may have members that do not know it.
+pub(crate) fn choose(
+    state: &State,
+    requested: Option<WriteCache>,
+    segments: &[Vec<Placement>],
+) -> Result<WriteCache, Rejection> {
+    let is_protected =
+        |placement: &Placement| state.pools.get(&placement.pool).is_some_and(|pool| !pool.is_volatile);
+    let mode = match requested {
+        Some(mode) => mode,
+        None if state.feature_level >= LEVEL && segments.iter().flatten().all(is_protected) => {
+            WriteCache::WriteThrough
+        }
+        None => WriteCache::WriteBack,
+    };
+    if mode == WriteCache::WriteThrough {
+        check_level(state)?;
+    }
+    Ok(mode)
+}
+
+fn check_level(state: &State) -> Result<(), Rejection> {
     if state.feature_level < LEVEL {
         let message = "cannot set the write cache mode before `ashlar cluster finalize-upgrade`";
         return Err(Rejection::Invalid(message.to_owned()));
-    }
-    Ok(())
-}
-
-/// Makes a new volume write-through if none of its pools has a volatile cache.
-pub(super) fn choose_default(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    let pools = records::find(state, id)?.pools();
-    let is_protected = pools.iter().all(|pool| state.pools.get(pool).is_some_and(|pool| !pool.is_volatile));
-    if is_protected && state.feature_level >= LEVEL {
-        records::find(state, id)?.write_cache = WriteCache::WriteThrough;
     }
     Ok(())
 }

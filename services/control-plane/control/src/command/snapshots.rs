@@ -10,6 +10,7 @@ use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 use crate::state::{
     AbortCause, Access, CopyStage, Primary, Provisioning, SchedulePolicy, SnapshotRef, SnapshotUsage,
+    WriteCache,
 };
 
 /// The primary that proposes a command. The command is rejected unless it is the volume's current one.
@@ -115,6 +116,9 @@ pub enum SnapshotChange {
         /// Topology labels of the preferred location for the primary.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         preferred_topology: BTreeMap<String, String>,
+        /// Write-through needs feature level 14.
+        #[serde(default, skip_serializing_if = "WriteCache::is_default")]
+        write_cache: WriteCache,
     },
     /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C50).
     CreateCopy {

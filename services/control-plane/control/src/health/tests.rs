@@ -152,6 +152,7 @@ fn only_a_write_through_volume_is_slow_on_a_volatile_pool() {
     seen.state.pools.get_mut(&PoolId(id(2))).expect("pool exists").is_volatile = true;
     let is_slow =
         |seen: &Observation| seen.conditions().iter().any(|found| found.kind == Kind::WriteThroughSlow);
+    volume(&mut seen).write_cache = crate::state::WriteCache::WriteThrough;
     assert!(is_slow(&seen));
     volume(&mut seen).write_cache = crate::state::WriteCache::WriteBack;
     assert!(!is_slow(&seen));

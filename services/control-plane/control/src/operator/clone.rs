@@ -82,14 +82,11 @@ pub(super) fn plan(
         draft.preferred_topology.clone_from(&preferred_topology);
         layout(view, volume, &draft, source, copy, ids)
     })?;
-    let change = SnapshotChange::Clone { layout, name, access, preferred_topology };
+    let write_cache = write_cache::choose(view.state, spec.write_cache, &layout.segments)?;
+    let change = SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache };
     let mut commands = vec![Command::ChangeSnapshots { change }];
     if !wanted.can_follow(&original.placement()) {
         commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
-    }
-    if let Some(mode) = spec.write_cache {
-        write_cache::check_level(view.state)?;
-        commands.push(Command::SetWriteCache { volume, mode });
     }
     if !spec.hosts.is_empty() {
         commands.push(Command::SetHosts { volume, hosts: spec.hosts.clone() });

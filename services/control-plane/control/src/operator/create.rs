@@ -134,6 +134,8 @@ pub(super) fn plan(
         return Err(Rejection::AlreadyExists(format!("volume {}", spec.name)).into());
     }
     let request = placement_request(state, spec, spec.bytes)?;
+    let segments = place(view, &request, ids)?;
+    let write_cache = write_cache::choose(state, spec.write_cache, &segments)?;
     let create = Command::CreateVolume {
         volume,
         name: spec.name.clone(),
@@ -141,20 +143,15 @@ pub(super) fn plan(
         segment_bytes: spec.segment_bytes,
         shards: spec.shards,
         replica_count: spec.replica_count,
-        segments: place(view, &request, ids)?,
+        segments,
         domain: request.required,
         class: request.class,
         block_size: spec.block_size,
+        write_cache,
         preferred_topology: request.preferred_topology,
-        // The mode can be set only while no host has access.
-        hosts: if spec.write_cache.is_some() { BTreeSet::new() } else { spec.hosts.clone() },
+        hosts: spec.hosts.clone(),
     };
     let mut commands = vec![create];
-    if let Some(mode) = spec.write_cache {
-        write_cache::check_level(state)?;
-        commands.push(Command::SetWriteCache { volume, mode });
-        commands.push(Command::SetHosts { volume, hosts: spec.hosts.clone() });
-    }
     if let Some(population) = spec.population.clone() {
         commands
             .push(Command::ChangeBackups { change: Box::new(BackupChange::Populate { volume, population }) });

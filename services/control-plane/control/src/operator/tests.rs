@@ -217,6 +217,25 @@ fn new_volume_is_write_through_only_on_protected_pools_after_the_upgrade() {
 }
 
 #[test]
+fn requested_write_through_is_part_of_the_create_command_and_needs_the_upgrade() {
+    let mut state = cluster(0);
+    for pool in 1..=2 {
+        state.pools.get_mut(&PoolId(id(pool))).expect("pool exists").is_volatile = true;
+    }
+    let spec = NewVolume { write_cache: Some(WriteCache::WriteThrough), ..new_volume(1, SEGMENT_BYTES) };
+    let request = Request::CreateVolume { volume: VolumeId(id(1)), spec };
+    let command = try_plan(&state, &request).expect("plan volume");
+    assert!(
+        matches!(command, Command::CreateVolume { write_cache: WriteCache::WriteThrough, .. }),
+        "{command:?}"
+    );
+
+    state.feature_level = crate::FeatureLevel::OLDEST;
+    let error = try_plan(&state, &request).expect_err("version 0.4 cannot decode the mode");
+    assert!(error.to_string().contains("finalize-upgrade"), "{error}");
+}
+
+#[test]
 fn write_cache_mode_changes_only_while_no_host_has_access() {
     let mut state = cluster(0);
     let volume = VolumeId(id(1));

@@ -72,6 +72,7 @@ fn new_volume(state: &mut State, number: u128) -> (VolumeId, Volume) {
         domain: FailureDomain::Topology("zone".to_owned()),
         class: None,
         block_size: Default::default(),
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: vec![vec![placement(first), placement(second)]],

@@ -68,6 +68,7 @@ fn create(number: usize, segments: usize) -> Entry {
         domain: FailureDomain::Node,
         class: None,
         block_size: BlockSize::default(),
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: (0..segments)

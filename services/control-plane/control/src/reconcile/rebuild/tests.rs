@@ -204,6 +204,7 @@ fn rebuilds_without_source_do_not_block_others() {
         domain: template.domain,
         class: None,
         block_size: template.block_size,
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: vec![vec![placement(2), placement(3)]],

@@ -78,86 +78,87 @@ fn scheduling() -> impl Strategy<Value = SchedulingState> {
 
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        3 => (node(), instance()).prop_map(|(node, instance)| Command::RegisterNode { member: MemberId(1),
-            node,
-            name: node.to_string(),
-            instance,
-            addresses: Vec::new(),
-            topology: BTreeMap::new(),
-        }),
-        3 => (pool(), node(), 0..6u64).prop_map(|(pool, node, segments)| Command::SetPool {
-            pool,
-            node,
-            name: pool.to_string(),
-            class: "nvme".to_owned(),
-            capacity_bytes: segments * SEGMENT_BYTES,
-            is_volatile: false,
-        }),
-        1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| Command::SetDevice {
-            device, pool, path: device.to_string(), is_missing, capacity_bytes: 0,
-        }),
-        1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
-            .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
-        1 => device().prop_map(|device| Command::RemoveDevice { device }),
-        2 => prop::collection::vec((segment(), replica()), 1..4)
-            .prop_map(|replicas| Command::InvalidateReplicas { replicas }),
-        1 => node().prop_map(|node| Command::RemoveNode { node }),
-        4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, segments)| Command::CreateVolume {
-            volume,
-            name: volume.to_string(),
-            bytes: count * SEGMENT_BYTES,
-            segment_bytes: SEGMENT_BYTES,
-            shards: 2,
-            replica_count: 2,
-            domain: FailureDomain::Node,
-            class: None,
-            block_size: BlockSize::default(),
-            preferred_topology: BTreeMap::new(),
-            hosts: BTreeSet::new(),
-            segments,
-        }),
-        2 => (volume(), 1..5u64, placements())
-            .prop_map(|(volume, halves, segments)| Command::GrowVolume {
-                volume, bytes: halves * SEGMENT_BYTES / 2, segments,
+            3 => (node(), instance()).prop_map(|(node, instance)| Command::RegisterNode { member: MemberId(1),
+                node,
+                name: node.to_string(),
+                instance,
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
             }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: false }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: true }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::RevokeHost { volume, host }),
-        1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::CompleteRevocation { volume, host }),
-        1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
-            Command::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
-        }),
-        1 => (volume(), prop::option::of("[a-b]"))
-            .prop_map(|(volume, class)| Command::SetClass { volume, class }),
-        1 => (volume(), 0..3u64).prop_map(|(volume, bytes)| {
-            Command::SetResyncLimit { volume, bytes_per_s: NonZeroU64::new(bytes) }
-        }),
-        1 => volume().prop_map(|volume| Command::DeleteVolume { volume }),
-        4 => (volume(), primary_epoch(), prop::option::of(primary()))
-            .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
-                moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
+            3 => (pool(), node(), 0..6u64).prop_map(|(pool, node, segments)| Command::SetPool {
+                pool,
+                node,
+                name: pool.to_string(),
+                class: "nvme".to_owned(),
+                capacity_bytes: segments * SEGMENT_BYTES,
+                is_volatile: false,
             }),
-        6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
-            .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
-                let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
-                Command::ChangeInSyncSets { primary, changes: vec![change] }
+            1 => (device(), pool(), any::<bool>()).prop_map(|(device, pool, is_missing)| Command::SetDevice {
+                device, pool, path: device.to_string(), is_missing, capacity_bytes: 0,
             }),
-        3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
-            |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
-                segment, epoch, new: Placement { replica, pool }, old,
-            }
-        ),
-        3 => (segment(), membership_epoch(), replica())
-            .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
-        1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
-        1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
-        1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
-            .prop_map(|(volume, epoch, from, lost)| {
-                Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
+            1 => (device(), prop::option::of(prop::collection::btree_set(replica(), 0..4)))
+                .prop_map(|(device, replicas)| Command::DrainDevice { device, replicas }),
+            1 => device().prop_map(|device| Command::RemoveDevice { device }),
+            2 => prop::collection::vec((segment(), replica()), 1..4)
+                .prop_map(|replicas| Command::InvalidateReplicas { replicas }),
+            1 => node().prop_map(|node| Command::RemoveNode { node }),
+            4 => (volume(), 1..3u64, placements()).prop_map(|(volume, count, segments)| Command::CreateVolume {
+                volume,
+                name: volume.to_string(),
+                bytes: count * SEGMENT_BYTES,
+                segment_bytes: SEGMENT_BYTES,
+                shards: 2,
+                replica_count: 2,
+                domain: FailureDomain::Node,
+                class: None,
+                block_size: BlockSize::default(),
+    write_cache: Default::default(),
+                preferred_topology: BTreeMap::new(),
+                hosts: BTreeSet::new(),
+                segments,
             }),
-        2 => (pool(), prop::collection::btree_set(replica(), 0..20))
-            .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
-    ]
+            2 => (volume(), 1..5u64, placements())
+                .prop_map(|(volume, halves, segments)| Command::GrowVolume {
+                    volume, bytes: halves * SEGMENT_BYTES / 2, segments,
+                }),
+            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: false }),
+            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::GrantHost { volume, host, exclusive: true }),
+            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::RevokeHost { volume, host }),
+            1 => (volume(), "[a-c]").prop_map(|(volume, host)| Command::CompleteRevocation { volume, host }),
+            1 => (volume(), "[a-c]", any::<bool>()).prop_map(|(volume, host, is_done)| {
+                Command::RecordFormat { volume, host, format: Format { filesystem: "ext4".to_owned(), is_done } }
+            }),
+            1 => (volume(), prop::option::of("[a-b]"))
+                .prop_map(|(volume, class)| Command::SetClass { volume, class }),
+            1 => (volume(), 0..3u64).prop_map(|(volume, bytes)| {
+                Command::SetResyncLimit { volume, bytes_per_s: NonZeroU64::new(bytes) }
+            }),
+            1 => volume().prop_map(|volume| Command::DeleteVolume { volume }),
+            4 => (volume(), primary_epoch(), prop::option::of(primary()))
+                .prop_map(|(volume, epoch, primary)| Command::ChangePrimaries {
+                    moves: vec![PrimaryChange { volume, epoch, primary, cause: PrimaryChangeCause::NodeDown }],
+                }),
+            6 => (primary(), segment(), (membership_epoch(), primary_epoch()), replica(), prop::option::of(instance()))
+                .prop_map(|(primary, segment, (epoch, primary_epoch), replica, joins)| {
+                    let change = InSyncChange { segment, epoch, primary_epoch, replica, joins, is_incomplete: false };
+                    Command::ChangeInSyncSets { primary, changes: vec![change] }
+                }),
+            3 => (segment(), membership_epoch(), replica(), pool(), prop::option::of(replica())).prop_map(
+                |(segment, epoch, replica, pool, old)| Command::PlaceReplica {
+                    segment, epoch, new: Placement { replica, pool }, old,
+                }
+            ),
+            3 => (segment(), membership_epoch(), replica())
+                .prop_map(|(segment, epoch, replica)| Command::RemoveReplica { segment, epoch, replica }),
+            1 => (node(), any::<bool>()).prop_map(|(node, is_down)| Command::SetNodeDown { node, is_down }),
+            1 => (node(), scheduling()).prop_map(|(node, scheduling)| Command::SetScheduling { node, scheduling }),
+            1 => (volume(), primary_epoch(), node(), prop::collection::btree_set(node(), 0..4))
+                .prop_map(|(volume, epoch, from, lost)| {
+                    Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() }
+                }),
+            2 => (pool(), prop::collection::btree_set(replica(), 0..20))
+                .prop_map(|(pool, replicas)| Command::ClearTombstones { pool, replicas }),
+        ]
 }
 
 fn entry(command: Command) -> Entry {
@@ -312,6 +313,7 @@ fn duplicate_replica_ids_are_rejected() {
         domain: FailureDomain::Node,
         class: None,
         block_size: BlockSize::default(),
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: vec![vec![Placement { replica, pool: PoolId(uuid(2, 0)) }]],
@@ -367,6 +369,7 @@ fn fixture() -> (State, VolumeId, [ReplicaId; 2], Primary) {
         domain: FailureDomain::Node,
         class: None,
         block_size: BlockSize::default(),
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: vec![vec![placed(0), placed(1)]],
@@ -520,6 +523,7 @@ fn capacity_is_provisioned_in_whole_extents() {
         domain: FailureDomain::Node,
         class: None,
         block_size: BlockSize::default(),
+        write_cache: Default::default(),
         preferred_topology: BTreeMap::new(),
         hosts: BTreeSet::new(),
         segments: vec![vec![Placement { replica: ReplicaId(uuid(4, replica)), pool }]],
