@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_control::health::{Condition, Kind, Object, Observation, Severity};
 use ashlar_control::ids::{DeviceId, MemberId, NodeId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::{State, Volume, WriteCache};
 use ashlar_io::{Instant, World};
 
 use crate::cluster::{Cluster, Process};
@@ -131,12 +131,19 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
         let Object::Pool(id) = object else { return false };
         state.pools.get(id).is_some_and(|pool| pool.provisioned_bytes > pool.capacity_bytes / 2)
     };
+    let is_write_through_on_cache = |object: &Object| {
+        let Object::Volume(id) = object else { return false };
+        let Some(volume) = state.volumes.get(id) else { return false };
+        let is_volatile = |pool| state.pools.get(&pool).is_some_and(|pool| pool.is_volatile);
+        volume.write_cache == WriteCache::WriteThrough && volume.pools().into_iter().any(is_volatile)
+    };
     let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
     let (key, cause) = all.find(|(key, _)| {
         let is_justified = key.kind == Kind::PoolNearFull.name()
             || (key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
             || (key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
+            || (key.kind == Kind::WriteThroughSlow.name() && is_write_through_on_cache(&key.object))
             || (key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object));
         !is_justified
     })?;

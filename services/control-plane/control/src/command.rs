@@ -377,8 +377,8 @@ pub enum Command {
         /// The fields to change.
         update: IoLimitsUpdate,
     },
-    /// Changes the write cache mode of a volume to which no host has access, and raises its primary epoch. Needs
-    /// feature level 14.
+    /// Changes the write cache mode of a volume to which no host has access, and raises its primary epoch. A change to
+    /// write-back is rejected (NVME N16). Needs feature level 14.
     SetWriteCache { volume: VolumeId, mode: WriteCache },
     /// Raises the cluster's feature level.
     SetFeatureLevel {

@@ -238,8 +238,6 @@ pub(super) async fn write_through_on_volatile_cache(h: &Harness) {
     let flushes = drive.device.flushes();
     h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");
     h.ensure(drive.device.flushes() > flushes, "the update was not flushed (N16)").await;
-    // Otherwise the run would end with the condition `WriteThroughSlow`.
-    set_write_cache(h, WriteCache::WriteBack).await;
     h.read(0, 0).await;
 }
 

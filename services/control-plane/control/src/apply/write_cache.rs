@@ -42,20 +42,29 @@ fn check_level(state: &State) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Changes the mode while no host has access. A later grant follows the change in the log, so a node that admits a host
-/// because of it already uses the new mode.
+/// Makes a volume write-through while no host has access. A later grant follows the change in the log, so a node that
+/// admits a host because of it already uses the new mode.
+///
+/// The opposite change is always rejected. A block device that was created without a cache may never flush, and it
+/// outlasts reconnects and revocations. The target cannot tell when the last one is gone.
 pub(super) fn set(state: &mut State, id: VolumeId, mode: WriteCache) -> Result<(), Rejection> {
     check_level(state)?;
     let volume = records::visible(state, id)?;
     if volume.write_cache == mode {
         return Ok(());
     }
+    if mode == WriteCache::WriteBack {
+        return Err(Rejection::Invalid(format!(
+            "cannot make volume {name} write-back, because hosts that have seen it as write-through may never \
+             flush: use a copy from `ashlar volume clone NEW --volume {name} --write-cache write-back`",
+            name = volume.name
+        )));
+    }
     if let Some(host) = volume.hosts.iter().chain(&volume.revoking_hosts).next() {
         let host = if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") };
         return Err(Rejection::InUse(format!(
             "cannot change the write cache mode of volume {name} while {host} has access: run `nvme disconnect` on \
-             every host, because one that only reconnects keeps the old mode and may never flush, and then \
-             `ashlar volume revoke {name} --all`",
+             every host, and then `ashlar volume revoke {name} --all`",
             name = volume.name
         )));
     }

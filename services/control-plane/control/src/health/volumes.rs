@@ -112,8 +112,8 @@ fn slow_write_through(state: &State, id: VolumeId, volume: &Volume) -> Option<Co
     let cause =
         format!("every write is flushed, because pool {} has a volatile write cache", state.pool_name(pool));
     let remedy = format!(
-        "move the replicas to drives with power-loss protection, or disconnect and revoke all hosts and run \
-         `ashlar volume set {} --write-cache write-back`",
+        "move the replicas to drives with power-loss protection, or use a copy from \
+         `ashlar volume clone NEW --volume {} --write-cache write-back`",
         volume.name
     );
     Some(Kind::WriteThroughSlow.on(Object::Volume(id), cause, remedy))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::violation::{Violation, ensure};
 use crate::ids::{SegmentId, VolumeId};
-use crate::state::{History, Segment, SnapshotState, State, Volume};
+use crate::state::{History, Segment, SnapshotState, State, Volume, WriteCache};
 
 /// Checks that a change of the state has advanced the revision, which is how nodes notice it (CONTROL C12).
 pub(super) fn check_revised(before: &State, after: &State) -> Result<(), Violation> {
@@ -51,6 +51,10 @@ pub(super) fn check_volume(id: VolumeId, old: &Volume, new: &Volume) -> Result<(
             && new.shards == old.shards
             && new.block_size == old.block_size,
         "the layout of volume {id} has changed"
+    );
+    ensure!(
+        new.write_cache == old.write_cache || new.write_cache == WriteCache::WriteThrough,
+        "write-through volume {id} has become write-back (N16)"
     );
     ensure!(new.is_hidden() || !old.is_hidden(), "deleted volume {id} has been revived (C35)");
     ensure!(

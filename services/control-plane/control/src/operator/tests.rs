@@ -256,3 +256,16 @@ fn write_cache_mode_changes_only_while_no_host_has_access() {
     apply_ok(&mut state, Command::Batch { commands });
     assert_eq!(state.volumes[&volume].write_cache, WriteCache::WriteThrough);
 }
+
+#[test]
+fn write_through_volume_never_becomes_write_back() {
+    let mut state = cluster(0);
+    let volume = VolumeId(id(1));
+    assert_eq!(create(&mut state, 1, SEGMENT_BYTES).write_cache, WriteCache::WriteThrough);
+    // A host that has lost its access may still have the block device, and reconnect after a new grant.
+    apply_ok(&mut state, Command::SetHosts { volume, hosts: [].into() });
+
+    let update = VolumeUpdate { write_cache: Some(WriteCache::WriteBack), ..VolumeUpdate::default() };
+    let error = try_update(&state, update).expect_err("write-through is permanent");
+    assert!(error.to_string().contains("ashlar volume clone"), "{error}");
+}

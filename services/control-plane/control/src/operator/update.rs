@@ -34,7 +34,7 @@ pub struct VolumeUpdate {
     pub security: BTreeMap<Mechanism, bool>,
     /// How snapshots are provisioned.
     pub provisioning: Option<Provisioning>,
-    /// The write cache mode. No host may have access before the update.
+    /// The write cache mode. It can change only to write-through, and no host may have access before the update.
     pub write_cache: Option<WriteCache>,
 }
 

@@ -50,7 +50,7 @@ pub struct Volume {
     /// Logical block size presented to hosts.
     #[serde(default, skip_serializing_if = "BlockSize::is_default")]
     pub block_size: BlockSize,
-    /// Whether hosts must flush. Only an operator changes it, because hosts read it once.
+    /// Whether hosts must flush. Write-through is permanent, because hosts read the mode once.
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_cache: WriteCache,
     /// The key, if the volume is encrypted. That is decided at its creation (ENCRYPTION E7).

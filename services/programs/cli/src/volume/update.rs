@@ -74,8 +74,8 @@ struct VolumeSettings {
     /// Space to provision while the volume has snapshots
     #[arg(long, value_name = "MODE")]
     snapshot_provisioning: Option<Provisioning>,
-    /// Whether hosts must flush their writes. First run `nvme disconnect` on all hosts and revoke their access: a host
-    /// that only reconnects keeps the old mode, and can lose writes in a power failure
+    /// Whether hosts must flush their writes. First disconnect all hosts and revoke their access. A write-through
+    /// volume cannot become write-back
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
 }
