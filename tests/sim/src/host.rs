@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::EXTENT_BYTES;
+use ashlar_control::state::{EXTENT_BYTES, WriteCache};
 use ashlar_io::{BLOCK_BYTES, Buffer, PrimaryEpoch, World};
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_sim::model::{Model, ReadId};
@@ -47,6 +47,8 @@ pub(crate) struct HostPath {
     pub(crate) volume: VolumeId,
     extents: u64,
     pub(crate) is_read_only: bool,
+    /// Whether the path reports no volatile cache, so that every acknowledged write must be durable (NVME N16).
+    pub(crate) is_write_through: bool,
 }
 
 /// Returns all paths that are ANA optimized, except to volumes that are being reverted or populated.
@@ -67,7 +69,8 @@ pub(crate) fn optimized_paths(cluster: &Rc<Cluster>) -> Vec<HostPath> {
             let process = Rc::clone(&process);
             let extents = export.bytes / EXTENT_BYTES;
             let is_read_only = export.is_read_only;
-            paths.push(HostPath { cluster, process, volume, extents, is_read_only });
+            let is_write_through = export.write_cache == WriteCache::WriteThrough;
+            paths.push(HostPath { cluster, process, volume, extents, is_read_only, is_write_through });
         }
     }
     paths
@@ -356,7 +359,8 @@ impl HostPath {
         let result = attempt.await.map(drop);
         self.note(format!("wrote {blocks:?} {value:?}: {result:?}"));
         self.cluster.snapshots.borrow_mut().end_write(self.volume, logged, &result);
-        self.update_model(|model| match (&result, durability) {
+        let promised = if self.is_write_through { Durability::Durable } else { durability };
+        self.update_model(|model| match (&result, promised) {
             (Ok(()), Durability::Cached) => model.acknowledge(write),
             (Ok(()), Durability::Durable) => model.acknowledge_durable(write),
             (Err(_), _) => model.mark_in_doubt(write),

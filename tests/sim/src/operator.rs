@@ -248,8 +248,8 @@ impl Operator {
         Request::CreateVolume { volume: VolumeId(new_id(&self.cluster.world)), spec }
     }
 
-    /// Like [`Self::create_request`], but half of the volumes get the default mode, which is write-through on drives
-    /// without a volatile cache.
+    /// Like [`Self::create_request`], but a quarter of the volumes are write-through even on volatile caches, and
+    /// another quarter get the default mode. The volume ID decides, so that the choice takes no random draw.
     pub(crate) fn create_request_in_any_mode(
         &self,
         replica_count: u32,
@@ -257,10 +257,12 @@ impl Operator {
         random: &mut Random,
     ) -> Request {
         let mut request = self.create_request(replica_count, domain, random);
-        if let Request::CreateVolume { volume, spec } = &mut request
-            && volume.0.as_u128().count_ones().is_multiple_of(2)
-        {
-            spec.write_cache = None;
+        if let Request::CreateVolume { volume, spec } = &mut request {
+            spec.write_cache = match volume.0.as_u128().count_ones() % 4 {
+                0 => Some(WriteCache::WriteThrough),
+                2 => None,
+                _ => Some(WriteCache::WriteBack),
+            };
         }
         request
     }

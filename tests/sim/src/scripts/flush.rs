@@ -1,8 +1,10 @@
-//! The host's Flush command (PROTOCOL R20), and the last flush of a stopping primary (R16).
+//! The host's Flush command (PROTOCOL R20), the last flush of a stopping primary (R16), and write-through volumes,
+//! which need neither (NVME N16).
 
 use std::time::Duration;
 
 use ashlar_io::World;
+use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::future::{join, join3, select_all};
 
@@ -28,6 +30,22 @@ pub(super) async fn power_loss_after_flush(h: &Harness) {
         for block in blocks {
             h.read(h.primary().await, block).await;
         }
+    }
+}
+
+/// Both replicas of a write-through volume lose power after updates that the host has not flushed.
+pub(super) async fn power_loss_with_write_through(h: &Harness) {
+    h.enable_write_through().await;
+    for _ in 0..4 {
+        let [primary, other] = h.roles().await;
+        for block in 0..BLOCKS {
+            h.write(primary, block).await;
+        }
+        let zeroed = h.path(primary).write(0..1, Value::Zero).await;
+        h.ensure(zeroed.is_ok(), &format!("failed to zero a block: {zeroed:?}")).await;
+        h.cut_power(primary);
+        h.cut_power(other);
+        restart_and_read(h).await;
     }
 }
 

@@ -81,6 +81,7 @@ scripts! {
     // A flush covers a whole drive, so each shard needs its own.
     flush::power_loss_after_flush:
         Setup { nodes: &[TWO_DRIVES; 3], lanes: Some(1), cache: Cache::Volatile, ..TWO_CORES },
+    flush::power_loss_with_write_through: Setup { cache: Cache::Volatile, ..PAIR },
     flush::superseded_primary_flushes: PAIR,
     flush::power_loss_before_shutdown: Setup { cache: Cache::Volatile, ..PAIR },
     flush::power_loss_during_shutdown: Setup { cache: Cache::Volatile, ..PAIR },

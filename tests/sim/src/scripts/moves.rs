@@ -6,7 +6,7 @@ use ashlar_agent::Agent;
 use ashlar_control::Command;
 use ashlar_control::ids::{DeviceId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate, WriteCache};
+use ashlar_control::state::{EXTENT_BYTES, RebalanceUpdate};
 use ashlar_io::SegmentIndex;
 use ashlar_sim::disk::DeviceSettings;
 use ashlar_store::format::layout::MIN_DEVICE_BLOCKS;
@@ -234,25 +234,11 @@ pub(super) async fn write_through_on_volatile_cache(h: &Harness) {
     start_removal(h, 0, &h.drive(0, 0)).await;
     wait_for_removal(h, &h.drive(0, 0)).await;
     // The primary reopens the volume and learns of the cache, so V3 no longer causes the flush.
-    set_write_cache(h, WriteCache::WriteThrough).await;
+    h.enable_write_through().await;
     let flushes = drive.device.flushes();
     h.path(0).write(0..1, ashlar_sim::value::Value::Zero).await.expect("zero a block");
     h.ensure(drive.device.flushes() > flushes, "the update was not flushed (N16)").await;
     h.read(0, 0).await;
-}
-
-/// Changes the mode of the volume, and waits until node 0 serves it again.
-async fn set_write_cache(h: &Harness, mode: WriteCache) {
-    let volume = h.volume_id();
-    let before = h.volume();
-    let commands = vec![
-        Command::SetHosts { volume, hosts: [].into() },
-        Command::SetWriteCache { volume, mode },
-        Command::SetHosts { volume, hosts: before.hosts },
-    ];
-    h.ensure(h.operator.propose(Command::Batch { commands }).await, "failed to change the mode").await;
-    h.wait("the new epoch", || h.volume().write_cache == mode && h.serving() == Some(0)).await;
-    h.wait("the export", || !crate::host::optimized_paths(&h.cluster).is_empty()).await;
 }
 
 /// Full pools get a second drive each. The volume grows to their whole capacity and is written at once.

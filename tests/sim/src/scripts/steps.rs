@@ -4,9 +4,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::operator::{Request, VolumeUpdate};
-use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume};
+use ashlar_control::state::{EXTENT_BYTES, PathPolicy, Replica, Volume, WriteCache};
 use ashlar_io::World;
 use ashlar_sim::value::Value;
 
@@ -250,6 +251,20 @@ impl Harness {
         })
         .await;
         self.wait("the switchover", || self.serving() == Some(node)).await;
+    }
+
+    /// Makes the volume write-through, and waits until it is served in that mode.
+    pub(super) async fn enable_write_through(&self) {
+        let volume = self.volume_id();
+        let commands = vec![
+            Command::SetHosts { volume, hosts: [].into() },
+            Command::SetWriteCache { volume, mode: WriteCache::WriteThrough },
+            Command::SetHosts { volume, hosts: self.volume().hosts },
+        ];
+        let is_applied = self.operator.propose(Command::Batch { commands }).await;
+        self.ensure(is_applied, "failed to change the write cache mode").await;
+        let has_path = || host::path_to(&self.cluster, volume).is_some_and(|path| path.is_write_through);
+        self.wait("a write-through path", || self.serving().is_some() && has_path()).await;
     }
 
     /// Grows the volume by one segment.
