@@ -51,11 +51,12 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 14] = [
+const PARAMETERS: [&str; 15] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
+    "writeCache",
     "encrypted",
     "authentication",
     "tls",
@@ -122,6 +123,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) class: String,
     /// `blockSize`: the logical block size in bytes, 4096 or 512.
     pub(crate) block_size: u32,
+    /// `writeCache`: `write-through` or `write-back`. With `None`, the drives that get the replicas decide.
+    pub(crate) write_through: Option<bool>,
     /// `encrypted`: `true` or `false`. `None` means the cluster's default, or the setting of the source.
     pub(crate) encrypted: Option<bool>,
     /// `authentication` and `tls`: `required` or `none`.
@@ -144,6 +147,7 @@ impl Default for VolumeParameters {
             failure_domain: String::new(),
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
+            write_through: None,
             encrypted: None,
             security: RequiredSecurity::default(),
             thick_snapshots: false,
@@ -166,6 +170,7 @@ impl VolumeParameters {
             failure_domain: volume.failure_domain.clone(),
             class: volume.class.clone(),
             block_size: volume.block_size,
+            write_through: Some(volume.write_through),
             encrypted: Some(volume.encrypted),
             security: volume.required_security.unwrap_or_default(),
             thick_snapshots: volume.thick_snapshots,
@@ -220,6 +225,13 @@ impl VolumeParameters {
                     };
                     settings.block_size = bytes;
                 }
+                "writeCache" => {
+                    settings.write_through = match value.as_str() {
+                        "write-back" => Some(false),
+                        "write-through" => Some(true),
+                        _ => return Err(invalid("write-back and write-through")),
+                    }
+                }
                 "encrypted" => {
                     settings.encrypted = Some(value.parse().map_err(|_| invalid("true and false"))?)
                 }
@@ -257,6 +269,7 @@ impl VolumeParameters {
             failure_domain,
             class,
             block_size,
+            write_through,
             encrypted,
             security,
             thick_snapshots,
@@ -266,6 +279,7 @@ impl VolumeParameters {
         // The default depends on the size of the cluster when the volume was created.
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
+            && write_through.is_none_or(|write_through| write_through == volume.write_through)
             && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
             && *security == volume.required_security.unwrap_or_default()
             // An operator may have made the snapshots thick since.
@@ -324,6 +338,23 @@ mod tests {
     }
 
     #[test]
+    fn write_cache_mode_is_compared_only_if_it_is_set() {
+        let write_back = parse(&[("writeCache", "write-back")]).expect("parse parameters");
+        let write_through = parse(&[("writeCache", "write-through")]).expect("parse parameters");
+        for is_write_through in [false, true] {
+            let volume = Volume {
+                replica_count: 2,
+                block_size: DEFAULT_BLOCK_SIZE,
+                write_through: is_write_through,
+                ..Volume::default()
+            };
+            assert!(VolumeParameters::default().matches(&volume));
+            assert_eq!(write_through.matches(&volume), is_write_through);
+            assert_eq!(write_back.matches(&volume), !is_write_through);
+        }
+    }
+
+    #[test]
     fn mutable_parameters_override_only_what_they_name() {
         let class = parse(&[("replicas", "3"), ("iopsLimit", "100")]).expect("parse parameters");
         let modified = |key: &str, value: &str| {
@@ -364,6 +395,7 @@ mod tests {
             ("Replicas", "2"),
             ("failureDomain", ""),
             ("blockSize", "1024"),
+            ("writeCache", "none"),
             ("iopsLimit", "-1"),
             ("bandwidthLimit", "fast"),
             (IO_QUEUES, "0"),

@@ -89,7 +89,7 @@ impl Controller {
             block_size: settings.block_size,
             required_security: Some(settings.security),
             encrypted: settings.encrypted,
-            write_through: None,
+            write_through: settings.write_through,
             thick_snapshots: settings.thick_snapshots,
             io_limits: Some(settings.io_limits),
             labels: parameters::labels(&request.parameters),
