@@ -60,6 +60,36 @@ impl Computed {
     }
 }
 
+/// The data of a block, for comparison with several stored checksums. Unlike [`Computed`], it costs the CRC of version
+/// 0.4 only after a mismatch.
+#[derive(Clone, Copy)]
+pub(crate) struct Contents<'a> {
+    checksummer: Checksummer,
+    block: u32,
+    bytes: &'a [u8],
+    checksum: Checksum,
+}
+
+impl Contents<'_> {
+    /// Returns whether the data passes verification against `stored`.
+    pub(crate) fn matches(self, stored: Checksum) -> bool {
+        stored == self.checksum || self.computed().matches(stored)
+    }
+
+    /// Like [`Self::matches`], but also accepts a checksum that marks exactly this data as withheld.
+    pub(crate) fn is_described_by(self, stored: Checksum) -> bool {
+        if stored == self.checksum {
+            return true;
+        }
+        let computed = self.computed();
+        computed.matches(stored) || computed.is_withheld_by(stored)
+    }
+
+    fn computed(self) -> Computed {
+        Computed { checksum: self.checksum, legacy: self.checksummer.legacy_checksum(self.block, self.bytes) }
+    }
+}
+
 /// Size of the volume ID and the numbers of the segment, extent and block.
 const ADDRESS_BYTES: usize = 28;
 
@@ -98,9 +128,14 @@ impl Checksummer {
         self.checksum(block, bytes) == stored || self.legacy_checksum(block, bytes) == stored
     }
 
-    /// Computes what is needed to compare `bytes` with several stored checksums of block number `block`.
+    /// Hashes `bytes` as block number `block` of the extent.
+    pub(crate) fn contents(self, block: u32, bytes: &[u8]) -> Contents<'_> {
+        Contents { checksummer: self, block, bytes, checksum: self.checksum(block, bytes) }
+    }
+
+    /// Computes both checksums of block number `block`, for a comparison that no longer has access to `bytes`.
     pub fn compute(&self, block: u32, bytes: &[u8]) -> Computed {
-        Computed { checksum: self.checksum(block, bytes), legacy: self.legacy_checksum(block, bytes) }
+        self.contents(block, bytes).computed()
     }
 
     fn legacy_checksum(&self, block: u32, bytes: &[u8]) -> Checksum {
@@ -156,6 +191,13 @@ mod tests {
             assert!(!CHECKSUMMER.for_extent(ExtentIndex(5)).verify(7, &block, stored));
             assert!(!CHECKSUMMER.verify(7, &block, stored.withheld()));
             assert!(computed.is_withheld_by(stored.withheld()));
+
+            let contents = CHECKSUMMER.contents(7, &block);
+            assert!(contents.matches(stored));
+            assert!(contents.is_described_by(stored));
+            assert!(!contents.matches(stored.withheld()));
+            assert!(contents.is_described_by(stored.withheld()));
+            assert!(!CHECKSUMMER.contents(8, &block).is_described_by(stored));
         }
     }
 

@@ -4,7 +4,7 @@ use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
 use super::block_io::BlockIo;
 use super::lane_view::{JournaledBlock, LaneView};
-use crate::checksum::{Checksum, Checksummer, Computed};
+use crate::checksum::{Checksum, Checksummer, Contents};
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::{PackMap, PhysicalExtent, Superblock};
 use crate::ids::{EXTENT_BLOCKS, ExtentId};
@@ -69,7 +69,7 @@ impl<W: World> DataCheck<'_, W> {
             let shard = self.view.shards.get(&candidate.subject.shard);
             chain.push(*candidate, shard.map(|shard| shard.committed));
         }
-        let mut reader = BlockReader { check: self, block, in_place };
+        let mut reader = BlockReader { check: self, block, in_place, last_read: LastRead::BadSector };
         let resolution = chain.resolve(self.io.world, &mut reader, self.address(block)).await?;
         report.checked += u64::from(resolution.checksum.has_data());
         if !resolution.is_intact {
@@ -97,14 +97,14 @@ impl<W: World> DataCheck<'_, W> {
         is_in_doubt || self.landed_checksum(block).has_data()
     }
 
-    fn identify(&self, block: u32, bytes: &[u8]) -> Computed {
+    fn identify<'b>(&self, block: u32, bytes: &'b [u8]) -> Contents<'b> {
         if self.id.is_pack()
             && let Some(tag) = self.map.get(block)
         {
             let logical = ExtentId { index: tag.index, ..self.id };
-            Checksummer::new(logical).compute(tag.blocks.first(), bytes)
+            Checksummer::new(logical).contents(tag.blocks.first(), bytes)
         } else {
-            Checksummer::new(self.id).compute(block, bytes)
+            Checksummer::new(self.id).contents(block, bytes)
         }
     }
 }
@@ -114,32 +114,54 @@ struct BlockReader<'a, W: World> {
     check: &'a DataCheck<'a, W>,
     block: u32,
     in_place: Option<&'a [u8]>,
+    last_read: LastRead<'a, W>,
+}
+
+/// The outcome of the latest read of a [`BlockReader`].
+enum LastRead<'a, W: World> {
+    /// The data that was read together with the rest of the extent.
+    InPlace(&'a [u8]),
+    Buffer(W::Buffer),
+    BadSector,
 }
 
 impl<W: World> BlockSource for BlockReader<'_, W> {
     type Error = DiskError;
 
-    async fn read(&mut self, address: u64) -> Result<Option<Computed>, DiskError> {
+    async fn read(&mut self, address: u64) -> Result<(), DiskError> {
         let check = self.check;
         if address == check.address(self.block)
             && let Some(bytes) = self.in_place
         {
-            return Ok(Some(check.identify(self.block, bytes)));
+            self.last_read = LastRead::InPlace(bytes);
+            return Ok(());
         }
         let error = match check.io.read_one(address).await {
-            Ok(bytes) => return Ok(Some(check.identify(self.block, &bytes))),
+            Ok(buffer) => {
+                self.last_read = LastRead::Buffer(buffer);
+                return Ok(());
+            }
             Err(error) => error,
         };
         // It is a bad sector if the device still reads anything else.
         for copy in check.superblock.layout.superblocks() {
             if check.io.read_one(copy).await.is_ok() {
-                return Ok(None);
+                self.last_read = LastRead::BadSector;
+                return Ok(());
             }
         }
         Err(error)
     }
 
-    async fn landed_checksum(&mut self) -> Result<Checksum, DiskError> {
+    fn contents(&self) -> Option<Contents<'_>> {
+        match &self.last_read {
+            LastRead::InPlace(bytes) => Some(self.check.identify(self.block, bytes)),
+            LastRead::Buffer(buffer) => Some(self.check.identify(self.block, buffer)),
+            LastRead::BadSector => None,
+        }
+    }
+
+    async fn landed_checksum(&self) -> Result<Checksum, DiskError> {
         Ok(self.check.landed_checksum(self.block))
     }
 }

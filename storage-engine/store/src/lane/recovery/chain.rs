@@ -3,7 +3,7 @@
 use ashlar_io::{Bug, World};
 use smallvec::SmallVec;
 
-use crate::checksum::{Checksum, Computed};
+use crate::checksum::{Checksum, Contents};
 use crate::format::ChangeSubject;
 use crate::format::shard::Origin;
 use crate::ids::Version;
@@ -25,8 +25,8 @@ impl Candidate {
 
     /// Returns whether `contents` are the data of this record. A write that withholds a block has a checksum that
     /// deliberately differs from its data (PROTOCOL R27).
-    fn matches(&self, contents: Computed) -> bool {
-        contents.matches(self.checksum) || contents.is_withheld_by(self.checksum)
+    fn matches(&self, contents: Contents<'_>) -> bool {
+        contents.is_described_by(self.checksum)
     }
 }
 
@@ -35,11 +35,14 @@ pub(crate) trait BlockSource {
     /// A failure of the whole device.
     type Error;
 
-    /// Returns the checksums of the contents at a device address, or `None` for a bad sector.
-    async fn read(&mut self, address: u64) -> Result<Option<Computed>, Self::Error>;
+    /// Reads the block at a device address. A bad sector is no error.
+    async fn read(&mut self, address: u64) -> Result<(), Self::Error>;
+
+    /// Hashes the block that was read last. Returns `None` for a bad sector.
+    fn contents(&self) -> Option<Contents<'_>>;
 
     /// Returns the block's checksum without its in-doubt records.
-    async fn landed_checksum(&mut self) -> Result<Checksum, Self::Error>;
+    async fn landed_checksum(&self) -> Result<Checksum, Self::Error>;
 }
 
 /// The outcome for an in-doubt block.
@@ -81,7 +84,8 @@ impl Chain {
         source: &mut S,
         address: u64,
     ) -> Result<Resolution, S::Error> {
-        let in_place = source.read(address).await?;
+        source.read(address).await?;
+        let in_place = source.contents();
         let mut newer = 0..self.candidates.len();
         if world.bug(Bug::CheckNewestRecordOnly) {
             newer.start = newer.end.saturating_sub(1);
@@ -118,7 +122,8 @@ impl Chain {
                 }
                 continue;
             };
-            match source.read(log_address).await? {
+            source.read(log_address).await?;
+            match source.contents() {
                 Some(contents) if candidate.matches(contents) => {
                     return Ok(Resolution { is_logged: true, ..self.found(position, contents) });
                 }
@@ -131,7 +136,7 @@ impl Chain {
     }
 
     /// Returns the outcome if the block has the data of the candidate at `position`, which is `contents`.
-    fn found(&self, position: usize, contents: Computed) -> Resolution {
+    fn found(&self, position: usize, contents: Contents<'_>) -> Resolution {
         let checksum = self.candidates[position].checksum;
         Resolution { checksum, is_intact: contents.matches(checksum), is_logged: false }
     }

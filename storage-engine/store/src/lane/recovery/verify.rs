@@ -12,7 +12,7 @@ use super::chain::{BlockSource, Candidate, Chain, Resolution};
 use super::error::OpenError;
 use super::losses::Losses;
 use super::replay::{PendingRecord, WriteState, apply};
-use crate::checksum::{Checksum, Checksummer, Computed};
+use crate::checksum::{Checksum, Checksummer, Contents};
 use crate::format::shard::{Origin, ShardSlot};
 use crate::format::{ChangeSubject, PhysicalExtent, Record};
 use crate::lane::concurrency::try_for_each_concurrent;
@@ -43,19 +43,26 @@ pub(super) type CorruptBlocks = BTreeSet<BlockKey>;
 struct VersionReader<'a, W: World> {
     recovery: &'a Recovery<W>,
     key: BlockKey,
+    checksummer: Checksummer,
+    /// The block's number in its logical extent, which differs from that in `key` if it is stored in a pack.
+    logical: u32,
     last_read: Option<W::Buffer>,
 }
 
 impl<W: World> BlockSource for VersionReader<'_, W> {
     type Error = LaneError;
 
-    async fn read(&mut self, address: u64) -> Result<Option<Computed>, LaneError> {
-        let (id, logical) = self.recovery.tables.borrow().logical_address(self.key.extent, self.key.block);
+    async fn read(&mut self, address: u64) -> Result<(), LaneError> {
         self.last_read = self.recovery.read_block(address).await?;
-        Ok(self.last_read.as_ref().map(|bytes| Checksummer::new(id).compute(logical, bytes)))
+        Ok(())
     }
 
-    async fn landed_checksum(&mut self) -> Result<Checksum, LaneError> {
+    fn contents(&self) -> Option<Contents<'_>> {
+        let bytes = self.last_read.as_ref()?;
+        Some(self.checksummer.contents(self.logical, bytes))
+    }
+
+    async fn landed_checksum(&self) -> Result<Checksum, LaneError> {
         self.recovery.checksums.stored_checksum(self.key.extent, self.key.block).await
     }
 }
@@ -138,7 +145,9 @@ impl<W: World> Recovery<W> {
     /// Determines the version of one block, and restores it from the write log if it is not in place.
     async fn resolve_block(&self, key: BlockKey, chain: &Chain) -> Result<Resolution, LaneError> {
         let address = self.device.site.layout.extent_block(key.extent, key.block);
-        let mut reader = VersionReader { recovery: self, key, last_read: None };
+        let (id, logical) = self.tables.borrow().logical_address(key.extent, key.block);
+        let checksummer = Checksummer::new(id);
+        let mut reader = VersionReader { recovery: self, key, checksummer, logical, last_read: None };
         let resolution = chain.resolve(&self.device.world, &mut reader, address).await?;
         if resolution.is_logged {
             let copy = reader.last_read.expect("the matching copy was read last");
