@@ -217,6 +217,8 @@ bugs! {
     FlushWithoutLease = "R20",
     /// A Flush visits only one of the cores that have dirty shards.
     FlushOneCore = "R20",
+    /// A write-through volume acknowledges writes that are only in a volatile cache.
+    WriteThroughKeepsCaching = "N16",
     /// The agent does not give up a primary epoch in which the volume failed.
     AgentKeepsFailedEpoch = "R1",
     /// A replica is added to the in-sync set as soon as one core has resynced it.

@@ -252,12 +252,13 @@ impl<E: Environment> Reconciler<'_, E> {
         let id = self.id;
         let layout = layout(volume)?;
         let protection = if volume.encryption.is_some() { Protection::Encrypted } else { Protection::Plain };
-        let write_cache = volume.write_cache;
+        let is_write_through =
+            volume.write_cache == WriteCache::WriteThrough && !self.node.bug(Bug::WriteThroughKeepsCaching);
         self.node
             .engine()
             .on_all_cores(move |core| async move {
                 core.create_gate(id, layout, protection);
-                if write_cache == WriteCache::WriteThrough {
+                if is_write_through {
                     core.gate(id).expect("the gate was just created").enable_write_through();
                 }
             })
