@@ -58,6 +58,7 @@ const MODULES: &[&str] = &[
     "loop",
     "brd",
     "raid1",
+    "dm-integrity",
     "dm-snapshot",
     "xfs",
     "ext4",
@@ -66,8 +67,8 @@ const MODULES: &[&str] = &[
     "ctr",
 ];
 
-/// Modules that newer kernels no longer have.
-const OPTIONAL_MODULES: &[&str] = &["crc32c-intel", "libcrc32c", "ghash-generic"];
+/// Modules that only some kernels have.
+const OPTIONAL_MODULES: &[&str] = &["crc32c-cryptoapi", "crc32c-intel", "libcrc32c", "ghash-generic"];
 
 /// Increment when the archive layout changes, to invalidate cached archives.
 const LAYOUT_VERSION: u32 = 1;

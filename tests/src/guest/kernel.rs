@@ -18,6 +18,9 @@ pub enum Kernel {
 }
 
 impl Kernel {
+    /// All series, oldest first.
+    pub const ALL: [Self; 3] = [Self::V6_1, Self::V6_12, Self::Latest];
+
     /// Returns the series as `ops/scripts/guest-kernel` takes it.
     #[must_use]
     pub fn series(self) -> &'static str {
@@ -38,7 +41,7 @@ impl Kernel {
     }
 }
 
-/// Runs a script that fills a directory in the cache, and returns that directory.
+/// Runs a script that fills an entry of the cache, and returns the path that it prints.
 pub(super) fn download(name: &str, arguments: &[&str]) -> Result<PathBuf, GuestError> {
     let script = repository_root().join("ops/scripts").join(name);
     let output = Command::new(&script)

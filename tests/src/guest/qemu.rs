@@ -21,12 +21,32 @@ use crate::ports::free_port;
 
 /// Enough for the root file system (twice, while it is unpacked) and a test's data.
 const MEMORY_MIB_DEFAULT: u32 = 2048;
-/// Two virtual CPUs expose races that one would hide.
-const PROCESSORS: &str = "2";
 /// A boot takes ten seconds; a busy machine may need many times that.
 const BOOT_TIMEOUT: Duration = Duration::from_mins(3);
 /// Number of output lines included in error messages. Enough for a kernel oops.
 const TAIL_LINES: usize = 80;
+
+/// The source of a guest's time.
+#[derive(Debug, Clone, Copy)]
+enum Clock {
+    Host,
+    /// See [`Builder::count_instructions`].
+    Instructions,
+}
+
+impl Clock {
+    /// Returns QEMU's options for the virtual CPUs. QEMU 7.2's cx16 breaks 6.12 kernels.
+    fn cpu_options(self) -> &'static [&'static str] {
+        match self {
+            // Two virtual CPUs expose races that one would hide.
+            Self::Host => &["-cpu", "max,-cx16", "-smp", "2"],
+            // With ERMS or FSRM, copies use `rep movsb`, which counts as one instruction per byte.
+            Self::Instructions => {
+                &["-cpu", "max,-cx16,-la57,-erms,-fsrm", "-smp", "1", "-icount", "shift=0,sleep=off"]
+            }
+        }
+    }
+}
 
 /// Guest configuration.
 #[derive(Debug)]
@@ -34,6 +54,7 @@ pub struct Builder {
     name: String,
     kernel: Kernel,
     memory_mib: u32,
+    clock: Clock,
     variables: BTreeMap<String, String>,
     forwarded: Vec<u16>,
     disks: Vec<PathBuf>,
@@ -68,6 +89,7 @@ impl Guest {
             name: format!("{name}-{}", kernel.series()),
             kernel,
             memory_mib: MEMORY_MIB_DEFAULT,
+            clock: Clock::Host,
             variables: BTreeMap::new(),
             forwarded: Vec::new(),
             disks: Vec::new(),
@@ -277,6 +299,14 @@ impl Builder {
         Ok(self)
     }
 
+    /// Installs mdadm in the guest's PATH.
+    ///
+    /// # Errors
+    /// Fails if it is not cached and cannot be downloaded.
+    pub fn mdadm(self) -> Result<Self, GuestError> {
+        Ok(self.program(&super::kernel::download("guest-mdadm", &[])?))
+    }
+
     /// Installs a local binary and its libraries in the guest's PATH.
     #[must_use]
     pub fn program(mut self, path: &Path) -> Self {
@@ -317,6 +347,14 @@ impl Builder {
     #[must_use]
     pub fn memory_mib(mut self, memory_mib: u32) -> Self {
         self.memory_mib = memory_mib;
+        self
+    }
+
+    /// Gives the guest one CPU and a clock that advances by 1 ns per instruction, whatever the load on this machine.
+    /// While the guest is idle, the clock jumps to its next timer, so it must not wait for anything outside.
+    #[must_use]
+    pub fn count_instructions(mut self) -> Self {
+        self.clock = Clock::Instructions;
         self
     }
 
@@ -384,15 +422,16 @@ impl Builder {
         command.args(["--pdeathsig", "KILL"]).arg(initramfs::find_program("qemu-system-x86_64")?);
         command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
         command.args(["-monitor", &format!("unix:{},server,nowait", monitor_path(root).display())]);
-        // Emulation, not KVM: nested virtualization does not boot stock kernels everywhere. QEMU 7.2's cx16
-        // breaks 6.12 kernels. The virtual CPUs share a thread: otherwise one can keep a stale translation of code
-        // that the other has patched, and the kernel panics with "Oops: int3".
-        command.args(["-machine", "q35", "-accel", "tcg,thread=single", "-cpu", "max,-cx16"]);
-        command.args(["-smp", PROCESSORS, "-m", &self.memory_mib.to_string()]);
+        // Emulation, not KVM: nested virtualization does not boot stock kernels everywhere. The virtual CPUs share a
+        // thread: otherwise one can keep a stale translation of code that the other has patched, and the kernel panics
+        // with "Oops: int3".
+        command.args(["-machine", "q35", "-accel", "tcg,thread=single"]);
+        command.args(self.clock.cpu_options());
+        command.args(["-m", &self.memory_mib.to_string()]);
         command.args(["-serial", &format!("file:{}", kernel_log_path(log_path).display())]);
         command.args(["-chardev", "stdio,id=script,signal=off", "-serial", "chardev:script"]);
         command.arg("-kernel").arg(image).arg("-initrd").arg(root);
-        command.args(["-append", &kernel_command_line()]);
+        command.args(["-append", &kernel_command_line(self.clock)]);
         let forwards: String = forwarded
             .iter()
             .map(|(guest, local)| format!(",hostfwd=tcp:{}:{}-:{guest}", local.ip(), local.port()))
@@ -446,15 +485,19 @@ fn send_lines(stream: impl Read, prefix: &str, mut log: File, to: &mpsc::Sender<
     }
 }
 
-fn kernel_command_line() -> String {
+fn kernel_command_line(clock: Clock) -> String {
     // Without tsc=reliable, Linux 6.1 falls back to the HPET and runs several times slower.
     // Under emulation, the self-tests of the large DH groups time out. On a busy host, so can the timer check.
     let options =
         "console=ttyS0 quiet panic=-1 mitigations=off tsc=reliable cryptomgr.notests no_timer_check";
-    // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
-    match host_tsc_khz() {
-        Some(khz) => format!("{options} tsc_early_khz={khz:.0}"),
-        None => options.to_owned(),
+    match clock {
+        // The guest reads the host's TSC. On a busy host, its own calibration can be off by a factor of ten.
+        Clock::Host => match host_tsc_khz() {
+            Some(khz) => format!("{options} tsc_early_khz={khz:.0}"),
+            None => options.to_owned(),
+        },
+        // The TSC counts instructions. Watchdogs and random addresses would make the counts vary.
+        Clock::Instructions => format!("{options} tsc_early_khz=1000000 nowatchdog norandmaps"),
     }
 }
 
