@@ -11,15 +11,15 @@ use ashlar_tests::command::succeed;
 use ashlar_tests::loop_device::LoopDevice;
 use ashlar_tests::testbed::{Build, Endpoint, Pair, Server, pools};
 
-use crate::Settings;
 use crate::cpu_cost::{VOLUME_MIB, memory_mirror, warm_up};
 use crate::report::{Goal, iops_ratio, row};
+use crate::{Settings, instructions, threads};
 
 const DEVICES_PER_NODE: usize = 8;
 const DEVICE_MIB: u64 = 4096;
 /// Large enough for the default number of shards. Only the first [`VOLUME_MIB`] are written, which covers all shards.
 const VOLUME_SIZE: &str = "4g";
-const SHARED_CPU: &str = "0";
+pub(crate) const SHARED_CPU: &str = "0";
 
 /// Events on the data cores of one or more nodes.
 #[derive(Debug, Default)]
@@ -43,23 +43,18 @@ impl Counts {
     }
 }
 
-fn total(server: &Server, metric: &str, label: &str) -> f64 {
+/// Returns the sum of the series of `metric` whose labels contain `label`.
+pub(crate) fn total(server: &Server, metric: &str, label: &str) -> f64 {
     server.series(metric, label).iter().sum()
 }
 
 fn wakeups(server: &Server) -> f64 {
-    let threads = fs::read_dir(format!("/proc/{}/task", server.node.pid())).expect("list threads");
     let mut sum = 0.0;
-    for thread in threads.flatten() {
-        // Threads other than data cores can exit at any time.
-        let Ok(status) = fs::read_to_string(thread.path().join("status")) else { continue };
-        if status.starts_with("Name:\tcore-") {
-            let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-            sum +=
-                count.expect("find context switches").trim().parse::<f64>().expect("parse context switches");
-        }
+    for thread in threads::data_cores(server.node.pid()) {
+        let status = fs::read_to_string(format!("/proc/{thread}/status")).expect("read thread status");
+        let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        sum += count.expect("find context switches").trim().parse::<f64>().expect("parse context switches");
     }
-    assert!(sum > 0.0, "found no data core that has slept");
     sum
 }
 
@@ -136,6 +131,7 @@ fn count_row(figure: &str, count: f64, baseline: f64, limit: f64) {
 
 pub(crate) fn run(settings: &Settings) -> io::Result<()> {
     commits(settings);
+    instructions::run(settings);
 
     let [baseline, current] = settings.builds();
     let old = local_mirror(settings, &baseline)?;

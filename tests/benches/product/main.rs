@@ -10,8 +10,10 @@ mod devices;
 mod encryption;
 mod files;
 mod fio;
+mod instructions;
 mod isolation;
 mod large;
+mod md;
 mod measure;
 mod plot;
 mod replication;
@@ -19,18 +21,22 @@ mod report;
 mod security;
 mod sharing;
 mod snapshots;
+mod threads;
 mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use ashlar_tests::guest::Kernel;
 use ashlar_tests::testbed::Build;
 use clap::{Parser, ValueEnum, value_parser};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Suite {
-    /// System calls, wakeups, journal blocks and Flush commands per write, against the baseline (needs root)
+    /// Instructions, system calls, wakeups, journal blocks and Flush commands, against the baseline (needs root)
     Counts,
+    /// A mirror against md raid1 behind nvmet, in guests whose clocks count instructions
+    Md,
     /// A mirror of memory devices
     Mirror,
     /// A mirror of two files, against the baseline
@@ -74,8 +80,11 @@ struct Settings {
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Directory with the binaries of the baseline
-    #[arg(long, env = "ASHLAR_BASELINE_DIR", required_unless_present = "devices")]
+    #[arg(long, env = "ASHLAR_BASELINE_DIR")]
     baseline: Option<PathBuf>,
+    /// Guest kernels of the md suite: 6.1, 6.12 or latest
+    #[arg(long = "kernel", value_name = "SERIES", default_values = ["latest", "6.1"], value_parser = parse_kernel)]
+    kernels: Vec<Kernel>,
     /// Instead of the suites, compare a mirror on these blank devices with fio
     #[arg(long, num_args = 1..)]
     devices: Vec<PathBuf>,
@@ -94,6 +103,11 @@ impl Settings {
     }
 }
 
+fn parse_kernel(series: &str) -> Result<Kernel, String> {
+    let kernel = Kernel::ALL.into_iter().find(|kernel| kernel.series() == series);
+    kernel.ok_or_else(|| format!("expected one of {}", Kernel::ALL.map(Kernel::series).join(", ")))
+}
+
 fn main() -> ExitCode {
     let settings = Settings::parse();
     if !settings.devices.is_empty() {
@@ -108,6 +122,7 @@ fn main() -> ExitCode {
     for suite in suites {
         let run = || match suite {
             Suite::Counts => report::or_skipped("counts per write", counts::run(&settings)),
+            Suite::Md => md::run(&settings),
             Suite::Mirror => cpu_cost::mirror(&settings),
             Suite::Files => files::run(&settings),
             Suite::Remote => cpu_cost::remote(&settings),

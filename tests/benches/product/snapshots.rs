@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::Random;
@@ -16,11 +16,11 @@ use ashlar_tests::testbed::{Build, PerfReport, Server, json, pools};
 use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::Value;
 
-use crate::Settings;
 use crate::cpu_cost::{VOLUME_MIB, warm_up};
 use crate::measure::{ONE_CORE, Samples, interleave};
 use crate::report::{Goal, iops_ratio, row, time_ratio};
 use crate::writer::{HOST, Writer};
+use crate::{Settings, threads};
 
 const MIB_BLOCKS: u64 = (1 << 20) / BLOCK_BYTES as u64;
 const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES as u64;
@@ -190,13 +190,10 @@ fn create_volume(cluster: &Cluster, name: &str, size: &str, primary: &str) -> Wr
 /// Moves the data cores of a process to CPU 0, and its other threads and future children to CPU 1. As on a server with
 /// more CPUs, the CLI and the control plane then cannot preempt I/O.
 fn isolate_cores(pid: u32) {
-    for thread in fs::read_dir(format!("/proc/{pid}/task")).expect("list threads").flatten() {
-        let is_core =
-            fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.starts_with("core-"));
-        let id = thread.file_name().to_string_lossy().parse().expect("thread ID is a number");
+    for thread in threads::list(pid) {
         let mut cpus = CpuSet::new();
-        cpus.set(usize::from(!is_core));
-        let _may_have_exited = sched_setaffinity(Pid::from_raw(id), &cpus);
+        cpus.set(usize::from(!thread.is_data_core));
+        let _may_have_exited = sched_setaffinity(Pid::from_raw(thread.id), &cpus);
     }
 }
 
