@@ -28,6 +28,7 @@ const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES as u64;
 pub(crate) fn run(settings: &Settings) {
     first_writes();
     reads_and_rebuild(settings);
+    reads_beyond_the_index_limit(settings);
     space();
     write_pause();
     durations(settings);
@@ -131,6 +132,31 @@ fn reads_and_rebuild(settings: &Settings) {
         Goal::AtMost(1.1),
         &details,
     );
+}
+
+fn reads_beyond_the_index_limit(settings: &Settings) {
+    const MIB: u64 = 1024;
+    const LIMIT_MIB: u32 = 1;
+    // The index of two replicas then takes four times the limit.
+    const CHANGED_BLOCKS: u64 = 50_000;
+    let mut changed = random_blocks(0, MIB * MIB_BLOCKS, CHANGED_BLOCKS);
+    // Otherwise most of these writes would load their shard.
+    changed.sort_by_key(|block| block / EXTENT_BLOCKS);
+    let devices = preallocated(&pools(2, &["memory:3 GiB"; 2]));
+    let limited = format!("{devices}[snapshots]\nindex_memory = \"{LIMIT_MIB} MiB\"\n");
+    let servers = [start_server(&devices), start_server(&limited)];
+    let volumes = servers.each_ref().map(|server| {
+        let volume = server.create_mirror("db", &format!("{MIB}m"));
+        volume.fill(MIB);
+        snapshot(server, "db", 0);
+        Writer::new(describe(server, "db")).write(changed.clone());
+        volume
+    });
+    let [fitting, beyond] = settings.iops(volumes.each_ref(), "--rw read --depth 128");
+    let full_bytes: f64 = servers[1].series("ashlar_snapshot_index_bytes", "state=\"full\"").iter().sum();
+    let excess = full_bytes / f64::from(LIMIT_MIB << 20);
+    let figure = format!("reads with the index at {excess:.1} times its limit ÷ in memory");
+    iops_ratio(&figure, &beyond, &fitting, Goal::AtLeast(0.25));
 }
 
 /// Uses one whole segment, so the result also holds for larger volumes.

@@ -162,8 +162,8 @@ fn check_index(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push(Kind::SnapshotIndexLarge.on(
                 Object::Node(node),
                 format!(
-                    "the snapshot index needs {percent}% of its memory limit; beyond that, random I/O to volumes \
-                     with snapshots becomes much slower"
+                    "the snapshot index needs {percent}% of its memory limit; beyond that, random writes to \
+                     volumes with snapshots become much slower"
                 ),
                 "raise snapshots.index_memory on this node, or delete the oldest snapshots of its volumes",
             ));

@@ -1,9 +1,9 @@
 //! The inverse of the pack maps: the versions of each logical block, and the free cells of each shard.
 //!
 //! The entries are a cache, which `loading` fills and evicts a shard at a time (SNAPSHOTS L15). A missing entry means
-//! that a block is inherited, so lookups require a loaded shard. The rest is small and always in memory: the free
-//! cells, the totals with which a volume is measured, and the extents that a takeover lists. After a lane opens, the
-//! root provides the latter, and a pack counts as full until its map is first read (L16).
+//! that a block is inherited, so lookups require a loaded shard or, for reads, its compact copy. The rest is small and
+//! always in memory: the free cells, the totals with which a volume is measured, and the extents that a takeover lists.
+//! After a lane opens, the root provides the latter, and a pack counts as full until its map is first read (L16).
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -13,9 +13,10 @@ use ashlar_io::World;
 use rustc_hash::FxHashMap;
 use smallvec::smallvec;
 
+use super::compact::CompactIndex;
 use super::entry::{Entry, PerBlock, Run};
 use super::packs::Packs;
-use super::versions::{Versions, entry_count};
+use super::versions::{Lookup, Versions, entry_count};
 use crate::format::shard::ShardSlot;
 use crate::format::{CellRun, CellSummary, ExtentSet, PackMap, TagKind};
 use crate::ids::{Blocks, Delta, ExtentIndex, Layer};
@@ -24,6 +25,25 @@ use crate::lane::layer_types::Retention;
 /// Typical memory of an entry and its part of a map, and of an extent that has any, in bytes.
 const ENTRY_BYTES: usize = 40;
 const EXTENT_BYTES: usize = 400;
+
+/// How many times longer than a loaded shard an unused compact copy is kept. It takes about that much less memory, and
+/// is as expensive to get back.
+const COMPACT_LIFETIME_FACTOR: u64 = 8;
+
+/// What [`Index::evict`] may drop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::lane) enum Evictable {
+    Entries,
+    EntriesAndCopies,
+}
+
+/// What [`Index::evict`] has dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::lane) enum Evicted {
+    /// The entries of this shard, whose maps are no longer needed either.
+    Entries(ShardSlot),
+    CompactCopy,
+}
 
 /// What is known about the cells of a shard without its entries. After the loss of a map, the counts stay too high.
 #[derive(Debug, Default)]
@@ -101,14 +121,59 @@ pub(in crate::lane) struct ShardCells {
     /// The last result of [`Self::cell_summary`], and whether it is still valid.
     summary: Option<CellSummary>,
     is_summarized: bool,
-    /// The value of [`Index::lookups`] at the last lookup.
-    last_used: Cell<u64>,
+    /// The entries as of the last eviction. Any load or change drops them.
+    compact: Option<Box<CompactIndex>>,
+    /// The value of [`Index::lookups`] at the last lookup that needed the shard loaded.
+    last_needed: Cell<u64>,
+    /// The same for the last read, which a compact copy can serve as well.
+    last_read: Cell<Option<u64>>,
 }
 
 impl ShardCells {
     fn bytes(&self) -> usize {
         // A hash table is at most seven eighths full.
-        self.heap_bytes + self.extents.capacity() * (size_of::<(ExtentIndex, Versions)>() + 1) * 8 / 7
+        let table_bytes = self.extents.capacity() * (size_of::<(ExtentIndex, Versions)>() + 1) * 8 / 7;
+        self.heap_bytes + table_bytes + self.compact_bytes()
+    }
+
+    fn compact_bytes(&self) -> usize {
+        self.compact.as_ref().map_or(0, |compact| compact.bytes())
+    }
+
+    fn has_loaded_pack(&self) -> bool {
+        self.unloaded_packs.len() < self.packs.len()
+    }
+
+    /// Returns the age of the entries at the lookup `now`. Eviction drops what is oldest.
+    fn loaded_age(&self, now: u64) -> u64 {
+        now - self.last_needed.get()
+    }
+
+    /// Like [`Self::loaded_age`] for a compact copy, or `None` if the shard has never been read.
+    fn compact_age(&self, now: u64) -> Option<u64> {
+        Some((now - self.last_read.get()?) / COMPACT_LIFETIME_FACTOR)
+    }
+
+    /// Drops the entries. Keeps a compact copy, unless that would be the next thing to be evicted.
+    fn unload(&mut self, now: u64) {
+        let is_in_demand = self.compact_age(now).is_some_and(|age| age <= self.loaded_age(now));
+        if is_in_demand && self.unloaded_packs.is_empty() {
+            self.compact = CompactIndex::new(&self.extents).map(Box::new);
+        }
+        for (extent, versions) in std::mem::take(&mut self.extents) {
+            self.list_unloaded(extent, versions.oldest);
+        }
+        self.heap_bytes = 0;
+        self.unloaded_packs = self.packs.iter().map(|(pack, _)| pack).collect();
+    }
+
+    /// Implements [`Index::run`] for a loaded shard.
+    #[inline]
+    fn run(&self, extent: ExtentIndex, delta: Delta, blocks: Blocks) -> Option<Run> {
+        match self.extents.get(&extent) {
+            Some(versions) => versions.run(delta, blocks),
+            None => Some(Run::Absent),
+        }
     }
 
     /// Estimates the memory that the entries and maps take when all are loaded, in bytes.
@@ -217,6 +282,8 @@ pub(in crate::lane) struct Index {
     shards: FxHashMap<ShardSlot, ShardCells>,
     /// The sum of [`ShardCells::bytes`].
     bytes: usize,
+    /// The part of that which is in compact copies.
+    compact_bytes: usize,
     lookups: Cell<u64>,
 }
 
@@ -234,16 +301,24 @@ impl Index {
         self.bytes
     }
 
+    /// Returns the part of [`Self::bytes`] that is in compact copies.
+    pub(in crate::lane) fn compact_bytes(&self) -> usize {
+        self.compact_bytes
+    }
+
     /// Estimates the memory that the entries and maps of all shards would take together, in bytes.
     pub(in crate::lane) fn full_bytes(&self) -> usize {
         self.shards.values().map(ShardCells::full_bytes).sum()
     }
 
-    /// Changes the entries of a shard.
+    /// Changes the entries of a shard, and drops its compact copy.
     #[inline]
     fn update(&mut self, shard: ShardSlot, change: impl FnOnce(&mut ShardCells)) {
         let Some(index) = self.shards.get_mut(&shard) else { return };
         self.bytes -= index.bytes();
+        if let Some(compact) = index.compact.take() {
+            self.compact_bytes -= compact.bytes();
+        }
         change(index);
         debug_assert!(
             index.unloaded_packs.len() <= index.packs.len(),
@@ -253,6 +328,7 @@ impl Index {
         debug_assert!(!index.extents.is_empty() || index.heap_bytes == 0, "only entries take memory");
         index.is_summarized = false;
         self.bytes += index.bytes();
+        self.compact_bytes += index.compact_bytes();
     }
 
     /// Adds a pack whose cells are all free.
@@ -363,6 +439,11 @@ impl Index {
         self.get(shard).is_some_and(|index| index.unloaded_packs.is_empty())
     }
 
+    /// Returns whether any pack of a shard remains to be loaded. Does not count as a use.
+    pub(in crate::lane) fn has_unloaded_packs(&self, shard: ShardSlot) -> bool {
+        self.get(shard).is_some_and(|index| !index.unloaded_packs.is_empty())
+    }
+
     pub(in crate::lane) fn is_unloaded(&self, shard: ShardSlot, pack: ExtentIndex) -> bool {
         self.get(shard).is_some_and(|index| index.unloaded_packs.contains(&pack))
     }
@@ -379,23 +460,40 @@ impl Index {
         });
     }
 
-    /// Drops the entries of the least recently used shard that has any loaded pack and is not pinned. Returns that
-    /// shard.
-    pub(in crate::lane) fn evict(&mut self, is_pinned: impl Fn(ShardSlot) -> bool) -> Option<ShardSlot> {
-        let loaded = self.shards.iter().filter(|(_, index)| index.unloaded_packs.len() < index.packs.len());
-        let (&shard, _) =
-            loaded.filter(|(shard, _)| !is_pinned(**shard)).min_by_key(|(_, index)| index.last_used.get())?;
-        self.update(shard, |index| {
-            for (extent, versions) in std::mem::take(&mut index.extents) {
-                index.list_unloaded(extent, versions.oldest);
+    /// Drops the entries of a shard that is not pinned, or a compact copy, whichever is oldest. Reads do not keep a
+    /// shard loaded, so they cannot displace the shards that are being written. No request relies on a compact copy
+    /// across an await, so pins do not apply to those.
+    pub(in crate::lane) fn evict(
+        &mut self,
+        evictable: Evictable,
+        is_pinned: impl Fn(ShardSlot) -> bool,
+    ) -> Option<Evicted> {
+        let now = self.lookups.get();
+        let candidates = self.shards.iter().filter_map(|(&shard, index)| {
+            if evictable == Evictable::EntriesAndCopies && index.compact.is_some() {
+                return Some((shard, index.compact_age(now)?));
             }
-            index.heap_bytes = 0;
-            index.unloaded_packs = index.packs.iter().map(|(pack, _)| pack).collect();
+            let can_unload = index.has_loaded_pack() && !is_pinned(shard);
+            can_unload.then(|| (shard, index.loaded_age(now)))
         });
-        Some(shard)
+        let (shard, _) = candidates.max_by_key(|(_, age)| *age)?;
+        if !self.shards[&shard].has_loaded_pack() {
+            // Any update drops the copy.
+            self.update(shard, |_| {});
+            return Some(Evicted::CompactCopy);
+        }
+        self.update(shard, |index| index.unload(now));
+        Some(Evicted::Entries(shard))
     }
 
-    /// Returns whether the entries of a shard can be looked up, and counts that as a use.
+    /// Counts a lookup, and returns its number.
+    #[inline]
+    fn next_lookup(&self) -> u64 {
+        self.lookups.update(|count| count + 1);
+        self.lookups.get()
+    }
+
+    /// Returns whether the entries of a shard can be looked up and changed, and counts that as a use.
     #[inline]
     pub(in crate::lane) fn is_loaded(&self, shard: ShardSlot) -> bool {
         self.get(shard).is_none_or(|index| self.touch(index))
@@ -403,12 +501,11 @@ impl Index {
 
     #[inline]
     fn touch(&self, index: &ShardCells) -> bool {
-        self.lookups.update(|count| count + 1);
-        index.last_used.set(self.lookups.get());
+        index.last_needed.set(self.next_lookup());
         index.unloaded_packs.is_empty()
     }
 
-    /// Returns how `delta` holds `blocks`, or `None` if [`Versions::run`] does or the shard is not loaded.
+    /// Returns how `delta` holds `blocks`, or `None` if [`Lookup::run`] does or the shard is not loaded.
     #[inline]
     pub(in crate::lane) fn run(
         &self,
@@ -421,9 +518,44 @@ impl Index {
         if !self.touch(index) {
             return None;
         }
-        match index.extents.get(&extent) {
-            Some(versions) => versions.run(delta, blocks),
-            None => Some(Run::Absent),
+        index.run(extent, delta, blocks)
+    }
+
+    /// Returns whether a shard is loaded or has a compact copy, and counts that as a read.
+    pub(in crate::lane) fn is_readable(&self, shard: ShardSlot) -> bool {
+        let Some(index) = self.get(shard) else { return true };
+        index.last_read.set(Some(self.next_lookup()));
+        index.unloaded_packs.is_empty() || index.compact.is_some()
+    }
+
+    /// Like [`Self::run`] for a read, which can also use a compact copy.
+    #[inline]
+    pub(in crate::lane) fn run_for_read(
+        &self,
+        shard: ShardSlot,
+        extent: ExtentIndex,
+        delta: Delta,
+        blocks: Blocks,
+    ) -> Option<Run> {
+        let Some(index) = self.get(shard) else { return Some(Run::Absent) };
+        index.last_read.set(Some(self.next_lookup()));
+        if index.unloaded_packs.is_empty() {
+            return index.run(extent, delta, blocks);
+        }
+        index.compact.as_ref()?.run(extent, delta, blocks)
+    }
+
+    /// Like [`Self::newest`], for a shard that [`Self::is_readable`].
+    pub(in crate::lane) fn newest_for_read(
+        &self,
+        shard: ShardSlot,
+        extent: ExtentIndex,
+        delta: Delta,
+        blocks: Blocks,
+    ) -> PerBlock<Option<Entry>> {
+        match self.get(shard).and_then(|index| index.compact.as_ref()) {
+            Some(compact) => compact.newest(extent, delta, blocks),
+            None => self.newest(shard, extent, delta, blocks),
         }
     }
 

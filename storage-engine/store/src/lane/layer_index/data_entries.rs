@@ -127,6 +127,10 @@ impl DataEntries {
         self.len == 0
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
     /// Iterates over the entries by block, and within a block from the oldest.
     pub(super) fn iter(&self) -> impl Iterator<Item = Entry> {
         self.buckets.iter().flatten().map(DataEntry::entry)

@@ -4,6 +4,9 @@
 //! shard before its first lookup. Reads need nothing else, because they locate their blocks again anyway (L7). Anything
 //! that changes tags *pins* the shard until it has published them.
 //!
+//! Evicting a shard that is being read leaves a *compact copy* of its entries, in about a tenth of the memory. Reads use
+//! that instead of loading the shard again. It counts against the same limit, and is evicted in its turn.
+//!
 //! One shard is loaded at a time, after others have been evicted to make room for it. Eviction does no I/O: a changed
 //! map stays in memory until a checkpoint has written it. A load may therefore have to wait for that, and for updates
 //! to release their pins. New updates wait with it, because a deep queue of them would keep all shards pinned. The
@@ -12,10 +15,12 @@
 //! | module | purpose |
 //! |---|---|
 //! | `cells`, `versions`, `data_entries`, `entry` | find the versions of a block |
+//! | `compact` | does the same for reads of an evicted shard |
 //! | `packs` | finds free cells |
 //! | `maps` | reads and checkpoints pack maps |
 
 mod cells;
+mod compact;
 mod data_entries;
 pub(super) mod entry;
 mod maps;
@@ -29,7 +34,7 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{Bug, World};
 
-use self::cells::{Index, ShardCells};
+use self::cells::{Evictable, Evicted, Index, ShardCells};
 use self::maps::MapLoad;
 use super::base::LaneBase;
 use super::concurrency::try_for_each_concurrent;
@@ -79,9 +84,16 @@ struct Loading {
 impl Loading {
     /// Returns the memory to which eviction reduces the index.
     #[inline]
-    fn target_bytes(&self) -> usize {
+    fn usable_bytes(&self) -> usize {
         let limit = self.limit_bytes.get();
-        (limit - limit / HEADROOM_DIVISOR).saturating_sub(self.wanted_bytes.get())
+        limit - limit / HEADROOM_DIVISOR
+    }
+
+    /// Returns the memory to which eviction reduces the entries and maps, so that the next load fits. Compact copies
+    /// can be dropped without waiting, so they stay until the load has really taken their memory.
+    #[inline]
+    fn target_bytes(&self) -> usize {
+        self.usable_bytes().saturating_sub(self.wanted_bytes.get())
     }
 }
 
@@ -167,6 +179,11 @@ impl<W: World> LayerIndex<W> {
         Box::pin(self.load_packs(shard)).await
     }
 
+    /// Like [`Self::load_index`], for a read that has found no compact copy. The shard is the first to be evicted again.
+    pub(super) async fn load_for_read(&self, shard: ShardSlot) -> Result<(), LaneError> {
+        Box::pin(self.load_packs(shard)).await
+    }
+
     /// Loads a shard, and keeps it loaded until the guard is dropped.
     pub(super) async fn pin_index(&self, shard: ShardSlot) -> Result<ShardGuard<'_>, LaneError> {
         let pin = ShardGuard::new(&self.loading.pinned, shard);
@@ -208,7 +225,7 @@ impl<W: World> LayerIndex<W> {
         let bytes = self.index.borrow().get(shard).map(ShardCells::full_bytes);
         // The estimate can be a third too low.
         loading.wanted_bytes.set(bytes.unwrap_or(0) * 3 / 2);
-        if self.index_bytes() > loading.target_bytes() {
+        if self.loaded_bytes() > loading.target_bytes() {
             // The requests that have waited for the previous load release their pins.
             self.device.world.yield_now().await;
         }
@@ -220,7 +237,7 @@ impl<W: World> LayerIndex<W> {
     async fn load_packs(&self, shard: ShardSlot) -> Result<(), LaneError> {
         let loading = &self.loading;
         let _pin = ShardGuard::new(&loading.pinned, shard);
-        while !self.index.borrow().is_loaded(shard) {
+        while self.index.borrow().has_unloaded_packs(shard) {
             if loading.is_busy.replace(true) {
                 loading.finished.notified().await;
                 continue;
@@ -274,28 +291,37 @@ impl<W: World> LayerIndex<W> {
         self.index.borrow().bytes() + self.tables.borrow().maps.bytes()
     }
 
+    /// Returns the memory of the entries and maps, without the compact copies.
+    #[inline]
+    fn loaded_bytes(&self) -> usize {
+        self.index_bytes() - self.index.borrow().compact_bytes()
+    }
+
     /// Evicts shards until there is room or all that are left are pinned.
     #[inline]
     fn trim_index(&self) {
         while self.evict_index() {}
     }
 
-    /// Evicts one shard if the index lacks room. Returns whether it has.
+    /// Evicts one shard or compact copy if the index lacks room. Returns whether it has.
     #[inline]
     pub(super) fn evict_index(&self) -> bool {
         let loading = &self.loading;
-        loading.lacks_room.set(self.index_bytes() > loading.target_bytes());
-        loading.lacks_room.get() && self.evict_oldest()
+        let is_full = self.index_bytes() > loading.usable_bytes();
+        loading.lacks_room.set(is_full || self.loaded_bytes() > loading.target_bytes());
+        let evictable = if is_full { Evictable::EntriesAndCopies } else { Evictable::Entries };
+        loading.lacks_room.get() && self.evict_oldest(evictable)
     }
 
     #[cold]
-    fn evict_oldest(&self) -> bool {
+    fn evict_oldest(&self, evictable: Evictable) -> bool {
         let loading = &self.loading;
         let is_pinned = |shard| {
             loading.pinned.borrow().contains(&shard)
                 || (self.preparing.borrow().contains(&shard) && !self.device.world.bug(Bug::EvictPinnedShard))
         };
-        let Some(shard) = self.index.borrow_mut().evict(is_pinned) else { return false };
+        let Some(evicted) = self.index.borrow_mut().evict(evictable, is_pinned) else { return false };
+        let Evicted::Entries(shard) = evicted else { return true };
         let Some(segment) = self.tables.borrow().shard_id(shard).map(|id| id.segment) else { return true };
         debug_assert!(!loading.pinned.borrow().contains(&shard), "a pinned shard stays loaded");
         let mut tables = self.tables.borrow_mut();

@@ -89,18 +89,52 @@ impl Versions {
         self.singles.iter().chain(self.ranges.iter().flat_map(|range| range.cells()))
     }
 
+    /// Iterates over the entries that are single data cells, by block, and within a block from the oldest.
+    pub(super) fn singles(&self) -> impl Iterator<Item = Entry> {
+        self.singles.iter()
+    }
+
+    pub(super) fn single_count(&self) -> usize {
+        self.singles.len()
+    }
+
+    /// Returns the zero ranges and long runs, from the oldest.
+    pub(super) fn ranges(&self) -> &[Entry] {
+        &self.ranges
+    }
+}
+
+impl Lookup for Versions {
+    #[inline]
+    fn newest_single(&self, block: u32, delta: Delta) -> Option<Entry> {
+        self.singles.newest(block, delta)
+    }
+
+    #[inline]
+    fn ranges_through(&self, last: Layer) -> impl Iterator<Item = Entry> {
+        self.ranges[..self.ranges.partition_point(|range| range.layer <= last)].iter().rev().copied()
+    }
+}
+
+/// Finds versions among the entries of one logical extent, whether they are loaded or compact.
+pub(super) trait Lookup {
+    /// Returns the newest entry of `block` within `delta` that is a single data cell.
+    fn newest_single(&self, block: u32, delta: Delta) -> Option<Entry>;
+
+    /// Iterates over the zero ranges and long runs up to the layer `last`, from the newest.
+    fn ranges_through(&self, last: Layer) -> impl Iterator<Item = Entry>;
+
     /// Iterates over the ranges that overlap `blocks`, from the layer `last` down to `first`.
     #[inline]
     fn ranges_over(&self, blocks: Blocks, first: Layer, last: Layer) -> impl Iterator<Item = Entry> {
-        let older =
-            self.ranges[..self.ranges.partition_point(|range| range.layer <= last)].iter().rev().copied();
+        let older = self.ranges_through(last);
         older.take_while(move |range| range.layer >= first).filter(move |range| range.blocks.overlaps(blocks))
     }
 
     /// Returns how `delta` holds `blocks`, or `None` if they may differ in that or a zero range is their newest entry.
     #[inline]
-    pub(super) fn run(&self, delta: Delta, blocks: Blocks) -> Option<Run> {
-        let single_at = |offset| self.singles.newest(blocks.first() + offset, delta);
+    fn run(&self, delta: Delta, blocks: Blocks) -> Option<Run> {
+        let single_at = |offset| self.newest_single(blocks.first() + offset, delta);
         // The run that a block would be part of.
         let run_at = |offset| match single_at(offset) {
             Some(Entry { layer, cell, .. }) => {
@@ -122,9 +156,9 @@ impl Versions {
     }
 
     /// Returns the newest entry within `delta` for each of `blocks`.
-    pub(super) fn newest(&self, delta: Delta, blocks: Blocks) -> PerBlock<Option<Entry>> {
+    fn newest(&self, delta: Delta, blocks: Blocks) -> PerBlock<Option<Entry>> {
         let mut newest: PerBlock<_> =
-            (blocks.first()..blocks.end()).map(|block| self.singles.newest(block, delta)).collect();
+            (blocks.first()..blocks.end()).map(|block| self.newest_single(block, delta)).collect();
         for range in self.ranges_over(blocks, delta.first(), delta.last()) {
             for block in range.blocks.first().max(blocks.first())..range.blocks.end().min(blocks.end()) {
                 let newest = &mut newest[(block - blocks.first()) as usize];

@@ -186,8 +186,8 @@ impl<W: World> Layers<W> {
             let (shard, delta) = search.level(depth);
             let slot = self.index.require_shard(shard)?;
             let id = logical_extent(shard, index)?;
-            if !self.index.cells().is_loaded(slot) {
-                self.index.load_index(slot).await?;
+            if !self.index.cells().is_readable(slot) {
+                self.index.load_for_read(slot).await?;
                 continue;
             }
             let home = if delta.is_base() { self.tables.borrow().find(id) } else { None };
@@ -201,7 +201,7 @@ impl<W: World> Layers<W> {
                     continue;
                 }
             }
-            let newest = self.index.cells().newest(slot, index, delta, blocks);
+            let newest = self.index.cells().newest_for_read(slot, index, delta, blocks);
             for (offset, source) in
                 sources.iter_mut().enumerate().filter(|(_, source)| **source == Source::Absent)
             {
@@ -254,7 +254,7 @@ impl<W: World> Layers<W> {
                 return None;
             }
             let span = |start| Some(Span { depth, start, offset: 0, count: blocks.count() as usize });
-            if let Run::Cells(first, _) = self.index.cells().run(slot, index, delta, blocks)? {
+            if let Run::Cells(first, _) = self.index.cells().run_for_read(slot, index, delta, blocks)? {
                 return span(first);
             }
             if depth < search.ancestors.len() {

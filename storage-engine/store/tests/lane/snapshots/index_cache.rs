@@ -101,7 +101,7 @@ fn limit_holds_under_random_io_over_four_times_as_much() {
             }
         };
         join_all((0..8).map(host)).await;
-        assert!(lane.index_usage().loads > 800);
+        assert!(lane.index_usage().loads > 150, "most of the 200 writes load their shard");
     });
 }
 

@@ -1,5 +1,6 @@
 //! Tests of snapshots and clones (`docs/design/snapshots.md`).
 
+mod compact_index;
 mod cost;
 mod faults;
 mod index_cache;
