@@ -287,7 +287,7 @@ impl<W: World> BlockWriter<W> {
         // Any error from here on has stopped the lane, so nothing needs to be undone.
         if journaled.method == Method::RecordFirst {
             self.journal.wait_durable(&journaled.ticket).await?;
-            let is_flushed = self.journal.is_flushed_by_fua(&journaled.ticket);
+            let is_flushed = self.journal.is_flushed(&journaled.ticket);
             if !is_flushed && !self.device.world.bug(Bug::DataBeforeRecordFlushed) {
                 self.log.flush().await?;
             }

@@ -365,9 +365,13 @@ impl<W: World> Journal<W> {
         ticket.block.wants_fua.set(self.disk.geometry().fua);
     }
 
-    /// Returns whether a written record and all before it are past the volatile cache without another flush.
-    pub(super) fn is_flushed_by_fua(&self, ticket: &Ticket) -> bool {
+    /// Returns whether a written record and all before it are past any volatile cache without another flush.
+    #[inline]
+    pub(super) fn is_flushed(&self, ticket: &Ticket) -> bool {
         debug_assert!(ticket.is_written(), "the record is written");
+        if !self.volatile {
+            return true;
+        }
         ticket.block.wants_fua.get() && ticket.block.sequence.get() < self.state.borrow().flushed
     }
 
