@@ -14,12 +14,6 @@ pub(super) struct WriteLoad {
 }
 
 impl WriteLoad {
-    /// Returns the number of blocks in flight.
-    #[inline]
-    pub(super) fn blocks(&self) -> u32 {
-        self.blocks.get()
-    }
-
     /// Returns the depth in blocks that a new write of `blocks` blocks meets, including itself. A deep queue that
     /// completes and refills in batches is empty at times, so this is at least the recent average.
     #[inline]

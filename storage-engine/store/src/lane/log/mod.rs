@@ -308,7 +308,7 @@ impl<W: World> WriteLog<W> {
         let depth = if self.waiters.get() > 0 {
             DEPTH_MAX
         } else {
-            (DEPTH_PER_WRITE * self.load.blocks().max(1)).min(DEPTH_MAX)
+            (DEPTH_PER_WRITE * self.load.depth_with(0).max(1)).min(DEPTH_MAX)
         };
         self.writers.set(depth.min(self.queue.borrow().len() as u32));
         // Unlike a set of futures, tasks need no allocation.
