@@ -48,6 +48,11 @@ pub trait World: Clone + 'static {
     /// Spawns a task on this core. The task runs until it completes or the core shuts down.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
+    /// Like [`Self::spawn`], but may create the future directly in the task's memory, which saves copying a large one.
+    fn spawn_with<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        self.spawn(create());
+    }
+
     /// Yields to other ready tasks. Long-running work calls this periodically.
     fn yield_now(&self) -> impl Future<Output = ()>;
 

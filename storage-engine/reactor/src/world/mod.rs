@@ -86,6 +86,11 @@ impl World for ReactorWorld {
         crate::spawn(task);
     }
 
+    #[inline(always)]
+    fn spawn_with<F: Future<Output = ()> + 'static>(&self, create: impl FnOnce() -> F) {
+        crate::core::with(|core| core.spawn(create));
+    }
+
     fn yield_now(&self) -> impl Future<Output = ()> {
         crate::next_iteration()
     }

@@ -139,7 +139,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 let server = Rc::clone(&self);
                 let lease_holder = Rc::clone(&lease_holder);
                 let responses = Rc::downgrade(&responses);
-                self.world.spawn(async move {
+                self.world.spawn_with(|| async move {
                     let (body, data) = server.handle(&lease_holder, body, data).await;
                     drop(in_flight);
                     if let Some(responses) = responses.upgrade() {
