@@ -75,6 +75,8 @@ fn erase(device: &Path) -> io::Result<()> {
 /// The resources of one data point.
 struct Point<'a> {
     devices: &'a [PathBuf],
+    /// The part of each device that the volume gets. Only a large volume uses all lanes (PROTOCOL M2).
+    share_mib: u64,
     /// Used part of each device.
     span_mib: u64,
     /// CPUs of the data cores, or of fio.
@@ -109,11 +111,16 @@ impl Point<'_> {
         }
         let cores = format!("cpus = [{}]", self.cpus.join(","));
         let mut server = Server::start_cluster(&build, &cores, &pools(2, self.devices));
-        let mib = self.span_mib * self.devices.len() as u64 / 2;
-        let volume = server.create_mirror("db", &format!("{mib}m"));
+        let pairs = self.devices.len() as u64 / 2;
+        let volume = server.create_mirror("db", &format!("{}m", self.share_mib * pairs));
+        let mib = self.span_mib * pairs;
         volume.fill(mib);
         let load_cpus = self.load_cpus[..self.queues().min(self.load_cpus.len())].join(",");
-        let load = format!("--queues {} --cpus {load_cpus} --time {}s", self.queues(), settings.seconds);
+        let load = format!(
+            "--queues {} --cpus {load_cpus} --length {mib}m --time {}s",
+            self.queues(),
+            settings.seconds
+        );
         let iops =
             settings.interleave(|index| volume.perf(&format!("{load} --rw {}", DIRECTIONS[index])).iops());
         // After a kill, the kernel would keep the devices locked while it tears down the rings.
@@ -134,7 +141,8 @@ pub(crate) fn run(settings: &Settings) -> Result<(), String> {
     let load_cpus = &cpus[cores_max.min(cpus.len() - 1)..];
     let devices = BlankDevices::check(&settings.devices)?;
     let smallest = devices.0.iter().map(|device| size(device).unwrap_or(0)).min().unwrap_or(0);
-    let span_mib = ((smallest >> 20) / 4).min(SPAN_MIB_MAX);
+    let share_mib = (smallest >> 20) / 2;
+    let span_mib = (share_mib / 2).min(SPAN_MIB_MAX);
 
     println!("Random 4 KiB I/O. fio's writes are halved, because a mirror writes every block twice.\n");
     println!("| cores | I/O | fio IOPS | mirror over NVMe/TCP | ratio |\n|---|---|---|---|---|");
@@ -142,7 +150,7 @@ pub(crate) fn run(settings: &Settings) -> Result<(), String> {
     for cores in
         (1..=cores_max).filter(|&cores| cores.is_power_of_two() || cores % 8 == 0 || cores == cores_max)
     {
-        let point = Point { devices: &devices.0, span_mib, cpus: &cpus[..cores], load_cpus };
+        let point = Point { devices: &devices.0, share_mib, span_mib, cpus: &cpus[..cores], load_cpus };
         for ((rw, raw), mirror) in DIRECTIONS.iter().zip(point.raw(settings)).zip(point.mirror(settings)) {
             println!("| {cores} | {rw} | {raw:.0} | {mirror:.0} | {:.2} |", mirror / raw);
             plot.add(format!("{rw}s, fio"), cores, raw / 1e3);

@@ -17,10 +17,13 @@ use crate::ids::{LaneAddress, LaneId, LaneIndex};
 use crate::space::{self, DeviceSpace, LaneSpace};
 use crate::state::{ReplicaState, UsableDevices, shard_in};
 
-/// Number of a node's lanes over which a volume is spread, unless it has more devices there. Each further lane is
+/// Number of a node's lanes over which a small volume is spread, unless it has more devices there. Each further lane is
 /// another journal and another core to wake, among which the same queue depth is divided. Other volumes use the other
 /// lanes (PROTOCOL M2).
-const VOLUME_LANES_MAX: usize = 16;
+const SMALL_VOLUME_LANES: usize = 8;
+
+/// A larger volume gets one lane for this many bytes, so that it can use all of a large server from 1 TiB on.
+const BYTES_PER_LANE: u64 = 32 << 30;
 
 /// The properties of a device that placement uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -338,14 +341,14 @@ impl PlacementMap {
                 None => {}
             }
         }
-        let devices: usize = replicas.iter().map(|replica| replica.record.devices.len()).sum();
+        let lanes_max = self.lanes_per_device(shard.segment.volume, replicas);
         for replica @ LinkedReplica { record, ancestors, .. } in new {
             let cores: Vec<_> = placed.iter().filter_map(|(_, lane)| self.core_of(*lane)).collect();
             let lane = self.required_lane(shard, replica)?;
             let quota = self.quota(shard);
             let lane = lane.or_else(|| {
                 let device = self.select_device(quota, record)?;
-                self.select_lane(device, quota, volume, (VOLUME_LANES_MAX / devices).max(1), &cores)
+                self.select_lane(device, quota, volume, lanes_max, &cores)
             });
             if let Some(lane) = lane
                 && self.has_ancestors(shard, ancestors, lane)
@@ -356,6 +359,14 @@ impl PlacementMap {
             }
         }
         Ok(placed)
+    }
+
+    /// Returns the number of lanes that a volume should use on each device of `replicas`, which is at least 1.
+    fn lanes_per_device(&self, volume: VolumeId, replicas: &[LinkedReplica]) -> usize {
+        let bytes = self.layouts.get(&volume).map_or(0, Layout::bytes);
+        let lanes = SMALL_VOLUME_LANES.max((bytes / BYTES_PER_LANE) as usize);
+        let devices: usize = replicas.iter().map(|replica| replica.record.devices.len()).sum();
+        (lanes / devices.max(1)).max(1)
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
@@ -604,8 +615,8 @@ mod tests {
     }
 
     #[test]
-    fn one_segment_uses_every_device_but_at_most_sixteen_lanes() {
-        for (devices, lanes) in [(1, 4), (2, 8), (4, 16), (5, 15), (8, 16), (20, 20)] {
+    fn small_volume_uses_every_device_but_at_most_eight_lanes() {
+        for (devices, lanes) in [(1, 4), (2, 8), (3, 6), (4, 8), (8, 8), (20, 20)] {
             let (mut map, replicas) = node(&vec![(1, &[0, 1, 2, 3][..], 1000); devices]);
             place(&mut map, &replicas, 32);
             assert_eq!(map.counts.0.len(), lanes, "{devices} devices");
@@ -615,14 +626,25 @@ mod tests {
     }
 
     #[test]
-    fn second_volume_uses_the_other_lanes() {
-        let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1000); 8]);
-        place(&mut map, &replicas, 32);
-        let mut counts = ShardCounts::default();
-        for index in 0..32 {
-            map.place(shard_in(volume_id(7), shard(index)), &replicas, &mut counts).expect("place shard");
+    fn large_volume_uses_one_lane_for_each_32_gib() {
+        for (gib, lanes) in [(256, 8), (511, 8), (512, 16), (768, 24), (1024, 32), (8192, 32)] {
+            let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1 << 20); 8]);
+            map.set_layout(VOLUME, Layout::new(gib << 30, 32 << 30, 32).expect("valid layout"));
+            place(&mut map, &replicas, 32);
+            assert_eq!(map.counts.0.len(), lanes, "{gib} GiB");
         }
-        assert_eq!(Vec::from_iter(map.counts.0.values().copied()), [2; 32]);
+    }
+
+    #[test]
+    fn further_volumes_use_the_other_lanes() {
+        let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1000); 8]);
+        for volume in (1..=4).map(volume_id) {
+            let mut counts = ShardCounts::default();
+            for index in 0..32 {
+                map.place(shard_in(volume, shard(index)), &replicas, &mut counts).expect("place shard");
+            }
+        }
+        assert_eq!(Vec::from_iter(map.counts.0.values().copied()), [4; 32]);
     }
 
     #[test]

@@ -78,30 +78,30 @@ pub(super) async fn two_drives_use_8_cores(h: &Harness) {
 }
 
 /// A mirror of one and three drives, which then restarts with fewer and with more cores.
-pub(super) async fn four_drives_use_16_cores(h: &Harness) {
+pub(super) async fn four_drives_use_8_cores(h: &Harness) {
     write_all_shards(h).await;
-    ensure_spread(h, 0, 16).await;
+    ensure_spread(h, 0, 8).await;
     for cores in [3, 48] {
         h.kill(0);
         h.cluster.settings.cores.set(Some(cores));
         restart_in_sync(h).await;
-        ensure_spread(h, 0, cores.min(16).into()).await;
+        ensure_spread(h, 0, cores.min(8).into()).await;
     }
 }
 
 /// A mirror of four and four drives, before and after a replacement.
-pub(super) async fn eight_drives_use_16_cores(h: &Harness) {
+pub(super) async fn eight_drives_use_8_cores(h: &Harness) {
     write_all_shards(h).await;
-    ensure_spread(h, 0, 16).await;
+    ensure_spread(h, 0, 8).await;
     replace_drive(h, 4).await;
-    ensure_spread(h, 0, 16).await;
+    ensure_spread(h, 0, 8).await;
 }
 
-/// A node that is not the primary uses two lanes of each drive. Each write arrives on the core of its lane.
-pub(super) async fn remote_replica_uses_16_cores(h: &Harness) {
+/// A node that is not the primary uses one lane of each drive. Each write arrives on the core of its lane.
+pub(super) async fn remote_replica_uses_8_cores(h: &Harness) {
     let [_, node] = h.roles().await;
     write_all_shards(h).await;
-    ensure_spread(h, node, 16).await;
+    ensure_spread(h, node, 8).await;
     let queues = Rc::clone(&process(h, node).platform.queues);
     let before = queues.calls();
     write_all_shards(h).await;
