@@ -20,7 +20,7 @@ const WRITES: f64 = 6000.0;
 /// Work per write on each data core, in descending order.
 #[derive(Debug)]
 pub struct Spread {
-    /// Submissions to the kernel, which include device I/O, network I/O, wakeups of other cores and device probes.
+    /// Submissions to the kernel that writes cause: device I/O, network I/O and wakeups of other cores.
     pub work: Vec<f64>,
     /// Number of devices that hold data.
     pub devices: usize,
@@ -78,27 +78,48 @@ fn submissions(server: &Server) -> Vec<f64> {
     server.series("ashlar_core_submissions_total", "")
 }
 
+/// Returns the submissions of each core while `action` runs.
+fn submissions_during(server: &Server, action: impl FnOnce()) -> Vec<f64> {
+    let before = submissions(server);
+    action();
+    submissions(server).iter().zip(before).map(|(after, before)| after - before).collect()
+}
+
 fn measure(server: &Server, volume: &Endpoint) -> Vec<f64> {
-    write_at_least(volume, WARMUP_WRITES, || ());
-    let mut before = Vec::new();
-    let writes = write_at_least(volume, WRITES, || before = submissions(server));
-    let mut work: Vec<_> =
-        submissions(server).iter().zip(before).map(|(after, before)| (after - before) / writes).collect();
+    write_at_least(server, volume, WARMUP_WRITES);
+    let run = write_at_least(server, volume, WRITES);
+    // Monitors call every core at fixed intervals. Per write, that would be the more the slower the machine is.
+    let background = submissions_during(server, || {
+        volume.try_perf(&format!("--rw read -d 1 --rate 1 --warmup 0s -t {}s", run.seconds));
+    });
+    let cores = run.submissions.iter().zip(background);
+    let mut work: Vec<_> = cores.map(|(all, background)| (all - background).max(0.0) / run.writes).collect();
     work.sort_by(|a, b| b.total_cmp(a));
     work
 }
 
+/// One connection's load.
+struct Run {
+    seconds: u64,
+    writes: f64,
+    /// By core.
+    submissions: Vec<f64>,
+}
+
 /// Repeats the load for longer until a single run, and hence a single connection, completes `minimum` writes.
-fn write_at_least(volume: &Endpoint, minimum: f64, mut before_run: impl FnMut()) -> f64 {
+fn write_at_least(server: &Server, volume: &Endpoint, minimum: f64) -> Run {
     const RATE: f64 = 3000.0;
     const ATTEMPTS_MAX: u32 = 6;
     let shortest_s = (1.25 * minimum / RATE).ceil() as u64;
     for attempt in 0..ATTEMPTS_MAX {
-        before_run();
-        let load = format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {}s", shortest_s << attempt);
-        let writes = volume.try_perf(&load).map_or(0.0, |report| report.operations());
+        let seconds = shortest_s << attempt;
+        let load = format!("--rw write -d 32 --rate {RATE} --warmup 0s -t {seconds}s");
+        let mut writes = 0.0;
+        let submissions = submissions_during(server, || {
+            writes = volume.try_perf(&load).map_or(0.0, |report| report.operations());
+        });
         if writes >= minimum {
-            return writes;
+            return Run { seconds, writes, submissions };
         }
     }
     panic!("complete enough writes")
