@@ -15,7 +15,7 @@ use crate::cpu_cost::{VOLUME_MIB, memory_mirror, warm_up};
 use crate::report::{Goal, iops_ratio, row};
 use crate::{Settings, instructions, threads};
 
-const DEVICES_PER_NODE: usize = 8;
+pub(crate) const DEVICES_PER_NODE: usize = 8;
 const DEVICE_MIB: u64 = 4096;
 /// Large enough for the default number of shards. Only the first [`VOLUME_MIB`] are written, which covers all shards.
 const VOLUME_SIZE: &str = "4g";
@@ -59,7 +59,7 @@ fn wakeups(server: &Server) -> f64 {
 }
 
 /// Returns the body of the `[cores]` table, followed by buffer pools that are small enough for many cores.
-fn cores(count: usize) -> String {
+pub(crate) fn cores(count: usize) -> String {
     format!("count = {count}\npin = false\nspin_us = 0\n[buffers]\nblocks = 256\ncapsules = 128\nslices = 32")
 }
 

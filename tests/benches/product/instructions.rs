@@ -17,8 +17,8 @@ use crate::{Settings, threads};
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ops/scripts");
 /// Polling would add instructions that depend on timing.
 const CORES: &str = "count = 1\npin = false\nspin_us = 0";
-/// Small, because everything is slow under Valgrind.
-const VOLUME_MIB: u64 = 16;
+/// Small, because everything is slow under Valgrind. In a smaller volume, many writes in flight would overlap.
+const VOLUME_MIB: u64 = 64;
 
 /// Instructions per request, on all nodes together.
 #[derive(Debug)]

@@ -16,6 +16,7 @@ mod large;
 mod md;
 mod measure;
 mod plot;
+mod reference_server;
 mod replication;
 mod report;
 mod security;
@@ -37,6 +38,8 @@ enum Suite {
     Counts,
     /// A mirror against md raid1 behind nvmet, in guests whose clocks count instructions
     Md,
+    /// The saturated write rate of a server with 48 cores, from the CPU time of each, against the baseline (needs root)
+    ReferenceServer,
     /// A mirror of memory devices
     Mirror,
     /// A mirror of two files, against the baseline
@@ -123,6 +126,9 @@ fn main() -> ExitCode {
         let run = || match suite {
             Suite::Counts => report::or_skipped("counts per write", counts::run(&settings)),
             Suite::Md => md::run(&settings),
+            Suite::ReferenceServer => {
+                report::or_skipped("reference server", reference_server::run(&settings))
+            }
             Suite::Mirror => cpu_cost::mirror(&settings),
             Suite::Files => files::run(&settings),
             Suite::Remote => cpu_cost::remote(&settings),
