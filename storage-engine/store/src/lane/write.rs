@@ -65,6 +65,9 @@ const PENDING_FREES_POLL_INTERVAL: std::time::Duration = std::time::Duration::fr
 /// more device write there, so logging pays off only while the device is nearly idle.
 const LOGGED_DEPTH_MAX: u32 = 8;
 
+/// The same in writes. A lane sees only its share of the device's queue, and by default a device has four lanes.
+const LOGGED_WRITES_MAX: u32 = 2;
+
 /// The same with a volatile cache: about what a consumer SSD writes in the time of a flush.
 const VOLATILE_LOGGED_DEPTH_MAX: u32 = 256;
 
@@ -368,14 +371,23 @@ impl<W: World> BlockWriter<W> {
         if self.device.tears_blocks && !self.device.world.bug(Bug::OverwriteTearingBlock) {
             return logged();
         }
-        let depth_max = if self.journal.volatile { VOLATILE_LOGGED_DEPTH_MAX } else { LOGGED_DEPTH_MAX };
-        if self.load.depth_with(count) > depth_max {
+        if !self.is_queue_shallow(count) {
             return Some(Method::RecordFirst);
         }
         if !self.log.has_extents() {
             self.allocator.request_log();
         }
         Some(logged().unwrap_or(Method::RecordFirst))
+    }
+
+    /// Returns whether the device has time to write a new write of `blocks` blocks twice.
+    #[inline]
+    fn is_queue_shallow(&self, blocks: u32) -> bool {
+        let depth = self.load.depth_with(blocks);
+        if self.journal.volatile {
+            return depth <= VOLATILE_LOGGED_DEPTH_MAX;
+        }
+        depth <= LOGGED_DEPTH_MAX && self.load.writes_with_next() <= LOGGED_WRITES_MAX
     }
 
     /// Returns whether `blocks` are known to have no data even after a crash. Whatever is written to them is then

@@ -48,7 +48,7 @@ fn first_write_is_fresh_and_its_overwrite_is_logged() {
 
 #[test]
 fn deep_queue_is_record_first_beyond_the_limit_of_the_drive() {
-    for (drive, limit) in [(Drive::Protected, 8), (Drive::Consumer, 256)] {
+    for (drive, limit) in [(Drive::Protected, 2), (Drive::Consumer, 256)] {
         run(drive, Crcs::Distinct, async move |setup: Setup| {
             let shallow = methods(&setup, setup.write_concurrently(blocks(0, limit), 2)).await;
             assert_eq!(shallow, Methods { logged: limit.into(), ..NONE });
@@ -57,6 +57,14 @@ fn deep_queue_is_record_first_beyond_the_limit_of_the_drive() {
             assert_eq!(deep, Methods { fresh: 0, record_first: 100, logged: limit.into() });
         });
     }
+}
+
+/// A database page or a commit record often has several blocks.
+#[test]
+fn single_write_of_eight_blocks_is_logged() {
+    run_all(async |setup: Setup| {
+        assert_eq!(methods(&setup, setup.write(blocks(0, 8), 2)).await, LOGGED);
+    });
 }
 
 #[test]
