@@ -91,6 +91,9 @@ impl Callgrind {
         for server in servers {
             self.monitor(server, "instrumentation on");
         }
+        // Valgrind now translates all code again, which can stall a node until its replica is evicted.
+        volume.perf(&format!("--cpus {SHARED_CPU} --rw write --depth 128 --warmup 0s --time 5s"));
+        servers[0].wait_until_healthy("db");
         let instructions = || servers.iter().map(|server| self.instructions(server)).sum::<f64>();
         let cost = |rw: &str| {
             // Unlike the report of `ashlar perf`, this includes the requests that are in flight when its time is up.
