@@ -68,6 +68,8 @@ enum Suite {
     Idle,
     /// I/O, space, write pauses and rebuilds with snapshots (needs 14 GiB of memory)
     Snapshots,
+    /// Reads with a snapshot index of four times its memory limit (needs 12 GiB of memory)
+    SnapshotIndex,
 }
 
 #[derive(Debug, Parser)]
@@ -143,6 +145,7 @@ fn main() -> ExitCode {
             Suite::Isolation => isolation::run(&settings),
             Suite::Idle => sharing::idle(),
             Suite::Snapshots => snapshots::run(&settings),
+            Suite::SnapshotIndex => snapshots::reads_beyond_the_index_limit(&settings),
         };
         if std::panic::catch_unwind(run).is_err() {
             println!("| suite {suite:?} | | | **failed** | see the error above |");

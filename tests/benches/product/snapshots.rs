@@ -28,7 +28,6 @@ const EXTENT_BLOCKS: u64 = EXTENT_BYTES / BLOCK_BYTES as u64;
 pub(crate) fn run(settings: &Settings) {
     first_writes();
     reads_and_rebuild(settings);
-    reads_beyond_the_index_limit(settings);
     space();
     write_pause();
     durations(settings);
@@ -134,7 +133,7 @@ fn reads_and_rebuild(settings: &Settings) {
     );
 }
 
-fn reads_beyond_the_index_limit(settings: &Settings) {
+pub(crate) fn reads_beyond_the_index_limit(settings: &Settings) {
     const MIB: u64 = 1024;
     const LIMIT_MIB: u32 = 1;
     // The index of two replicas then takes four times the limit.
