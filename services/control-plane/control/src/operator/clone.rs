@@ -46,7 +46,8 @@ pub struct NewClone {
     pub required_security: BTreeSet<Mechanism>,
     /// Whether the clone's snapshots reserve a full rewrite.
     pub has_thick_snapshots: bool,
-    /// The write cache mode. The default is write-through if none of the chosen pools has a volatile cache.
+    /// The write cache mode. The default is write-through if the clone stays in the pools of its source, and none
+    /// of them has a volatile cache.
     pub write_cache: Option<WriteCache>,
 }
 
@@ -82,10 +83,13 @@ pub(super) fn plan(
         draft.preferred_topology.clone_from(&preferred_topology);
         layout(view, volume, &draft, source, copy, ids)
     })?;
-    let write_cache = write_cache::choose(view.state, spec.write_cache, &layout.segments)?;
+    let stays = wanted.can_follow(&original.placement());
+    // The pools that the clone moves to are not chosen yet, and write-through could not be undone.
+    let requested = if stays { spec.write_cache } else { spec.write_cache.or(Some(WriteCache::WriteBack)) };
+    let write_cache = write_cache::choose(view.state, requested, &layout.segments)?;
     let change = SnapshotChange::Clone { layout, name, access, preferred_topology, write_cache };
     let mut commands = vec![Command::ChangeSnapshots { change }];
-    if !wanted.can_follow(&original.placement()) {
+    if !stays {
         commands.extend(plan_placement(view, volume, &commands[0], wanted, ids)?);
     }
     if !spec.hosts.is_empty() {

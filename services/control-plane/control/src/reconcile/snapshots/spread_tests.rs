@@ -11,7 +11,7 @@ use crate::operator::{Request, VolumeUpdate};
 use crate::reconcile::failover::Failover;
 use crate::reconcile::runner::Reconciler;
 use crate::scheduler::pending_segments;
-use crate::state::{Access, PathPolicy, SnapshotRef};
+use crate::state::{Access, PathPolicy, SnapshotRef, WriteCache};
 
 /// Returns a cluster with a snapshot of a volume with one segment and two replicas, in the first pools.
 fn cluster(capacities: &[u64]) -> (Model, SnapshotRef) {
@@ -72,6 +72,15 @@ fn clone_with_more_replicas_or_another_class_is_flattened_and_moved() {
     });
     assert!(read_only.is_err());
     assert_eq!(model.state.volumes.len(), before);
+}
+
+#[test]
+fn clone_is_write_through_by_default_only_if_it_stays_in_the_pools_of_its_source() {
+    let (mut model, source) = cluster(&[20; 3]);
+    let staying = model.clone_snapshot(source, |_| {}).expect("clone snapshot");
+    let leaving = model.clone_snapshot(source, |spec| spec.replica_count = Some(3)).expect("clone snapshot");
+    assert_eq!(model.state.volumes[&staying].write_cache, WriteCache::WriteThrough);
+    assert_eq!(model.state.volumes[&leaving].write_cache, WriteCache::WriteBack);
 }
 
 #[test]
