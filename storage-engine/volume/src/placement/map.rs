@@ -22,7 +22,7 @@ use crate::state::{ReplicaState, UsableDevices, shard_in};
 /// lanes (PROTOCOL M2).
 const SMALL_VOLUME_LANES: usize = 8;
 
-/// A larger volume gets one lane for this many bytes, so that it can use all of a large server from 1 TiB on.
+/// A larger volume gets one lane for this many bytes, so that it can use all of a large server from about 1 TiB on.
 const BYTES_PER_LANE: u64 = 32 << 30;
 
 /// The properties of a device that placement uses.
@@ -366,7 +366,7 @@ impl PlacementMap {
         let bytes = self.layouts.get(&volume).map_or(0, Layout::bytes);
         let lanes = SMALL_VOLUME_LANES.max((bytes / BYTES_PER_LANE) as usize);
         let devices: usize = replicas.iter().map(|replica| replica.record.devices.len()).sum();
-        (lanes / devices.max(1)).max(1)
+        lanes.div_ceil(devices.max(1))
     }
 
     /// Returns whether `lane` has the live shards of `ancestors` from which `shard` inherits.
@@ -615,8 +615,8 @@ mod tests {
     }
 
     #[test]
-    fn small_volume_uses_every_device_but_at_most_eight_lanes() {
-        for (devices, lanes) in [(1, 4), (2, 8), (3, 6), (4, 8), (8, 8), (20, 20)] {
+    fn small_volume_uses_every_device_and_about_eight_lanes() {
+        for (devices, lanes) in [(1, 4), (2, 8), (3, 9), (4, 8), (5, 10), (8, 8), (20, 20)] {
             let (mut map, replicas) = node(&vec![(1, &[0, 1, 2, 3][..], 1000); devices]);
             place(&mut map, &replicas, 32);
             assert_eq!(map.counts.0.len(), lanes, "{devices} devices");
@@ -627,7 +627,7 @@ mod tests {
 
     #[test]
     fn large_volume_uses_one_lane_for_each_32_gib() {
-        for (gib, lanes) in [(256, 8), (511, 8), (512, 16), (768, 24), (1024, 32), (8192, 32)] {
+        for (gib, lanes) in [(256, 8), (288, 16), (512, 16), (768, 24), (800, 32), (8192, 32)] {
             let (mut map, replicas) = node(&[(1, &[0, 1, 2, 3][..], 1 << 20); 8]);
             map.set_layout(VOLUME, Layout::new(gib << 30, 32 << 30, 32).expect("valid layout"));
             place(&mut map, &replicas, 32);
