@@ -333,7 +333,9 @@ impl Index {
 
     /// Adds a pack whose cells are all free.
     pub(in crate::lane) fn add_empty_pack(&mut self, shard: ShardSlot, pack: ExtentIndex) {
-        self.shards.entry(shard).or_default().packs.insert(pack);
+        let index = self.shards.entry(shard).or_default();
+        debug_assert!(index.compact.is_none(), "only a loaded shard gets a new pack");
+        index.packs.insert(pack);
     }
 
     /// Adds a pack of a lane that opens. Without a summary that covers it, its map must be counted next.
