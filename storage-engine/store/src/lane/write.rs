@@ -68,7 +68,7 @@ const LOGGED_DEPTH_MAX: u32 = 8;
 /// The same in writes. A lane sees only its share of the device's queue, and by default a device has four lanes.
 const LOGGED_WRITES_MAX: u32 = 2;
 
-/// The same with a volatile cache: about what a consumer SSD writes in the time of a flush.
+/// The limit in blocks with a volatile cache: about what a consumer SSD writes in the time of a flush.
 const VOLATILE_LOGGED_DEPTH_MAX: u32 = 256;
 
 /// How a write keeps the previous version of its blocks safe.
