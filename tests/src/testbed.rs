@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::LazyLock;
@@ -254,13 +255,18 @@ impl Endpoint {
 
     /// Writes the first `mib` MiB, so that reads reach the devices and writes need no allocation.
     pub fn fill(&self, mib: u64) {
+        self.fill_range(0..mib);
+    }
+
+    /// Like [`Self::fill`], for any range in MiB.
+    pub fn fill_range(&self, mib: Range<u64>) {
         const WRITE_KIB: u64 = 128;
-        let mut kib = 0;
-        while kib < mib << 10 {
+        let mut kib = mib.start << 10;
+        while kib < mib.end << 10 {
             let report = self.perf(&format!(
                 "--rw write --pattern sequential --size {WRITE_KIB}k --depth 8 --warmup 0s --time 500ms \
                  --offset {kib}k --length {}k",
-                (mib << 10) - kib
+                (mib.end << 10) - kib
             ));
             kib += report.operations() as u64 * WRITE_KIB;
         }

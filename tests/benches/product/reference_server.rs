@@ -2,8 +2,10 @@
 //!
 //! The daemon runs 48 data cores, which share the CPUs that there are. If each had its own, the busiest one would set
 //! the pace, so the rate is the number of writes divided by that core's CPU time. The drives' IOPS cap the result. This
-//! includes the placement and the costs of the real code, but neither NUMA nor contention for cache lines.
+//! includes the placement and the costs of the real code, but neither NUMA nor contention for cache lines. Cores still
+//! sleep between batches, which saturated ones would not, so the ratios mean more than the rates.
 
+use std::ops::Range;
 use std::process::Stdio;
 use std::{fs, io};
 
@@ -19,16 +21,27 @@ const CORES: usize = 48;
 const DEVICE_IOPS: f64 = 730_000.0;
 const DEVICE_MIB: u64 = 512 << 10;
 const QUEUE_DEPTH: u32 = 128;
+/// One extent in each shard of a segment.
+const STRIPE_MIB: u64 = 128;
 
 /// The volumes of a measurement, and their hosts.
 struct Workload {
     name: &'static str,
     volumes: usize,
     size: &'static str,
-    /// The range of each volume that is written. 128 MiB cover all shards of a segment.
+    /// The length of the range of each volume that is written.
     span_mib: u64,
     queues_per_volume: usize,
     goal: Goal,
+}
+
+impl Workload {
+    /// Returns the range that is written, in MiB. Spans that are shorter than a stripe are staggered, or they would
+    /// load only the lanes of the first shards.
+    fn range_mib(&self, volume: usize) -> Range<u64> {
+        let start = volume as u64 * self.span_mib % STRIPE_MIB;
+        start..start + self.span_mib
+    }
 }
 
 const WORKLOADS: [Workload; 3] = [
@@ -78,7 +91,7 @@ impl ReferenceServer {
         let mut volumes = Vec::new();
         for index in 0..workload.volumes {
             let volume = server.create_mirror(&format!("db{index}"), workload.size);
-            volume.fill(workload.span_mib);
+            volume.fill_range(workload.range_mib(index));
             volumes.push(volume);
         }
         Ok(Self { server, volumes, _devices: devices })
@@ -99,13 +112,17 @@ impl ReferenceServer {
     }
 
     fn load(&self, workload: &Workload, seconds: u64) {
-        let load = format!(
-            "--rw write --depth {QUEUE_DEPTH} --queues {} --length {}m --warmup 0s --time {seconds}s --timeout 60s",
-            workload.queues_per_volume, workload.span_mib
-        );
-        let start = |volume: &Endpoint| volume.perf_command(&load).stdout(Stdio::null()).spawn();
-        let hosts =
-            Vec::from_iter(self.volumes.iter().map(|volume| start(volume).expect("start ashlar perf")));
+        let mut hosts = Vec::new();
+        for (index, volume) in self.volumes.iter().enumerate() {
+            let load = format!(
+                "--rw write --depth {QUEUE_DEPTH} --queues {} --offset {}m --length {}m --warmup 0s --time {seconds}s \
+                 --timeout 60s",
+                workload.queues_per_volume,
+                workload.range_mib(index).start,
+                workload.span_mib
+            );
+            hosts.push(volume.perf_command(&load).stdout(Stdio::null()).spawn().expect("start ashlar perf"));
+        }
         let statuses =
             Vec::from_iter(hosts.into_iter().map(|mut host| host.wait().expect("wait for ashlar perf")));
         assert!(statuses.iter().all(|status| status.success()), "a host has failed");
