@@ -82,7 +82,7 @@ impl PackedArray {
     }
 }
 
-/// Replaces the values of `ranks` with the positions of their keys in ascending order, and returns the keys in that order.
+/// Replaces the values of `ranks` with the positions of their keys in ascending order, and returns the sorted keys.
 fn assign_ranks<T: Copy + Ord + Hash>(ranks: &mut FxHashMap<T, u64>) -> Box<[T]> {
     let mut sorted: Box<[T]> = ranks.keys().copied().collect();
     sorted.sort_unstable();

@@ -4,8 +4,8 @@
 //! shard before its first lookup. Reads need nothing else, because they locate their blocks again anyway (L7). Anything
 //! that changes tags *pins* the shard until it has published them.
 //!
-//! Evicting a shard that is being read leaves a *compact copy* of its entries, in about a tenth of the memory. Reads use
-//! that instead of loading the shard again. It counts against the same limit, and is evicted in its turn.
+//! Evicting a shard that is being read leaves a *compact copy* of its entries, in about a tenth of the memory. Reads
+//! use that instead of loading the shard again. It counts against the same limit, and is evicted in its turn.
 //!
 //! One shard is loaded at a time, after others have been evicted to make room for it. Eviction does no I/O: a changed
 //! map stays in memory until a checkpoint has written it. A load may therefore have to wait for that, and for updates
@@ -179,7 +179,7 @@ impl<W: World> LayerIndex<W> {
         Box::pin(self.load_packs(shard)).await
     }
 
-    /// Like [`Self::load_index`], for a read that has found no compact copy. The shard is the first to be evicted again.
+    /// Like [`Self::load_index`], for a read without a compact copy. The shard is the first to be evicted again.
     pub(super) async fn load_for_read(&self, shard: ShardSlot) -> Result<(), LaneError> {
         Box::pin(self.load_packs(shard)).await
     }
