@@ -1,6 +1,5 @@
 //! The CPU time that encryption at rest adds to a mirror of memory devices.
 
-use std::fs;
 use std::time::Instant;
 
 use ashlar_tests::command::succeed;
@@ -8,10 +7,10 @@ use ashlar_tests::testbed::{Build, Endpoint, Server, pools};
 use openssl::cipher::Cipher;
 use openssl::cipher_ctx::{CipherCtx, CipherCtxRef};
 
-use crate::Settings;
 use crate::cpu_cost::{MEMORY_DEVICES, VOLUME_MIB, memory_mirror, warm_up};
 use crate::measure::{BURSTS_PER_ROUND, ONE_CORE, Samples, interleave};
 use crate::report::{Goal, iops_ratio, time_ratio};
+use crate::{Settings, threads};
 
 /// Size of a request.
 const REQUEST_BYTES: usize = 4096;
@@ -39,13 +38,9 @@ fn bare_cipher_us(block_size: usize, is_write: bool) -> f64 {
 
 /// Returns the CPU time of all threads. The statistics of the process count only whole ticks.
 fn cpu_us(server: &Server) -> f64 {
-    let threads = fs::read_dir(format!("/proc/{}/task", server.node.pid())).expect("list threads").flatten();
-    let times = threads.filter_map(|thread| {
-        let schedstat = fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        let runtime_ns = schedstat.split(' ').next()?;
-        runtime_ns.parse::<f64>().ok()
-    });
-    times.sum::<f64>() / 1e3
+    let times =
+        threads::list(server.node.pid()).into_iter().filter_map(|thread| threads::cpu_seconds(thread.id));
+    times.sum::<f64>() * 1e6
 }
 
 fn compare(settings: &Settings, server: &Server, block_size: usize) {

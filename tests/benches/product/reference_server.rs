@@ -5,9 +5,9 @@
 //! includes the placement and the costs of the real code, but neither NUMA nor contention for cache lines. Cores still
 //! sleep between batches, which saturated ones would not, so the ratios mean more than the rates.
 
+use std::io;
 use std::ops::Range;
 use std::process::Stdio;
-use std::{fs, io};
 
 use ashlar_tests::cluster::NO_GRAY_FAILURE_DETECTION;
 use ashlar_tests::loop_device::LoopDevice;
@@ -99,11 +99,7 @@ impl ReferenceServer {
 
     /// Returns the CPU time of each data core, in seconds.
     fn core_seconds(&self) -> Vec<f64> {
-        let seconds = |thread| {
-            let text = fs::read_to_string(format!("/proc/{thread}/schedstat")).expect("read CPU time");
-            let nanoseconds = text.split_whitespace().next().expect("find CPU time");
-            nanoseconds.parse::<f64>().expect("parse CPU time") / 1e9
-        };
+        let seconds = |thread| threads::cpu_seconds(thread).expect("read CPU time");
         threads::data_cores(self.server.node.pid()).into_iter().map(seconds).collect()
     }
 

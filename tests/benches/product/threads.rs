@@ -2,6 +2,9 @@
 
 use std::fs;
 
+use procfs_core::FromRead;
+use procfs_core::process::Schedstat;
+
 #[derive(Debug)]
 pub(crate) struct Thread {
     /// The kernel's thread ID.
@@ -26,4 +29,10 @@ pub(crate) fn data_cores(pid: u32) -> Vec<i32> {
         list(pid).into_iter().filter(|thread| thread.is_data_core).map(|thread| thread.id).collect();
     assert!(!cores.is_empty(), "process {pid} has no data core");
     cores
+}
+
+/// Returns the CPU time of a thread in seconds, or `None` if it has exited.
+pub(crate) fn cpu_seconds(thread: i32) -> Option<f64> {
+    let stat = Schedstat::from_file(format!("/proc/{thread}/schedstat")).ok()?;
+    Some(stat.sum_exec_runtime as f64 / 1e9)
 }
