@@ -313,7 +313,7 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "BlockSize::is_default")]
         block_size: BlockSize,
         /// Write-through needs feature level 14.
-        #[serde(default, skip_serializing_if = "WriteCache::is_default")]
+        #[serde(default, skip_serializing_if = "crate::state::is_default")]
         write_cache: WriteCache,
         /// Topology labels of the preferred location for the primary.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

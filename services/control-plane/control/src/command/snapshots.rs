@@ -117,7 +117,7 @@ pub enum SnapshotChange {
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         preferred_topology: BTreeMap<String, String>,
         /// Write-through needs feature level 14.
-        #[serde(default, skip_serializing_if = "WriteCache::is_default")]
+        #[serde(default, skip_serializing_if = "crate::state::is_default")]
         write_cache: WriteCache,
     },
     /// Starts copying a snapshot to a hidden volume, so that its clones can use further pools (CONTROL C50).

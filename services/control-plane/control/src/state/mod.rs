@@ -87,6 +87,7 @@ pub use rebalance::{
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, HEADER_KEY, Row, RowError, feature_level_in};
+pub(crate) use snapshot::is_default;
 pub use snapshot::{
     ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, Provisioning,
     Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef,

@@ -87,9 +87,3 @@ pub enum WriteCache {
     /// Hosts are told that there is no cache and never flush, so every write is durable when it completes.
     WriteThrough,
 }
-
-impl WriteCache {
-    pub(crate) fn is_default(&self) -> bool {
-        *self == Self::default()
-    }
-}
