@@ -97,6 +97,11 @@ impl CoreAllocator {
         }
     }
 
+    /// Returns the cores that run a lane of `device`, in ascending order.
+    pub(crate) fn lane_cores(&self, device: DeviceId) -> Vec<CoreId> {
+        self.0.lock().cores.iter().filter(|core| core.lanes.contains(&device)).map(|core| core.id).collect()
+    }
+
     /// Returns the number of lanes on each core.
     pub fn lane_counts(&self) -> Vec<usize> {
         self.0.lock().cores.iter().map(|core| core.lanes.len()).collect()

@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use ashlar_io::{
-    BLOCK_BYTES, DeviceId, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId,
+    BLOCK_BYTES, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId,
 };
 use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};
 use ashlar_store::ShardId;
-use ashlar_store::lane::{DamageReport, IndexUsage, LaneCounters};
+use ashlar_store::lane::IndexUsage;
 
-use crate::data_core::{CorePlatform as _, OperationCounts};
+use crate::data_core::{LaneStatus, OperationCounts};
 use crate::devices::Devices;
 use crate::error::EngineError;
 use crate::moves::{MoveProgress, MoveTracker};
 use crate::platform::Platform;
 use crate::space::EXTENT_BYTES;
-use crate::state::{MetadataStore, Presence, ScrubState};
+use crate::state::{MetadataStore, Presence, ScrubState, State};
 
 /// Status of a volume's replicas in one pool, aggregated over all segments.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -164,15 +164,6 @@ struct CoreReport {
     extents: BTreeMap<ReplicaId, u64>,
 }
 
-/// One lane's part of a [`DeviceStatus`].
-struct LaneStatus {
-    used_extents: u64,
-    counters: LaneCounters,
-    operations: Vec<OperationCounts>,
-    failure: Option<String>,
-    damage: DamageReport,
-}
-
 /// The control plane's description of a volume.
 #[derive(Debug)]
 pub struct VolumeSpec {
@@ -263,7 +254,7 @@ impl<P: Platform> StatusReporter<P> {
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, EngineError> {
         let state = self.metadata.state()?;
         let now_s = self.platform.unix_time_s();
-        let mut statuses = Vec::new();
+        let mut statuses = BTreeMap::new();
         for (&id, device) in state.devices.iter().filter(|(_, device)| !device.presence.is_removed()) {
             let mut status = DeviceStatus {
                 id: id.to_string(),
@@ -280,8 +271,7 @@ impl<P: Platform> StatusReporter<P> {
                 status.non_atomic_writes = attached.superblock.non_atomic_writes;
             }
             if let Some(capacity) = self.devices.device_capacity(id) {
-                self.add_lane_counters(id, &mut status).await?;
-                status.free_bytes = capacity.saturating_sub(status.used_bytes);
+                status.free_bytes = capacity;
             } else {
                 // A device that was just detached is not yet recorded as missing.
                 let since_s =
@@ -295,62 +285,57 @@ impl<P: Platform> StatusReporter<P> {
                     },
                 });
             }
-            statuses.push(status);
+            statuses.insert(id, status);
         }
-        Ok(statuses)
-    }
-
-    async fn add_lane_counters(
-        &self,
-        device: DeviceId,
-        status: &mut DeviceStatus,
-    ) -> Result<(), EngineError> {
-        let lanes = self.platform.on_all_cores(move |core| async move {
-            Vec::from_iter(core.lanes_of(device).iter().map(|lane| LaneStatus {
-                used_extents: lane.space().used,
-                counters: lane.counters(),
-                operations: core.platform.disk_counts(lane.disk()),
-                failure: lane.stopped().map(|error| error.to_string()),
-                damage: lane.damage(),
-            }))
-        });
-        let lanes = lanes.await?;
+        // This runs every second, so each core is woken once for all devices.
+        let lanes = self.platform.on_all_cores(|core| async move { core.lane_statuses() }).await?;
         let state = self.metadata.state()?;
-        let pool = status.pool_id;
+        for lane in lanes.into_iter().flatten() {
+            if let Some(status) = statuses.get_mut(&lane.device)
+                && status.missing_since_s.is_none()
+            {
+                status.add_lane(lane, &state);
+            }
+        }
+        Ok(statuses.into_values().collect())
+    }
+}
+
+impl DeviceStatus {
+    fn add_lane(&mut self, lane: LaneStatus, state: &State) {
+        let LaneStatus { used_extents, counters, operations, failure, mut damage, .. } = lane;
         // A device that returns with older contents also has shards that were freed since, which nothing reads.
+        let pool = self.pool_id;
         let is_in_use = |shard: &ShardId| {
             state.segment_replicas(shard.segment).iter().any(|replica| replica.pool == pool)
         };
-        for LaneStatus { used_extents, counters, operations, failure, mut damage } in
-            lanes.into_iter().flatten()
-        {
-            damage.shards.retain(is_in_use);
-            status.used_bytes += used_extents * EXTENT_BYTES;
-            status.lanes += 1;
-            status.damaged_shards += damage.shards.len() as u64;
-            status.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
-            status.journal_writes += counters.journal_writes;
-            status.metadata_writes += counters.metadata_writes;
-            status.fresh_writes += counters.fresh_writes;
-            status.record_first_writes += counters.record_first_writes;
-            status.logged_writes += counters.logged_writes;
-            status.log_backlog_bytes += counters.log_blocks * BLOCK_BYTES as u64;
-            status.index += counters.index;
-            if failure.is_some() {
-                status.failure = failure;
-            }
-            for counts in operations {
-                match status.operations.iter_mut().find(|sum| sum.operation == counts.operation) {
-                    Some(sum) => {
-                        sum.latency += counts.latency;
-                        sum.bytes += counts.bytes;
-                        sum.failed += counts.failed;
-                    }
-                    None => status.operations.push(counts),
+        damage.shards.retain(is_in_use);
+        let used_bytes = used_extents * EXTENT_BYTES;
+        self.used_bytes += used_bytes;
+        self.free_bytes = self.free_bytes.saturating_sub(used_bytes);
+        self.lanes += 1;
+        self.damaged_shards += damage.shards.len() as u64;
+        self.damaged_volumes.extend(damage.shards.iter().map(|shard| shard.segment.volume));
+        self.journal_writes += counters.journal_writes;
+        self.metadata_writes += counters.metadata_writes;
+        self.fresh_writes += counters.fresh_writes;
+        self.record_first_writes += counters.record_first_writes;
+        self.logged_writes += counters.logged_writes;
+        self.log_backlog_bytes += counters.log_blocks * BLOCK_BYTES as u64;
+        self.index += counters.index;
+        if failure.is_some() {
+            self.failure = failure;
+        }
+        for counts in operations {
+            match self.operations.iter_mut().find(|sum| sum.operation == counts.operation) {
+                Some(sum) => {
+                    sum.latency += counts.latency;
+                    sum.bytes += counts.bytes;
+                    sum.failed += counts.failed;
                 }
+                None => self.operations.push(counts),
             }
         }
-        Ok(())
     }
 }
 

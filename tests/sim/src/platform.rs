@@ -1,6 +1,6 @@
 //! The volume runtime's platform. All cores of a node share one simulated process, whose tasks interleave randomly.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -132,6 +132,8 @@ pub(crate) struct SimPlatform {
     pub(crate) queues: Rc<CoreQueues>,
     /// The core of every replication connection accepted so far.
     pub(crate) connection_cores: Rc<RefCell<Vec<CoreId>>>,
+    /// The number of tasks that the control thread has run on data cores.
+    pub(crate) control_calls: Rc<Cell<u64>>,
     allocator: CoreAllocator,
 }
 
@@ -146,7 +148,14 @@ impl SimPlatform {
         registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
         let allocator = CoreAllocator::new(cores.iter().map(|_| None), |bug| node.world.bug(bug));
-        let platform = Self { node, cores, queues, connection_cores: Rc::default(), allocator };
+        let platform = Self {
+            node,
+            cores,
+            queues,
+            connection_cores: Rc::default(),
+            control_calls: Rc::default(),
+            allocator,
+        };
         let acceptor = platform.clone();
         platform.spawn(async move {
             loop {
@@ -188,6 +197,7 @@ impl Platform for SimPlatform {
         F: FnOnce(Rc<DataCore<SimCore>>) -> Fut + Send + 'static,
         Fut: Future<Output = T> + 'static,
     {
+        self.control_calls.set(self.control_calls.get() + 1);
         let core = Rc::clone(&self.cores[id.index()]);
         run_in(&self.node.world, async move { task(core).await }).await.ok_or(CoreStopped(id))
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, VolumeId, World};
 use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError};
 use ashlar_store::lane::{
-    DamageReport, JournalPosition, Lane, LaneConfig, LaneLocation, Occupancy, OpenError, ShardStage, SlabMap,
-    SpaceLimit,
+    DamageReport, JournalPosition, Lane, LaneConfig, LaneCounters, LaneLocation, Occupancy, OpenError,
+    ShardStage, SlabMap, SpaceLimit,
 };
 use ashlar_store::qos::BackgroundShare;
 use ashlar_store::{SegmentId, ShardId};
@@ -18,6 +18,7 @@ use futures_util::future::join_all;
 
 use super::io_gate::GateState;
 use super::open_volume::Eviction;
+use super::platform::OperationCounts;
 use super::state::{CoreCalls, CoreError, DataCore};
 use crate::ids::LaneId;
 use crate::task::until;
@@ -35,6 +36,17 @@ pub(crate) struct ShardSize {
     pub(crate) shard: ShardId,
     pub(crate) lane: LaneId,
     pub(crate) extents: u64,
+}
+
+/// One lane's part of the status of its device.
+pub(crate) struct LaneStatus {
+    pub(crate) device: DeviceId,
+    pub(crate) used_extents: u64,
+    pub(crate) counters: LaneCounters,
+    pub(crate) operations: Vec<OperationCounts>,
+    /// Why the lane has stopped, if it has.
+    pub(crate) failure: Option<String>,
+    pub(crate) damage: DamageReport,
 }
 
 /// The shards to delete from a device.
@@ -90,6 +102,21 @@ impl<C: CoreCalls> DataCore<C> {
 
     pub(crate) fn lanes_of(&self, device: DeviceId) -> Vec<Lane<C::World>> {
         self.lanes.borrow().range(LaneId::all_on(device)).map(|(_, lane)| lane.clone()).collect()
+    }
+
+    pub(crate) fn lane_statuses(&self) -> Vec<LaneStatus> {
+        let mut statuses = Vec::new();
+        for (id, lane) in self.lanes.borrow().iter() {
+            statuses.push(LaneStatus {
+                device: id.device,
+                used_extents: lane.space().used,
+                counters: lane.counters(),
+                operations: self.platform.disk_counts(lane.disk()),
+                failure: lane.stopped().map(|error| error.to_string()),
+                damage: lane.damage(),
+            });
+        }
+        statuses
     }
 
     pub(crate) fn occupancy(&self) -> Vec<(LaneId, Occupancy)> {

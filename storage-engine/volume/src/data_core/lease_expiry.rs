@@ -9,7 +9,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_io::{Instance, World};
+use ashlar_io::{CoreId, Instance, World};
 use ashlar_replication::remote::NodePeer;
 use ashlar_replication::{Peer as _, PeerError};
 use ashlar_store::ShardIndex;
@@ -21,6 +21,10 @@ use crate::task::until;
 
 /// Maximum interval for checking for expired leases.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum interval on a core without sessions, whose timer only measures the scheduling delay (CONTROL C19). The first
+/// core does not use it, so that every node has enough samples to notice a shortage of CPU time in each round.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout of a last renewal attempt before eviction. The lease may have expired only because this process stalled.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,6 +48,10 @@ impl<C: CoreCalls> DataCore<C> {
         let mut instances = Vec::new();
         let mut probed_instances = Vec::new();
         loop {
+            if self.id != CoreId::FIRST && self.sessions.borrow().is_empty() {
+                until(self.session_added.notified(), self.sleep_and_measure(IDLE_INTERVAL)).await;
+                continue;
+            }
             let refusal = poll_fn(|context| {
                 let is_refused =
                     self.sessions.borrow().values().any(|session| session.poll_refusal(context).is_ready());

@@ -43,7 +43,7 @@ mod unwritten;
 pub use activity::{CoreActivity, LaneActivity};
 pub use encryption::Protection;
 pub use io_gate::{GateCalls, IoGate};
-pub(crate) use lanes::{Deletion, ShardSize};
+pub(crate) use lanes::{Deletion, LaneStatus, ShardSize};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
 pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage};

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::sync::Notify;
 use ashlar_io::{CoreId, Link, ReplicaId, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ResyncError};
@@ -125,6 +126,8 @@ pub struct DataCore<C: CoreCalls> {
     pub(super) resources: Rc<CoreResources<C::World, Peer<C>>>,
     pub(super) takeovers: RefCell<BTreeMap<VolumeId, Takeover<C>>>,
     pub(super) sessions: RefCell<BTreeMap<SocketAddr, PeerSession<C>>>,
+    /// Wakes the lease monitor, which runs less often while there are no sessions.
+    pub(super) session_added: Notify,
     pub(super) baseline: RefCell<Baseline>,
     server: RefCell<Option<(Identity, Server<C>)>>,
     pub(super) stopped: CancelSignal,
@@ -142,6 +145,7 @@ impl<C: CoreCalls> DataCore<C> {
             resources: Default::default(),
             takeovers: Default::default(),
             sessions: Default::default(),
+            session_added: Notify::new(),
             baseline: Default::default(),
             server: Default::default(),
             stopped: Default::default(),

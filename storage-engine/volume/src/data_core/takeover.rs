@@ -183,7 +183,10 @@ impl<C: CoreCalls> DataCore<C> {
     /// Returns this core's session with a node. A new one asks to be served by the core of `to` (PROTOCOL M5).
     pub(crate) fn session(&self, identity: Identity, to: CoreAddress) -> Rc<Session<C::World, C::Dialer>> {
         let key = ConnectionKey::new(identity.node, self.id, to.core);
-        let new = || self.platform.start_session(self.platform.dialer(to.address, key), identity, self.id);
+        let new = || {
+            self.session_added.notify_one();
+            self.platform.start_session(self.platform.dialer(to.address, key), identity, self.id)
+        };
         Rc::clone(self.sessions.borrow_mut().entry(to.address).or_insert_with(new))
     }
 

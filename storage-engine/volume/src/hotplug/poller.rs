@@ -129,9 +129,12 @@ impl<P: Platform> DevicePoller<P> {
             Ok(0) => Some("device was unplugged or truncated".to_owned()),
             Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
             Ok(_) => {
-                let probes =
-                    self.platform.on_all_cores(move |core| async move { core.probe(id).await }).await.ok()?;
-                let reason = probes.into_iter().flatten().next()?;
+                let cores = self.platform.core_allocator().lane_cores(id);
+                let probes = cores
+                    .into_iter()
+                    .map(|core| self.platform.run_on(core, move |core| async move { core.probe(id).await }));
+                let probes: Result<Vec<_>, _> = join_all(probes).await.into_iter().collect();
+                let reason = probes.ok()?.into_iter().flatten().next()?;
                 // A device that was removed meanwhile has stopped lanes, but has not failed.
                 self.devices.is_attached(id).then_some(reason)
             }

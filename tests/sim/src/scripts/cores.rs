@@ -109,6 +109,21 @@ pub(super) async fn remote_replica_uses_8_cores(h: &Harness) {
     h.ensure(calls == 0, &format!("the secondary forwarded its writes with {calls} calls (M5)")).await;
 }
 
+/// Every call from the control thread wakes a core. Periodic tasks must not call all cores once for each drive.
+pub(super) async fn idle_cores_are_rarely_called(h: &Harness) {
+    const SECONDS: u64 = 10;
+    const CALLS_PER_SECOND_MAX: u64 = 8;
+    write_all_shards(h).await;
+    h.sleep_ms(2_000).await;
+    let process = process(h, 0);
+    let before = process.platform.control_calls.get();
+    h.sleep_ms(SECONDS * 1_000).await;
+    let calls = process.platform.control_calls.get() - before;
+    let per_core = calls / process.platform.cores.len() as u64;
+    let message = format!("an idle core was called {per_core} times in {SECONDS} s");
+    h.ensure(per_core <= SECONDS * CALLS_PER_SECOND_MAX, &message).await;
+}
+
 /// The first drive that replays a journal hangs, which does not keep the others from recovering.
 pub(super) async fn drives_recover_in_parallel(h: &Harness) {
     h.kill(0);

@@ -154,6 +154,7 @@ scripts! {
     cores::four_drives_use_8_cores: Setup { nodes: &[&["a", "b", "b", "b"]], ..MANY_CORES },
     cores::eight_drives_use_8_cores: Setup { nodes: &[&["a", "a", "a", "a", "b", "b", "b", "b"]], ..MANY_CORES },
     cores::remote_replica_uses_8_cores: Setup { nodes: &[&["a"; 8], &["a"; 8]], ..MANY_CORES },
+    cores::idle_cores_are_rarely_called: Setup { nodes: &[&["a"; 8], &["a"; 8]], ..MANY_CORES },
     cores::drives_recover_in_parallel: Setup { nodes: &[&["a", "a", "b", "b"]], ..MIRROR },
     cores::replacement_has_fewer_lanes: Setup { extents: 8, shards: 8, is_busy: true, ..MANY_CORES },
     cores::power_fails_after_resync: Setup { nodes: MIRROR.nodes, ..ONE_LANE },
