@@ -14,8 +14,11 @@ mod cancel;
 mod data;
 mod error;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Deref;
+
+use ashlar_reactor::CoreId;
 
 pub use cancel::CancelToken;
 pub use data::{ReadData, WriteData};
@@ -109,6 +112,12 @@ pub trait Backend: 'static {
     /// Returns the current allocation of the whole backend, including other cores.
     fn provisioning(&self) -> Provisioning {
         Provisioning::Full
+    }
+
+    /// Returns the cores that execute the backend's requests, wherever they are submitted, with weights in proportion
+    /// to their shares. A request costs less on such a core. Empty if all cores are equally good.
+    fn core_weights(&self) -> BTreeMap<CoreId, usize> {
+        BTreeMap::new()
     }
 
     /// Reads a range. `cancel` identifies the queue and need not be checked.

@@ -1,6 +1,7 @@
 //! The namespaces that one core serves, and the commands that run on them.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,6 +111,17 @@ impl<B: Backend> SubsystemCore<B> {
     /// Returns all namespaces in ascending ID order.
     pub(crate) fn all(&self) -> Vec<Rc<ServedNamespace<B>>> {
         self.namespaces.borrow().iter().flatten().cloned().collect()
+    }
+
+    /// Returns the sum of the [`Backend::core_weights`] of all namespaces.
+    pub(crate) fn core_weights(&self) -> BTreeMap<CoreId, usize> {
+        let mut sums = BTreeMap::new();
+        for served in self.all() {
+            for (core, weight) in served.core.backend().core_weights() {
+                *sums.entry(core).or_default() += weight;
+            }
+        }
+        sums
     }
 
     pub(super) fn remove_all(&self) -> impl Iterator<Item = Rc<ServedNamespace<B>>> + use<B> {

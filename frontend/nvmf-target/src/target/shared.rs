@@ -1,5 +1,7 @@
 //! Target state shared by all cores: limits, controller IDs and connection counts.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
@@ -95,9 +97,26 @@ impl TargetShared {
         CoreId(cntlid.0 % cores)
     }
 
-    /// Chooses the core for a queue whose network interface is on the node `nic`.
-    pub(crate) fn assign_core(&self, kind: QueueKind, nic: Option<NumaNode>) -> CoreId {
-        let cost = |core| PlacementCost::new(self.cores.lane_count(core), self.cores.numa_node(core), nic);
+    /// Chooses the core for an admin queue whose network interface is on the node `nic`.
+    pub(crate) fn assign_admin_core(&self, nic: Option<NumaNode>) -> CoreId {
+        self.assign_core(QueueKind::Admin, &BTreeMap::new(), nic)
+    }
+
+    /// Chooses the core for an I/O queue. `weights` are the [`ashlar_backend::Backend::core_weights`] of its subsystem.
+    pub(crate) fn assign_io_core(&self, weights: &BTreeMap<CoreId, usize>, nic: Option<NumaNode>) -> CoreId {
+        self.assign_core(QueueKind::Io, weights, nic)
+    }
+
+    fn assign_core(
+        &self,
+        kind: QueueKind,
+        weights: &BTreeMap<CoreId, usize>,
+        nic: Option<NumaNode>,
+    ) -> CoreId {
+        let cost = |core: CoreId| {
+            let weight = weights.get(&core).copied().unwrap_or(0);
+            PlacementCost::new(weight, self.cores.lane_count(core), self.cores.numa_node(core), nic)
+        };
         self.connection_counts.assign_core(kind, cost)
     }
 }
@@ -105,13 +124,15 @@ impl TargetShared {
 /// Orders cores that have equally many queues. Lower is better, and earlier fields take precedence.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct PlacementCost {
+    /// The core's share of the queue's requests, which it would execute without a call to another core.
+    weight: Reverse<usize>,
     lanes: usize,
     far_from_nic: bool,
 }
 
 impl PlacementCost {
-    fn new(lanes: usize, node: Option<NumaNode>, nic: Option<NumaNode>) -> Self {
-        Self { lanes, far_from_nic: nic.is_some() && node != nic }
+    fn new(weight: usize, lanes: usize, node: Option<NumaNode>, nic: Option<NumaNode>) -> Self {
+        Self { weight: Reverse(weight), lanes, far_from_nic: nic.is_some() && node != nic }
     }
 }
 
@@ -220,10 +241,23 @@ mod tests {
     fn queues_prefer_cores_without_lanes_and_then_the_socket_of_the_nic() {
         // Four sockets with two cores each. The even cores run a lane.
         let cost = |CoreId(core)| {
-            PlacementCost::new(usize::from(core % 2 == 0), Some(NumaNode(core / 2)), Some(NumaNode(2)))
+            PlacementCost::new(0, usize::from(core % 2 == 0), Some(NumaNode(core / 2)), Some(NumaNode(2)))
         };
         let counts = ConnectionCounts::new(8);
         for expected in [5, 1, 3, 7, 4, 0, 2, 6, 5] {
+            assert_eq!(counts.assign_core(QueueKind::Io, cost), CoreId(expected));
+        }
+    }
+
+    #[test]
+    fn queues_prefer_the_cores_that_execute_their_requests_but_stay_balanced() {
+        // Core 1 has the largest share, and core 3 the rest. Both run a lane, away from the network interface.
+        let cost = |core: CoreId| {
+            let weight = [0, 3, 0, 1][core.index()];
+            PlacementCost::new(weight, core.index() % 2, Some(NumaNode(core.0 % 2)), Some(NumaNode(0)))
+        };
+        let counts = ConnectionCounts::new(4);
+        for expected in [1, 3, 0, 2, 1] {
             assert_eq!(counts.assign_core(QueueKind::Io, cost), CoreId(expected));
         }
     }

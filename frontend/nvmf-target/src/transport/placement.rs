@@ -133,7 +133,7 @@ async fn place_admin<F: OpenBackend>(
             counts.assign_admin_to(owner);
             owner
         }
-        None => state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(handoff.local)),
+        None => state.shared.assign_admin_core(state.acceptors.nic_node(handoff.local)),
     };
     let open =
         move |remote_state: Rc<CoreState<F>>| async move { open_admin(&remote_state, handoff, admission) };
@@ -278,7 +278,9 @@ async fn place_io<F: OpenBackend>(state: &Rc<CoreState<F>>, handoff: Handoff) ->
     };
     state.hosts.add_path(&controller);
     let counts = &state.shared.connection_counts;
-    let core = state.shared.assign_core(QueueKind::Io, state.acceptors.nic_node(handoff.local));
+    let weights =
+        state.subsystem(&controller.subsystem).map(|subsystem| subsystem.core_weights()).unwrap_or_default();
+    let core = state.shared.assign_io_core(&weights, state.acceptors.nic_node(handoff.local));
     let key = controller.key();
     let open = move |remote_state: Rc<CoreState<F>>| async move {
         open_io(&remote_state, handoff, controller, admission)

@@ -127,7 +127,7 @@ async fn propose_cntlid<F: OpenBackend>(
 ) -> Result<Cntlid, ConnectRejection> {
     let Connect { command, data, .. } = pending.connect.clone();
     let proposed = if pending.connect.qid().is_admin() {
-        let core = state.shared.assign_core(QueueKind::Admin, state.acceptors.nic_node(pending.local));
+        let core = state.shared.assign_admin_core(state.acceptors.nic_node(pending.local));
         state.shared.connection_counts.unassign(QueueKind::Admin, core);
         state.shared.run_on(core, move |remote_state: Rc<CoreState<F>>| async move {
             remote_state.next_cntlid(&subsystem).ok_or(ConnectRejection::BUSY)

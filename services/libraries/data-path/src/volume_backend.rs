@@ -4,6 +4,7 @@
 //! Almost every request is a single piece. The others take a boxed path, which keeps the future of a command small.
 
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 use std::rc::Rc;
@@ -18,7 +19,7 @@ use ashlar_io::{BLOCK_BYTES, Instant, World as _};
 use ashlar_nvme::Status;
 use ashlar_nvme::reservation::{Change, Issuer, Reservations};
 use ashlar_reactor::world::ReactorWorld;
-use ashlar_reactor::{FrozenBuf, IoBuf, next_iteration};
+use ashlar_reactor::{CoreId, FrozenBuf, IoBuf, next_iteration};
 use ashlar_replication::layout::{Layout, Piece};
 use ashlar_target::backend::ReservationStore;
 use ashlar_volume::data_core::{self, IoError, IoGate, ShardResponse};
@@ -197,6 +198,10 @@ impl Backend for VolumeBackend {
 
     fn provisioning(&self) -> Provisioning {
         Provisioning::Thin { allocated_bytes: self.gate.allocated_bytes() }
+    }
+
+    fn core_weights(&self) -> BTreeMap<CoreId, usize> {
+        current_core().map(|core| core.shard_counts(self.id)).unwrap_or_default()
     }
 
     #[inline]

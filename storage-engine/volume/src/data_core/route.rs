@@ -1,6 +1,6 @@
 //! The cores that own the shards of a volume.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ashlar_io::{CoreId, SegmentIndex};
@@ -64,6 +64,15 @@ impl ShardRoute {
             }
         }
         cores
+    }
+
+    /// Returns the number of shards of each core that owns any.
+    pub(super) fn shard_counts(&self) -> BTreeMap<CoreId, usize> {
+        let mut counts = BTreeMap::new();
+        for core in self.cores.iter() {
+            *counts.entry(*core).or_default() += 1;
+        }
+        counts
     }
 
     /// Returns the core that owns a shard.

@@ -233,6 +233,14 @@ impl<C: CoreCalls> DataCore<C> {
         }
     }
 
+    /// Returns the number of a volume's shards that each core owns. Empty unless the volume is open on this node.
+    pub fn shard_counts(&self, volume: VolumeId) -> BTreeMap<CoreId, usize> {
+        match self.gate(volume) {
+            Some(gate) if gate.volume().is_some() => gate.route().shard_counts(),
+            _ => BTreeMap::new(),
+        }
+    }
+
     /// Creates the gate of a volume that is not open, or updates its size.
     pub fn create_gate(&self, volume: VolumeId, layout: Layout, protection: Protection) {
         let route = ShardRoute::new(layout, Vec::new());
