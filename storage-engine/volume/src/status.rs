@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_io::{
-    BLOCK_BYTES, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId,
-};
+use ashlar_io::{BLOCK_BYTES, DriveInfo, Instant, PoolId, PrimaryEpoch, ReplicaId, SegmentIndex, VolumeId};
 use ashlar_replication::Layout;
 use ashlar_replication::scrub::{Position, ScrubStatus};
 use ashlar_replication::status::{Counts, ReplicaState};

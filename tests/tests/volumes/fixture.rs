@@ -16,7 +16,7 @@ pub(crate) use ashlar_tests::replicas::assert_intact_and_identical;
 /// Pool names. Each pool holds one replica.
 pub(crate) const POOLS: [&str; 2] = ["a", "b"];
 
-/// Two extents for each of the four lanes of a device.
+/// At least two extents for each lane that a volume uses on a device.
 pub(crate) const EXTENTS: u64 = 8;
 
 /// A node with two formatted files as its devices, and the volume `db` with a replica on each.

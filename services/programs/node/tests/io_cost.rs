@@ -159,7 +159,7 @@ struct Load {
 }
 
 /// One round of an allocation test. Each write at depth 1 takes a journal block, and a lane of a memory device
-/// writes 128 blocks between two checkpoints, so every round includes checkpoints of all four lanes.
+/// writes 128 blocks between two checkpoints, so every round includes checkpoints of all lanes in use.
 const ALLOCATION_ROUND: [Load; 6] = [
     Load { command: Command::Write, count: 512, depth: 1 },
     Load { command: Command::Write, count: REQUESTS, depth: DEPTH },

@@ -65,7 +65,7 @@ const PENDING_FREES_POLL_INTERVAL: std::time::Duration = std::time::Duration::fr
 /// more device write there, so logging pays off only while the device is nearly idle.
 const LOGGED_DEPTH_MAX: u32 = 8;
 
-/// The same in writes. A lane sees only its share of the device's queue, and by default a device has four lanes.
+/// The same in writes. It is low because a lane can be one of several that share the device's queue.
 const LOGGED_WRITES_MAX: u32 = 2;
 
 /// The limit in blocks with a volatile cache: about what a consumer SSD writes in the time of a flush.

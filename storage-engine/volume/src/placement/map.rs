@@ -77,10 +77,6 @@ impl ShardCounts {
     fn on_device(&self, device: DeviceId) -> u64 {
         self.0.range(LaneId::all_on(device)).map(|(_, count)| count).sum()
     }
-
-    fn lanes_on_device(&self, device: DeviceId) -> usize {
-        self.0.range(LaneId::all_on(device)).count()
-    }
 }
 
 fn shards_of(volume: VolumeId) -> RangeInclusive<ShardId> {
@@ -527,8 +523,8 @@ impl PlacementMap {
     }
 
     /// Selects the lane of a device with the fewest shards of the volume, then of all volumes. Once the volume uses
-    /// `lanes_max` of them, it gets another only for lack of room. Ties go to the `cores` of the shard's other
-    /// replicas, which saves a crossing.
+    /// `lanes_max` of them, or one on the same core, it gets another only for lack of room. Ties go to the `cores` of
+    /// the shard's other replicas, which saves a crossing.
     fn select_lane(
         &self,
         id: DeviceId,
@@ -538,15 +534,13 @@ impl PlacementMap {
         cores: &[CoreId],
     ) -> Option<LaneId> {
         let device = &self.devices[&id];
-        let may_add_lane = volume.lanes_on_device(id) < lanes_max;
-        let lanes = LaneIndex::all()
-            .map(|index| LaneId { device: id, index })
-            .zip(&device.lane_cores)
-            .zip(device.space.headroom());
-        let best = lanes.min_by_key(|&((lane, core), room)| {
+        let lanes = || LaneIndex::all().map(|index| LaneId { device: id, index }).zip(&device.lane_cores);
+        let used_cores: Vec<_> =
+            lanes().filter(|(lane, _)| volume.in_lane(*lane) > 0).map(|(_, core)| core).collect();
+        let best = lanes().zip(device.space.headroom()).min_by_key(|&((lane, core), room)| {
             let own = volume.in_lane(lane);
             let all = self.counts.in_lane(lane);
-            let is_excess = own == 0 && !may_add_lane;
+            let is_excess = own == 0 && (used_cores.len() >= lanes_max || used_cores.contains(&core));
             (all >= device.shards_max, room < quota, is_excess, own, all, !cores.contains(core))
         });
         best.map(|((lane, _), _)| lane)
@@ -623,6 +617,16 @@ mod tests {
             map.remove_volume(VOLUME);
             assert!(map.counts.0.is_empty() && map.lanes.is_empty());
         }
+    }
+
+    #[test]
+    fn volume_uses_one_lane_of_a_device_on_each_core() {
+        let (mut map, replicas) = node(&[(1, &[0, 0, 1, 1], 1000)]);
+        place(&mut map, &replicas, 16);
+        assert_eq!(
+            [0, 1, 2, 3].map(|lane| map.counts.in_lane(LaneId::new(device_id(0), lane))),
+            [8, 0, 8, 0]
+        );
     }
 
     #[test]
