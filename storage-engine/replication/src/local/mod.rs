@@ -124,6 +124,33 @@ impl<W: World> LocalPeer<W> {
         }
     }
 
+    #[inline]
+    fn change(&self, update: &Update<DataOf<W>>) -> Change {
+        let extent = self.extent(update.extent);
+        Change { shard: self.slot, extent, version: update.version, origin: update.origin }
+    }
+
+    /// Applies any update other than a write.
+    async fn apply_without_data(&self, update: &Update<DataOf<W>>) -> Result<(), LaneError> {
+        let change = self.change(update);
+        // Repair and resync updates consume no sequence number, so a no-op needs no journal record.
+        let nothing_to_do = update.origin != Origin::Shard && !self.lane.contains(change.extent);
+        match (&update.kind, update.delta) {
+            (UpdateKind::Write { .. }, _) => unreachable!("a write has data"),
+            (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
+            (UpdateKind::Zero(blocks), Some(delta)) => self.lane.zero_layer(delta, change, *blocks).await,
+            (UpdateKind::Erase(blocks), Some(delta)) => self.lane.erase_layer(delta, change, *blocks).await,
+            // The store frees the home only if it belongs to this delta.
+            (UpdateKind::Free, Some(delta)) => self.lane.zero_layer(delta, change, Blocks::ALL).await,
+            (UpdateKind::Zero(_) | UpdateKind::Erase(_) | UpdateKind::Free, None) if nothing_to_do => Ok(()),
+            // Without layers, nothing is inherited.
+            (UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks), None) => {
+                self.lane.zero(change, *blocks).await
+            }
+            (UpdateKind::Free, None) => self.lane.free(change).await,
+        }
+    }
+
     /// Makes the uncertain blocks that an update has replaced readable again (PROTOCOL S22).
     async fn finish_damaged(
         &self,
@@ -194,10 +221,6 @@ impl<W: World> Peer<W> for LocalPeer<W> {
 
     #[inline]
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let extent = self.extent(update.extent);
-        let change = Change { shard: self.slot, extent, version: update.version, origin: update.origin };
-        // Repair and resync updates consume no sequence number, so a no-op needs no journal record.
-        let nothing_to_do = update.origin != Origin::Shard && !self.lane.contains(extent);
         let traced = Traced::begin(&self.world, self.id, update);
         let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
         let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
@@ -205,37 +228,16 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         if let Some(permit) = &mut permit {
             permit.await;
         }
-        let applied = match (&update.kind, update.delta) {
-            (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,
-            (UpdateKind::Write { blocks, checksums, data }, delta) => {
-                debug_assert_eq!(
-                    checksums.len(),
-                    blocks.count() as usize,
-                    "a write has one checksum per block"
-                );
-                let write = Write { change, blocks: *blocks, checksums, data };
-                match delta {
-                    None => self.lane.write(&write).await,
-                    Some(delta) => self.lane.write_layer(delta, &write).await,
-                }
+        let applied = if let UpdateKind::Write { blocks, checksums, data } = &update.kind {
+            debug_assert_eq!(checksums.len(), blocks.count() as usize, "a write has one checksum per block");
+            let write = Write { change: self.change(update), blocks: *blocks, checksums, data };
+            match update.delta {
+                None => self.lane.write(&write).await,
+                Some(delta) => self.lane.write_layer(delta, &write).await,
             }
+        } else {
             // Boxed, so that writes do not pay for the larger futures.
-            (UpdateKind::Zero(blocks), Some(delta)) => {
-                Box::pin(self.lane.zero_layer(delta, change, *blocks)).await
-            }
-            (UpdateKind::Erase(blocks), Some(delta)) => {
-                Box::pin(self.lane.erase_layer(delta, change, *blocks)).await
-            }
-            // The store frees the home only if it belongs to this delta.
-            (UpdateKind::Free, Some(delta)) => {
-                Box::pin(self.lane.zero_layer(delta, change, Blocks::ALL)).await
-            }
-            (UpdateKind::Zero(_) | UpdateKind::Erase(_) | UpdateKind::Free, None) if nothing_to_do => Ok(()),
-            // Without layers, nothing is inherited.
-            (UpdateKind::Zero(blocks) | UpdateKind::Erase(blocks), None) => {
-                self.lane.zero(change, *blocks).await
-            }
-            (UpdateKind::Free, None) => self.lane.free(change).await,
+            Box::pin(self.apply_without_data(update)).await
         };
         // At the end, so that an update is included if tracking has started while it was waiting.
         if let Some(changes) = &mut *self.changes.borrow_mut() {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use ashlar_io::{Bug, World};
 use ashlar_store::ExtentIndex;
 use ashlar_store::lane::Origin;
+use smallvec::SmallVec;
 
 use super::error::ShardError;
 use super::request::{Job, Request, RequestFuture, SharedJob};
@@ -84,7 +85,7 @@ pub(super) struct Fanout<'a, W: World, P: Peer<W>> {
     shard: &'a Rc<ShardState<W, P>>,
     /// `None` once the fanout has completed.
     running: Option<(RangeLock, SharedJob<W>)>,
-    requests: [Option<ReplicaRequest<W, P>>; MEMBERS_MAX],
+    requests: SmallVec<[ReplicaRequest<W, P>; MEMBERS_MAX]>,
     /// Set once a background task owns the fanout. That task is dropped only at shutdown and must not be respawned.
     is_detached: bool,
 }
@@ -96,10 +97,16 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         job: Job<DataOf<W>>,
         recipients: Recipients<P>,
     ) -> Result<(), ShardError> {
-        Fanout::start(self, self.watch_lock(), job, recipients).await.into_result()
+        Fanout::start(self, self.watch_lock(), self.share(job), recipients).await.into_result()
     }
 
-    #[inline]
+    /// Moves `job` to memory that the requests to all replicas can share.
+    #[inline(always)]
+    pub(super) fn share(&self, job: Job<DataOf<W>>) -> SharedJob<W> {
+        self.group.core.requests.share(job)
+    }
+
+    #[inline(always)]
     fn request(
         &self,
         member: &Rc<Member<P>>,
@@ -180,10 +187,10 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
     pub(super) fn start(
         shard: &'a Rc<ShardState<W, P>>,
         lock: RangeLock,
-        job: Job<DataOf<W>>,
+        job: SharedJob<W>,
         recipients: Recipients<P>,
     ) -> Self {
-        if let Job::Update(update) = &job
+        if let Job::Update(update) = &*job
             && let Some(blocks) = update.kind.blocks()
         {
             assert!(
@@ -191,21 +198,21 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
                 "an update is sent only under an exclusive lock on its blocks"
             );
         }
-        let job = shard.group.core.requests.share(job);
-        let request =
-            |member| Some(ReplicaRequest { state: shard.request(&member, &job, None), member, retries: 0 });
-        let mut requests = [const { None }; MEMBERS_MAX];
+        let mut requests = SmallVec::new();
+        let mut add = |member| {
+            requests.push(ReplicaRequest { state: shard.request(&member, &job, None), member, retries: 0 });
+        };
         let selected = match recipients {
             Recipients::All => MemberSet::ALL,
             Recipients::Some(members) => members,
             Recipients::One(member) => {
-                requests[0] = request(member);
+                add(member);
                 MemberSet::EMPTY
             }
         };
-        for (entry, member) in requests.iter_mut().zip(shard.members.current().iter()) {
+        for member in shard.members.current().iter() {
             if member.role().receives_writes() && selected.contains(member.slot) {
-                *entry = request(Rc::clone(member));
+                add(Rc::clone(member));
             }
         }
         Self { shard, running: Some((lock, job)), requests, is_detached: false }
@@ -213,8 +220,22 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
 
     /// Returns the members whose request is in a state that satisfies `predicate`.
     fn members_with(&self, predicate: impl Fn(&RequestState<W, P>) -> bool) -> MemberSet {
-        let matching = self.requests.iter().flatten().filter(|request| predicate(&request.state));
+        let matching = self.requests.iter().filter(|request| predicate(&request.state));
         matching.map(|request| request.member.slot).collect()
+    }
+
+    /// Returns whether a replica has accepted the request, and none has rejected it.
+    #[inline]
+    fn has_succeeded(&self) -> bool {
+        let mut is_accepted = false;
+        for request in &self.requests {
+            match request.state {
+                RequestState::Accepted => is_accepted = true,
+                RequestState::NoSpace { .. } | RequestState::Failed(_) => return false,
+                RequestState::Waiting(_) | RequestState::Abandoned => {}
+            }
+        }
+        is_accepted
     }
 
     /// Returns whether each in-sync or joining replica has accepted the request.
@@ -242,7 +263,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         } else {
             // Like `NoSpace`, `Full` means that the update had no effect on that replica.
             without_space = self.members_with(|state| matches!(state.error(), Some(PeerError::Full { .. })));
-            let cause = self.requests.iter().flatten().rev().find_map(|request| request.state.error());
+            let cause = self.requests.iter().rev().find_map(|request| request.state.error());
             ShardError::Failed { shard: shard.id, cause: cause.cloned().unwrap_or(PeerError::Detached) }
         };
         let Some(update) = job.replicated() else { return FanoutOutcome::Failed(lock, error) };
@@ -250,7 +271,7 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
             // Resyncing replicas may have accepted an update that the last in-sync replica rejected. Restart their
             // resync before the watermark passes the update. Joining replicas are kept, because they may be about
             // to replace the failed one.
-            for ReplicaRequest { member, state, .. } in self.requests.iter().flatten() {
+            for ReplicaRequest { member, state, .. } in &self.requests {
                 match (state, member.role()) {
                     (RequestState::Accepted, Role::Attached) => {
                         shard.member_failed(member, PeerError::Detached)
@@ -292,17 +313,13 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         let shard = this.shard;
         let Some((lock, job)) = &this.running else { return Poll::Pending };
         let mut pending = MemberSet::EMPTY;
-        let mut is_accepted = false;
-        let mut is_rejected = false;
-        for request in this.requests.iter_mut().flatten() {
+        for request in &mut this.requests {
             if request.poll(shard, job, context).is_pending() {
                 pending |= request.member.slot.into();
             }
-            is_accepted |= matches!(request.state, RequestState::Accepted);
-            is_rejected |= matches!(request.state, RequestState::NoSpace { .. } | RequestState::Failed(_));
         }
-        if is_accepted && shard.world.bug(Bug::AcknowledgeBeforeAll) {
-            for request in this.requests.iter_mut().flatten() {
+        if shard.world.bug(Bug::AcknowledgeBeforeAll) && this.has_succeeded() {
+            for request in &mut this.requests {
                 if matches!(request.state, RequestState::Waiting(_)) {
                     request.abandon(shard);
                 }
@@ -320,7 +337,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         if matches!(&*job, Job::Update(update) if update.origin != Origin::Shard) {
             shard.record_repair();
         }
-        if !is_accepted || is_rejected || shard.demoted_by().is_some() {
+        if !this.has_succeeded() || shard.demoted_by().is_some() {
             return Poll::Ready(this.fail(lock, job));
         }
         if let Some(update) = job.replicated() {

@@ -152,7 +152,7 @@ impl<W: World, P: Peer<W>> RequestPool<W, P> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn share(&self, job: Job<DataOf<W>>) -> SharedJob<W> {
         let mut shared = self.jobs.borrow_mut().pop().unwrap_or_else(|| Rc::new(Job::Flush));
         *Rc::get_mut(&mut shared).expect("only unshared jobs are pooled") = job;

@@ -66,21 +66,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
         let DeltaExtent { delta, index: extent } = extent;
-        if let UpdateKind::Write { .. } = &kind {
+        debug_assert!(self.demoted_by().is_none(), "a demoted primary starts no update");
+        let version = self.versions.assign();
+        // An update is large, so it is moved to its final place before anything borrows it.
+        let job = self.share(Job::Update(Update { extent, delta, version, origin: Origin::Shard, kind }));
+        let update = job.replicated().expect("the update has the shard's next version");
+        if let UpdateKind::Write { .. } = &update.kind {
             self.mark_present(extent);
         }
         // The repair of an older snapshot leaves the head as it is.
-        if let Some(blocks) = kind.blocks()
+        if let Some(blocks) = update.kind.blocks()
             && delta.is_none_or(|delta| delta.last() >= self.group.history.opened_in)
         {
             self.damage.mark_seen(extent, blocks);
         }
-        let version = self.versions.assign();
-        debug_assert!(self.demoted_by().is_none(), "a demoted primary starts no update");
         lock.invalidate_readers();
-        let update = Update { extent, delta, version, origin: Origin::Shard, kind };
-        *traced = Traced::begin(&self.world, self.id, &update);
-        Fanout::start(self, lock, Job::Update(update), Recipients::All)
+        *traced = Traced::begin(&self.world, self.id, update);
+        Fanout::start(self, lock, job, Recipients::All)
     }
 
     /// Returns the error of an update once its blocks are restored.
@@ -151,7 +153,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         );
         let update = Update { extent, delta, version, origin: self.copy_origin(), kind };
         let recipient = Recipients::One(Rc::clone(member));
-        Fanout::start(self, lock.share(), Job::Update(update), recipient).await.into_result()
+        Fanout::start(self, lock.share(), self.share(Job::Update(update)), recipient).await.into_result()
     }
 
     /// Only a volatile cache can have lost an acknowledged write, which the recovery must then restore.
@@ -160,7 +162,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Builds a write update, computing its checksums.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn write_update(
         &self,
         extent: ExtentIndex,
@@ -172,8 +174,10 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             blocks.count() as usize * BLOCK_BYTES,
             "a write has data for each block"
         );
-        let checksums: Checksums =
-            self.checksummer.for_extent(extent).checksums(blocks.first(), &data).collect();
+        let mut checksums = Checksums::new();
+        for checksum in self.checksummer.for_extent(extent).checksums(blocks.first(), &data) {
+            checksums.push(checksum);
+        }
         UpdateKind::Write { blocks, checksums, data }
     }
 
@@ -217,7 +221,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 Update { extent, delta: None, version, origin: Origin::Shard, kind: UpdateKind::Empty };
             let recipients =
                 Recipients::Some(if without_space.is_empty() { !accepted } else { without_space });
-            match Fanout::start(&self, lock, Job::Update(empty), recipients).await {
+            match Fanout::start(&self, lock, self.share(Job::Update(empty)), recipients).await {
                 FanoutOutcome::Completed(lock) => lock,
                 // The full replica may have been removed. The others still need the rollback.
                 FanoutOutcome::Failed(lock, _) if !without_space.is_empty() => lock,
