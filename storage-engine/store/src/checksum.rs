@@ -40,30 +40,10 @@ impl Checksum {
     }
 }
 
-/// The values that may be stored for the contents of a block.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Computed {
-    pub checksum: Checksum,
-    /// What version 0.4 stored. Different versions of a block may share it.
-    pub legacy: Checksum,
-}
-
-impl Computed {
-    /// Returns whether the contents pass verification against `stored`.
-    pub fn matches(self, stored: Checksum) -> bool {
-        stored == self.checksum || stored == self.legacy
-    }
-
-    /// Returns whether `stored` marks exactly these contents as withheld. See [`Checksum::withheld`].
-    pub fn is_withheld_by(self, stored: Checksum) -> bool {
-        stored == self.checksum.withheld() || stored == self.legacy.withheld()
-    }
-}
-
-/// The data of a block, for comparison with several stored checksums. Unlike [`Computed`], it costs the CRC of version
-/// 0.4 only after a mismatch.
+/// The data of a block, for comparison with several stored checksums. The CRC of version 0.4 is computed only after a
+/// mismatch.
 #[derive(Clone, Copy)]
-pub(crate) struct Contents<'a> {
+pub struct Contents<'a> {
     checksummer: Checksummer,
     block: u32,
     bytes: &'a [u8],
@@ -71,22 +51,29 @@ pub(crate) struct Contents<'a> {
 }
 
 impl Contents<'_> {
+    /// Returns the value that a write of this data stores.
+    pub fn checksum(self) -> Checksum {
+        self.checksum
+    }
+
+    /// Computes the value that version 0.4 stored. Different versions of a block may share it.
+    pub fn legacy_checksum(self) -> Checksum {
+        self.checksummer.legacy_checksum(self.block, self.bytes)
+    }
+
     /// Returns whether the data passes verification against `stored`.
-    pub(crate) fn matches(self, stored: Checksum) -> bool {
-        stored == self.checksum || self.computed().matches(stored)
+    pub fn matches(self, stored: Checksum) -> bool {
+        stored == self.checksum || stored.has_data() && stored == self.legacy_checksum()
+    }
+
+    /// Returns whether `stored` marks exactly this data as withheld. See [`Checksum::withheld`].
+    pub fn is_withheld_by(self, stored: Checksum) -> bool {
+        stored == self.checksum.withheld() || stored.has_data() && stored == self.legacy_checksum().withheld()
     }
 
     /// Like [`Self::matches`], but also accepts a checksum that marks exactly this data as withheld.
     pub(crate) fn is_described_by(self, stored: Checksum) -> bool {
-        if stored == self.checksum {
-            return true;
-        }
-        let computed = self.computed();
-        computed.matches(stored) || computed.is_withheld_by(stored)
-    }
-
-    fn computed(self) -> Computed {
-        Computed { checksum: self.checksum, legacy: self.checksummer.legacy_checksum(self.block, self.bytes) }
+        self.matches(stored) || self.is_withheld_by(stored)
     }
 }
 
@@ -129,13 +116,8 @@ impl Checksummer {
     }
 
     /// Hashes `bytes` as block number `block` of the extent.
-    pub(crate) fn contents(self, block: u32, bytes: &[u8]) -> Contents<'_> {
+    pub fn contents(self, block: u32, bytes: &[u8]) -> Contents<'_> {
         Contents { checksummer: self, block, bytes, checksum: self.checksum(block, bytes) }
-    }
-
-    /// Computes both checksums of block number `block`, for a comparison that no longer has access to `bytes`.
-    pub fn compute(&self, block: u32, bytes: &[u8]) -> Computed {
-        self.contents(block, bytes).computed()
     }
 
     fn legacy_checksum(&self, block: u32, bytes: &[u8]) -> Checksum {
@@ -176,23 +158,23 @@ mod tests {
     #[test]
     fn checksums_match_the_format_reference() {
         let block = Vec::from_iter((0..BLOCK_BYTES).map(|offset| (offset % 251) as u8));
-        let expected = Computed { checksum: Checksum(0xb9f3_9aec), legacy: Checksum(0x1811_a84c) };
-        assert_eq!(CHECKSUMMER.compute(7, &block), expected);
+        assert_eq!(CHECKSUMMER.checksum(7, &block), Checksum(0xb9f3_9aec));
+        assert_eq!(CHECKSUMMER.legacy_checksum(7, &block), Checksum(0x1811_a84c));
     }
 
     #[test]
     fn block_passes_with_either_checksum_at_its_own_address_only() {
         let block = [1; BLOCK_BYTES];
-        let computed = CHECKSUMMER.compute(7, &block);
-        for stored in [computed.checksum, computed.legacy] {
+        let contents = CHECKSUMMER.contents(7, &block);
+        for stored in [contents.checksum(), contents.legacy_checksum()] {
             assert!(CHECKSUMMER.verify(7, &block, stored));
             assert!(!CHECKSUMMER.verify(7, &[2; BLOCK_BYTES], stored));
             assert!(!CHECKSUMMER.verify(8, &block, stored));
             assert!(!CHECKSUMMER.for_extent(ExtentIndex(5)).verify(7, &block, stored));
             assert!(!CHECKSUMMER.verify(7, &block, stored.withheld()));
-            assert!(computed.is_withheld_by(stored.withheld()));
 
-            let contents = CHECKSUMMER.contents(7, &block);
+            assert!(contents.is_withheld_by(stored.withheld()));
+            assert!(!contents.is_withheld_by(stored));
             assert!(contents.matches(stored));
             assert!(contents.is_described_by(stored));
             assert!(!contents.matches(stored.withheld()));
@@ -203,10 +185,10 @@ mod tests {
 
     #[test]
     fn versions_that_embed_their_crc_have_different_checksums() {
-        let old = CHECKSUMMER.compute(7, &with_embedded_crc(1));
-        let new = CHECKSUMMER.compute(7, &with_embedded_crc(2));
-        assert_eq!(old.legacy, new.legacy);
-        assert!(!old.matches(new.checksum));
+        let old = with_embedded_crc(1);
+        let new = with_embedded_crc(2);
+        assert_eq!(CHECKSUMMER.legacy_checksum(7, &old), CHECKSUMMER.legacy_checksum(7, &new));
+        assert!(!CHECKSUMMER.verify(7, &old, CHECKSUMMER.checksum(7, &new)));
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub mod ids;
 pub mod lane;
 pub mod qos;
 
-pub use checksum::{Checksum, Checksummer, Computed};
+pub use checksum::{Checksum, Checksummer};
 pub use ids::{
     Blocks, COUNTER_MAX, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, Layer, SegmentId, ShardId, ShardIndex,
     Version,

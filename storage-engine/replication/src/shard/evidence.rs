@@ -13,7 +13,7 @@
 //! Bytes that match no checksum are never accepted, not even if several replicas have them: a resync copies the bytes
 //! of a lost block, and devices can fail in the same way.
 
-use ashlar_store::{Checksum, Computed};
+use ashlar_store::checksum::{Checksum, Checksummer, Contents};
 
 use super::content::Content;
 use crate::standing::Standing;
@@ -37,8 +37,17 @@ pub(super) struct StoredBlock {
     pub(super) stored: Checksum,
     /// The bytes on the device. Zeroes if the block has no data or is unreadable.
     pub(super) bytes: Box<[u8]>,
-    /// The checksums of `bytes`.
-    pub(super) actual: Computed,
+    /// The checksummer of the block's extent.
+    pub(super) checksummer: Checksummer,
+    /// Position within that extent.
+    pub(super) index: u32,
+}
+
+impl StoredBlock {
+    /// Hashes the bytes on the device.
+    pub(super) fn contents(&self) -> Contents<'_> {
+        self.checksummer.contents(self.index, &self.bytes)
+    }
 }
 
 /// Returns whether all bytes of a block equal `byte`. For most data, the first word decides.
@@ -57,8 +66,11 @@ pub(super) fn select<'a>(replicas: &[(Standing, &'a StoredBlock)]) -> Option<(&'
         }
     }
     for &(_, block) in replicas {
-        let is_usable = !matches!(block.state, BlockState::Unreadable | BlockState::Withheld);
-        if is_usable && current().any(|other| block.actual.matches(other.stored)) {
+        if matches!(block.state, BlockState::Unreadable | BlockState::Withheld) {
+            continue;
+        }
+        let contents = block.contents();
+        if current().any(|other| contents.matches(other.stored)) {
             return Some((block, Content::Data));
         }
     }
@@ -67,7 +79,9 @@ pub(super) fn select<'a>(replicas: &[(Standing, &'a StoredBlock)]) -> Option<(&'
 
 #[cfg(test)]
 mod tests {
-    use ashlar_io::BLOCK_BYTES;
+    use ashlar_io::{BLOCK_BYTES, SegmentIndex, VolumeId};
+    use ashlar_store::{ExtentId, ExtentIndex, SegmentId};
+    use uuid::Uuid;
 
     use super::BlockState::{Corrupt, Unreadable, Valid, Withheld};
     use super::Standing::{Current, InSync, Unknown};
@@ -82,12 +96,18 @@ mod tests {
     const LEGACY: u8 = 50;
 
     fn selected(replicas: &[Replica]) -> Option<u8> {
-        let checksum = |fill: u8| Checksum(100 + u32::from(fill));
+        let segment = SegmentId { volume: VolumeId(Uuid::nil()), index: SegmentIndex::FIRST };
+        let checksummer = Checksummer::new(ExtentId { segment, index: ExtentIndex::FIRST });
+        let checksum = |fill: u8| match fill.checked_sub(LEGACY) {
+            Some(fill) => checksummer.contents(0, &[fill; BLOCK_BYTES]).legacy_checksum(),
+            None => checksummer.checksum(0, &[fill; BLOCK_BYTES]),
+        };
         let blocks = Vec::from_iter(replicas.iter().map(|&(_, state, fill, stored)| StoredBlock {
             state,
             stored: checksum(stored),
             bytes: vec![fill; BLOCK_BYTES].into(),
-            actual: Computed { checksum: checksum(fill), legacy: checksum(fill + LEGACY) },
+            checksummer,
+            index: 0,
         }));
         let replicas = Vec::from_iter(replicas.iter().map(|replica| replica.0).zip(&blocks));
         select(&replicas).map(|(block, _)| block.bytes[0])

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{Head, ReadData};
-use ashlar_store::{Blocks, Checksum, Computed, Delta, Layer};
+use ashlar_store::{Blocks, Checksum, Delta, Layer};
 
 use super::evidence::{BlockState, StoredBlock};
 use super::state::ShardState;
@@ -61,7 +61,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                         state: BlockState::Unreadable,
                         stored: stored.as_ref().map_or(Checksum::LOST, |all| all[block.first() as usize]),
                         bytes: vec![0; BLOCK_BYTES].into(),
-                        actual: Computed { checksum: Checksum::LOST, legacy: Checksum::LOST },
+                        checksummer: self.checksummer.for_extent(extent.index),
+                        index: block.first(),
                     };
                     let mut found = None;
                     for _ in 0..READ_ATTEMPTS {
@@ -102,17 +103,17 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let checksummer = self.checksummer.for_extent(extent.index);
         let mut blocks = Vec::new();
         for ((block, bytes), stored) in (range.first()..).zip(data.chunks_exact(BLOCK_BYTES)).zip(checksums) {
-            let actual = checksummer.compute(block, bytes);
+            let actual = checksummer.contents(block, bytes);
             let state = match stored {
                 Checksum::LOST => BlockState::Corrupt,
-                _ if actual.is_withheld_by(stored) => BlockState::Withheld,
                 _ if actual.matches(stored) || !stored.has_data() && !bad.contains(&block) => {
                     BlockState::Valid(self.content(extent, stored))
                 }
+                _ if actual.is_withheld_by(stored) => BlockState::Withheld,
                 _ if range.count() > 1 && !bad.contains(&block) => return Ok(None),
                 _ => BlockState::Corrupt,
             };
-            blocks.push(StoredBlock { state, stored, bytes: bytes.into(), actual });
+            blocks.push(StoredBlock { state, stored, bytes: bytes.into(), checksummer, index: block });
         }
         Ok((blocks.len() == range.count() as usize).then_some(blocks))
     }

@@ -8,7 +8,7 @@ use super::journal_scan;
 pub use super::journal_scan::JournalSummary;
 use super::lane_view::{self, LaneView, newest};
 use super::open::{OpenDevice, OpenError, open};
-use crate::checksum::{Checksum, Checksummer, Computed};
+use crate::checksum::{Checksum, Checksummer};
 use crate::format::{
     BadBlock, BlockLocation, ChangeSubject, PhysicalExtent, Record, ShardEntry, Slab, Slot, Superblock,
     checksum_page,
@@ -165,7 +165,9 @@ pub struct BlockHistory {
     /// Journal records that affect the block, oldest first.
     pub events: Vec<BlockEvent>,
     /// Checksum of the data in place. A newer version may be in the write log.
-    pub found: Computed,
+    pub found: Checksum,
+    /// The checksum that version 0.4 would have stored for that data.
+    pub found_legacy: Checksum,
 }
 
 /// A journal record that affects a block.
@@ -262,20 +264,13 @@ pub async fn history<W: World>(
             }
         };
         let address = superblock.layout.extent_block(extent, block);
-        let found = read_checksum(&blocks, address, id, block).await?;
-        histories.push(BlockHistory { lane, extent, address, page, events, found });
+        let bytes = blocks.read_one(address).await?;
+        let contents = Checksummer::new(id).contents(block, &bytes[..BLOCK_BYTES]);
+        let found = contents.checksum();
+        let found_legacy = contents.legacy_checksum();
+        histories.push(BlockHistory { lane, extent, address, page, events, found, found_legacy });
     }
     Ok(histories)
-}
-
-async fn read_checksum<W: World>(
-    blocks: &BlockIo<'_, W>,
-    address: u64,
-    id: ExtentId,
-    block: u32,
-) -> Result<Computed, DiskError> {
-    let bytes = blocks.read_one(address).await?;
-    Ok(Checksummer::new(id).compute(block, &bytes[..BLOCK_BYTES]))
 }
 
 /// Returns the effect of `record` on `block`, if any.

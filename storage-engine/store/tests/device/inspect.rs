@@ -51,10 +51,10 @@ fn block_history_reports_page_records_and_data() {
     assert_eq!(history.page, Ok(checksum(32, 5, 1)));
     let shown: Vec<_> = history.events.iter().map(|event| (event.record, event.landed, event.kind)).collect();
     assert_eq!(shown, events());
-    assert_eq!(history.found.checksum, checksum(32, 5, 1), "the old bytes are still there");
+    assert_eq!(history.found, checksum(32, 5, 1), "the old bytes are still there");
     fixture.data(fixture.changed, 32, 5, 2);
     let histories = run(device::history(&world(), &fixture.disk, id(32), 5)).expect("open device");
-    assert_eq!(histories[0].found.checksum, checksum(32, 5, 2));
+    assert_eq!(histories[0].found, checksum(32, 5, 2));
 }
 
 #[test]

@@ -315,8 +315,8 @@ impl History {
             extent: history.extent.0,
             device_block: history.address,
             checksum_page: history.page.map_or_else(|bad| format!("bad: {bad}"), checksum),
-            found_checksum: checksum(history.found.checksum),
-            found_legacy_checksum: checksum(history.found.legacy),
+            found_checksum: checksum(history.found),
+            found_legacy_checksum: checksum(history.found_legacy),
             events: events.collect(),
         }
     }
