@@ -186,7 +186,8 @@ pub fn seal(block: &mut [u8], kind: BlockKind, location: BlockLocation, generati
         generation: generation.into(),
     };
     block[..HEADER_BYTES].copy_from_slice(header.as_bytes());
-    header.crc = crc(block).into();
+    // The CRC field is still zero, so one pass gives the same result as `crc`.
+    header.crc = crc32c::crc32c(block).into();
     block[CRC_BYTES].copy_from_slice(header.crc.as_bytes());
     header.crc.get()
 }

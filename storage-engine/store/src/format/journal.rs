@@ -72,6 +72,7 @@ impl<B: DerefMut<Target = [u8]>> JournalBuilder<B> {
     }
 
     /// Appends a record and returns its index in the block, or `None` if it does not fit.
+    #[inline(always)]
     pub fn push(&mut self, record: &Record<'_>) -> Option<u32> {
         self.used += record.encode(&mut self.block[RECORDS_OFFSET + self.used..])?;
         self.records += 1;

@@ -37,7 +37,7 @@ impl ShardMask {
     pub const ALL: Self = Self([u8::MAX; MASK_BYTES]);
 
     /// Adds the shards that could return outdated data if `record` were lost.
-    #[inline]
+    #[inline(always)]
     pub fn add(&mut self, record: &Record<'_>) {
         match record {
             Record::Write { subject, .. }

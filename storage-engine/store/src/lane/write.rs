@@ -127,7 +127,7 @@ impl Recorder for InPlace {
         let blocks = write.blocks;
         let checksums = write.checksums;
         let record = Record::Write { subject, blocks, checksums: checksums.into(), log_address };
-        let ticket = writer.journal.append(&record);
+        let ticket = writer.journal.append_inline(&record);
         let checksums = writer.tables.borrow_mut().copy_checksums(checksums);
         writer.track_uncommitted(&ticket, subject, UncommittedKind::Write { blocks, checksums });
         ticket

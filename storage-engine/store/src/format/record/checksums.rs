@@ -1,5 +1,6 @@
 //! The checksums of a journal record, which are not copied for encoding or decoding.
 
+use zerocopy::IntoBytes;
 use zerocopy::little_endian::U32;
 
 use crate::checksum::Checksum;
@@ -25,11 +26,17 @@ impl<'a> RecordChecksums<'a> {
     }
 
     /// Encodes the checksums at the start of `out`, and returns the rest of it.
-    #[inline]
+    #[inline(always)]
     pub(super) fn encode<'o>(&self, out: &'o mut [u8]) -> &'o mut [u8] {
         let (out, rest) = out.split_at_mut(self.encoded_bytes());
-        for (out, value) in out.chunks_exact_mut(size_of::<U32>()).zip(self.iter()) {
-            out.copy_from_slice(&value.0.to_le_bytes());
+        match self.0 {
+            Values::Native([value]) => out.copy_from_slice(&value.0.to_le_bytes()),
+            Values::Native(values) => {
+                for (out, value) in out.as_chunks_mut().0.iter_mut().zip(values) {
+                    *out = value.0.to_le_bytes();
+                }
+            }
+            Values::Encoded(values) => out.copy_from_slice(values.as_bytes()),
         }
         rest
     }

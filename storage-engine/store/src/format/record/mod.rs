@@ -349,7 +349,7 @@ impl RawVersion {
 
 impl<'a> Record<'a> {
     /// Returns the encoded size in bytes.
-    #[inline]
+    #[inline(always)]
     pub fn encoded_bytes(&self) -> usize {
         HEAD_BYTES
             + match self {
@@ -382,7 +382,7 @@ impl<'a> Record<'a> {
 
     /// Encodes the record at the start of `out` and returns its length. Returns `None`, leaving `out` unchanged, if it
     /// does not fit. A write must have one checksum per block.
-    #[inline]
+    #[inline(always)]
     pub fn encode(&self, out: &mut [u8]) -> Option<usize> {
         let length = self.encoded_bytes();
         let out = out.get_mut(..length)?;
@@ -394,7 +394,7 @@ impl<'a> Record<'a> {
         Some(length)
     }
 
-    #[inline]
+    #[inline(always)]
     fn encode_body(&self, out: &mut [u8]) {
         match self {
             Record::Write { subject, blocks, checksums, log_address } => {
@@ -462,7 +462,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     const fn kind(&self) -> u8 {
         match self {
             Record::Write { .. } => kind::WRITE,
@@ -485,7 +485,7 @@ impl<'a> Record<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn flags(&self) -> u8 {
         match self {
             Record::Write { subject, log_address, .. } | Record::Placed { subject, log_address, .. } => {
@@ -517,6 +517,7 @@ impl<'a> Record<'a> {
     }
 }
 
+#[inline]
 fn raw_blocks(subject: &ChangeSubject, blocks: Blocks) -> RawBlocks {
     RawBlocks {
         extent: subject.extent.0.into(),

@@ -286,13 +286,19 @@ impl<W: World> Journal<W> {
     /// Returns an error if the lane has stopped. A failed flush on any lane of the device stops it (S19).
     #[inline]
     pub(super) fn check(&self) -> Result<(), LaneError> {
+        if self.flushes.failure().is_none() && self.stopped.borrow().is_none() {
+            return Ok(());
+        }
+        Err(self.stop_error())
+    }
+
+    /// Returns the error of a lane that has stopped, or whose device has failed a flush.
+    #[cold]
+    fn stop_error(&self) -> LaneError {
         if let Some(cause) = self.flushes.failure() {
             self.stop(cause);
         }
-        match &*self.stopped.borrow() {
-            Some(cause) => Err(LaneError::Stopped(cause.clone())),
-            None => Ok(()),
-        }
+        LaneError::Stopped(self.stopped.borrow().clone().expect("the lane has stopped"))
     }
 
     /// Waits until the lane stops, and returns the cause.
@@ -328,25 +334,35 @@ impl<W: World> Journal<W> {
     }
 
     /// Appends a record without checking for space. Callers that can block call [`Journal::wait_for_space`] first.
-    #[inline]
     pub(super) fn append(self: &Rc<Self>, record: &Record<'_>) -> Ticket {
+        self.append_inline(record)
+    }
+
+    /// Like [`Journal::append`], but compiled into the caller, where only the encoding of its kind of record remains.
+    #[inline(always)]
+    pub(super) fn append_inline(self: &Rc<Self>, record: &Record<'_>) -> Ticket {
         debug_assert!(self.is_decodable(record), "recovery can decode every record: {record:?}");
         let ticket = {
-            let mut state = self.state.borrow_mut();
+            let state = &mut *self.state.borrow_mut();
             let size = record.encoded_bytes();
             let fits = state.queue.back().is_some_and(|block| size + MARK_BYTES <= block.builder.remaining());
             if !fits || self.world.bug(Bug::DisableGroupCommit) {
-                self.append_marks(&mut state);
-                state.start_block(self.world.spare_buffer(1));
+                self.start_next_block(state);
             }
-            let JournalState { queue, progress, .. } = &mut *state;
-            let block = queue.back_mut().expect("queue has a current block");
+            let block = state.queue.back_mut().expect("queue has a current block");
             let fitted = block.builder.push(record);
             assert!(fitted.is_some(), "a record fits into an empty block");
-            Ticket { record: progress.push(&block.state), block: Rc::clone(&block.state) }
+            Ticket { record: state.progress.push(&block.state), block: Rc::clone(&block.state) }
         };
         self.schedule_write();
         ticket
+    }
+
+    /// Completes the block that is being filled, if there is one, and begins another.
+    #[inline(never)]
+    fn start_next_block(&self, state: &mut JournalState<W::Buffer>) {
+        self.append_marks(state);
+        state.start_block(self.world.spare_buffer(1));
     }
 
     /// Returns whether replay would accept `record`. One that it rejects makes the whole block invalid.

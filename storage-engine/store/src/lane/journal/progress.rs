@@ -83,6 +83,7 @@ impl Ticket {
     }
 
     /// Marks the record's data as written in place. Call exactly once.
+    #[inline]
     pub(in crate::lane) fn mark_completed(&self) {
         let completed = self.block.completed.get();
         // Counting a record twice would let the landed watermark pass another whose data is not written.
@@ -91,6 +92,7 @@ impl Ticket {
     }
 
     /// Marks the record as applied to the tables. Call exactly once.
+    #[inline]
     pub(in crate::lane) fn mark_applied(&self) {
         let applied = self.block.applied.get();
         assert!(applied < self.block.completed.get(), "each record is applied once, after it has completed");
