@@ -1,5 +1,6 @@
 //! Identifiers and block ranges used to address stored data (design §2).
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::ops::Range;
 
@@ -69,7 +70,7 @@ pub struct LogicalBlock {
 pub const COUNTER_MAX: u64 = 1 << 62;
 
 /// Version of a write within its shard: the primary epoch and a sequence number that never restarts (PROTOCOL R15).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Version {
     /// Primary epoch of the volume.
     pub epoch: PrimaryEpoch,
@@ -80,6 +81,22 @@ pub struct Version {
 impl Version {
     /// Orders before the version of any write.
     pub const ZERO: Self = Self { epoch: PrimaryEpoch::ZERO, sequence: 0 };
+}
+
+/// Orders by epoch, then by sequence number. Comparing both as one integer takes half the instructions.
+impl Ord for Version {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let key = |version: &Self| (u128::from(version.epoch.0) << u64::BITS) | u128::from(version.sequence);
+        key(self).cmp(&key(other))
+    }
+}
+
+impl PartialOrd for Version {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl fmt::Display for Version {

@@ -116,7 +116,7 @@ pub(super) trait Recorder: Copy {
 struct InPlace;
 
 impl Recorder for InPlace {
-    #[inline]
+    #[inline(always)]
     fn append<W: World>(
         self,
         writer: &BlockWriter<W>,
@@ -530,7 +530,7 @@ impl<W: World> BlockWriter<W> {
     }
 
     /// Retains a record so that it can be carried forward until it is committed (PROTOCOL S1).
-    #[inline]
+    #[inline(always)]
     pub(super) fn track_uncommitted(&self, ticket: &Ticket, subject: ChangeSubject, kind: UncommittedKind) {
         // Resync copies and repairs have no sequence number of their own; the next resync compares them anyway (R5).
         if subject.origin != Origin::Shard {

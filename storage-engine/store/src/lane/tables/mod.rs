@@ -453,17 +453,21 @@ impl Tables {
     }
 
     /// Copies the checksums of a write, reusing the memory of a committed one if they do not fit inline.
-    #[inline]
+    #[inline(always)]
     pub(super) fn copy_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {
+        match checksums {
+            [checksum] => WriteChecksums::from_buf_and_len([*checksum; _], 1),
+            _ => self.copy_many_checksums(checksums),
+        }
+    }
+
+    fn copy_many_checksums(&mut self, checksums: &[Checksum]) -> WriteChecksums {
         let mut copy = WriteChecksums::new();
         if checksums.len() > copy.inline_size() {
             copy = self.spare_checksums.pop().unwrap_or_default();
             copy.clear();
         }
-        match checksums {
-            [checksum] => copy.push(*checksum),
-            _ => copy.extend_from_slice(checksums),
-        }
+        copy.extend_from_slice(checksums);
         copy
     }
 

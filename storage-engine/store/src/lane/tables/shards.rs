@@ -115,6 +115,7 @@ impl ShardState {
     }
 
     /// Returns the version of the newest replicated change.
+    #[inline]
     pub(in crate::lane) fn newest_version(&self) -> Version {
         self.uncommitted.back().map_or(self.committed, |record| record.subject.version)
     }
@@ -156,16 +157,21 @@ impl ShardState {
 
     /// Retains a record, sorted by version, until it is committed. Records usually arrive in order, except those that
     /// waited for an extent to be allocated.
-    #[inline]
+    #[inline(always)]
     pub(in crate::lane) fn track_uncommitted(&mut self, record: Uncommitted) {
-        let version = record.subject.version;
-        if version <= self.committed {
-            return;
+        if record.subject.version > self.newest_version() {
+            self.uncommitted.push_back(record);
+        } else {
+            self.track_out_of_order(record);
         }
-        let later = self.uncommitted.iter().rev().take_while(|other| other.subject.version > version).count();
-        match later {
-            0 => self.uncommitted.push_back(record),
-            _ => self.uncommitted.insert(self.uncommitted.len() - later, record),
+    }
+
+    #[cold]
+    fn track_out_of_order(&mut self, record: Uncommitted) {
+        let version = record.subject.version;
+        if version > self.committed {
+            let index = self.uncommitted.partition_point(|other| other.subject.version <= version);
+            self.uncommitted.insert(index, record);
         }
     }
 }
