@@ -113,17 +113,26 @@ impl Entries {
     }
 
     #[inline]
+    fn get_mut(&mut self, extent: PhysicalExtent) -> Option<&mut Entry> {
+        let index = extent.0 as usize;
+        Some(&mut self.0.get_mut(index / CHUNK_ENTRIES)?.as_mut()?[index % CHUNK_ENTRIES])
+    }
+
+    /// Like [`Entries::get_mut`], but creates a missing entry.
+    #[inline(always)]
     fn entry(&mut self, extent: PhysicalExtent) -> &mut Entry {
-        #[cold]
-        fn new_chunk() -> Box<[Entry; CHUNK_ENTRIES]> {
-            Box::new(std::array::from_fn(|_| Entry::default()))
+        if self.get(extent).is_none() {
+            self.add_chunk(extent.0 as usize / CHUNK_ENTRIES);
         }
-        let chunk = extent.0 as usize / CHUNK_ENTRIES;
-        let index = extent.0 as usize % CHUNK_ENTRIES;
+        self.get_mut(extent).expect("the chunk exists")
+    }
+
+    #[cold]
+    fn add_chunk(&mut self, chunk: usize) {
         if self.0.len() <= chunk {
             self.0.resize_with(chunk + 1, || None);
         }
-        &mut self.0[chunk].get_or_insert_with(new_chunk)[index]
+        self.0[chunk] = Some(Box::new(std::array::from_fn(|_| Entry::default())));
     }
 }
 
@@ -198,7 +207,7 @@ impl ChecksumCache {
     }
 
     /// Returns the checksums of `blocks` if all of them are cached.
-    #[inline]
+    #[inline(always)]
     pub(super) fn get_all(
         &mut self,
         extent: PhysicalExtent,
@@ -208,28 +217,27 @@ impl ChecksumCache {
         entry.referenced = true;
         let (full, deltas): (&[Checksum], &[Delta]) = match &entry.contents {
             Contents::Full(page) => (&page.checksums[blocks.indices()], &[]),
-            Contents::Deltas(deltas) => {
-                let first = deltas.partition_point(|delta| delta.block < blocks.first());
-                let deltas = deltas.get(first..first + blocks.count() as usize)?;
-                if deltas.last()?.block >= blocks.end() {
-                    return None;
-                }
-                (&[], deltas)
-            }
+            Contents::Deltas(deltas) => (&[], find_deltas(deltas, blocks)?),
         };
         Some(full.iter().copied().chain(deltas.iter().map(|delta| delta.checksum)))
     }
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached. For a fully written
     /// extent, the checksums are only prefetched, so that the CPU cache miss overlaps with the device read.
-    #[inline]
+    #[inline(always)]
     pub(super) fn has_data<W: World>(&mut self, extent: PhysicalExtent, blocks: Blocks) -> Option<bool> {
-        if let Entry { contents: Contents::Full(page), holes: 0, referenced, .. } = self.entries.entry(extent)
+        if let Some(Entry { contents: Contents::Full(page), holes: 0, referenced, .. }) =
+            self.entries.get_mut(extent)
         {
             *referenced = true;
             W::prefetch(&page.checksums[blocks.first() as usize]);
             return Some(true);
         }
+        self.search_for_data(extent, blocks)
+    }
+
+    #[inline(never)]
+    fn search_for_data(&mut self, extent: PhysicalExtent, blocks: Blocks) -> Option<bool> {
         Some(self.get_all(extent, blocks)?.any(Checksum::has_data))
     }
 
@@ -261,29 +269,30 @@ impl ChecksumCache {
     }
 
     /// Sets checksums starting at block `first`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn set_all(&mut self, extent: PhysicalExtent, first: u32, checksums: &[Checksum]) {
         let entry = self.entries.entry(extent);
         self.updates += checksums.len() as u64;
-        for (block, &checksum) in (first..).zip(checksums) {
-            let delta = Delta { block, checksum };
-            let is_new = match &mut entry.contents {
-                Contents::Full(page) => {
-                    let (before, is_new) = page.set(delta);
+        let mut newly_changed = 0;
+        match &mut entry.contents {
+            Contents::Full(page) => {
+                for (block, &checksum) in (first..).zip(checksums) {
+                    let (before, is_new) = page.set(Delta { block, checksum });
                     entry.holes += u16::from(!checksum.has_data());
                     entry.holes -= u16::from(!before.has_data());
-                    is_new
+                    newly_changed += u16::from(is_new);
                 }
-                Contents::Deltas(deltas) => {
-                    let is_new = set_delta(deltas, delta).is_none();
-                    self.deltas += usize::from(is_new);
-                    is_new
-                }
-            };
-            self.dirty_pages += usize::from(entry.changed == 0);
-            self.changed_blocks += usize::from(is_new);
-            entry.changed += u16::from(is_new);
+            }
+            Contents::Deltas(deltas) => {
+                newly_changed = set_deltas(deltas, first, checksums);
+                self.deltas += usize::from(newly_changed);
+            }
         }
+        if entry.changed == 0 && newly_changed > 0 {
+            self.dirty_pages += 1;
+        }
+        self.changed_blocks += usize::from(newly_changed);
+        entry.changed += newly_changed;
     }
 
     /// Inserts a full page, loaded from disk or newly initialized, and applies pending deltas to it. Does nothing if
@@ -418,15 +427,27 @@ impl ChecksumCache {
     }
 }
 
-/// Inserts or replaces a delta and returns the replaced checksum.
-fn set_delta(deltas: &mut Vec<Delta>, delta: Delta) -> Option<Checksum> {
-    match deltas.binary_search_by_key(&delta.block, |other| other.block) {
-        Ok(index) => Some(std::mem::replace(&mut deltas[index], delta).checksum),
-        Err(index) => {
-            deltas.insert(index, delta);
-            None
+/// Returns the deltas of `blocks` if each of them has one.
+fn find_deltas(deltas: &[Delta], blocks: Blocks) -> Option<&[Delta]> {
+    let first = deltas.partition_point(|delta| delta.block < blocks.first());
+    let found = deltas.get(first..first + blocks.count() as usize)?;
+    (found.last()?.block < blocks.end()).then_some(found)
+}
+
+/// Inserts or replaces the deltas of the blocks from `first` on. Returns how many were inserted.
+#[inline(never)]
+fn set_deltas(deltas: &mut Vec<Delta>, first: u32, checksums: &[Checksum]) -> u16 {
+    let mut inserted = 0;
+    for (block, &checksum) in (first..).zip(checksums) {
+        match deltas.binary_search_by_key(&block, |other| other.block) {
+            Ok(index) => deltas[index].checksum = checksum,
+            Err(index) => {
+                deltas.insert(index, Delta { block, checksum });
+                inserted += 1;
+            }
         }
     }
+    inserted
 }
 
 #[cfg(test)]

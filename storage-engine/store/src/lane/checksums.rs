@@ -302,7 +302,7 @@ impl<W: World> Checksums<W> {
     }
 
     /// Returns whether any of `blocks` holds data, or `None` if their checksums are not cached.
-    #[inline]
+    #[inline(always)]
     pub(super) fn has_data(&self, extent: PhysicalExtent, blocks: Blocks) -> Option<bool> {
         self.cache.borrow_mut().has_data::<W>(extent, blocks)
     }
