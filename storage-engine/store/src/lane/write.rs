@@ -23,7 +23,8 @@
 //! and overwrites on a device that can tear a block, where recovery needs a whole copy (S9).
 //!
 //! The future of [`Lane::write`] is part of every write command, so it contains only the waits of an overwrite. The
-//! bookkeeping before and after them is synchronous, and allocation, waits for space and retries are boxed.
+//! bookkeeping before and after them is synchronous, and allocation, waits for space and retries are boxed. The
+//! steps of that bookkeeping are always inlined, because passing their arguments would cost as much as their work.
 //!
 //! [`Lane::write`]: crate::lane::Lane::write
 
@@ -93,6 +94,8 @@ pub(super) struct WriteCounts {
 /// A write whose record has been appended.
 struct JournaledWrite {
     target: WritableExtent,
+    /// Device address of the first block in place.
+    address: u64,
     ticket: Ticket,
     method: Method,
 }
@@ -300,8 +303,10 @@ impl<W: World> BlockWriter<W> {
             Box::pin(self.retry_data_write(address, write.data, error)).await?;
         }
         self.after_data_write(&journaled);
-        self.journal.wait_durable(&journaled.ticket).await?;
-        self.finish_write(write, journaled);
+        if !journaled.ticket.is_written() {
+            self.journal.wait_durable(&journaled.ticket).await?;
+        }
+        self.finish_write(write, &journaled);
         recorder.publish(self, write);
         Ok(())
     }
@@ -320,11 +325,12 @@ impl<W: World> BlockWriter<W> {
             return None;
         }
         let target = self.allocator.try_begin_write(write.change)?;
-        let Some(method) = self.choose_method(target.extent, write.blocks) else {
+        let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
+        let Some(method) = self.choose_method(target.extent, address, write.blocks) else {
             self.allocator.end_write(&target);
             return None;
         };
-        Some(self.journal_write(write, recorder, target, method))
+        Some(self.journal_write(write, recorder, target, address, method))
     }
 
     /// Waits for journal space, the extent and log space as needed, and appends the write's record.
@@ -339,26 +345,26 @@ impl<W: World> BlockWriter<W> {
         if self.device.world.bug(Bug::ReadPageOnOverwrite) {
             self.checksums.load_page(target.extent).await?;
         }
+        let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
         if target.allocation.is_some() {
             // The record of the allocation holds the journal's tail, so this write must not wait for journal space.
-            return Ok(self.journal_write(write, recorder, target, Method::Fresh));
+            return Ok(self.journal_write(write, recorder, target, address, Method::Fresh));
         }
         // First come, first served, or small writes could keep a large one from ever finding space.
         let _turn = self.log_queue.lock().await;
         loop {
             self.journal.wait_for_space(SpaceClass::Ordinary).await?;
-            if let Some(method) = self.choose_method(target.extent, write.blocks) {
-                return Ok(self.journal_write(write, recorder, target, method));
+            if let Some(method) = self.choose_method(target.extent, address, write.blocks) {
+                return Ok(self.journal_write(write, recorder, target, address, method));
             }
             self.log.wait_for_progress().await?;
         }
     }
 
-    /// Returns `None` if the write must be logged and the log has no space.
-    #[inline]
-    fn choose_method(&self, extent: PhysicalExtent, blocks: Blocks) -> Option<Method> {
+    /// Returns `None` if the write must be logged and the log has no space. `address` is that of `blocks` in place.
+    #[inline(always)]
+    fn choose_method(&self, extent: PhysicalExtent, address: u64, blocks: Blocks) -> Option<Method> {
         let count = blocks.count();
-        let address = self.device.site.layout.extent_block(extent, blocks.first());
         let logged = || self.log.allocate(count).map(Method::Logged);
         if self.log.overlaps(address..address + u64::from(count))
             && !self.device.world.bug(Bug::BypassLoggedBlock)
@@ -392,7 +398,7 @@ impl<W: World> BlockWriter<W> {
 
     /// Returns whether `blocks` are known to have no data even after a crash. Whatever is written to them is then
     /// invisible without its record (PROTOCOL S2).
-    #[inline]
+    #[inline(always)]
     fn is_fresh(&self, extent: PhysicalExtent, blocks: Blocks) -> bool {
         if self.checksums.has_data(extent, blocks) != Some(false) {
             return false;
@@ -401,12 +407,13 @@ impl<W: World> BlockWriter<W> {
         cleared_at <= self.flushes.sequence() || self.device.world.bug(Bug::FreshBeforeZeroDurable)
     }
 
-    #[inline]
+    #[inline(always)]
     fn journal_write(
         &self,
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
         target: WritableExtent,
+        address: u64,
         method: Method,
     ) -> JournaledWrite {
         let log_address = match method {
@@ -426,11 +433,11 @@ impl<W: World> BlockWriter<W> {
         };
         counter.update(|count| count + 1);
         self.load.begin(write.blocks.count());
-        JournaledWrite { target, ticket, method }
+        JournaledWrite { target, address, ticket, method }
     }
 
     /// Returns the device address for the data, once all records that must precede it are durable.
-    #[inline]
+    #[inline(always)]
     fn before_data_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) -> u64 {
         let extent = journaled.target.extent;
         debug_assert_eq!(
@@ -439,15 +446,15 @@ impl<W: World> BlockWriter<W> {
             "an extent is not reused while a write is in flight"
         );
         if self.device.world.bug(Bug::ShowChecksumEarly) {
-            self.publish(extent, write.change.version, write.blocks, write.checksums);
+            self.publish(extent, write.blocks, write.checksums);
+            self.tables.borrow_mut().record_write(extent, write.change.version);
         }
         self.checksums.cache().prefetch::<W>(extent, write.blocks.first());
-        let in_place = self.device.site.layout.extent_block(extent, write.blocks.first());
         match journaled.method {
-            Method::Fresh => in_place,
+            Method::Fresh => journaled.address,
             Method::RecordFirst => {
                 assert!(journaled.ticket.is_written(), "the record precedes its data");
-                in_place
+                journaled.address
             }
             Method::Logged(slot) => slot.address,
         }
@@ -478,33 +485,35 @@ impl<W: World> BlockWriter<W> {
         written.inspect_err(|error| self.journal.stop(&error.to_string()))
     }
 
-    #[inline]
-    fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: JournaledWrite) {
-        let JournaledWrite { target, ticket, method } = journaled;
+    #[inline(always)]
+    fn finish_write(&self, write: &Write<'_, DataOf<W>>, journaled: &JournaledWrite) {
+        let JournaledWrite { target, address, ticket, method } = journaled;
         assert!(ticket.is_written(), "a checkpoint sees only checksums whose record is written");
-        self.publish(target.extent, write.change.version, write.blocks, write.checksums);
+        self.publish(target.extent, write.blocks, write.checksums);
         if let Method::Logged(slot) = method {
-            let address = self.device.site.layout.extent_block(target.extent, write.blocks.first());
-            self.log.acknowledge(slot, address, write.data.clone(), ticket);
+            self.log.acknowledge(*slot, *address, write.data.clone(), ticket.clone());
         } else {
             ticket.mark_applied();
         }
         self.load.end(write.blocks.count());
-        self.allocator.end_write(&target);
+        self.allocator.finish_write(target, write.change.version);
     }
 
     /// Makes new checksums visible. Before the change completes, they would fail reads of the old data (PROTOCOL S8).
-    #[inline]
-    fn publish(&self, extent: PhysicalExtent, version: Version, blocks: Blocks, checksums: &[Checksum]) {
+    #[inline(always)]
+    fn publish(&self, extent: PhysicalExtent, blocks: Blocks, checksums: &[Checksum]) {
         debug_assert_eq!(checksums.len(), blocks.count() as usize, "each block has a checksum");
-        self.checksums.cache_mut().set_all(extent, blocks.first(), checksums);
-        if self.checksums.cache().is_checkpoint_due() {
+        let is_checkpoint_due = {
+            let mut cache = self.checksums.cache_mut();
+            cache.set_all(extent, blocks.first(), checksums);
+            cache.is_checkpoint_due()
+        };
+        if is_checkpoint_due {
             self.journal.checkpoint_due.notify_one();
         }
         if self.exports.has_exports() {
             self.exports.track_export(extent, ExportChange::Changed(blocks));
         }
-        self.tables.borrow_mut().record_write(extent, version);
     }
 
     /// Gives blocks a checksum that stands for no data, once the record of that is written.
@@ -516,8 +525,10 @@ impl<W: World> BlockWriter<W> {
         marker: Checksum,
     ) {
         debug_assert!(!marker.has_data(), "cleared blocks are not read from the device");
-        self.publish(extent, version, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
-        self.tables.borrow_mut().info_mut(extent).cleared_at = self.flushes.durable_at();
+        self.publish(extent, blocks, &[marker; PAGE_CHECKSUMS][blocks.indices()]);
+        let mut tables = self.tables.borrow_mut();
+        tables.record_write(extent, version);
+        tables.info_mut(extent).cleared_at = self.flushes.durable_at();
     }
 
     /// Waits until nothing can bring back the data of the extents whose free records are written: neither a power loss

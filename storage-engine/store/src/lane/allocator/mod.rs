@@ -28,7 +28,7 @@ use crate::checksum::Checksum;
 use crate::format::checksum_page::PAGE_CHECKSUMS;
 use crate::format::shard::{Origin, ShardStage};
 use crate::format::{ChangeSubject, PhysicalExtent, Record, Slab};
-use crate::ids::{EXTENT_BLOCKS, ExtentId};
+use crate::ids::{EXTENT_BLOCKS, ExtentId, Version};
 
 /// Number of times a full lane waits for another lane to release a slab before reporting no space (S16).
 const SLAB_CLAIM_ATTEMPTS: u32 = 4;
@@ -111,18 +111,28 @@ impl<W: World> Allocator<W> {
     }
 
     /// Ends the I/O that `target` counts, and completes its allocation, whose record must be written.
-    #[inline]
     pub(super) fn end_write(&self, target: &WritableExtent) {
-        let mut tables = self.tables.borrow_mut();
+        self.finish_allocation(target);
+        self.tables.borrow_mut().end_io(target.extent);
+    }
+
+    /// Like [`Allocator::end_write`], for a write that has changed the extent at `version`.
+    #[inline(always)]
+    pub(super) fn finish_write(&self, target: &WritableExtent, version: Version) {
+        self.finish_allocation(target);
+        self.tables.borrow_mut().finish_write(target.extent, version);
+    }
+
+    #[inline]
+    fn finish_allocation(&self, target: &WritableExtent) {
         if let Some(allocation) = &target.allocation {
-            tables.finish_allocation(target.extent);
+            self.tables.borrow_mut().finish_allocation(target.extent);
             allocation.mark_applied();
         }
-        tables.end_io(target.extent);
     }
 
     /// Counts a write as in flight if the extent is allocated and the journal has space.
-    #[inline]
+    #[inline(always)]
     pub(super) fn try_begin_write(&self, change: Change) -> Option<WritableExtent> {
         if !self.journal.has_space(SpaceClass::Ordinary) || self.journal.check().is_err() {
             return None;

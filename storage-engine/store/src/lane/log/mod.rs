@@ -81,6 +81,7 @@ impl<D: Data> Overlay<D> {
     }
 
     /// Copies the blocks into the result of a read that starts at the address `first`.
+    #[inline]
     pub(super) fn apply(&self, first: u64, buffer: &mut [u8]) {
         for Placement { address, data } in &self.blocks {
             buffer[(address - first) as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(data);

@@ -98,6 +98,22 @@ impl ExtentInfo {
         Some(PageRef { generation: self.page_generation, crc: self.page_crc? })
     }
 
+    #[inline]
+    pub(super) fn record_write(&mut self, version: Version) {
+        debug_assert!(
+            !matches!(self.state, ExtentState::Free | ExtentState::Log),
+            "a change completes before its extent can be reused"
+        );
+        if version > self.last {
+            self.last = version;
+        }
+    }
+
+    #[inline]
+    pub(super) fn end_io(&mut self) {
+        self.in_flight = self.in_flight.checked_sub(1).expect("each I/O ends once");
+    }
+
     pub(super) fn clear(&mut self) {
         self.needs_comparison = false;
         self.page_crc = None;

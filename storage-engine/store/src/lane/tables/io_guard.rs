@@ -20,6 +20,7 @@ impl<'a> IoGuard<'a> {
 }
 
 impl Drop for IoGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         self.tables.borrow_mut().end_io(self.extent);
     }

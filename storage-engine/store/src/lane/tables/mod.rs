@@ -213,7 +213,7 @@ impl Tables {
     }
 
     /// Returns the physical extent that stores `id`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, id: ExtentId) -> Option<PhysicalExtent> {
         self.index.by_id.get(&id).copied()
     }
@@ -386,20 +386,35 @@ impl Tables {
     /// Records a write at `version`.
     #[inline]
     pub(super) fn record_write(&mut self, extent: PhysicalExtent, version: Version) {
-        let info = self.modify(extent);
-        debug_assert!(
-            !matches!(info.state, ExtentState::Free | ExtentState::Log),
-            "a change completes before its extent can be reused"
-        );
-        info.last = info.last.max(version);
+        self.modify(extent).record_write(version);
     }
 
     /// Counts an I/O on the extent as finished.
-    #[inline]
+    #[inline(always)]
     pub(super) fn end_io(&mut self, extent: PhysicalExtent) {
         let info = self.info_mut(extent);
-        info.in_flight = info.in_flight.checked_sub(1).expect("each I/O ends once");
-        if info.in_flight == 0 && info.state == ExtentState::Draining {
+        info.end_io();
+        if info.state == ExtentState::Draining {
+            self.free_if_drained(extent);
+        }
+    }
+
+    /// Combines [`Tables::record_write`] and [`Tables::end_io`] in one lookup.
+    #[inline(always)]
+    pub(super) fn finish_write(&mut self, extent: PhysicalExtent, version: Version) {
+        let info = self.modify(extent);
+        info.record_write(version);
+        info.end_io();
+        if info.state == ExtentState::Draining {
+            self.free_if_drained(extent);
+        }
+    }
+
+    /// Makes a draining extent reusable if it has no more I/O in flight.
+    #[cold]
+    fn free_if_drained(&mut self, extent: PhysicalExtent) {
+        let info = self.info_mut(extent);
+        if info.in_flight == 0 {
             info.state = ExtentState::Free;
             self.free.insert(extent);
         }
