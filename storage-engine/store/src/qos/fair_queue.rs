@@ -220,7 +220,7 @@ impl FairQueue {
     }
 
     /// Enqueues a request. It may start once `&mut permit` has been awaited.
-    #[inline]
+    #[inline(always)]
     pub fn enter(&self, id: FlowId, cost: Cost, now: Instant) -> Permit<'_> {
         let state = &mut *self.0.borrow_mut();
         let flow = state.flow(id);
@@ -269,6 +269,7 @@ impl State {
         &mut self.flows[self.last_flow]
     }
 
+    #[inline(never)]
     fn find_flow(&mut self, id: FlowId) {
         self.last_flow = match self.flows.binary_search_by_key(&id, |flow| flow.id) {
             Ok(index) => index,
@@ -279,6 +280,7 @@ impl State {
         };
     }
 
+    #[inline(never)]
     fn enter_contended(&mut self, id: FlowId, units: u32) -> Stage {
         let light_demand_max = self.light_demand_max;
         let virtual_time = self.virtual_time;
@@ -307,6 +309,7 @@ impl State {
     }
 
     /// Grants waiters until the window is full.
+    #[inline(never)]
     fn dispatch(&mut self) {
         while self.in_flight < self.limit
             && let Some(Reverse((tag, key))) = self.order.pop()
@@ -435,7 +438,7 @@ pub struct Permit<'a> {
 
 impl Permit<'_> {
     /// Releases a granted permit and records the request's latency.
-    #[inline]
+    #[inline(always)]
     pub fn complete(&mut self, now: Instant) {
         let state = &mut *self.queue.0.borrow_mut();
         let units = self.cost.units;
