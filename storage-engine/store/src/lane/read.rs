@@ -38,7 +38,7 @@ pub(super) enum RawRead<B> {
     /// None of the blocks holds data.
     Zeroes(PhysicalExtent),
     /// Device contents. The checksums of all blocks are cached.
-    Data(PhysicalExtent, B),
+    Data { id: ExtentId, extent: PhysicalExtent, buffer: B },
 }
 
 /// Reads and verifies the blocks of extents, in place or from the backlog of the write log.
@@ -154,7 +154,7 @@ impl<W: World> BlockReader<W> {
                 break RawRead::Unallocated;
             }
             match self.checksums.has_data(extent, blocks) {
-                Some(true) => break RawRead::Data(extent, buffer),
+                Some(true) => break RawRead::Data { id, extent, buffer },
                 Some(false) => break RawRead::Zeroes(extent),
                 None => Box::pin(self.checksums.load_page(extent)).await?,
             }
@@ -218,11 +218,7 @@ impl<W: World> BlockReader<W> {
         logical: Option<LogicalBlock>,
         read: RawRead<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, LaneError> {
-        let (extent, mut buffer) = match read {
-            RawRead::Unallocated | RawRead::Zeroes(_) => return Ok(ReadData::Zeroes),
-            RawRead::Data(extent, buffer) => (extent, buffer),
-        };
-        let id = self.tables.borrow().info(extent).id;
+        let RawRead::Data { id, extent, mut buffer } = read else { return Ok(ReadData::Zeroes) };
         let first = logical.unwrap_or(LogicalBlock { extent: id.index, block: blocks.first() });
         // A longer buffer would return its last blocks unverified.
         assert_eq!(
@@ -256,7 +252,7 @@ impl<W: World> BlockReader<W> {
     }
 
     fn unverified(&self, blocks: Blocks, read: RawRead<W::Buffer>) -> Option<Unverified<W::Buffer>> {
-        let RawRead::Data(extent, mut buffer) = read else { return None };
+        let RawRead::Data { extent, mut buffer, .. } = read else { return None };
         let mut cache = self.checksums.cache_mut();
         let checksums: Vec<_> =
             cache.get_all(extent, blocks).expect("read_with has loaded the checksums").collect();

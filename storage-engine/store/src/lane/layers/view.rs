@@ -286,7 +286,7 @@ impl<W: World> Layers<W> {
         let stored = span.start.blocks(span.count);
         // A cell with a data tag never reads as zeroes.
         if span.start.index != search.index {
-            let RawRead::Data(pack, _) = read else { return None };
+            let RawRead::Data { extent: pack, .. } = read else { return None };
             if self.checksums.count_checksums(pack, stored, Checksum::has_data) != Some(stored.count()) {
                 return None;
             }
@@ -399,7 +399,7 @@ impl<W: World> Layers<W> {
                 };
             }
             RawRead::Zeroes(extent) => (extent, None),
-            RawRead::Data(extent, buffer) => (extent, Some(buffer)),
+            RawRead::Data { extent, buffer, .. } => (extent, Some(buffer)),
         };
         let mut cache = self.checksums.cache_mut();
         Fetched {
