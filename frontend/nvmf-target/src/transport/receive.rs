@@ -143,7 +143,7 @@ pub(crate) async fn run<F: OpenBackend>(
     queue: &Rc<Queue<F>>,
     surplus: Vec<u8>,
 ) -> ReceiveExit {
-    let mut parser = Parser { core, queue, state: ParseState::Header(HeaderBuf::EMPTY) };
+    let mut parser = Parser { core, queue, state: ParseState::Header(HeaderBuf::EMPTY), last_header: None };
     let mut source = Source::Owned(surplus);
     loop {
         if let Err(exit) = parser.process(source).await {
@@ -187,6 +187,14 @@ struct Parser<'a, F: OpenBackend> {
     core: &'a Rc<CoreState<F>>,
     queue: &'a Rc<Queue<F>>,
     state: ParseState,
+    /// Commands of the same direction and size have the same common header, so a run of them is validated once.
+    last_header: Option<ValidHeader>,
+}
+
+/// A common header that satisfies the connection's rules, which never change.
+struct ValidHeader {
+    ch: CommonHeader,
+    layout: PduLayout,
 }
 
 impl<F: OpenBackend> Parser<'_, F> {
@@ -260,10 +268,18 @@ impl<F: OpenBackend> Parser<'_, F> {
         Ok(ParsePause::Empty)
     }
 
-    fn layout(&self, head: &[u8]) -> Result<PduLayout, HeaderError> {
+    #[inline]
+    fn layout(&mut self, head: &[u8]) -> Result<PduLayout, HeaderError> {
         // Callers pass at least 8 bytes.
         let ch = CommonHeader::ref_from(head).map_err(|_| HeaderError::invalid(0))?;
-        self.queue.params.rules.check(ch)
+        if let Some(last) = &self.last_header
+            && last.ch.bytes() == ch.bytes()
+        {
+            return Ok(last.layout);
+        }
+        let layout = self.queue.params.rules.check(ch)?;
+        self.last_header = Some(ValidHeader { ch: *ch, layout });
+        Ok(layout)
     }
 
     /// Processes a complete PDU at the start of `rest` and returns its length, or `None` if it is incomplete.
