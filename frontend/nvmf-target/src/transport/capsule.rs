@@ -30,25 +30,23 @@ impl CapsuleBytes {
 
     /// Keeps only the data that `pointer` refers to, so that long-running commands do not pin scarce receive buffers.
     #[inline]
-    pub(super) fn trim_to(self, pointer: DataPointer) -> CapsuleBytes {
-        match (pointer, self) {
-            (DataPointer::InCapsule { offset, len }, CapsuleBytes::Received(received)) => {
-                CapsuleBytes::Received(received.slice(0..(offset + len) as usize).unwrap_or(received))
-            }
-            (DataPointer::InCapsule { .. }, owned) => owned,
-            _ => CapsuleBytes::None,
+    pub(super) fn trim_to(&mut self, pointer: DataPointer) {
+        let DataPointer::InCapsule { offset, len } = pointer else {
+            *self = CapsuleBytes::None;
+            return;
+        };
+        if let CapsuleBytes::Received(received) = self {
+            received.truncate((offset + len) as usize);
         }
     }
 
     /// Copies the data out of the receive buffer, if it is still there.
-    pub(crate) fn into_owned(self) -> CapsuleBytes {
-        match self {
-            CapsuleBytes::Received(received) => {
-                let mut buffer = IoBuf::heap(received.len());
-                buffer.copy_from_slice(&received);
-                CapsuleBytes::Buffer(buffer)
-            }
-            owned => owned,
+    #[inline]
+    pub(crate) fn make_owned(&mut self) {
+        if let CapsuleBytes::Received(received) = self {
+            let mut buffer = IoBuf::heap(received.len());
+            buffer.copy_from_slice(received);
+            *self = CapsuleBytes::Buffer(buffer);
         }
     }
 }

@@ -34,12 +34,11 @@ struct PreparedCommand<F: OpenBackend> {
 }
 
 impl<F: OpenBackend> Queue<F> {
-    pub(super) fn start_single(self: &Rc<Self>, incoming: IncomingCommand<F>) {
-        let IncomingCommand { running, sqe, capsule } = incoming;
-        match self.prepare(&sqe, &capsule) {
+    pub(super) fn start_single(self: &Rc<Self>, running: RunningCommand<F>, sqe: &Sqe, capsule: CapsuleData) {
+        match self.prepare(sqe, &capsule) {
             Ok(prepared) => ashlar_reactor::spawn_now_with(|| execute(running, prepared, capsule.bytes)),
-            Err(NotPrepared::Rejected(status)) => running.reject(CommandLocation::from_sqe(&sqe), status),
-            Err(NotPrepared::BroadcastFlush) => ashlar_reactor::spawn_now_with(|| flush_all(running, sqe)),
+            Err(NotPrepared::Rejected(status)) => running.reject(CommandLocation::from_sqe(sqe), status),
+            Err(NotPrepared::BroadcastFlush) => ashlar_reactor::spawn_now_with(|| flush_all(running, *sqe)),
         }
     }
 
@@ -79,18 +78,18 @@ impl<F: OpenBackend> Queue<F> {
 
     pub(super) fn start_fused(self: &Rc<Self>, fused: FusedOperation, mut incoming: IncomingCommand<F>) {
         // Copy the data: one half may wait a long time for the other, and receive buffers are scarce.
-        incoming.capsule.bytes = incoming.capsule.bytes.into_owned();
+        incoming.capsule.bytes.make_owned();
         let arrival = self.pairing.borrow_mut().arrive(fused, incoming);
         let held = matches!(arrival, Arrival::Pending | Arrival::MissingSecond { then: None, .. });
         self.first_half.set(if held { FirstHalf::Pending } else { FirstHalf::None });
         match arrival {
-            Arrival::Single(single) => self.start_single(single),
+            Arrival::Single(single) => self.start_single(single.running, &single.sqe, single.capsule),
             Arrival::Pending => {}
             Arrival::Pair(first, second) => self.start_pair(first, second),
             Arrival::MissingSecond { first, then } => {
                 reject_unpaired(first);
                 if let Some(then) = then {
-                    self.start_single(then);
+                    self.start_single(then.running, &then.sqe, then.capsule);
                 }
             }
             Arrival::MissingFirst(second) => reject_unpaired(second),

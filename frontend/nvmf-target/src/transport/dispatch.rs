@@ -12,42 +12,48 @@ use crate::controller::ControllerState;
 use crate::target::core_state::CoreState;
 use crate::transport::capsule::CapsuleData;
 use crate::transport::error_reports::CommandLocation;
-use crate::transport::queue::{CloseReason, FirstHalf, IncomingCommand, Queue, QueueRole};
+use crate::transport::queue::{CloseReason, FirstHalf, IncomingCommand, Queue, QueueRole, RunningCommand};
 
 /// Starts a received command. An error is fatal to the connection.
 pub(super) fn start_command<F: OpenBackend>(
     state: &Rc<CoreState<F>>,
     queue: &Rc<Queue<F>>,
-    sqe: Sqe,
+    sqe: &Sqe,
     mut capsule: CapsuleData,
 ) -> Result<(), HeaderError> {
-    let Some(running) = queue.begin_command(&sqe)? else { return Ok(()) };
+    let Some(running) = queue.begin_command(sqe)? else { return Ok(()) };
     // Receive buffers are shared by the whole core, so only I/O commands that consume their data may borrow one. Any
     // other command could pin it indefinitely: an event request, for example, may never complete.
     if queue.qid.is_admin() || DataDirection::of(sqe.opcode) != DataDirection::HostToController {
-        capsule.bytes = capsule.bytes.into_owned();
+        capsule.bytes.make_owned();
     }
-    let incoming = IncomingCommand { running, sqe, capsule };
     match &queue.role {
-        QueueRole::Io => start_io(queue, incoming),
-        QueueRole::Admin(controller) => queue.start_admin(state, Rc::clone(controller), incoming),
+        QueueRole::Io => start_io(queue, running, sqe, capsule),
+        QueueRole::Admin(controller) => {
+            queue.start_admin(state, Rc::clone(controller), IncomingCommand { running, sqe: *sqe, capsule });
+        }
     }
     Ok(())
 }
 
-fn start_io<F: OpenBackend>(queue: &Rc<Queue<F>>, incoming: IncomingCommand<F>) {
+fn start_io<F: OpenBackend>(
+    queue: &Rc<Queue<F>>,
+    running: RunningCommand<F>,
+    sqe: &Sqe,
+    capsule: CapsuleData,
+) {
     // A command is bound to its controller and never starts after that has ended (PROTOCOL R9).
     if queue.controller.state() != ControllerState::Ready {
         return queue.close(CloseReason::ControllerEnded);
     }
-    if incoming.sqe.opcode == FABRICS {
-        return queue.start_fabrics_io(incoming);
+    if sqe.opcode == FABRICS {
+        return queue.start_fabrics_io(IncomingCommand { running, sqe: *sqe, capsule });
     }
-    match incoming.sqe.fused() {
+    match sqe.fused() {
         Ok(FusedOperation::Normal) if queue.first_half.get() == FirstHalf::None => {
-            queue.start_single(incoming)
+            queue.start_single(running, sqe, capsule)
         }
-        Ok(fused) => queue.start_fused(fused, incoming),
-        Err(status) => incoming.running.reject(CommandLocation::from_sqe(&incoming.sqe), status),
+        Ok(fused) => queue.start_fused(fused, IncomingCommand { running, sqe: *sqe, capsule }),
+        Err(status) => running.reject(CommandLocation::from_sqe(sqe), status),
     }
 }

@@ -93,18 +93,20 @@ impl<F: OpenBackend> Drop for HostData<'_, F> {
 }
 
 impl<'a, F: OpenBackend> HostData<'a, F> {
+    #[inline(always)]
     pub(crate) fn new(
         queue: &'a Queue<F>,
         cid: CommandId,
         pointer: DataPointer,
-        capsule: CapsuleBytes,
+        mut capsule: CapsuleBytes,
         to_host: u32,
     ) -> Self {
+        capsule.trim_to(pointer);
         Self {
             queue,
             cid,
             pointer,
-            capsule: Cell::new(capsule.trim_to(pointer)),
+            capsule: Cell::new(capsule),
             to_host,
             completion: Cell::new(Completion::NeedsResponse),
             success: Cell::new(queue.flow_control),
@@ -125,7 +127,8 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
 
     /// Releases the receive buffer before a long wait. Returns the bytes that the in-capsule data then occupies.
     pub(super) fn copy_capsule(&self) -> usize {
-        let capsule = self.capsule.replace(CapsuleBytes::None).into_owned();
+        let mut capsule = self.capsule.replace(CapsuleBytes::None);
+        capsule.make_owned();
         let bytes = if let CapsuleBytes::Buffer(buffer) = &capsule { buffer.capacity() } else { 0 };
         self.capsule.set(capsule);
         bytes
@@ -136,8 +139,28 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         self.success.set(FlowControl::Enabled);
     }
 
+    #[inline(always)]
     fn in_capsule(&self, offset: usize, len: usize) -> Result<WriteData<ReceivedBuf>, Status> {
         match self.capsule.replace(CapsuleBytes::None) {
+            CapsuleBytes::Received(received) if offset == 0 && len == received.len() => {
+                Ok(WriteData::Lent(received))
+            }
+            CapsuleBytes::Buffer(buffer) if offset == 0 && len == buffer.len() => {
+                Ok(WriteData::Buffer(buffer))
+            }
+            capsule => self.part_of_capsule(capsule, offset, len),
+        }
+    }
+
+    /// Returns some of the bytes of `capsule`, and puts it back for later calls.
+    #[cold]
+    fn part_of_capsule(
+        &self,
+        capsule: CapsuleBytes,
+        offset: usize,
+        len: usize,
+    ) -> Result<WriteData<ReceivedBuf>, Status> {
+        match capsule {
             CapsuleBytes::None => Err(Status::INTERNAL_ERROR),
             CapsuleBytes::Received(received) => {
                 let slice = received.slice(offset..offset + len).ok_or(Status::INTERNAL_ERROR)?;
@@ -145,9 +168,6 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
                     self.capsule.set(CapsuleBytes::Received(received));
                 }
                 Ok(WriteData::Lent(slice))
-            }
-            CapsuleBytes::Buffer(buffer) if offset == 0 && len == buffer.len() => {
-                Ok(WriteData::Buffer(buffer))
             }
             CapsuleBytes::Buffer(buffer) => {
                 let mut copy = IoBuf::heap(len);

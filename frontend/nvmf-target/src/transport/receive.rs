@@ -317,7 +317,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                         CapsuleBytes::Buffer(buffer)
                     }
                 };
-                dispatch::start_command(self.core, self.queue, capsule.sqe, CapsuleData { bytes, digest })
+                dispatch::start_command(self.core, self.queue, &capsule.sqe, CapsuleData { bytes, digest })
                     .map_err(fatal)?;
             }
             PduKind::H2cData => {
@@ -368,10 +368,10 @@ impl<F: OpenBackend> Parser<'_, F> {
                 if len == 0 {
                     self.state = ParseState::Header(HeaderBuf::EMPTY);
                     let result =
-                        dispatch::start_command(self.core, self.queue, capsule.sqe, CapsuleData::NONE);
+                        dispatch::start_command(self.core, self.queue, &capsule.sqe, CapsuleData::NONE);
                     return result.map_err(|error| fatal(error, &head));
                 }
-                Sink::Capsule(capsule, IoBuf::allocate(len))
+                Sink::Capsule(*capsule, IoBuf::allocate(len))
             }
             PduKind::H2cData => {
                 let chunk = self.accept(head.bytes(), &layout).map_err(|error| fatal(error, &head))?;
@@ -435,7 +435,7 @@ impl<F: OpenBackend> Parser<'_, F> {
                 let data = CapsuleData { bytes: CapsuleBytes::Buffer(buffer), digest };
                 let fatal =
                     |error| ReceiveExit::Terminate(error, Box::new(HeaderBuf::from_bytes(capsule.bytes())));
-                dispatch::start_command(self.core, self.queue, capsule.sqe, data).map_err(fatal)
+                dispatch::start_command(self.core, self.queue, &capsule.sqe, data).map_err(fatal)
             }
             Sink::Transfer(chunk) => {
                 self.queue.transfers.finish(chunk, digest);
@@ -507,6 +507,6 @@ fn check_header_digest(pdu: &[u8], layout: &PduLayout) -> Result<(), HeaderError
     if crc32c(&pdu[..hlen]) == received { Ok(()) } else { Err(HeaderError::header_digest(received)) }
 }
 
-fn capsule(pdu: &[u8]) -> Result<CapsuleCmd, HeaderError> {
-    CapsuleCmd::read_from(pdu).map_err(|_| HeaderError::invalid(0))
+fn capsule(pdu: &[u8]) -> Result<&CapsuleCmd, HeaderError> {
+    CapsuleCmd::ref_from(pdu).map_err(|_| HeaderError::invalid(0))
 }

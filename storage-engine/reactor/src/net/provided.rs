@@ -172,6 +172,12 @@ impl ReceivedBuf {
         Some(Self { shared: Rc::clone(&self.shared), index: self.index, start: self.start + start, len })
     }
 
+    /// Keeps at most the first `len` bytes.
+    #[inline]
+    pub fn truncate(&mut self, len: usize) {
+        self.len = self.len.min(len);
+    }
+
     /// Inserts `prefix` before these bytes and returns both for modification. Returns `None` if they do not fit or the
     /// buffer has another reference.
     pub(crate) fn prepend(&mut self, prefix: &[u8]) -> Option<&mut [u8]> {
