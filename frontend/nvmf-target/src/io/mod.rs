@@ -36,6 +36,7 @@ mod status;
 
 pub use check::{NamespaceScope, Request, Transfer, absent_namespace, check, namespace_scope};
 pub use execute::execute;
+pub(crate) use execute::flush;
 pub(crate) use fence::Fence;
 pub use fence::Ticket;
 pub use fused::{ATOMIC_BYTES, Arrival, FusedRequest, FusedStatus, Pairing, check_fused, execute_fused};

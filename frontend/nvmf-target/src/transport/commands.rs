@@ -128,11 +128,21 @@ fn check_pointer(request: &Request, pointer: DataPointer) -> Result<(), Status> 
     }
 }
 
-async fn execute<F: OpenBackend>(
+/// What remains of a command once its data transfers have ended.
+struct Executed {
+    status: Status,
+    completion: Completion,
+    /// Time spent in the backend.
+    backend_ns: u64,
+}
+
+/// Returns the task of a command. An `async fn` would store the arguments twice, and copy them when first polled.
+#[inline(always)]
+fn execute<F: OpenBackend>(
     running: RunningCommand<F>,
     prepared: PreparedCommand<F>,
     capsule: CapsuleBytes,
-) {
+) -> impl Future<Output = ()> {
     let PreparedCommand { namespace, request, ticket, pointer, operation, location, mut arrived_at } =
         prepared;
     let (to_host, bytes) = match request.transfer() {
@@ -140,39 +150,44 @@ async fn execute<F: OpenBackend>(
         Transfer::ToHost(bytes) => (bytes, bytes),
         Transfer::FromHost(bytes) => (0, bytes),
     };
-    let queue = &running.queue;
-    queue.core.batch_limit.record_command(to_host as usize);
-    let mut port = HostData::new(queue, running.cid, pointer, capsule, to_host);
-    port.ticket = ticket;
-    let status = 'command: {
-        let _permit = match queue.try_admit(&namespace, &request) {
-            Ok(permit) => permit,
-            Err(blocked) => match Box::pin(queue.admit(&namespace, &request, &port, blocked)).await {
-                Ok((permit, throttled)) => {
-                    // A volume at its configured limit must not use up the latency budget of the cluster.
-                    arrived_at = arrived_at + throttled;
-                    permit
-                }
-                Err(status) => break 'command status,
-            },
+    async move {
+        let Executed { status, completion, backend_ns } = {
+            let queue = &*running.queue;
+            queue.core.batch_limit.record_command(to_host as usize);
+            let mut port = HostData::new(queue, running.cid, pointer, capsule, to_host);
+            port.ticket = ticket;
+            let status = 'command: {
+                let _permit = match queue.try_admit(&namespace, &request) {
+                    Ok(permit) => permit,
+                    Err(blocked) => match Box::pin(queue.admit(&namespace, &request, &port, blocked)).await {
+                        Ok((permit, throttled)) => {
+                            // A volume at its configured limit must not use up the latency budget of the cluster.
+                            arrived_at = arrived_at + throttled;
+                            permit
+                        }
+                        Err(status) => break 'command status,
+                    },
+                };
+                io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
+            };
+            if port.has_transfers() {
+                port.drain_transfers().await;
+            }
+            Executed { status, completion: port.completion(), backend_ns: port.backend_ns() }
         };
-        io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
-    };
-    port.drain_transfers().await;
-    let completion = port.completion();
-    let backend_time = port.backend_time();
-    drop(port);
-    running.report(location, status);
-    let frontend_time = ashlar_reactor::now().since(arrived_at).saturating_sub(backend_time);
-    record_frontend_latency(operation, bytes, frontend_time);
-    namespace.end(operation, bytes, status, arrived_at);
-    if completion == Completion::ByData {
-        return running.completed_by_data();
+        running.report(location, status);
+        let total_ns = ashlar_reactor::now().as_ns().saturating_sub(arrived_at.as_ns());
+        record_frontend_latency(operation, bytes, Duration::from_nanos(total_ns.saturating_sub(backend_ns)));
+        namespace.end(operation, bytes, status, arrived_at);
+        if completion == Completion::ByData {
+            return running.completed_by_data();
+        }
+        running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await;
     }
-    running.respond(move |cid, sqhd| Cqe::new(cid, sqhd, status)).await;
 }
 
 /// Records the time that a read or write spent outside the backend.
+#[inline]
 fn record_frontend_latency(operation: Operation, bytes: u32, elapsed: Duration) {
     let direction = match operation {
         Operation::Read => Direction::Read,
@@ -274,15 +289,14 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
         sqe.nsid.set(nsid.0);
         let checked =
             namespace.core().with_namespace(|namespace| io::check(&sqe, namespace, sqe.dptr.length.get()));
-        let admit = |request| Ok((request, queue.check_reservation(namespace.core().fence(), &request)?));
-        let outcome = match checked.and_then(admit) {
-            Ok((request, ticket)) => {
-                let mut port = HostData::new(&queue, running.cid, DataPointer::None, CapsuleBytes::None, 0);
-                port.ticket = ticket;
-                io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
-            }
-            Err(status) => status,
+        let admitted =
+            checked.and_then(|request| queue.check_reservation(namespace.core().fence(), &request));
+        let flushed = match admitted {
+            // The flush starts at once, so the reservations cannot have changed.
+            Ok(_ticket) => io::flush(namespace.core()).await,
+            Err(status) => Err(status),
         };
+        let outcome = flushed.err().unwrap_or(Status::SUCCESS);
         namespace.end(Operation::Flush, 0, outcome, arrived_at);
         if !outcome.is_success() {
             status = outcome;

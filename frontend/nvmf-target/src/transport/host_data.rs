@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::future::Future;
-use std::time::Duration;
 
 use ashlar_backend::{CancelToken, ReadData, WriteData};
 use ashlar_nvme::pdu::data::Last;
@@ -85,8 +84,9 @@ pub(crate) struct HostData<'a, F: OpenBackend> {
 }
 
 impl<F: OpenBackend> Drop for HostData<'_, F> {
+    #[inline]
     fn drop(&mut self) {
-        for ttag in self.window.get().tags() {
+        for ttag in self.window.get_mut().tags() {
             self.queue.transfers.release(*ttag);
         }
     }
@@ -120,9 +120,14 @@ impl<'a, F: OpenBackend> HostData<'a, F> {
         self.completion.get()
     }
 
-    /// Returns the time that the command spent in the backend.
-    pub(crate) fn backend_time(&self) -> Duration {
-        Duration::from_nanos(self.backend_ns.get())
+    /// Returns the time that the command spent in the backend, in nanoseconds.
+    pub(crate) fn backend_ns(&self) -> u64 {
+        self.backend_ns.get()
+    }
+
+    /// Returns whether the command has requested data that it has not fetched.
+    pub(crate) fn has_transfers(&self) -> bool {
+        self.window.get().len > 0
     }
 
     /// Releases the receive buffer before a long wait. Returns the bytes that the in-capsule data then occupies.
@@ -272,13 +277,18 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         self.ticket
     }
 
-    async fn fetch(&self, offset: u32, len: u32) -> Result<WriteData<ReceivedBuf>, Status> {
-        match self.pointer {
-            DataPointer::None => Err(Status::DATA_SGL_LENGTH_INVALID),
-            DataPointer::InCapsule { offset: base, .. } => {
-                self.in_capsule((base + offset) as usize, len as usize)
+    #[inline]
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn fetch(&self, offset: u32, len: u32) -> impl Future<Output = Result<WriteData<ReceivedBuf>, Status>> {
+        #[inline(always)]
+        async move {
+            match self.pointer {
+                DataPointer::None => Err(Status::DATA_SGL_LENGTH_INVALID),
+                DataPointer::InCapsule { offset: base, .. } => {
+                    self.in_capsule((base + offset) as usize, len as usize)
+                }
+                DataPointer::Transport { .. } => self.fetch_by_r2t(offset, len).await,
             }
-            DataPointer::Transport { .. } => self.fetch_by_r2t(offset, len).await,
         }
     }
 
@@ -301,19 +311,30 @@ impl<F: OpenBackend> DataPort for HostData<'_, F> {
         self.backend_ns.set(self.backend_ns.get().wrapping_add(ashlar_reactor::now().as_ns()));
     }
 
-    async fn deliver(&self, offset: u32, len: u32, data: ReadData) -> Result<(), Status> {
-        let queue = self.queue;
-        queue.outbox.wait_for_data_space(len as usize).await.map_err(|_| Status::ABORTED_SQ_DELETION)?;
-        let last = match (offset + len == self.to_host, self.success.get()) {
-            (false, _) => Last::No,
-            // NVME N1
-            (true, FlowControl::Disabled) => Last::YesWithSuccess,
-            (true, FlowControl::Enabled) => Last::Yes,
-        };
-        queue.outbox.data(self.cid, offset, len, data, last).map_err(|_| Status::ABORTED_SQ_DELETION)?;
-        if last == Last::YesWithSuccess {
-            self.completion.set(Completion::ByData);
+    #[inline]
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn deliver(&self, offset: u32, len: u32, data: ReadData) -> impl Future<Output = Result<(), Status>> {
+        #[inline(always)]
+        async move {
+            let queue = self.queue;
+            if !queue.outbox.has_data_space(len as usize) {
+                queue
+                    .outbox
+                    .wait_for_data_space(len as usize)
+                    .await
+                    .map_err(|_| Status::ABORTED_SQ_DELETION)?;
+            }
+            let last = match (offset + len == self.to_host, self.success.get()) {
+                (false, _) => Last::No,
+                // NVME N1
+                (true, FlowControl::Disabled) => Last::YesWithSuccess,
+                (true, FlowControl::Enabled) => Last::Yes,
+            };
+            queue.outbox.data(self.cid, offset, len, data, last).map_err(|_| Status::ABORTED_SQ_DELETION)?;
+            if last == Last::YesWithSuccess {
+                self.completion.set(Completion::ByData);
+            }
+            Ok(())
         }
-        Ok(())
     }
 }

@@ -132,12 +132,18 @@ impl Outbox {
     /// Waits for space for a data PDU with `payload` bytes. The caller must append it before its next await. Small and
     /// large payloads wait in separate queues.
     pub(crate) async fn wait_for_data_space(&self, payload: usize) -> Result<(), Closed> {
-        let waiters = if payload <= SMALL_BYTES { &self.small } else { &self.large };
-        if self.state.get() == OutboxState::Open && !waiters.is_locked() && self.fits(payload) {
-            return Ok(());
-        }
-        let _guard = waiters.lock().await;
+        let _guard = self.data_waiters(payload).lock().await;
         self.wait_until(|| self.fits(payload)).await
+    }
+
+    /// Returns whether a data PDU with `payload` bytes can be appended immediately without overtaking a waiter.
+    #[inline]
+    pub(crate) fn has_data_space(&self, payload: usize) -> bool {
+        self.state.get() == OutboxState::Open && !self.data_waiters(payload).is_locked() && self.fits(payload)
+    }
+
+    fn data_waiters(&self, payload: usize) -> &FifoMutex {
+        if payload <= SMALL_BYTES { &self.small } else { &self.large }
     }
 
     /// Waits for space for a PDU without data. The caller must append it before its next await.
