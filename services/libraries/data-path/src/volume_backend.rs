@@ -205,39 +205,52 @@ impl Backend for VolumeBackend {
     }
 
     #[inline]
-    async fn read(&self, range: ByteRange, cancel: &CancelToken) -> Result<ReadData, BackendError> {
-        let Some(piece) = self.single_piece(range) else {
-            return Box::pin(self.read_pieces(range, cancel)).await;
-        };
-        match self.gate.submit(&piece, &ShardRequest::Read, Some(cancel)).await {
-            Ok(ShardResponse::Blocks(blocks)) => Ok(ReadData::Buffer(trim(blocks, &piece))),
-            Ok(ShardResponse::Done | ShardResponse::Traced(_)) => Ok(ReadData::Zeroes),
-            Err(error) => Err(backend_error(error, range.offset, BackendError::ReadFault)),
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn read(
+        &self,
+        range: ByteRange,
+        cancel: &CancelToken,
+    ) -> impl Future<Output = Result<ReadData, BackendError>> {
+        #[inline(always)]
+        async move {
+            let Some(piece) = self.single_piece(range) else {
+                return Box::pin(self.read_pieces(range, cancel)).await;
+            };
+            match self.gate.submit(&piece, &ShardRequest::Read, Some(cancel)).await {
+                Ok(ShardResponse::Blocks(blocks)) => Ok(ReadData::Buffer(trim(blocks, &piece))),
+                Ok(ShardResponse::Done | ShardResponse::Traced(_)) => Ok(ReadData::Zeroes),
+                Err(error) => Err(backend_error(error, range.offset, BackendError::ReadFault)),
+            }
         }
     }
 
     #[inline]
-    async fn write(
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn write(
         &self,
         range: ByteRange,
         data: WriteData<impl Deref<Target = [u8]>>,
         durability: Durability,
         cancel: &CancelToken,
-    ) -> Result<(), BackendError> {
-        let started = ashlar_reactor::now();
-        let durability = shard_durability(durability);
-        let sealed = match data {
-            WriteData::Buffer(buffer) => self.gate.seal(range.offset, None, buffer),
-            WriteData::Lent(slice) => {
-                self.gate.seal(range.offset, Some(&*slice), IoBuf::allocate(slice.len()))
-            }
-        };
-        let data = sealed.map_err(|error| backend_error(error, range.offset, BackendError::WriteFault))?;
-        let Some(piece) = self.single_piece(range) else {
-            return Box::pin(self.write_pieces(range, data, durability, cancel)).await;
-        };
-        let request = ShardRequest::Write(data, durability);
-        write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)
+    ) -> impl Future<Output = Result<(), BackendError>> {
+        #[inline(always)]
+        async move {
+            let started = ashlar_reactor::now();
+            let durability = shard_durability(durability);
+            let sealed = match data {
+                WriteData::Buffer(buffer) => self.gate.seal(range.offset, None, buffer),
+                WriteData::Lent(slice) => {
+                    self.gate.seal(range.offset, Some(&*slice), IoBuf::allocate(slice.len()))
+                }
+            };
+            let data =
+                sealed.map_err(|error| backend_error(error, range.offset, BackendError::WriteFault))?;
+            let Some(piece) = self.single_piece(range) else {
+                return Box::pin(self.write_pieces(range, data, durability, cancel)).await;
+            };
+            let request = ShardRequest::Write(data, durability);
+            write_result(self.gate.submit(&piece, &request, Some(cancel)).await, range.offset, started)
+        }
     }
 
     async fn flush(&self) -> Result<(), BackendError> {

@@ -234,7 +234,7 @@ impl<C: GateCalls> IoGate<C> {
     }
 
     /// Enqueues a piece in this core's fair queue for the volume (PROTOCOL Q1).
-    #[inline]
+    #[inline(always)]
     fn enqueue(&self, piece: &Piece, request: &RequestOf<C>, cancel: Option<&C::CancelToken>) -> Permit<'_> {
         let cost = match request {
             ShardRequest::Read => Cost::read(piece.range.blocks.count()),
@@ -308,38 +308,43 @@ impl<C: GateCalls> IoGate<C> {
     /// # Errors
     /// See [`IoError`].
     #[inline]
-    pub async fn submit(
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    pub fn submit(
         &self,
         piece: &Piece,
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
-    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        // Even the holes of a locked volume must not be read (ENCRYPTION E5).
-        if self.cipher.as_ref().is_some_and(GateCipher::is_locked) {
-            return Err(IoError::NotPrimary);
-        }
-        let mut failing_since = None;
-        loop {
-            let mut permit = self.enqueue(piece, request, cancel);
-            (&mut permit).await;
-            // A late read is harmless, and need not carry its token to another core.
-            let cancel = if matches!(request, ShardRequest::Read) { None } else { cancel };
-            let generation = self.generation.get();
-            let owner = self.route.borrow().owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
-            let result = if owner == self.core_id {
-                self.execute(piece, request, cancel).await
-            } else {
-                self.forward(owner, piece, request, cancel).await
-            };
-            permit.complete(self.world.now());
-            let error = match result {
-                Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
-                Ok(ShardResponse::Blocks(mut blocks)) => {
-                    return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
-                }
-                result => return result,
-            };
-            Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut failing_since)).await?;
+    ) -> impl Future<Output = Result<ShardResponse<BufferOf<C>>, IoError>> {
+        #[inline(always)]
+        async move {
+            // Even the holes of a locked volume must not be read (ENCRYPTION E5).
+            if self.cipher.as_ref().is_some_and(GateCipher::is_locked) {
+                return Err(IoError::NotPrimary);
+            }
+            let mut failing_since = None;
+            loop {
+                let mut permit = self.enqueue(piece, request, cancel);
+                (&mut permit).await;
+                // A late read is harmless, and need not carry its token to another core.
+                let cancel = if matches!(request, ShardRequest::Read) { None } else { cancel };
+                let generation = self.generation.get();
+                let owner =
+                    self.route.borrow().owner(piece.segment, piece.shard).ok_or(IoError::NotPrimary)?;
+                let result = if owner == self.core_id {
+                    self.execute(piece, request, cancel).await
+                } else {
+                    self.forward(owner, piece, request, cancel).await
+                };
+                permit.complete(self.world.now());
+                let error = match result {
+                    Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
+                    Ok(ShardResponse::Blocks(mut blocks)) => {
+                        return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
+                    }
+                    result => return result,
+                };
+                Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut failing_since)).await?;
+            }
         }
     }
 
