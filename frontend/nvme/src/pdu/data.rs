@@ -89,6 +89,7 @@ pub struct C2hData {
 impl C2hData {
     /// Builds the header.
     #[must_use]
+    #[inline]
     pub fn new(framing: Framing, cid: CommandId, datao: u32, datal: u32, last: Last) -> C2hData {
         let mut pdu = C2hData::zeroed();
         pdu.ch = framing.header(PduKind::C2hData, last.flags(), datal);

@@ -167,6 +167,7 @@ impl Framing {
 
     /// PDO for a PDU with data; 0 without.
     #[must_use]
+    #[inline]
     pub const fn pdo(self, kind: PduKind, data_len: u32) -> u8 {
         if data_len == 0 {
             return 0;
@@ -176,6 +177,7 @@ impl Framing {
 
     /// Bytes of padding between header (with digest) and data.
     #[must_use]
+    #[inline]
     pub const fn padding(self, kind: PduKind, data_len: u32) -> u8 {
         let head = kind.hlen() + self.header_digest.bytes() as u8;
         self.pdo(kind, data_len).saturating_sub(head)
@@ -184,6 +186,7 @@ impl Framing {
     /// Builds the common header of a `kind` PDU with `data_len` bytes of data (at most 2^32 − 256). `extra` contains
     /// any flags other than the digest flags.
     #[must_use]
+    #[inline]
     pub fn header(self, kind: PduKind, extra: u8, data_len: u32) -> CommonHeader {
         let mut ch = CommonHeader::zeroed();
         let digests = kind.has_header_digest();

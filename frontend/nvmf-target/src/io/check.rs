@@ -128,6 +128,7 @@ impl Request {
 }
 
 /// Validates an I/O command for `namespace`. `data_bytes` is the length in its data pointer.
+#[inline]
 pub fn check(sqe: &Sqe, namespace: &Namespace, data_bytes: u32) -> Result<Request, Status> {
     namespace.ana_state.check()?;
     let opcode = NvmOpcode::try_from(sqe.opcode).map_err(|_| Status::INVALID_OPCODE)?;

@@ -28,7 +28,7 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Fails with Reservation Conflict unless `host` may issue the commands of `group`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn admit(&self, host: &Issuer, group: Option<CommandGroup>) -> Result<Ticket, Status> {
         match (&*self.held.borrow(), group) {
             (Some(held), Some(group)) if !held.admits(host, group) => Err(Status::RESERVATION_CONFLICT),

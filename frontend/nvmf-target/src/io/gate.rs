@@ -79,6 +79,7 @@ pub(super) struct WriteGuard<'a> {
 }
 
 impl Drop for WriteGuard<'_> {
+    #[inline]
     fn drop(&mut self) {
         let count = &self.gate.running[self.parity];
         count.set(count.get() - 1);

@@ -107,6 +107,7 @@ impl CoreCounts {
         add(&self.in_flight, u64::MAX);
     }
 
+    #[inline]
     pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, latency: Duration) {
         let kind = operation as usize;
         if let Some(count) = self.operations.get(kind) {
@@ -126,6 +127,7 @@ impl CoreCounts {
     }
 
     /// Counts an error without counting an operation, as for a command rejected before execution.
+    #[cold]
     pub(crate) fn record_error(&self, status: Status) {
         // Code 0 (success) marks a free slot.
         let code = u32::from(status.code());

@@ -65,6 +65,7 @@ impl<B: Backend> NamespaceGuard<B> {
     }
 
     /// Records a completed operation in the metrics.
+    #[inline]
     pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
         let latency = ashlar_reactor::now().since(arrived);
         self.0.with_counts(|counts| counts.record(operation, bytes, status, latency));
@@ -76,12 +77,14 @@ impl<B: Backend> NamespaceGuard<B> {
     }
 
     /// Records the completed operation and releases the namespace.
+    #[inline]
     pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
         self.record(operation, bytes, status, arrived);
     }
 }
 
 impl<B: Backend> Drop for NamespaceGuard<B> {
+    #[inline]
     fn drop(&mut self) {
         let served = &self.0;
         served.running.set(served.running.get() - 1);

@@ -78,6 +78,7 @@ impl Aborts {
     }
 
     /// Notifies watchers that a command has completed or been dropped.
+    #[inline]
     pub(crate) fn notify_completed(&self, cid: CommandId) {
         let watched = self.watched.borrow();
         if watched.is_empty() {

@@ -29,16 +29,25 @@ impl CommandLocation {
 
 impl<F: OpenBackend> RunningCommand<F> {
     /// Fails a command without executing it.
+    #[cold]
     pub(super) fn reject(self, location: CommandLocation, status: Status) {
         self.queue.count_rejection(location.nsid, status);
         self.report(location, status);
         self.complete(status);
     }
 
-    /// Adds a failure to the controller's error log, asynchronously on the owner core.
+    /// If the command has failed, adds it to the controller's error log, asynchronously on the owner core.
+    #[inline]
     pub(super) fn report(&self, location: CommandLocation, status: Status) {
+        if !status.is_success() {
+            self.report_failure(location, status);
+        }
+    }
+
+    #[cold]
+    fn report_failure(&self, location: CommandLocation, status: Status) {
         let queue = &self.queue;
-        if status.is_success() || queue.is_closed() || queue.pending_reports.get() >= REPORTS_MAX {
+        if queue.is_closed() || queue.pending_reports.get() >= REPORTS_MAX {
             return;
         }
         queue.pending_reports.set(queue.pending_reports.get() + 1);

@@ -180,6 +180,7 @@ impl Outbox {
         }
     }
 
+    #[inline(always)]
     fn with_gather<R>(&self, append: impl FnOnce(&mut Gather) -> R) -> R {
         let mut filling = self.filling.borrow_mut();
         let gather = filling.get_or_insert_with(|| self.gathers.take());
@@ -192,6 +193,7 @@ impl Outbox {
     }
 
     /// Writes a header with its digest.
+    #[inline(always)]
     fn put_header<H: Wire>(&self, gather: &mut Gather, header: &H, padding: usize) -> Result<(), Closed> {
         let digest = self.framing.header_digest.bytes() as usize;
         let space = gather.header(H::SIZE + digest + padding).ok_or(Closed)?;
@@ -201,7 +203,9 @@ impl Outbox {
         if digest > 0 {
             rest[..DIGEST_SIZE].copy_from_slice(&crc32c(bytes).to_le_bytes());
         }
-        rest[digest..].fill(0);
+        if padding > 0 {
+            rest[digest..].fill(0);
+        }
         Ok(())
     }
 
@@ -266,6 +270,7 @@ impl Outbox {
     }
 
     /// Returns the digest of `len` zero bytes. It is cached because consecutive reads usually have the same size.
+    #[inline(never)]
     fn digest_of_zeroes(&self, len: usize) -> u32 {
         static BLOCK: [u8; 4096] = [0; 4096];
         let (cached_len, digest) = self.zeroes.get();

@@ -75,6 +75,7 @@ impl Gather {
     }
 
     /// Appends `len` header bytes for the caller to fill in. Returns `None` if the list is full.
+    #[inline]
     pub fn header(&mut self, len: usize) -> Option<&mut [u8]> {
         if self.used + len > self.headers.len()
             || (!self.ends_with_header && self.segments.len() >= GATHER_SEGMENTS)
@@ -97,6 +98,7 @@ impl Gather {
 
     /// Appends `range` of a buffer, which is kept until sent. Returns the buffer as `Err` if the list is full or the
     /// range is out of bounds.
+    #[inline]
     pub fn buffer(&mut self, buffer: IoBuf, range: std::ops::Range<usize>) -> Result<(), IoBuf> {
         if self.segments.len() >= GATHER_SEGMENTS || range.start > range.end || range.end > buffer.len() {
             return Err(buffer);
