@@ -41,13 +41,17 @@ impl BufferCounts {
         [self.blocks, self.capsules, self.slices][class]
     }
 
-    fn buffers(self) -> usize {
-        (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize).sum()
+    /// Returns the space that the smallest `classes` size classes occupy on one core.
+    fn span(self, classes: usize) -> Offset {
+        Offset {
+            bytes: (0..classes).map(|class| self.for_class(class) as usize * CLASS_BYTES[class]).sum(),
+            buffers: (0..classes).map(|class| self.for_class(class) as usize).sum(),
+        }
     }
 
     /// Returns the total size of one core's buffers, in bytes.
     pub fn bytes(self) -> usize {
-        (0..CLASS_BYTES.len()).map(|class| self.for_class(class) as usize * CLASS_BYTES[class]).sum()
+        self.span(CLASS_BYTES.len()).bytes
     }
 }
 
@@ -55,10 +59,21 @@ impl BufferCounts {
 pub(crate) struct Arena {
     base: NonNull<u8>,
     counts: BufferCounts,
+    /// Where each size class starts within a core's share.
+    class_starts: [Offset; CLASS_BYTES.len()],
+    /// The distance between the shares of neighboring cores.
+    core_stride: Offset,
     cores: Vec<ReturnQueues>,
     /// One reference count per buffer, used while it is frozen. Preallocated so that sharing a buffer does not
     /// allocate.
     ref_counts: Box<[RefCount]>,
+}
+
+/// A distance in the arena's memory, and the same distance in its reference counts.
+#[derive(Clone, Copy)]
+struct Offset {
+    bytes: usize,
+    buffers: usize,
 }
 
 /// Occupies a cache line, because neighboring buffers are used by different cores.
@@ -81,8 +96,10 @@ impl Arena {
         let base = sys::map_huge_pages((counts.bytes() * core_count).max(ALIGNMENT))?;
         let queue = |class| ArrayQueue::new(counts.for_class(class).max(1) as usize);
         let cores = (0..core_count).map(|_| ReturnQueues { returned: std::array::from_fn(queue) }).collect();
-        let ref_counts = (0..counts.buffers() * core_count).map(|_| RefCount::default()).collect();
-        Ok(Self { base, counts, cores, ref_counts })
+        let class_starts = std::array::from_fn(|class| counts.span(class));
+        let core_stride = counts.span(CLASS_BYTES.len());
+        let ref_counts = (0..core_stride.buffers * core_count).map(|_| RefCount::default()).collect();
+        Ok(Self { base, counts, class_starts, core_stride, cores, ref_counts })
     }
 
     /// Returns the memory regions to register with every ring, indexed by owning core.
@@ -101,17 +118,18 @@ impl Arena {
     }
 
     /// `index` must come from [`Pool::take`] for the same core and class.
+    #[inline]
     pub(crate) fn address(&self, core: CoreId, class: usize, index: u32) -> NonNull<u8> {
-        let class_start: usize =
-            (0..class).map(|smaller| self.counts.for_class(smaller) as usize * CLASS_BYTES[smaller]).sum();
-        let offset = core.index() * self.counts.bytes() + class_start + index as usize * CLASS_BYTES[class];
+        let class_start = core.index() * self.core_stride.bytes + self.class_starts[class].bytes;
+        let offset = class_start + index as usize * CLASS_BYTES[class];
         // SAFETY: `index` is below the class's count, so the offset is within the mapping.
         unsafe { self.base.add(offset) }
     }
 
+    #[inline]
     pub(crate) fn ref_count(&self, core: CoreId, class: usize, index: u32) -> &AtomicU32 {
-        let class_start: usize = (0..class).map(|smaller| self.counts.for_class(smaller) as usize).sum();
-        &self.ref_counts[core.index() * self.counts.buffers() + class_start + index as usize].0
+        let class_start = core.index() * self.core_stride.buffers + self.class_starts[class].buffers;
+        &self.ref_counts[class_start + index as usize].0
     }
 
     /// Returns a buffer to its owner from another thread.
@@ -127,6 +145,12 @@ impl Drop for Arena {
         // that registered it are closed.
         unsafe { sys::unmap_memory(self.base, (self.counts.bytes() * self.cores.len()).max(ALIGNMENT)) };
     }
+}
+
+/// Out of line, because the retry loop would slow down the allocations that do not need it.
+#[inline(never)]
+fn pop_returned(returned: &ArrayQueue<u32>) -> Option<u32> {
+    returned.pop()
 }
 
 /// Per-core buffer allocator.
@@ -166,14 +190,16 @@ impl Pool {
     }
 
     /// Returns the index of a buffer that the caller then owns, or `None` if the class is exhausted.
+    #[inline(always)]
     pub(crate) fn take(&self, class: usize) -> Option<u32> {
         let returned = &self.arena.cores[self.core.index()].returned[class];
         // Reuse returned buffers first. Otherwise the whole pool ends up in that FIFO queue and misses the cache.
-        let index = if returned.is_empty() { None } else { returned.pop() };
+        let index = if returned.is_empty() { None } else { pop_returned(returned) };
         index.or_else(|| self.free.borrow_mut()[class].pop())
     }
 
     /// Takes back a buffer of this core.
+    #[inline]
     pub(crate) fn release(&self, class: usize, index: u32) {
         self.free.borrow_mut()[class].push(index);
     }

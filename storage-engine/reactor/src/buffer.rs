@@ -59,7 +59,7 @@ impl IoBuf {
     }
 
     /// `len` must not exceed the size of `class`.
-    #[inline]
+    #[inline(always)]
     fn from_pool(pool: &Pool, class: usize, len: usize) -> Option<IoBuf> {
         let index = pool.take(class)?;
         Some(IoBuf {
@@ -118,14 +118,20 @@ impl IoBuf {
         self.len = len.min(self.capacity()) as u32;
     }
 
+    #[inline]
+    pub(crate) fn is_on_heap(&self) -> bool {
+        self.class == HEAP
+    }
+
     pub(crate) fn pointer(&self) -> *mut u8 {
         self.address.as_ptr()
     }
 
     /// Returns the arena's reference count for this buffer, or `None` for a heap buffer. The pointer is valid for the
     /// buffer's lifetime.
+    #[inline]
     pub(crate) fn ref_count(&self) -> Option<NonNull<AtomicU32>> {
-        if self.class == HEAP {
+        if self.is_on_heap() {
             return None;
         }
         // SAFETY: the arena outlives its buffers.
@@ -136,7 +142,7 @@ impl IoBuf {
     /// Returns the index of the registered region containing the buffer, for fixed reads and writes on the current
     /// core.
     pub(crate) fn fixed_index(&self) -> Option<u16> {
-        if self.class == HEAP {
+        if self.is_on_heap() {
             return None;
         }
         core::with(|core| {
@@ -180,7 +186,7 @@ impl fmt::Debug for IoBuf {
 
 impl Drop for IoBuf {
     fn drop(&mut self) {
-        if self.class == HEAP {
+        if self.is_on_heap() {
             // SAFETY: allocated in `heap` with this layout.
             unsafe { dealloc(self.address.as_ptr(), heap_layout(self.index)) };
             return;

@@ -67,6 +67,7 @@ unsafe impl StableBytes for FrozenBuf {
 
 impl IoBuf {
     /// Makes the buffer immutable and shareable. Only heap buffers need an allocation, for the reference count.
+    #[inline]
     pub fn freeze(self) -> FrozenBuf {
         let ref_count =
             self.ref_count().unwrap_or_else(|| NonNull::from(Box::leak(Box::new(AtomicU32::new(0)))));
@@ -94,6 +95,23 @@ impl FrozenBuf {
         clone
     }
 
+    /// Frees the buffer and its reference count.
+    ///
+    /// # Safety
+    /// `self` must be the last reference, and must not be used again.
+    #[inline(never)]
+    unsafe fn release(&mut self) {
+        // Order all reads through other references before the buffer is reused.
+        fence(Ordering::Acquire);
+        if self.buffer.is_on_heap() {
+            // SAFETY: `freeze` created the pointer from a box, and no other reference exists.
+            drop(unsafe { Box::from_raw(self.ref_count.as_ptr()) });
+        }
+        // SAFETY: by this function's contract.
+        unsafe { ManuallyDrop::drop(&mut self.buffer) };
+    }
+
+    #[inline]
     fn count(&self) -> &AtomicU32 {
         // SAFETY: the count lives as long as the buffer, which `self` keeps alive.
         unsafe { self.ref_count.as_ref() }
@@ -115,20 +133,13 @@ impl Clone for FrozenBuf {
 }
 
 impl Drop for FrozenBuf {
+    #[inline]
     fn drop(&mut self) {
         // The only reference cannot be cloned concurrently, so it needs no atomic decrement.
-        if self.count().load(Ordering::Relaxed) != 1 && self.count().fetch_sub(1, Ordering::Release) != 1 {
-            return;
+        if self.count().load(Ordering::Relaxed) == 1 || self.count().fetch_sub(1, Ordering::Release) == 1 {
+            // SAFETY: this was the last reference, and it is being dropped.
+            unsafe { self.release() };
         }
-        // Order all reads through other references before the buffer is reused.
-        fence(Ordering::Acquire);
-        let in_arena = self.buffer.ref_count().is_some();
-        if !in_arena {
-            // SAFETY: `freeze` created the pointer from a box, and this was the last reference.
-            drop(unsafe { Box::from_raw(self.ref_count.as_ptr()) });
-        }
-        // SAFETY: this was the last reference, and the buffer is not used again.
-        unsafe { ManuallyDrop::drop(&mut self.buffer) };
     }
 }
 

@@ -51,6 +51,7 @@ use crate::frozen::FrozenBuf;
 impl Buffer for IoBuf {
     type Data = FrozenBuf;
 
+    #[inline]
     fn freeze(self) -> FrozenBuf {
         IoBuf::freeze(self)
     }
