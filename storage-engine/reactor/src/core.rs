@@ -353,8 +353,13 @@ impl Core {
                 }
             }
             let is_stopping = self.remote.stopping.load(Ordering::Relaxed);
-            self.enter(spin, if is_stopping { drain() } else { None });
+            let asleep_since = self.enter(spin, if is_stopping { drain() } else { None });
             self.read_clock();
+            if let Some(since) = asleep_since {
+                let slept = self.now() - since;
+                spin.record_sleep(slept);
+                add(&self.counts.sleep_ns, slept.as_nanos() as u64);
+            }
             self.fire_timers();
             self.reap();
             self.wake_next_iteration();
@@ -378,7 +383,7 @@ impl Core {
         self.enter_kernel(0, None);
         let deadline = crate::clock::read() + wait;
         while self.ops.borrow().live() > 0 && self.now() < deadline {
-            self.sleep_in_kernel(Some(deadline));
+            self.sleep_in_kernel(crate::clock::read(), Some(deadline));
             self.read_clock();
             self.reap();
             self.calls.publish(self);
@@ -392,17 +397,19 @@ impl Core {
     }
 
     /// Submits queued entries and collects completions. Sleeps only if the core is idle and busy-polling finds no work.
-    fn enter(&self, spin: &mut Spin, drain_deadline: Option<Instant>) {
+    /// Returns when the sleep began, if there was one.
+    fn enter(&self, spin: &mut Spin, drain_deadline: Option<Instant>) -> Option<Instant> {
         self.arm_event_fd();
         if !self.is_idle() || self.has_completions() {
-            return self.enter_if_needed();
+            self.enter_if_needed();
+            return None;
         }
         let timer = self.timers.borrow_mut().next_deadline();
         let deadline = timer.into_iter().chain(drain_deadline).min();
         if spin.has_budget() {
             self.enter_if_needed();
             if self.has_completions() {
-                return;
+                return None;
             }
             let before = crate::clock::read();
             spin.poll(before, deadline, || {
@@ -412,18 +419,17 @@ impl Core {
             self.enter_if_needed();
             // The task work flag alone must not keep the core awake: the kernel can leave it set until the next event.
             if self.has_completions() || self.remote.has_work() {
-                return;
+                return None;
             }
         }
         let before = crate::clock::read();
         if deadline.is_some_and(|deadline| deadline <= before) || !self.remote.prepare_sleep() {
-            return self.enter_if_needed();
+            self.enter_if_needed();
+            return None;
         }
-        self.sleep_in_kernel(deadline);
+        self.sleep_in_kernel(before, deadline);
         self.remote.mark_awake();
-        let slept = crate::clock::read() - before;
-        spin.record_sleep(slept);
-        add(&self.counts.sleep_ns, slept.as_nanos() as u64);
+        Some(before)
     }
 
     fn enter_if_needed(&self) {
@@ -432,9 +438,8 @@ impl Core {
         }
     }
 
-    fn sleep_in_kernel(&self, deadline: Option<Instant>) {
-        let limit =
-            deadline.map(|deadline| deadline.since(crate::clock::read()).max(Duration::from_nanos(1)));
+    fn sleep_in_kernel(&self, now: Instant, deadline: Option<Instant>) {
+        let limit = deadline.map(|deadline| deadline.since(now).max(Duration::from_nanos(1)));
         self.enter_kernel(1, limit);
     }
 
