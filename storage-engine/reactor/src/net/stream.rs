@@ -1,5 +1,6 @@
 //! TCP connections.
 
+use std::cell::Cell;
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::ops::Range;
@@ -7,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
-use io_uring::{opcode, squeue, types};
+use io_uring::{cqueue, opcode, squeue, types};
 use socket2::{SockAddr, SockRef, TcpKeepalive};
 
 use crate::buffer::IoBuf;
@@ -15,9 +16,12 @@ use crate::limits::PROVIDED_BUFFER_BYTES;
 use crate::net::provided::{BUFFER_GROUP, ReceivedBuf};
 use crate::net::tcp_status::TcpWatch;
 use crate::net::{Gather, TcpStatus};
-use crate::op_table::Cleanup;
+use crate::op_table::{Cleanup, Completion};
 use crate::ops::{Op, no_cleanup};
 use crate::sys;
+
+/// `IORING_RECVSEND_POLL_FIRST`: waits until the socket is readable before the first attempt to receive.
+const POLL_FIRST: u16 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamOptions {
@@ -36,17 +40,19 @@ impl Default for StreamOptions {
 #[derive(Debug, Clone)]
 pub struct Stream {
     fd: Rc<OwnedFd>,
+    /// Whether the last receive left the socket empty. The next one then skips an attempt that would probably fail.
+    is_drained: Cell<bool>,
 }
 
 impl Stream {
     /// Takes a connected socket, for example one that another core accepted.
     pub fn from_fd(fd: OwnedFd) -> Self {
-        Self { fd: Rc::new(fd) }
+        Self { fd: Rc::new(fd), is_drained: Cell::new(false) }
     }
 
     /// Returns the socket so that it can be moved to another core. Fails while a clone or an operation is alive.
     pub fn into_fd(self) -> Result<OwnedFd, Stream> {
-        Rc::try_unwrap(self.fd).map_err(|fd| Stream { fd })
+        Rc::try_unwrap(self.fd).map_err(|fd| Stream { fd, is_drained: self.is_drained })
     }
 
     pub async fn connect(address: &SocketAddr, options: StreamOptions) -> io::Result<Self> {
@@ -144,6 +150,7 @@ impl Stream {
             let op = unsafe {
                 Op::submit(Rc::clone(&self.fd), release, |fd| {
                     opcode::Recv::new(types::Fd(fd.as_raw_fd()), std::ptr::null_mut(), limit)
+                        .ioprio(self.receive_flags())
                         .buf_group(BUFFER_GROUP)
                         .build()
                         .flags(squeue::Flags::BUFFER_SELECT)
@@ -154,6 +161,7 @@ impl Stream {
                 provided.wait(releases).await;
                 continue;
             }
+            self.record_receive(completion);
             let len = completion.value()?;
             // The kernel may have selected a buffer even at the end of the stream. Dropping it releases it.
             let received = provided.received(completion);
@@ -177,11 +185,22 @@ impl Stream {
             Op::submit((buffer, Rc::clone(&self.fd)), no_cleanup, |(buffer, fd)| {
                 let pointer = buffer.pointer().wrapping_add(start);
                 let len = (end - start) as u32;
-                opcode::Recv::new(types::Fd(fd.as_raw_fd()), pointer, len).build()
+                opcode::Recv::new(types::Fd(fd.as_raw_fd()), pointer, len)
+                    .ioprio(self.receive_flags())
+                    .build()
             })
         };
         let (completion, (buffer, _)) = op.await;
+        self.record_receive(completion);
         (completion.value().map(|received| received as usize), buffer)
+    }
+
+    fn receive_flags(&self) -> u16 {
+        if self.is_drained.get() { POLL_FIRST } else { 0 }
+    }
+
+    fn record_receive(&self, completion: Completion) {
+        self.is_drained.set(completion.result > 0 && !cqueue::sock_nonempty(completion.flags));
     }
 
     /// Sends what fits in the socket's buffer right now, and ignores errors.
