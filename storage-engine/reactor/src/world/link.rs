@@ -66,29 +66,85 @@ impl TcpLink {
     }
 }
 
+/// The lengths that precede a message.
+struct Prefix {
+    header_bytes: usize,
+    data_bytes: usize,
+}
+
+impl Prefix {
+    const BYTES: usize = 8;
+
+    #[inline]
+    fn encode(&self) -> [u8; Self::BYTES] {
+        // Both lengths are bounded far below `u32::MAX`.
+        ((self.data_bytes as u64) << 32 | self.header_bytes as u64).to_le_bytes()
+    }
+
+    /// Fails if a length exceeds its limit, or the data is not a whole number of blocks.
+    #[inline]
+    fn decode(bytes: [u8; Self::BYTES]) -> Result<Self, LinkError> {
+        let lengths = u64::from_le_bytes(bytes);
+        let header_bytes = lengths as u32 as usize;
+        let data_bytes = (lengths >> 32) as usize;
+        let data_bytes_max = ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
+        if header_bytes > HEADER_BYTES_MAX
+            || data_bytes > data_bytes_max
+            || !data_bytes.is_multiple_of(BLOCK_BYTES)
+        {
+            return Err(invalid_length(header_bytes, data_bytes));
+        }
+        Ok(Self { header_bytes, data_bytes })
+    }
+}
+
+#[cold]
+fn invalid_length(header_bytes: usize, data_bytes: usize) -> LinkError {
+    LinkError::Failed(format!("invalid message length: header {header_bytes} bytes, data {data_bytes} bytes"))
+}
+
+/// Like [`read_header`], without waiting. Returns `None` and reads nothing unless the current record contains the whole
+/// header, as it does for most messages of a batch.
+#[inline]
+fn try_read_header(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Option<Prefix>, LinkError> {
+    let Some((prefix, rest)) = reader.content().split_first_chunk() else { return Ok(None) };
+    let prefix = Prefix::decode(*prefix)?;
+    let Some(bytes) = rest.get(..prefix.header_bytes) else { return Ok(None) };
+    header.extend_from_slice(bytes);
+    reader.consume(Prefix::BYTES + prefix.header_bytes);
+    Ok(Some(prefix))
+}
+
+/// Reads a message up to its data. `header` must be empty.
+async fn read_header(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Prefix, LinkError> {
+    let mut prefix = [0; Prefix::BYTES];
+    reader.read_exact(&mut prefix).await?;
+    let prefix = Prefix::decode(prefix)?;
+    while header.len() < prefix.header_bytes {
+        let from = header.len();
+        header.resize(prefix.header_bytes.min(from + HEADER_STEP_BYTES), 0);
+        reader.read_exact(&mut header[from..]).await?;
+    }
+    Ok(prefix)
+}
+
+#[inline]
 async fn read_message(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Option<IoBuf>, LinkError> {
     header.clear();
     header.shrink_to(HEADER_STEP_BYTES);
-    let mut lengths = [[0; 4]; 2];
-    reader.read_exact(lengths.as_flattened_mut()).await?;
-    let [header_bytes, data_bytes] = lengths.map(|len| u32::from_le_bytes(len) as usize);
-    let data_bytes_max = ReactorWorld::MAX_BUFFER_BLOCKS * BLOCK_BYTES;
-    if header_bytes > HEADER_BYTES_MAX || data_bytes > data_bytes_max || data_bytes % BLOCK_BYTES != 0 {
-        return Err(LinkError::Failed(format!(
-            "invalid message length: header {header_bytes} bytes, data {data_bytes} bytes"
-        )));
-    }
-    while header.len() < header_bytes {
-        let from = header.len();
-        header.resize(header_bytes.min(from + HEADER_STEP_BYTES), 0);
-        reader.read_exact(&mut header[from..]).await?;
-    }
-    if data_bytes == 0 {
+    let prefix = match try_read_header(reader, header)? {
+        Some(prefix) => prefix,
+        None => read_header(reader, header).await?,
+    };
+    if prefix.data_bytes == 0 {
         return Ok(None);
     }
     // Waiting for a pool buffer could deadlock: the tasks holding them may be waiting for this message.
-    let mut data = ReactorWorld.spare_buffer(data_bytes / BLOCK_BYTES);
-    reader.read_exact(&mut data).await?;
+    let mut data = ReactorWorld.spare_buffer(prefix.data_bytes / BLOCK_BYTES);
+    let rest = reader.read(&mut data);
+    if !rest.is_empty() {
+        reader.read_exact(rest).await?;
+    }
     Ok(Some(data))
 }
 
@@ -96,10 +152,12 @@ impl Link for TcpLink {
     type Buffer = IoBuf;
 
     async fn send(&self, header: &[u8], data: Option<FrozenBuf>) -> Result<(), LinkError> {
+        if self.writer.is_full() {
+            self.writer.wait_for_space().await;
+        }
         let data = data.as_deref().unwrap_or_default();
-        // Both lengths are bounded far below `u32::MAX`.
-        let lengths = [header, data].map(|part| (part.len() as u32).to_le_bytes());
-        self.writer.write(&[lengths.as_flattened(), header, data]).await
+        let prefix = Prefix { header_bytes: header.len(), data_bytes: data.len() };
+        self.writer.write(&prefix.encode(), header, data)
     }
 
     async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<IoBuf>, LinkError> {

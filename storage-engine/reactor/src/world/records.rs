@@ -46,14 +46,21 @@ impl WireBuffer {
     }
 
     /// Grows the buffer to at least `capacity` bytes.
+    #[inline]
     fn reserve(&mut self, capacity: usize) {
         if capacity > self.bytes.len() {
-            let mut grown = IoBuf::heap(capacity.next_power_of_two());
-            grown[..self.filled].copy_from_slice(&self.bytes[..self.filled]);
-            self.bytes = grown;
+            self.grow(capacity);
         }
     }
 
+    #[cold]
+    fn grow(&mut self, capacity: usize) {
+        let mut grown = IoBuf::heap(capacity.next_power_of_two());
+        grown[..self.filled].copy_from_slice(&self.bytes[..self.filled]);
+        self.bytes = grown;
+    }
+
+    #[inline]
     fn append(&mut self, bytes: &[u8]) {
         let end = self.filled + bytes.len();
         self.reserve(end);
@@ -92,7 +99,18 @@ struct Batch {
 }
 
 impl Batch {
-    fn write(&mut self, mut bytes: &[u8]) -> Result<(), LinkError> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
+        if self.open_bytes == 0 || self.open_bytes + bytes.len() >= self.layout.content_max {
+            return self.write_across_records(bytes);
+        }
+        self.buffer.append(bytes);
+        self.open_bytes += bytes.len();
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn write_across_records(&mut self, mut bytes: &[u8]) -> Result<(), LinkError> {
         let content_max = self.layout.content_max;
         while !bytes.is_empty() {
             if self.open_bytes == 0 {
@@ -154,31 +172,43 @@ impl RecordWriter {
         })
     }
 
-    /// Waits until the batch has space, then appends all of `parts`. If canceled, appends nothing.
-    pub(super) async fn write(self: &Rc<Self>, parts: &[&[u8]]) -> Result<(), LinkError> {
-        while self.batch.borrow().buffer.filled >= BATCH_BYTES_MAX && !self.is_broken.get() {
+    /// Returns whether writers must wait for the next batch.
+    #[inline]
+    pub(super) fn is_full(&self) -> bool {
+        self.batch.borrow().buffer.filled >= BATCH_BYTES_MAX && !self.is_broken.get()
+    }
+
+    pub(super) async fn wait_for_space(&self) {
+        while self.is_full() {
             self.progress.notified().await;
         }
+    }
+
+    /// Appends the parts of one message to a batch that is not full.
+    #[inline]
+    pub(super) fn write(self: &Rc<Self>, prefix: &[u8], header: &[u8], data: &[u8]) -> Result<(), LinkError> {
+        debug_assert!(!self.is_full(), "a batch exceeds its limit by at most one message");
         if self.is_broken.get() {
             return Err(broken());
         }
-        for part in parts {
-            let written = self.batch.borrow_mut().write(part);
-            if let Err(error) = written {
-                self.shut_down();
-                return Err(error);
-            }
-        }
+        let mut batch = self.batch.borrow_mut();
+        let written = batch.write(prefix).and_then(|()| batch.write(header)).and_then(|()| batch.write(data));
+        drop(batch);
+        written.inspect_err(|_| self.shut_down())?;
         if let Some(spare) = self.spare.take() {
-            let writer = Rc::clone(self);
-            crate::spawn(async move {
-                if let Err(error) = writer.send_batches(spare).await {
-                    tracing::debug!(%error, "failed to send to peer");
-                    writer.shut_down();
-                }
-            });
+            self.start_sending(spare);
         }
         Ok(())
+    }
+
+    fn start_sending(self: &Rc<Self>, spare: WireBuffer) {
+        let writer = Rc::clone(self);
+        crate::spawn(async move {
+            if let Err(error) = writer.send_batches(spare).await {
+                tracing::debug!(%error, "failed to send to peer");
+                writer.shut_down();
+            }
+        });
     }
 
     /// Sends batches until there is nothing left to send.
@@ -234,17 +264,36 @@ impl RecordReader {
         Self { stream, framing, buffer: Some(WireBuffer::new()), content: 0..0, next_record: 0 }
     }
 
+    /// Returns the unread content of the current record, which may be empty.
+    #[inline]
+    pub(super) fn content(&self) -> &[u8] {
+        self.buffer.as_ref().map_or(&[], |buffer| &buffer.bytes[self.content.clone()])
+    }
+
+    /// Marks the first `len` bytes of [`Self::content`] as read.
+    #[inline]
+    pub(super) fn consume(&mut self, len: usize) {
+        debug_assert!(len <= self.content.len(), "only verified content is read");
+        self.content.start += len;
+    }
+
+    /// Fills as much of `destination` as the current record can, and returns the rest.
+    #[inline]
+    pub(super) fn read<'a>(&mut self, destination: &'a mut [u8]) -> &'a mut [u8] {
+        let content = self.content();
+        let (filled, rest) = destination.split_at_mut(destination.len().min(content.len()));
+        filled.copy_from_slice(&content[..filled.len()]);
+        self.consume(filled.len());
+        rest
+    }
+
     /// Fills `destination`. End of stream is an error. After an error or cancellation, the reader must be dropped.
     pub(super) async fn read_exact(&mut self, mut destination: &mut [u8]) -> Result<(), LinkError> {
         loop {
-            let buffer = self.buffer.as_ref().ok_or_else(broken)?;
-            let (filled, rest) = destination.split_at_mut(destination.len().min(self.content.len()));
-            filled.copy_from_slice(&buffer.bytes[self.content.start..][..filled.len()]);
-            self.content.start += filled.len();
-            if rest.is_empty() {
+            destination = self.read(destination);
+            if destination.is_empty() {
                 return Ok(());
             }
-            destination = rest;
             while !self.verify_next_record()? {
                 self.receive().await?;
             }
