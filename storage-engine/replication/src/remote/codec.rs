@@ -3,7 +3,6 @@
 use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::lane::{ExtentReport, Origin, TailKind, TailRecord, Verdict};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, ShardIndex, Version};
-use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::block_set::BlockSet;
@@ -24,11 +23,13 @@ pub(crate) trait Codec: Sized {
 }
 
 /// Decodes a value that must occupy all of `bytes`.
+#[inline]
 pub(crate) fn decode_exact<T: Codec>(mut bytes: &[u8]) -> Option<T> {
     let value = T::decode(&mut bytes)?;
     bytes.is_empty().then_some(value)
 }
 
+#[inline]
 fn take<const N: usize>(from: &mut &[u8]) -> Option<[u8; N]> {
     let (taken, rest) = from.split_first_chunk::<N>()?;
     *from = rest;
@@ -38,10 +39,12 @@ fn take<const N: usize>(from: &mut &[u8]) -> Option<[u8; N]> {
 macro_rules! numbers {
     ($($number:ty),+) => {$(
         impl Codec for $number {
+            #[inline]
             fn encode(&self, to: &mut Vec<u8>) {
                 to.extend_from_slice(&self.to_le_bytes());
             }
 
+            #[inline]
             fn decode(from: &mut &[u8]) -> Option<Self> {
                 take(from).map(Self::from_le_bytes)
             }
@@ -55,10 +58,12 @@ numbers!(u8, u16, u32, u64);
 macro_rules! impl_codec {
     (struct $name:ident { $($field:ident),+ $(,)? }) => {
         impl $crate::remote::codec::Codec for $name {
+            #[inline]
             fn encode(&self, to: &mut Vec<u8>) {
                 $($crate::remote::codec::Codec::encode(&self.$field, to);)+
             }
 
+            #[inline]
             fn decode(from: &mut &[u8]) -> Option<Self> {
                 $(let $field = $crate::remote::codec::Codec::decode(from)?;)+
                 Some(Self { $($field),+ })
@@ -67,6 +72,7 @@ macro_rules! impl_codec {
     };
     (enum $name:ident { $($number:literal => $variant:ident $({ $($field:ident),+ })?),+ $(,)? }) => {
         impl $crate::remote::codec::Codec for $name {
+            #[inline]
             fn encode(&self, to: &mut Vec<u8>) {
                 match self {
                     $($name::$variant $({ $($field),+ })? => {
@@ -76,6 +82,7 @@ macro_rules! impl_codec {
                 }
             }
 
+            #[inline]
             fn decode(from: &mut &[u8]) -> Option<Self> {
                 Some(match u8::decode(from)? {
                     $($number => {
@@ -91,10 +98,12 @@ macro_rules! impl_codec {
 pub(super) use impl_codec;
 
 impl Codec for PrimaryEpoch {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         self.0.encode(to);
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         u32::decode(from).map(Self)
     }
@@ -123,10 +132,12 @@ impl_codec!(enum PeerError {
 });
 
 impl Codec for bool {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         to.push(u8::from(*self));
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         match u8::decode(from)? {
             0 => Some(false),
@@ -137,10 +148,12 @@ impl Codec for bool {
 }
 
 impl Codec for Uuid {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         to.extend_from_slice(self.as_bytes());
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         take(from).map(Self::from_bytes)
     }
@@ -150,10 +163,12 @@ impl Codec for Uuid {
 macro_rules! newtypes {
     ($($name:ty),+) => {$(
         impl Codec for $name {
+            #[inline]
             fn encode(&self, to: &mut Vec<u8>) {
                 self.0.encode(to);
             }
 
+            #[inline]
             fn decode(from: &mut &[u8]) -> Option<Self> {
                 Codec::decode(from).map(Self)
             }
@@ -174,22 +189,26 @@ impl Codec for Digest {
 }
 
 impl Codec for Checksum {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         self.0.encode(to);
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         u32::decode(from).map(Self)
     }
 }
 
 impl Codec for Blocks {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         // Both values are at most `EXTENT_BLOCKS`, so they fit in 16 bits.
         (self.first() as u16).encode(to);
         (self.count() as u16).encode(to);
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         let first = u16::decode(from)?;
         let count = u16::decode(from)?;
@@ -229,6 +248,7 @@ impl Codec for String {
 }
 
 impl<T: Codec> Codec for Option<T> {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         self.is_some().encode(to);
         if let Some(value) = self {
@@ -236,6 +256,7 @@ impl<T: Codec> Codec for Option<T> {
         }
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         if bool::decode(from)? { T::decode(from).map(Some) } else { Some(None) }
     }
@@ -259,7 +280,7 @@ fn encode_list<T: Codec>(list: &[T], to: &mut Vec<u8>) {
     }
 }
 
-fn decode_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Option<L> {
+fn decode_list<T: Codec>(from: &mut &[u8]) -> Option<Vec<T>> {
     let len = u32::decode(from)? as usize;
     // Every element takes at least one byte, so this check bounds the allocation by the input size.
     if len > from.len() {
@@ -279,12 +300,28 @@ impl<T: Codec> Codec for Vec<T> {
 }
 
 impl Codec for Checksums {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
-        encode_list(self, to);
+        encode_list::<Checksum>(self, to);
+    }
+
+    #[inline]
+    fn decode(from: &mut &[u8]) -> Option<Self> {
+        let len = u32::decode(from)? as usize;
+        // One length check for all, so that they are collected from an iterator of known size.
+        let sums = from.as_chunks().0.get(..len)?;
+        *from = &from[size_of_val(sums)..];
+        Some(sums.iter().map(|sum| Checksum(u32::from_le_bytes(*sum))).collect())
+    }
+}
+
+impl<T: Codec> Codec for Box<T> {
+    fn encode(&self, to: &mut Vec<u8>) {
+        T::encode(self, to);
     }
 
     fn decode(from: &mut &[u8]) -> Option<Self> {
-        decode_list::<Checksum, SmallVec<_>>(from)
+        T::decode(from).map(Self::new)
     }
 }
 
@@ -348,6 +385,7 @@ mod tests {
         assert_eq!(decode_exact::<bool>(&[2]), None);
         assert_eq!(decode_exact::<Blocks>(&[0xff, 3, 2, 0]), None, "beyond the extent");
         assert_eq!(decode_exact::<Vec<u64>>(&[0xff, 0xff, 0xff, 0xff, 1]), None, "length exceeds the input");
+        assert_eq!(decode_exact::<Checksums>(&[2, 0, 0, 0, 1, 2, 3, 4, 5]), None, "truncated checksum");
         assert_eq!(decode_exact::<String>(&[1, 0, 0xff]), None, "invalid UTF-8");
         let long = "é".repeat(TEXT_MAX);
         let truncated =
