@@ -28,9 +28,12 @@ const KIND_MASK: u8 = 3;
 const CROSS_CORE: u8 = 4;
 /// The next message is sent without waiting for responses.
 const PIPELINED: u8 = 8;
+/// The request for a shard is an update.
+const UPDATE: u8 = 16;
 
 /// The encodings of an empty list of watermarks and of a call ID.
 const REQUEST_PREFIX: [u8; 17] = [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+const CALL_ID_BYTES: usize = 12;
 const EPOCH: [u8; 4] = 1_u32.to_le_bytes();
 
 fn hello() -> Vec<u8> {
@@ -49,6 +52,7 @@ fn header(kind: u8, string: &[u8]) -> Vec<u8> {
     match kind & KIND_MASK {
         RAW => string.to_vec(),
         REQUEST => [&REQUEST_PREFIX, string].concat(),
+        SHARD_REQUEST if kind & UPDATE != 0 => [&REQUEST_PREFIX[..], &[5], &address, string].concat(),
         SHARD_REQUEST => [&REQUEST_PREFIX[..], &[3], &address, string].concat(),
         _ => [&[1, 0, 0, 0], &address[..], &Input(string).array::<12>(), &[0]].concat(),
     }
@@ -66,7 +70,7 @@ async fn converse(
         link.receive(&mut response).await.expect("receive handshake");
     }
     let mut input = Input(input);
-    let mut outstanding = 0;
+    let mut outstanding = 0_usize;
     let mut has_succeeded = true;
     while !input.is_empty() {
         let kind = input.u8();
@@ -84,9 +88,12 @@ async fn converse(
         }
         while outstanding > 0 && (kind & PIPELINED == 0 || input.is_empty()) {
             link.receive(&mut response).await.ok()?;
-            outstanding -= 1;
-            // The response's tag follows the call ID.
-            has_succeeded &= response.get(12) != Some(&1);
+            // A list of the calls that are done precedes an optional call ID and response.
+            let done = u32::from_le_bytes(Input(&response).array()) as usize;
+            let tag = response.get(4 + done * CALL_ID_BYTES + 1 + CALL_ID_BYTES);
+            // A raw header may have contained a request that was not counted.
+            outstanding = outstanding.saturating_sub(done + usize::from(tag.is_some()));
+            has_succeeded &= tag != Some(&1);
         }
     }
     Some(has_succeeded)
@@ -122,16 +129,13 @@ pub(crate) fn run(input: &[u8]) -> Outcome {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: u8, blocks: u8, body: &[u8]| [&[kind, blocks], &string(body)[..]].concat();
     let version = |sequence: u64| [&EPOCH[..], &sequence.to_le_bytes()].concat();
-    let apply = |sequence, change: &[u8]| [&[1, 0, 0, 0, 0], &version(sequence)[..], &[0], change].concat();
+    let apply = |sequence, change: &[u8]| [&[0; 5], &version(sequence)[..], &[0], change].concat();
     let checksum =
         Checksummer::new(ExtentId { segment: SEGMENT, index: ExtentIndex(0) }).checksum(0, &[1; 4096]);
     let write = [&[0, 0, 0, 1, 0, 1, 0, 0, 0], &checksum.0.to_le_bytes()[..]].concat();
     let read = |tag: u8| vec![tag, 0, 0, 0, 0, 0, 0, 2, 0];
     let requests = [
         vec![0],
-        apply(2, &[1, 0, 0, 1, 0]),
-        apply(2, &[2]),
-        apply(2, &[3]),
         read(2),
         read(3),
         vec![4, 0, 0, 0, 0],
@@ -141,15 +145,18 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         vec![9],
         vec![10],
         read(20),
-        vec![21, 0, 16, 0, 0],
+        vec![21, 0, 16, 0, 0, 2],
     ];
+    let updates = [apply(2, &[1, 0, 0, 1, 0]), apply(2, &[2]), apply(2, &[3])];
+    let requests =
+        requests.iter().map(|request| (0, request)).chain(updates.iter().map(|update| (UPDATE, update)));
     let mut seeds = Vec::new();
-    for (request, core) in requests.iter().zip([0, CROSS_CORE].into_iter().cycle()) {
+    for ((flags, request), core) in requests.zip([0, CROSS_CORE].into_iter().cycle()) {
         let kind = SHARD_REQUEST | core;
         let messages = [
-            message(kind, 1, &apply(1, &write)),
+            message(kind | UPDATE, 1, &apply(1, &write)),
             message(WATERMARK | core, 0, &version(1)),
-            message(kind, 0, request),
+            message(kind | flags, 0, request),
         ];
         seeds.push(messages.concat());
     }

@@ -18,7 +18,7 @@ use ashlar_store::Version;
 use slab::Slab;
 
 use super::message::{
-    Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_request,
+    Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_header,
 };
 use crate::peer::{DataOf, PeerError};
 
@@ -61,6 +61,7 @@ struct Call<W: World> {
 }
 
 impl<W: World> Call<W> {
+    #[inline]
     fn complete(&mut self, result: CallResult<W>) {
         // Keep the first result, because a retransmitted request may yield a different one.
         self.result.get_or_insert(result);
@@ -70,7 +71,10 @@ impl<W: World> Call<W> {
     }
 
     fn addresses(&self, shard: ShardKey) -> bool {
-        matches!(&self.request.body, Request::Shard { address, .. } if address.key() == shard)
+        match &self.request.body {
+            Request::Shard { address, .. } | Request::Apply { address, .. } => address.key() == shard,
+            Request::Renew | Request::Ping | Request::TakeOver { .. } | Request::Release { .. } => false,
+        }
     }
 }
 
@@ -123,6 +127,7 @@ impl<W: World> Calls<W> {
     }
 
     /// Adds a call and queues it for sending.
+    #[inline]
     pub(super) fn start(&self, to: Recipient, body: Request, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
         let mut slots = self.slots.borrow_mut();
         let sequence = self.next_sequence.get();
@@ -149,6 +154,7 @@ impl<W: World> Calls<W> {
     }
 
     /// Completes a call. Ignores an ID that is unknown, for example because the call was canceled.
+    #[inline]
     pub(super) fn complete(&self, id: CallId, result: CallResult<W>) {
         if let Some(call) = self.slots.borrow_mut().get_mut(id.slot as usize)
             && call.request.id == id
@@ -248,7 +254,7 @@ impl<W: World> Calls<W> {
             Watermark { address: watermark.address, version: watermark.version.get() }
         });
         header.clear();
-        encode_request(watermarks, call.map(|call| &call.request), header);
+        encode_header(watermarks, call.map(|call| &call.request), header);
         Some(Message { payload: call.and_then(|call| call.data.clone()) })
     }
 
@@ -291,6 +297,7 @@ impl<W: World> PendingCall<'_, W> {
 impl<W: World> Future for PendingCall<'_, W> {
     type Output = CallResult<W>;
 
+    #[inline]
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let call = &mut self.calls.slots.borrow_mut()[self.id.slot as usize];
         if let Some(result) = call.result.take() {

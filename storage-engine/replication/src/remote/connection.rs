@@ -1,11 +1,13 @@
 //! The replica server's end of a connection: the handshake, and the loop that receives requests and sends responses.
 //!
-//! Each request runs in its own task and queues its response. The connection's task sends all queued responses at once.
+//! The connection's task decodes, validates and routes the updates of a received batch. Each request that has to wait
+//! then runs in a task of its own, so that it delays no other and finishes even if the connection closes. An update's
+//! task holds only the update. One message acknowledges all updates that have completed since the previous one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::pin::pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
@@ -13,12 +15,13 @@ use ashlar_io::{CoreId, Link, World};
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
-use super::fencing::{LeaseHolder, ProcessId};
+use super::fencing::{LeaseHolder, ProcessId, RequestGuard};
 use super::message::{
-    Envelope, Hello, HelloResponse, PROTOCOL, Response, Watermark, decode_request, to_bytes,
+    Address, CallId, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, UpdateHeader, Watermark,
+    decode_header, encode_header, to_bytes,
 };
-use super::server::{ReplicaServer, ServerNode};
-use crate::peer::DataOf;
+use super::server::{ReplicaServer, ServerNode, checked_update};
+use crate::peer::{DataOf, Peer as _, PeerError};
 
 /// Maximum number of requests per connection that are running or have an unsent response. Further requests wait in the
 /// connection, so a client that does not read its responses cannot exhaust memory.
@@ -30,12 +33,18 @@ const HEADER_BYTES_KEPT: usize = 16 << 10;
 /// Time allowed for a new connection to send its handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A response and its optional payload.
-type QueuedResponse<W> = (Envelope<Response>, Option<DataOf<W>>);
+/// A response other than [`Response::Done`].
+struct QueuedResponse<W: World> {
+    envelope: Envelope<Response>,
+    payload: Option<DataOf<W>>,
+}
 
-/// The unsent responses of one connection.
+/// The unsent responses of one connection, at most [`REQUESTS_MAX`].
 struct ResponseQueue<W: World> {
-    ready: RefCell<VecDeque<QueuedResponse<W>>>,
+    /// The calls whose response is [`Response::Done`]. The next message lists them all.
+    done: RefCell<Vec<CallId>>,
+    /// Each of these needs a message of its own.
+    others: RefCell<VecDeque<QueuedResponse<W>>>,
     /// Number of requests whose response has not been sent.
     reserved: Cell<u32>,
     queued: Notify,
@@ -45,50 +54,76 @@ struct ResponseQueue<W: World> {
 impl<W: World> ResponseQueue<W> {
     fn new() -> Rc<Self> {
         Rc::new(Self {
-            ready: RefCell::default(),
+            done: RefCell::default(),
+            others: RefCell::default(),
             reserved: Cell::new(0),
             queued: Notify::new(),
             sent: Notify::new(),
         })
     }
 
-    /// Reserves space for one response, waiting while the connection is at [`REQUESTS_MAX`].
-    async fn reserve(&self) {
-        while self.reserved.get() >= REQUESTS_MAX {
-            self.sent.notified().await;
-        }
-        self.reserved.set(self.reserved.get() + 1);
-    }
-
-    fn push(&self, response: QueuedResponse<W>) {
-        debug_assert!(
-            self.ready.borrow().len() < self.reserved.get() as usize,
-            "each response has a reservation"
-        );
-        self.ready.borrow_mut().push_back(response);
-        self.queued.notify_waiter();
+    /// Reserves space for the response to call `id`. The connection must be below [`REQUESTS_MAX`].
+    #[inline]
+    fn reserve(self: &Rc<Self>, id: CallId, in_flight: RequestGuard) -> Responder<W> {
+        debug_assert!(self.reserved.get() < REQUESTS_MAX, "reservations stay within the limit");
+        self.reserved.update(|reserved| reserved + 1);
+        Responder { id, queue: Rc::downgrade(self), _in_flight: in_flight }
     }
 
     /// Sends queued responses. Never returns.
     async fn send(&self, link: &impl Link<Buffer = W::Buffer>) {
         let mut header = Vec::new();
         loop {
-            let Some((response, data)) = self.ready.borrow_mut().pop_front() else {
+            let other = self.others.borrow_mut().pop_front();
+            let count = self.done.borrow().len() as u32 + u32::from(other.is_some());
+            if count == 0 {
                 self.queued.notified().await;
                 continue;
-            };
-            response.encode(&mut header);
-            // If the connection fails, the client resends the request.
-            let _sent = link.send(&header, data).await;
+            }
+            let envelope = other.as_ref().map(|other| &other.envelope);
+            encode_header(self.done.borrow_mut().drain(..), envelope, &mut header);
+            // If the connection fails, the client resends the requests.
+            let _sent = link.send(&header, other.and_then(|other| other.payload)).await;
             header.clear();
             header.shrink_to(HEADER_BYTES_KEPT);
-            debug_assert!(
-                (1..=REQUESTS_MAX).contains(&self.reserved.get()),
-                "reservations stay within the limit"
-            );
-            self.reserved.set(self.reserved.get() - 1);
+            debug_assert!(count <= self.reserved.get(), "each response has a reservation");
+            self.reserved.update(|reserved| reserved - count);
             self.sent.notify_waiter();
         }
+    }
+}
+
+/// Queues the response to one request, unless its connection has closed. Until then, the client's next session waits
+/// for the request (PROTOCOL R6).
+struct Responder<W: World> {
+    id: CallId,
+    queue: Weak<ResponseQueue<W>>,
+    _in_flight: RequestGuard,
+}
+
+impl<W: World> Responder<W> {
+    /// Responds with [`Response::Done`].
+    #[inline]
+    fn acknowledge(self) {
+        if let Some(queue) = self.queue.upgrade() {
+            queue.done.borrow_mut().push(self.id);
+            queue.queued.notify_waiter();
+        }
+    }
+
+    fn respond(self, body: Response, payload: Option<DataOf<W>>) {
+        if matches!(body, Response::Done) {
+            self.acknowledge();
+        } else if let Some(queue) = self.queue.upgrade() {
+            let envelope = Envelope { id: self.id, body };
+            queue.others.borrow_mut().push_back(QueuedResponse { envelope, payload });
+            queue.queued.notify_waiter();
+        }
+    }
+
+    #[cold]
+    fn fail(self, error: PeerError) {
+        self.respond(Response::Failed { error }, None);
     }
 }
 
@@ -124,32 +159,91 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             {
                 // Watermarks take effect before the request that carries them, and before all later ones.
                 let set_committed = |Watermark { address, version }| self.set_committed(address, version);
-                let Ok(request) = decode_request(&header, set_committed) else {
+                let Ok(request) = decode_header(&header, set_committed) else {
                     tracing::warn!(node = %lease_holder.process.node, "received malformed replication request");
                     break;
                 };
                 let Some(Envelope { id, body }) = request else { continue };
-                responses.reserve().await;
+                while responses.reserved.get() >= REQUESTS_MAX {
+                    responses.sent.notified().await;
+                }
                 // There must be no await between this check and `track_request`, or a request could start after a newer
                 // session has drained this one.
                 if !client.is_newest(session) {
                     break;
                 }
-                let in_flight = client.track_request();
-                let server = Rc::clone(&self);
-                let lease_holder = Rc::clone(&lease_holder);
-                let responses = Rc::downgrade(&responses);
-                self.world.spawn_with(|| async move {
-                    let (body, data) = server.handle(&lease_holder, body, data).await;
-                    drop(in_flight);
-                    if let Some(responses) = responses.upgrade() {
-                        responses.push((Envelope { id, body }, data));
-                    }
-                });
+                let responder = responses.reserve(id, client.track_request());
+                self.start_request(&lease_holder, body, data, responder);
             }
         };
         select(pin!(receiving), pin!(responses.send(&link))).await;
         link.close();
+    }
+
+    /// Executes a request, in a new task if it has to wait.
+    #[inline]
+    fn start_request(
+        self: &Rc<Self>,
+        lease_holder: &Rc<LeaseHolder>,
+        request: Request,
+        data: Option<W::Buffer>,
+        responder: Responder<W>,
+    ) {
+        match request {
+            Request::Apply { address, update } => self.start_update(address, update, data, responder),
+            Request::Shard { address, scope, request } => {
+                let server = Rc::clone(self);
+                self.world.spawn_with(|| async move {
+                    match server.handle_shard_request(address, scope, request).await {
+                        Ok((response, payload)) => responder.respond(response, payload),
+                        Err(error) => responder.fail(error),
+                    }
+                });
+            }
+            Request::TakeOver { volume, epoch, shards } => {
+                let server = Rc::clone(self);
+                // Keeps the holder from being evicted if the connection closes first.
+                let lease_holder = Rc::clone(lease_holder);
+                self.world.spawn_with(|| async move {
+                    let response = server.handle_takeover(lease_holder.process, volume, epoch, shards).await;
+                    responder.respond(response, None);
+                });
+            }
+            Request::Renew => {
+                let fenced = lease_holder.grant_lease(self.world.now());
+                responder.respond(Response::Renewed { fenced }, None);
+            }
+            Request::Release { volume, epoch } => {
+                self.release(lease_holder, volume, epoch);
+                responder.acknowledge();
+            }
+            Request::Ping => responder.acknowledge(),
+        }
+    }
+
+    #[inline]
+    fn start_update(
+        &self,
+        address: Address,
+        header: UpdateHeader,
+        data: Option<W::Buffer>,
+        responder: Responder<W>,
+    ) {
+        let peer = match self.peer(address) {
+            Ok(peer) => peer,
+            Err(error) => return responder.fail(error),
+        };
+        let update = match checked_update::<W>(header, data) {
+            Ok(update) => update,
+            Err(error) => return responder.fail(error),
+        };
+        // The peer checks the epoch and the route when the task starts, so both may change until then.
+        self.world.spawn_with(|| async move {
+            match peer.apply(&update).await {
+                Ok(()) => responder.acknowledge(),
+                Err(error) => responder.fail(error),
+            }
+        });
     }
 
     /// Validates the handshake. Returns the client's lease state and core, or the response that rejects it.

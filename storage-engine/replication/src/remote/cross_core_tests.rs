@@ -17,6 +17,7 @@ use ashlar_store::{Blocks, ExtentIndex, SegmentId, ShardId, ShardIndex, Version}
 use futures_util::future::{Either, FutureExt as _, join_all, select};
 use uuid::Uuid;
 
+use super::message::Address;
 use super::tests::{MemoryLedger, VOLUME, assert_holds, identity, simulate};
 use super::{
     FencedPeer, Identity, LEASE, ReplicaServer, ServerNode, ShardLocation, TakeoverLedger, TakeoverRecord,
@@ -156,6 +157,30 @@ fn removed_replica_rejects_requests_on_every_core() {
         let report = lane.report().await.expect("report");
         assert_eq!(report.committed, Version::ZERO);
         assert_eq!(report.base, None);
+    });
+}
+
+#[test]
+fn cached_route_is_evicted_when_it_is_removed_or_replaced() {
+    simulate(async |world: SimWorld| {
+        let Fixture { lane, servers, .. } = fixture(&world).await;
+        let epoch = PrimaryEpoch(1);
+        let address = Address { volume: VOLUME, replica: LOCATION.replica, shard: LOCATION.shard, epoch };
+        servers[2].open_routes(VOLUME, epoch, &[LOCATION]).await.remove(0).expect("open route");
+        for core in [0, 2] {
+            servers[core].peer(address).expect("find route");
+        }
+        let other_volume = Address { volume: VolumeId(Uuid::max()), ..address };
+        assert!(servers[0].peer(other_volume).is_err());
+
+        servers[2].remove_replica(VOLUME, LOCATION.replica);
+        assert!(servers[2].peer(address).is_err());
+        assert_eq!(Rc::strong_count(&lane), 1, "the server no longer keeps the lane open");
+
+        servers[2].register(LOCATION.replica, SHARD, lane);
+        servers[0].open_routes(VOLUME, epoch, &[LOCATION]).await.remove(0).expect("replace route");
+        let peer = servers[0].peer(address).expect("find new route");
+        peer.report().await.expect("report through the new route");
     });
 }
 

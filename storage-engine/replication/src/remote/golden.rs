@@ -14,13 +14,12 @@ use ashlar_store::lane::{
 };
 use ashlar_store::qos::{Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, ShardIndex, Version};
-use smallvec::smallvec;
 use uuid::Uuid;
 
 use super::codec::{Codec, decode_exact};
 use super::message::{
     Address, CallId, CallSequence, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response,
-    ShardRequest, Watermark, WriteCache, encode_request, to_bytes,
+    ShardRequest, UpdateHeader, Watermark, WriteCache, encode_header, to_bytes,
 };
 use crate::digest::Digest;
 use crate::membership::ReplicaId;
@@ -50,20 +49,30 @@ fn line<T: Codec + PartialEq + std::fmt::Debug>(text: &mut String, name: &str, m
     text.push('\n');
 }
 
-fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
-    let apply = |change| ShardRequest::Apply {
+fn updates() -> Vec<(&'static str, UpdateHeader)> {
+    let plain = |change| UpdateHeader {
         extent: ExtentIndex(7),
+        delta: None,
         version: VERSION,
         origin: Origin::Shard,
         change,
     };
-    let write = Change::Write { blocks: blocks(), checksums: smallvec![Checksum(9), Checksum(10)] };
+    let delta = Delta::new(Some(Layer(1)), Layer(4));
+    let erase = |origin| UpdateHeader { delta, origin, ..plain(Change::Erase { blocks: blocks() }) };
+    let checksums = [Checksum(9), Checksum(10)].into_iter().collect();
+    vec![
+        ("write", plain(Change::Write { blocks: blocks(), checksums })),
+        ("zero", plain(Change::Zero { blocks: blocks() })),
+        ("free", plain(Change::Free)),
+        ("empty", plain(Change::Empty)),
+        ("erase", erase(Origin::Copy)),
+        ("equalize", erase(Origin::Equalization)),
+    ]
+}
+
+fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
     vec![
         ("report", ShardRequest::Report),
-        ("write", apply(write)),
-        ("zero", apply(Change::Zero { blocks: blocks() })),
-        ("free", apply(Change::Free)),
-        ("empty", apply(Change::Empty)),
         ("read", ShardRequest::Read { extent: ExtentIndex(7), blocks: blocks() }),
         ("read-unverified", ShardRequest::ReadUnverified { extent: ExtentIndex(7), blocks: blocks() }),
         ("checksums", ShardRequest::Checksums { extent: ExtentIndex(7) }),
@@ -73,7 +82,7 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("flush", ShardRequest::Flush),
         ("forget", ShardRequest::Delete),
         ("read-internal", ShardRequest::ReadInternal { extent: ExtentIndex(7), blocks: blocks() }),
-        ("reserve-background", ShardRequest::ReserveBackground { bytes: 9 }),
+        ("reserve-background", ShardRequest::ReserveBackground { bytes: 9, urgency: Urgency::Resync }),
     ]
 }
 
@@ -104,7 +113,7 @@ fn responses() -> Vec<(&'static str, Response)> {
             "taken",
             Response::TakenOver { instance: Instance(id(3)), shards: vec![None, Some(WriteCache::Volatile)] },
         ),
-        ("report", Response::Report { report }),
+        ("report", Response::Report { report: Box::new(report) }),
         ("zeroes", Response::Zeroes),
         ("bytes", Response::Bytes),
         ("unverified", Response::Unverified { sums: vec![Checksum(9)] }),
@@ -120,13 +129,8 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
     let ancestors = vec![Ancestor { volume: VolumeId(id(8)), layer: Layer(2) }];
     let view = Scope::View(Arc::new(View { delta: Delta::through(Layer(4)), ancestors }));
     let retention = |head, lineage| Retention { snapshots: [Layer(1)].into(), head, lineage };
-    let erase = |origin| {
-        let change = Change::Erase { blocks: blocks() };
-        ShardRequest::Apply { extent: ExtentIndex(7), version: VERSION, origin, change }
-    };
     let live = retention(Head::Live(Layer(4)), Lineage::Clone);
     vec![
-        ("erase", Scope::Delta(delta), erase(Origin::Copy)),
         ("read-view", view, ShardRequest::Read { extent: ExtentIndex(7), blocks: blocks() }),
         ("inventory", Scope::Delta(delta), ShardRequest::Inventory),
         ("settle", Scope::Plain, ShardRequest::Settle),
@@ -138,10 +142,8 @@ fn layer_requests() -> Vec<(&'static str, Scope, ShardRequest)> {
             ShardRequest::Usage { retention: retention(Head::Deleted, Lineage::Original) },
         ),
         ("footprint", Scope::Plain, ShardRequest::Footprint { head: None }),
-        ("reserve-urgent", Scope::Plain, ShardRequest::ReserveUrgent { bytes: 9, urgency: Urgency::Resync }),
         ("track-changes", Scope::Plain, ShardRequest::TrackChanges { tracking: Tracking::On }),
         ("changed-blocks", Scope::Plain, ShardRequest::ChangedBlocks { extent: ExtentIndex(3) }),
-        ("equalize", Scope::Delta(delta), erase(Origin::Equalization)),
     ]
 }
 
@@ -172,13 +174,13 @@ fn layer_responses() -> Vec<(&'static str, Response)> {
         ),
         ("layers-disabled", failed(PeerError::LayersDisabled)),
         ("missing-ancestor", failed(PeerError::MissingAncestor { volume })),
-        ("inventory", Response::Inventory { inventory }),
+        ("inventory", Response::Inventory { inventory: Box::new(inventory) }),
         ("reclaim-paused", Response::Reclaimed { step: ReclaimStep::Paused { blocks: 9 } }),
         ("reclaim-finished", Response::Reclaimed { step: ReclaimStep::Finished { reclaimed } }),
         ("maps-scrubbed", Response::MapsScrubbed { corrupt: 9 }),
         ("usage", Response::Usage { usage }),
         ("footprint", Response::Footprint { footprint: Footprint { held_blocks: 1, cells: 2 } }),
-        ("changed-blocks", Response::ChangedBlocks { changes: Some(changes) }),
+        ("changed-blocks", Response::ChangedBlocks { changes: Some(Box::new(changes)) }),
     ]
 }
 
@@ -220,15 +222,19 @@ fn encoding_matches_golden_file() {
         },
     );
     add_request("release", Request::Release { volume: VolumeId(id(4)), epoch: PrimaryEpoch(4) });
+    for (name, update) in updates() {
+        add_request(&format!("apply-{name}"), Request::Apply { address, update });
+    }
     for (name, request) in shard_requests() {
         add_request(&format!("ask-{name}"), Request::Shard { address, scope: Scope::Plain, request });
     }
     let watermark = Watermark { address, version: VERSION };
     let mut header = Vec::new();
     let message = (vec![watermark], Some(Envelope { id: CALL, body: Request::Renew }));
-    encode_request([watermark].into_iter(), message.1.as_ref(), &mut header);
+    encode_header([watermark].into_iter(), message.1.as_ref(), &mut header);
     assert_eq!(header, to_bytes(&message));
     line(&mut text, "request-header", &message);
+    line(&mut text, "response-header", &(vec![CALL], Some(Envelope { id: CALL, body: Response::Zeroes })));
     for (name, body) in responses() {
         line(&mut text, &format!("answer-{name}"), &Envelope { id: CALL, body });
     }

@@ -96,13 +96,14 @@ pub(crate) enum Request {
     Release { volume: VolumeId, epoch: PrimaryEpoch },
     /// Performs an operation on one replica shard. Operations that do not address blocks ignore `scope`.
     Shard { address: Address, scope: Scope, request: ShardRequest },
+    /// Applies an update to one replica shard. Write data is sent as the message payload.
+    Apply { address: Address, update: UpdateHeader },
 }
 
-/// Wire form of the [`crate::Peer`] operations.
+/// Wire form of the [`crate::Peer`] operations other than updates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShardRequest {
     Report,
-    Apply { extent: ExtentIndex, version: Version, origin: Origin, change: Change },
     Read { extent: ExtentIndex, blocks: Blocks },
     ReadUnverified { extent: ExtentIndex, blocks: Blocks },
     Checksums { extent: ExtentIndex },
@@ -112,14 +113,13 @@ pub(crate) enum ShardRequest {
     Flush,
     Delete,
     ReadInternal { extent: ExtentIndex, blocks: Blocks },
-    ReserveBackground { bytes: u32 },
+    ReserveBackground { bytes: u32, urgency: Urgency },
     Inventory,
     Settle,
     Reclaim { retention: Retention, from: ReclaimFrom },
     ScrubMaps,
     Usage { retention: Retention },
     Footprint { head: Option<Delta> },
-    ReserveUrgent { bytes: u32, urgency: Urgency },
     TrackChanges { tracking: Tracking },
     ChangedBlocks { extent: ExtentIndex },
 }
@@ -128,8 +128,7 @@ impl ShardRequest {
     /// Returns the index of the extent that the request addresses.
     pub(crate) fn extent(&self) -> Option<ExtentIndex> {
         match *self {
-            Self::Apply { extent, .. }
-            | Self::Read { extent, .. }
+            Self::Read { extent, .. }
             | Self::ReadUnverified { extent, .. }
             | Self::Checksums { extent }
             | Self::ChangedBlocks { extent }
@@ -141,7 +140,6 @@ impl ShardRequest {
             | Self::Flush
             | Self::Delete
             | Self::ReserveBackground { .. }
-            | Self::ReserveUrgent { .. }
             | Self::TrackChanges { .. }
             | Self::Inventory
             | Self::Settle
@@ -153,7 +151,17 @@ impl ShardRequest {
     }
 }
 
-/// Wire form of an update. Write data is sent as the message payload.
+/// Wire form of a [`crate::peer::Update`], without its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct UpdateHeader {
+    pub(crate) extent: ExtentIndex,
+    pub(crate) delta: Option<Delta>,
+    pub(crate) version: Version,
+    pub(crate) origin: Origin,
+    pub(crate) change: Change,
+}
+
+/// Wire form of a [`crate::peer::UpdateKind`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     Write { blocks: Blocks, checksums: Checksums },
@@ -170,7 +178,7 @@ pub(crate) enum WriteCache {
     Volatile,
 }
 
-/// The response to a [`Request`].
+/// The response to a [`Request`]. Large variants are boxed, because every call has space for a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Response {
     Done,
@@ -188,7 +196,7 @@ pub(crate) enum Response {
         shards: Vec<Option<WriteCache>>,
     },
     Report {
-        report: ReplicaReport,
+        report: Box<ReplicaReport>,
     },
     Zeroes,
     /// The read data is in the message payload.
@@ -207,7 +215,7 @@ pub(crate) enum Response {
         reservation: Reservation,
     },
     Inventory {
-        inventory: Inventory,
+        inventory: Box<Inventory>,
     },
     Reclaimed {
         step: ReclaimStep,
@@ -222,7 +230,7 @@ pub(crate) enum Response {
         footprint: Footprint,
     },
     ChangedBlocks {
-        changes: Option<ChangedBlocks>,
+        changes: Option<Box<ChangedBlocks>>,
     },
 }
 
@@ -265,11 +273,11 @@ impl_codec!(enum Request {
     2 => Release { volume, epoch },
     3 => Shard { address, scope, request },
     4 => Ping,
+    5 => Apply { address, update },
 });
 // Tags from 128 on are reserved for the scope that precedes the request.
 impl_codec!(enum ShardRequest {
     0 => Report,
-    1 => Apply { extent, version, origin, change },
     2 => Read { extent, blocks },
     3 => ReadUnverified { extent, blocks },
     4 => Checksums { extent },
@@ -279,17 +287,17 @@ impl_codec!(enum ShardRequest {
     9 => Flush,
     10 => Delete,
     20 => ReadInternal { extent, blocks },
-    21 => ReserveBackground { bytes },
+    21 => ReserveBackground { bytes, urgency },
     22 => Inventory,
     23 => Settle,
     24 => Reclaim { retention, from },
     25 => ScrubMaps,
     26 => Usage { retention },
     27 => Footprint { head },
-    29 => ReserveUrgent { bytes, urgency },
     30 => TrackChanges { tracking },
     31 => ChangedBlocks { extent },
 });
+impl_codec!(struct UpdateHeader { extent, delta, version, origin, change });
 impl_codec!(enum Change {
     0 => Write { blocks, checksums },
     1 => Zero { blocks },
@@ -322,53 +330,62 @@ impl_codec!(enum Response {
 });
 
 impl Codec for CallSequence {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         self.0.encode(to);
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         u64::decode(from).map(Self)
     }
 }
 
 impl<T: Codec> Codec for Envelope<T> {
+    #[inline]
     fn encode(&self, to: &mut Vec<u8>) {
         self.id.encode(to);
         self.body.encode(to);
     }
 
+    #[inline]
     fn decode(from: &mut &[u8]) -> Option<Self> {
         Some(Self { id: CallId::decode(from)?, body: T::decode(from)? })
     }
 }
 
-/// Appends the header of a message from a primary: a list of watermarks, then an optional request.
-pub(crate) fn encode_request(
-    watermarks: impl ExactSizeIterator<Item = Watermark>,
-    request: Option<&Envelope<Request>>,
+/// Appends the header of a message that follows the handshake: a list of notices, then an optional request or response.
+///
+/// A primary's notices are [`Watermark`]s. A server's are the [`CallId`]s of the calls whose response is
+/// [`Response::Done`], so that one message acknowledges a whole batch of updates.
+#[inline]
+pub(crate) fn encode_header<Notice: Codec, Body: Codec>(
+    notices: impl ExactSizeIterator<Item = Notice>,
+    envelope: Option<&Envelope<Body>>,
     to: &mut Vec<u8>,
 ) {
-    (watermarks.len() as u32).encode(to);
-    for watermark in watermarks {
-        watermark.encode(to);
+    (notices.len() as u32).encode(to);
+    for notice in notices {
+        notice.encode(to);
     }
-    request.is_some().encode(to);
-    if let Some(request) = request {
-        request.encode(to);
+    envelope.is_some().encode(to);
+    if let Some(envelope) = envelope {
+        envelope.encode(to);
     }
 }
 
-/// A header that [`encode_request`] cannot have produced.
+/// A header that [`encode_header`] cannot have produced.
 #[derive(Debug)]
 pub(crate) struct MalformedHeader;
 
-/// Decodes the output of [`encode_request`]: passes each watermark to `apply` and returns the optional request.
-pub(crate) fn decode_request(
+/// Decodes the output of [`encode_header`]: passes each notice to `apply` and returns the request or response.
+#[inline]
+pub(crate) fn decode_header<Notice: Codec, Body: Codec>(
     mut header: &[u8],
-    mut apply: impl FnMut(Watermark),
-) -> Result<Option<Envelope<Request>>, MalformedHeader> {
+    mut apply: impl FnMut(Notice),
+) -> Result<Option<Envelope<Body>>, MalformedHeader> {
     for _ in 0..u32::decode(&mut header).ok_or(MalformedHeader)? {
-        apply(Watermark::decode(&mut header).ok_or(MalformedHeader)?);
+        apply(Notice::decode(&mut header).ok_or(MalformedHeader)?);
     }
     decode_exact(header).ok_or(MalformedHeader)
 }

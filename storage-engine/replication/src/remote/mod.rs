@@ -7,6 +7,7 @@
 //! | `fencing` | epoch checks and lease grants on the replica side |
 //! | `fenced_peer` | a local replica behind an epoch check |
 //! | `route` | a core's way to a lane, which a shard move redirects |
+//! | `route_cache` | finds the route of a received request without a search |
 //! | `cross_core` | forwards requests to a lane on another core |
 //! | `session` | the primary's connection to a replica server, and lease renewal |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
@@ -26,6 +27,7 @@ mod mtu_check;
 mod node_peer;
 mod peer;
 mod route;
+mod route_cache;
 mod server;
 mod session;
 

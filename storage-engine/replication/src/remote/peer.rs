@@ -9,7 +9,7 @@ use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version}
 
 use super::calls::{CallResult, PendingCall, Recipient, ShardWatermark};
 use super::message::{
-    Address, CallSequence, Change, Request, Response, ShardLocation, ShardRequest, WriteCache,
+    Address, CallSequence, Change, Request, Response, ShardLocation, ShardRequest, UpdateHeader, WriteCache,
 };
 use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
@@ -81,15 +81,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     }
 
     fn call(&self, request: ShardRequest) -> PendingCall<'_, W> {
-        self.call_in(Scope::Plain, request, None)
+        self.call_in(Scope::Plain, request)
     }
 
-    fn call_in(&self, scope: Scope, request: ShardRequest, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
-        self.session.call(
-            Recipient::Instance(self.instance),
-            Request::Shard { address: self.address, scope, request },
-            data,
-        )
+    fn call_in(&self, scope: Scope, request: ShardRequest) -> PendingCall<'_, W> {
+        let request = Request::Shard { address: self.address, scope, request };
+        self.session.call(Recipient::Instance(self.instance), request, None)
     }
 
     /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
@@ -104,11 +101,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
             UpdateKind::Free => (Change::Free, None),
             UpdateKind::Empty => (Change::Empty, None),
         };
-        self.call_in(delta.into(), ShardRequest::Apply { extent, version, origin, change }, data)
+        let update = UpdateHeader { extent, delta, version, origin, change };
+        let request = Request::Apply { address: self.address, update };
+        self.session.call(Recipient::Instance(self.instance), request, data)
     }
 }
 
 /// Checks the result of a request that returns no value.
+#[inline]
 fn check_done<W: World>(result: CallResult<W>) -> Result<(), PeerError> {
     match result? {
         (Response::Done, _) => Ok(()),
@@ -161,7 +161,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         // Drain requests sent by earlier peers, which could otherwise invalidate the report.
         self.session.calls.drain(self.address.key(), self.first_call).await;
         match self.call(ShardRequest::Report).await? {
-            (Response::Report { report }, _) => Ok(report),
+            (Response::Report { report }, _) => Ok(*report),
             _ => Err(unexpected_response()),
         }
     }
@@ -179,7 +179,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         // The response has its own buffer. Holding the caller's buffer limits the number of reads in flight.
         let _reservation = memory;
-        read_data::<W>(self.call_in(scope, ShardRequest::Read { extent, blocks }, None).await, blocks)
+        read_data::<W>(self.call_in(scope, ShardRequest::Read { extent, blocks }).await, blocks)
     }
 
     async fn read_internal(
@@ -188,16 +188,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }, None).await, blocks)
+        read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }).await, blocks)
     }
 
     async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
-        // Peers that run 0.4 send both requests, so both remain part of the protocol.
-        let request = match urgency {
-            Urgency::Maintenance => ShardRequest::ReserveBackground { bytes },
-            _ => ShardRequest::ReserveUrgent { bytes, urgency },
-        };
-        match self.call(request).await? {
+        match self.call(ShardRequest::ReserveBackground { bytes, urgency }).await? {
             (Response::Reserved { reservation }, _) => Ok(reservation),
             _ => Err(unexpected_response()),
         }
@@ -209,7 +204,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<(W::Buffer, Vec<Checksum>), PeerError> {
-        match self.call_in(scope, ShardRequest::ReadUnverified { extent, blocks }, None).await? {
+        match self.call_in(scope, ShardRequest::ReadUnverified { extent, blocks }).await? {
             (Response::Unverified { sums }, data) if sums.len() == blocks.count() as usize => {
                 Ok((checked_payload(data, blocks)?, sums))
             }
@@ -222,14 +217,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         scope: Scope,
         extent: ExtentIndex,
     ) -> Result<Box<[Checksum; EXTENT_BLOCKS as usize]>, PeerError> {
-        match self.call_in(scope, ShardRequest::Checksums { extent }, None).await? {
+        match self.call_in(scope, ShardRequest::Checksums { extent }).await? {
             (Response::Checksums { sums }, _) => Ok(sums),
             _ => Err(unexpected_response()),
         }
     }
 
     async fn digest(&self, scope: Scope, extent: ExtentIndex, blocks: Blocks) -> Result<Digest, PeerError> {
-        match self.call_in(scope, ShardRequest::Digest { extent, blocks }, None).await? {
+        match self.call_in(scope, ShardRequest::Digest { extent, blocks }).await? {
             (Response::Digest { digest }, _) => Ok(digest),
             _ => Err(unexpected_response()),
         }
@@ -241,14 +236,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     async fn changed_blocks(&self, extent: ExtentIndex) -> Result<Option<ChangedBlocks>, PeerError> {
         match self.call(ShardRequest::ChangedBlocks { extent }).await? {
-            (Response::ChangedBlocks { changes }, _) => Ok(changes),
+            (Response::ChangedBlocks { changes }, _) => Ok(changes.map(|changes| *changes)),
             _ => Err(unexpected_response()),
         }
     }
 
     async fn inventory(&self, scope: Scope) -> Result<Inventory, PeerError> {
-        match self.call_in(scope, ShardRequest::Inventory, None).await? {
-            (Response::Inventory { inventory }, _) => Ok(inventory),
+        match self.call_in(scope, ShardRequest::Inventory).await? {
+            (Response::Inventory { inventory }, _) => Ok(*inventory),
             _ => Err(unexpected_response()),
         }
     }

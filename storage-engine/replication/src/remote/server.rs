@@ -16,16 +16,18 @@ use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instance, Instant, NodeId, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
-use ashlar_store::qos::Urgency;
-use ashlar_store::{ShardId, ShardIndex, Version};
+use ashlar_store::{ExtentIndex, ShardId, ShardIndex, Version};
 use futures_util::future::{FutureExt as _, OptionFuture, join_all, try_join_all};
 use uuid::Uuid;
 
 use super::cross_core::{CrossCorePeer, LaneCaller, Registration, RegistrationId, lane_closed};
 use super::fenced_peer::FencedPeer;
 use super::fencing::{Fence, LeaseHolder, ProcessId, TakeoverLedger, TakeoverRecord};
-use super::message::{Address, Change, Request, Response, ShardKey, ShardLocation, ShardRequest, WriteCache};
+use super::message::{
+    Address, Change, Response, ShardKey, ShardLocation, ShardRequest, UpdateHeader, WriteCache,
+};
 use super::route::{DRAIN_POLL_INTERVAL, LaneRoute, Route};
+use super::route_cache::RouteCache;
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Scope, Update, UpdateKind};
@@ -102,6 +104,7 @@ pub struct ReplicaServer<W: World, N> {
     paused: RefCell<BTreeMap<VolumeId, ShardKey>>,
     resumed: Notify,
     volumes: RefCell<BTreeMap<VolumeId, Rc<ServedVolume<W, N>>>>,
+    route_cache: RouteCache<W, N>,
     /// Keyed by node and instance, so that a late handshake from a dead process cannot displace the running one's
     /// lease.
     lease_holders: RefCell<BTreeMap<ProcessId, Rc<LeaseHolder>>>,
@@ -137,6 +140,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             paused: RefCell::default(),
             resumed: Notify::new(),
             volumes: RefCell::default(),
+            route_cache: RouteCache::new(),
             lease_holders: RefCell::default(),
         })
     }
@@ -188,9 +192,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             debug_assert!(peer.is_some(), "each registration has a shard");
         }
         let mut routes = volume.routes.borrow_mut();
-        for (_, route) in
+        for (key, route) in
             routes.extract_if(.., |key, route| matches(key.replica, route.registration.get().device))
         {
+            self.route_cache.evict(key);
             route.close();
         }
     }
@@ -313,7 +318,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
     }
 
     /// Ends a primary's lease on a volume on all cores.
-    fn release(&self, lease_holder: &LeaseHolder, volume: VolumeId, epoch: PrimaryEpoch) {
+    pub(super) fn release(&self, lease_holder: &LeaseHolder, volume: VolumeId, epoch: PrimaryEpoch) {
         let primary = lease_holder.process;
         let release = move |server: &Self| {
             let lease_holder = server.lease_holder(primary);
@@ -409,6 +414,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let route = Route::new(self.lane_route(registration)?, registration);
         if let Some(replaced) = routes.insert(key, Rc::clone(&route)) {
+            self.route_cache.evict(key);
             replaced.close();
         }
         Some(route)
@@ -484,23 +490,34 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         Ok(())
     }
 
-    fn peer(&self, address: Address) -> Result<FencedPeer<W, N>, PeerError> {
+    /// Returns the shard that a message addresses. Fails if no takeover has opened its route on this core.
+    #[inline]
+    pub(super) fn peer(&self, address: Address) -> Result<FencedPeer<W, N>, PeerError> {
+        match self.route_cache.peer(address) {
+            Some(peer) => Ok(peer),
+            None => self.find_peer(address),
+        }
+    }
+
+    #[inline(never)]
+    fn find_peer(&self, address: Address) -> Result<FencedPeer<W, N>, PeerError> {
         if let Some(volume) = self.volumes.borrow().get(&address.volume)
             && let Some(route) = volume.routes.borrow().get(&address.key())
         {
+            self.route_cache.insert(address, route, &volume.fence);
             return Ok(FencedPeer::new(Rc::clone(route), Rc::clone(&volume.fence), address.epoch));
         }
         Err(shard_not_found(address.replica, address.shard))
     }
 
-    async fn handle_takeover(
+    pub(super) async fn handle_takeover(
         &self,
-        primary: &LeaseHolder,
+        primary: ProcessId,
         volume: VolumeId,
         epoch: PrimaryEpoch,
         shards: Vec<ShardLocation>,
     ) -> Response {
-        if let Err(error) = self.take_over_for(primary.process, volume, epoch).await {
+        if let Err(error) = self.take_over_for(primary, volume, epoch).await {
             return Response::Failed { error };
         }
         let peers = self.open_routes(volume, epoch, &shards).await;
@@ -517,55 +534,19 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
     }
 
-    /// Executes a request from another node. Returns the response and its payload.
-    pub(super) async fn handle(
-        &self,
-        lease_holder: &Rc<LeaseHolder>,
-        request: Request,
-        data: Option<W::Buffer>,
-    ) -> (Response, Option<DataOf<W>>) {
-        match request {
-            Request::Ping => (Response::Done, None),
-            Request::Renew => {
-                (Response::Renewed { fenced: lease_holder.grant_lease(self.world.now()) }, None)
-            }
-            Request::TakeOver { volume, epoch, shards } => {
-                (Box::pin(self.handle_takeover(lease_holder, volume, epoch, shards)).await, None)
-            }
-            Request::Release { volume, epoch } => {
-                self.release(lease_holder, volume, epoch);
-                (Response::Done, None)
-            }
-            Request::Shard { address, scope, request } => {
-                match self.handle_shard_request(address, scope, request, data).await {
-                    Ok(response) => response,
-                    Err(error) => (Response::Failed { error }, None),
-                }
-            }
-        }
-    }
-
-    async fn handle_shard_request(
+    /// Executes a request to a shard other than an update. Returns the response and its payload.
+    pub(super) async fn handle_shard_request(
         &self,
         address: Address,
         scope: Scope,
         request: ShardRequest,
-        data: Option<W::Buffer>,
     ) -> Result<(Response, Option<DataOf<W>>), PeerError> {
         let peer = self.peer(address)?;
-        if let Some(extent) = request.extent()
-            && extent.is_pack()
-        {
-            // Without a delta, the lane would treat a pack like any other extent.
-            return Err(PeerError::Stopped { cause: format!("extent {extent} is outside every segment") });
+        if let Some(extent) = request.extent() {
+            check_extent(extent)?;
         }
         let response = match request {
-            ShardRequest::Report => Response::Report { report: peer.report().await? },
-            ShardRequest::Apply { extent, version, origin, change } => {
-                let kind = update_kind::<W>(change, data)?;
-                peer.apply(&Update { extent, delta: scope.delta(), version, origin, kind }).await?;
-                Response::Done
-            }
+            ShardRequest::Report => Response::Report { report: Box::new(peer.report().await?) },
             ShardRequest::Read { blocks, .. }
             | ShardRequest::ReadInternal { blocks, .. }
             | ShardRequest::ReadUnverified { blocks, .. }
@@ -588,10 +569,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
                 }
             }
-            ShardRequest::ReserveBackground { bytes } => Response::Reserved {
-                reservation: peer.reserve_background(bytes, Urgency::Maintenance).await?,
-            },
-            ShardRequest::ReserveUrgent { bytes, urgency } => {
+            ShardRequest::ReserveBackground { bytes, urgency } => {
                 Response::Reserved { reservation: peer.reserve_background(bytes, urgency).await? }
             }
             ShardRequest::ReadUnverified { extent, blocks } => {
@@ -620,7 +598,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 peer.delete().await?;
                 Response::Done
             }
-            ShardRequest::Inventory => Response::Inventory { inventory: peer.inventory(scope).await? },
+            ShardRequest::Inventory => {
+                Response::Inventory { inventory: Box::new(peer.inventory(scope).await?) }
+            }
             ShardRequest::Settle => {
                 peer.settle().await?;
                 Response::Done
@@ -633,7 +613,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 Response::Done
             }
             ShardRequest::ChangedBlocks { extent } => {
-                Response::ChangedBlocks { changes: peer.changed_blocks(extent).await? }
+                Response::ChangedBlocks { changes: peer.changed_blocks(extent).await?.map(Box::new) }
             }
             ShardRequest::ScrubMaps => Response::MapsScrubbed { corrupt: peer.scrub_maps().await? },
             ShardRequest::Footprint { head } => {
@@ -650,12 +630,24 @@ pub(super) fn shard_not_found(replica: ReplicaId, shard: ShardIndex) -> PeerErro
     PeerError::Stopped { cause: format!("shard {shard} of replica {replica} was not found on its node") }
 }
 
+/// Rejects the index of a pack. Without a delta, the lane would treat a pack like any other extent.
+#[inline]
+fn check_extent(extent: ExtentIndex) -> Result<(), PeerError> {
+    if extent.is_pack() {
+        return Err(PeerError::Stopped { cause: format!("extent {extent} is outside every segment") });
+    }
+    Ok(())
+}
+
 /// Combines a wire update with its payload, checking that data length and checksum count match the block count.
-fn update_kind<W: World>(
-    change: Change,
+#[inline]
+pub(super) fn checked_update<W: World>(
+    header: UpdateHeader,
     data: Option<W::Buffer>,
-) -> Result<UpdateKind<DataOf<W>>, PeerError> {
-    Ok(match (change, data) {
+) -> Result<Update<DataOf<W>>, PeerError> {
+    let UpdateHeader { extent, delta, version, origin, change } = header;
+    check_extent(extent)?;
+    let kind = match (change, data) {
         (Change::Write { blocks, checksums }, Some(data))
             if data.len() == blocks.count() as usize * BLOCK_BYTES
                 && checksums.len() == blocks.count() as usize =>
@@ -669,5 +661,6 @@ fn update_kind<W: World>(
         (change, _) => {
             return Err(PeerError::Stopped { cause: format!("payload does not match update {change:?}") });
         }
-    })
+    };
+    Ok(Update { extent, delta, version, origin, kind })
 }

@@ -21,7 +21,7 @@ use futures_util::task::AtomicWaker;
 use super::calls::{Calls, Message, PendingCall, Recipient, restarted};
 use super::codec;
 use super::fencing::{LEASE, PRIMARY_LEASE};
-use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, to_bytes};
+use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_header, to_bytes};
 use super::server::Identity;
 use crate::peer::{DataOf, PeerError};
 
@@ -258,10 +258,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn receive_responses(&self, link: &D::Link) {
         let mut header = Vec::new();
         while let Ok(data) = link.receive(&mut header).await {
-            let Some(Envelope { id, body }) = codec::decode_exact(&header) else {
+            let acknowledge = |id| self.calls.complete(id, Ok((Response::Done, None)));
+            let Ok(response) = decode_header(&header, acknowledge) else {
                 tracing::warn!("received malformed replication response");
                 return;
             };
+            let Some(Envelope { id, body }) = response else { continue };
             self.count_payload(data.as_deref());
             let result = match body {
                 Response::Failed { error } => Err(error),
@@ -272,6 +274,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Queues a request, which is resent after each reconnect until its response arrives.
+    #[inline]
     pub(super) fn call(
         &self,
         to: Recipient,

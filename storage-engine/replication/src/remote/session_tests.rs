@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
 use ashlar_store::lane::Origin;
 use ashlar_store::{ExtentIndex, ShardIndex, Version};
-use futures_util::future::join;
+use futures_util::future::{FutureExt as _, join};
 use uuid::Uuid;
 
 use super::calls::Recipient;
@@ -18,8 +19,8 @@ use super::codec::decode_exact;
 use super::connection::REQUESTS_MAX;
 use super::cross_core_tests::TestNode;
 use super::message::{
-    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, WriteCache,
-    decode_request, encode_request, to_bytes,
+    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardKey, Watermark,
+    WriteCache, decode_header, encode_header, to_bytes,
 };
 use super::session::WATERMARK_DELAY;
 use super::tests::{MemoryLedger, VOLUME, identity, simulate};
@@ -49,14 +50,19 @@ impl ScriptedServer {
         let mut header = Vec::new();
         let mut watermarks = Vec::new();
         self.0.receive(&mut header).await.expect("receive message");
-        let request =
-            decode_request(&header, |mark| watermarks.push((mark.address.shard.0, mark.version.sequence)));
+        let request = decode_header::<Watermark, Request>(&header, |mark| {
+            watermarks.push((mark.address.shard.0, mark.version.sequence))
+        });
         (watermarks, request.expect("decode message").map(|request| request.id))
     }
 
     async fn send(&self, id: Option<CallId>, body: Response) {
         let id = id.expect("message contains a request");
-        self.0.send(&to_bytes(&Envelope { id, body }), None).await.expect("send response");
+        let message = match body {
+            Response::Done => (vec![id], None),
+            body => (Vec::new(), Some(Envelope { id, body })),
+        };
+        self.0.send(&to_bytes(&message), None).await.expect("send response");
     }
 
     /// Responds to the next message, which must contain a request, and returns its watermarks.
@@ -222,6 +228,34 @@ fn late_response_does_not_complete_the_next_call_in_its_slot() {
 }
 
 #[test]
+fn one_message_completes_all_calls_that_it_lists() {
+    run(async |Fixture { server, session, .. }| {
+        let [first, second, third] =
+            [(); 3].map(|()| session.call(Recipient::AnyInstance, Request::Ping, None));
+        let failure = Envelope { id: second.id, body: Response::Failed { error: PeerError::TimedOut } };
+        let message = (vec![third.id, first.id], Some(failure));
+        server.0.send(&to_bytes(&message), None).await.expect("send responses");
+        assert!(matches!(first.await, Ok((Response::Done, None))));
+        assert_eq!(second.await.err(), Some(PeerError::TimedOut));
+        assert!(matches!(third.await, Ok((Response::Done, None))));
+    });
+}
+
+#[test]
+fn drain_waits_for_outstanding_updates() {
+    run(async |Fixture { server, session, peers, .. }| {
+        let update = update(1);
+        let mut applying = pin!(peers[0].apply(&update));
+        assert!(applying.as_mut().now_or_never().is_none());
+        let key = ShardKey { replica: ReplicaId(VOLUME.0), shard: ShardIndex(0) };
+        let is_drained = || session.calls.drain(key, session.calls.next_sequence()).now_or_never().is_some();
+        assert!(!is_drained());
+        assert_eq!(join(applying, server.respond(Response::Done)).await.0, Ok(()));
+        assert!(is_drained());
+    });
+}
+
+#[test]
 fn unanswered_renewal_is_reported_once() {
     run(async |Fixture { listener, session, .. }| {
         assert!(!session.take_activity().has_timed_out);
@@ -280,7 +314,7 @@ impl Link for FloodingClient {
             header.clear();
             let request =
                 Envelope { id: CallId { sequence: CallSequence(0), slot: 0 }, body: Request::Renew };
-            encode_request(std::iter::empty(), Some(&request), header);
+            encode_header(std::iter::empty::<Watermark>(), Some(&request), header);
         }
         Ok(None)
     }
