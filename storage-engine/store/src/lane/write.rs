@@ -426,6 +426,9 @@ impl<W: World> BlockWriter<W> {
         } else {
             self.journal.begin_parallel_write(&ticket);
         }
+        if log_address.is_none() {
+            self.log.record_bypass();
+        }
         let counter = match method {
             Method::Fresh => &self.write_counts.fresh,
             Method::RecordFirst => &self.write_counts.record_first,

@@ -259,6 +259,10 @@ impl<W: World> Inner<W> {
             if is_flush_due && self.base.log.flush().await.is_err() {
                 return;
             }
+            // Without a volatile cache, this lets the block below declare the last logged writes as landed.
+            if !self.base.journal.volatile && self.base.log.drain().await.is_err() {
+                return;
+            }
             self.base.journal.mark_idle();
             if self.checkpointer.is_replay_long() {
                 self.base.journal.checkpoint_due.notify_one();

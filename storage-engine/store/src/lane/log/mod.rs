@@ -12,8 +12,9 @@
 //! 5. a flush covers that; space is reused is the new one in place
 //! ```
 //!
-//! Without a volatile cache, steps 3 and 5 take no time. With one, write-back rides on the flushes of hosts, and the
-//! log flushes by itself only when it fills up or something waits for it.
+//! Without a volatile cache, steps 3 and 5 take no time, and write-back starts once a few blocks are waiting. With one,
+//! write-back rides on the flushes of hosts, and the log flushes by itself only when it fills up or something waits for
+//! it. Either way, the lane's timer writes back the rest.
 //!
 //! Entries are written back in order, one batch at a time, so an older version never lands on top of a newer one. For
 //! the same reason, a write to a block that is still waiting here must be logged too. That holds until step 5: recovery
@@ -31,6 +32,7 @@ use std::rc::Rc;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Bug, Data, World};
 use futures_util::future::{Either, select};
+use smallvec::SmallVec;
 
 use self::backlog::{Backlog, EntryNumber, LoggedWrite, Placement};
 use self::ring::Ring;
@@ -50,6 +52,10 @@ const BACKLOG_BLOCKS_MAX: u32 = 1024;
 /// arrive during the flush and the write-back.
 const FLUSH_BLOCKS: u32 = 256;
 
+/// Waiting blocks at which write-back starts without a flush. Their writes then share wakeups, and a block that is
+/// rewritten meanwhile goes in place only once.
+const WRITE_BACK_BLOCKS: u32 = 8;
+
 /// In-place writes in flight for each write of a host. Write-back keeps up that way, and yet does not fill the device's
 /// queue in front of a host that has only one.
 const DEPTH_PER_WRITE: u32 = 2;
@@ -67,7 +73,8 @@ pub(super) struct LogSlot {
 
 /// The blocks of a read that were not in place when it began.
 pub(super) struct Overlay<D> {
-    blocks: Vec<Placement<D>>,
+    /// A small read needs no allocation.
+    blocks: SmallVec<[Placement<D>; 1]>,
 }
 
 impl<D: Data> Overlay<D> {
@@ -118,6 +125,8 @@ pub(super) struct WriteLog<W: World> {
     /// Tasks that are working on `queue`.
     writers: Cell<u32>,
     writers_finished: Notify,
+    /// The entries before this one are written back even if they are few.
+    due_before: Cell<EntryNumber>,
     is_writing_back: Cell<bool>,
     is_flushing: Cell<bool>,
     /// Set while the extents are being given up.
@@ -145,6 +154,7 @@ impl<W: World> WriteLog<W> {
             queue: RefCell::default(),
             writers: Cell::new(0),
             writers_finished: Notify::new(),
+            due_before: Cell::default(),
             is_writing_back: Cell::new(false),
             is_flushing: Cell::new(false),
             is_closed: Cell::new(false),
@@ -193,7 +203,7 @@ impl<W: World> WriteLog<W> {
     pub(super) fn overlay(&self, addresses: Range<u64>) -> Overlay<DataOf<W>> {
         let backlog = self.backlog.borrow();
         if !backlog.overlaps(addresses.clone()) || self.device.world.bug(Bug::ReadIgnoresLog) {
-            return Overlay { blocks: Vec::new() };
+            return Overlay { blocks: SmallVec::new() };
         }
         Overlay { blocks: addresses.filter_map(|address| backlog.get(address)).collect() }
     }
@@ -224,9 +234,20 @@ impl<W: World> WriteLog<W> {
 
     /// Makes all completed writes of the lane durable, and starts the write-back that this allows.
     pub(super) async fn flush(self: &Rc<Self>) -> Result<(), LaneError> {
+        self.due_before.set(self.backlog.borrow().next_number());
         self.journal.flush().await?;
         self.advance();
         Ok(())
+    }
+
+    /// Notes a write that bypasses the log. Its record stays in doubt until all earlier ones are in place, and many
+    /// more may follow, so the entries so far no longer wait for others.
+    #[inline]
+    pub(super) fn record_bypass(self: &Rc<Self>) {
+        if self.backlog_blocks() > 0 {
+            self.due_before.set(self.backlog.borrow().next_number());
+            self.advance();
+        }
     }
 
     /// Waits until the writes that have been logged so far are in place. They may still be in a volatile cache.
@@ -262,7 +283,7 @@ impl<W: World> WriteLog<W> {
             return;
         }
         if durable_at <= self.flushes.sequence() {
-            if !self.is_writing_back.replace(true) {
+            if self.is_write_back_due() && !self.is_writing_back.replace(true) {
                 self.device.world.spawn(Rc::clone(self).write_back());
             }
             return;
@@ -273,6 +294,14 @@ impl<W: World> WriteLog<W> {
         }
     }
 
+    fn is_write_back_due(&self) -> bool {
+        let backlog = self.backlog.borrow();
+        backlog.blocks() >= WRITE_BACK_BLOCKS
+            || self.waiters.get() > 0
+            || !backlog.is_written_back(self.due_before.get())
+            || self.device.world.bug(Bug::WriteBackBeforeDurable)
+    }
+
     async fn flush_backlog(self: Rc<Self>) {
         // An error has stopped the lane, which wakes all waiters.
         if self.journal.flush().await.is_ok() {
@@ -281,9 +310,9 @@ impl<W: World> WriteLog<W> {
         }
     }
 
-    /// Writes batches in place as long as there are durable entries.
+    /// Writes batches in place as long as durable entries are due.
     async fn write_back(self: Rc<Self>) {
-        loop {
+        while self.is_write_back_due() {
             let now = self.flushes.sequence();
             let batch = self.backlog.borrow_mut().begin_batch(now, &mut self.queue.borrow_mut());
             let Some(batch) = batch else { break };

@@ -167,3 +167,35 @@ fn slow_device_neither_exceeds_the_memory_bound_nor_stalls() {
         });
     }
 }
+
+/// Returns the blocks in the log after any write-back that has started, but long before the lane's next tick.
+async fn waiting_blocks(setup: &Setup) -> u64 {
+    setup.fixture.world().sleep(Duration::from_millis(20)).await;
+    setup.lane.counters().log_blocks
+}
+
+#[test]
+fn protected_drive_writes_back_eight_blocks_together() {
+    run(Drive::Protected, Crcs::Distinct, async |setup| {
+        for block in 0..7 {
+            setup.write(blocks(block, 1), 2).await;
+        }
+        assert_eq!(waiting_blocks(&setup).await, 7);
+        setup.write(blocks(7, 1), 2).await;
+        assert_eq!(waiting_blocks(&setup).await, 0);
+        setup.write(blocks(8, 1), 2).await;
+        setup.fixture.world().sleep(Duration::from_millis(600)).await;
+        assert_eq!(setup.in_place(8), 2, "the tick writes back a single block");
+    });
+}
+
+/// Otherwise one waiting block would keep all the writes of a following burst in doubt.
+#[test]
+fn write_that_bypasses_the_log_starts_write_back() {
+    run(Drive::Protected, Crcs::Distinct, async |setup| {
+        setup.write(blocks(0, 1), 2).await;
+        assert_eq!(waiting_blocks(&setup).await, 1);
+        setup.write(blocks(32, 32), 2).await;
+        assert_eq!(waiting_blocks(&setup).await, 0);
+    });
+}
