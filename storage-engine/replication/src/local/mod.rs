@@ -104,7 +104,7 @@ impl<W: World> LocalPeer<W> {
     }
 
     /// Enqueues a host request in the lane's queue (PROTOCOL Q1).
-    #[inline]
+    #[inline(always)]
     fn enqueue(&self, cost: Cost) -> Permit<'_> {
         let flow =
             if self.world.bug(Bug::FifoDeviceQueue) { FlowId(0) } else { self.id.segment.volume.into() };
@@ -220,41 +220,49 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     #[inline]
-    async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let traced = Traced::begin(&self.world, self.id, update);
-        let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
-        let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
-        let started = self.world.now();
-        if let Some(permit) = &mut permit {
-            permit.await;
-        }
-        let applied = if let UpdateKind::Write { blocks, checksums, data } = &update.kind {
-            debug_assert_eq!(checksums.len(), blocks.count() as usize, "a write has one checksum per block");
-            let write = Write { change: self.change(update), blocks: *blocks, checksums, data };
-            match update.delta {
-                None => self.lane.write(&write).await,
-                Some(delta) => self.lane.write_layer(delta, &write).await,
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>> {
+        #[inline(always)]
+        async move {
+            let traced = Traced::begin(&self.world, self.id, update);
+            let blocks = if let UpdateKind::Write { blocks, .. } = &update.kind { blocks.count() } else { 0 };
+            let mut permit = (update.origin == Origin::Shard).then(|| self.enqueue(Cost::write(blocks)));
+            let started = self.world.now();
+            if let Some(permit) = &mut permit {
+                permit.await;
             }
-        } else {
-            // Boxed, so that writes do not pay for the larger futures.
-            Box::pin(self.apply_without_data(update)).await
-        };
-        // At the end, so that an update is included if tracking has started while it was waiting.
-        if let Some(changes) = &mut *self.changes.borrow_mut() {
-            changes.record(update);
+            let applied = if let UpdateKind::Write { blocks, checksums, data } = &update.kind {
+                debug_assert_eq!(
+                    checksums.len(),
+                    blocks.count() as usize,
+                    "a write has one checksum per block"
+                );
+                let write = Write { change: self.change(update), blocks: *blocks, checksums, data };
+                match update.delta {
+                    None => self.lane.write(&write).await,
+                    Some(delta) => self.lane.write_layer(delta, &write).await,
+                }
+            } else {
+                // Boxed, so that writes do not pay for the larger futures.
+                Box::pin(self.apply_without_data(update)).await
+            };
+            // At the end, so that an update is included if tracking has started while it was waiting.
+            if let Some(changes) = &mut *self.changes.borrow_mut() {
+                changes.record(update);
+            }
+            let applied = match self.lane.condition(self.id) {
+                ShardCondition::Intact => applied.map_err(peer_error),
+                _ => Box::pin(self.finish_damaged(update, applied)).await,
+            };
+            match &mut permit {
+                Some(permit) => permit.complete(self.world.now()),
+                None => self.record_background(started),
+            }
+            if let Some(traced) = traced {
+                traced.end(&self.world, Stage::Store);
+            }
+            applied
         }
-        let applied = match self.lane.condition(self.id) {
-            ShardCondition::Intact => applied.map_err(peer_error),
-            _ => Box::pin(self.finish_damaged(update, applied)).await,
-        };
-        match &mut permit {
-            Some(permit) => permit.complete(self.world.now()),
-            None => self.record_background(started),
-        }
-        if let Some(traced) = traced {
-            traced.end(&self.world, Stage::Store);
-        }
-        applied
     }
 
     #[inline]

@@ -103,16 +103,20 @@ impl<W: World, N: LaneCaller<W>> Peer<W> for FencedPeer<W, N> {
     }
 
     #[inline]
-    async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        let permit = admit!(self);
-        match &*self.route.lane() {
-            LaneRoute::SameCore(peer) => peer.apply(update).await,
-            LaneRoute::CrossCore(peer) => {
-                let update = update.clone();
-                peer.modify(permit, move |peer| async move { peer.apply(&update).await }).await
-            }
-        }?;
-        if self.route.is_write_through.get() { Box::pin(self.flush()).await } else { Ok(()) }
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn apply(&self, update: &Update<DataOf<W>>) -> impl Future<Output = Result<(), PeerError>> {
+        #[inline(always)]
+        async move {
+            let permit = admit!(self);
+            match &*self.route.lane() {
+                LaneRoute::SameCore(peer) => peer.apply(update).await,
+                LaneRoute::CrossCore(peer) => {
+                    let update = update.clone();
+                    peer.modify(permit, move |peer| async move { peer.apply(&update).await }).await
+                }
+            }?;
+            if self.route.is_write_through.get() { Box::pin(self.flush()).await } else { Ok(()) }
+        }
     }
 
     #[inline]

@@ -80,7 +80,7 @@ impl<W: World, N: LaneCaller<W>> Route<W, N> {
         self.registration.get().is_volatile && !self.is_write_through.get()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn set_committed(&self, version: Version) {
         if self.is_closed.get() {
             return;

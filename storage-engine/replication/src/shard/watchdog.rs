@@ -22,7 +22,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl<W: World, P: Peer<W>> ShardGroup<W, P> {
     /// Records that the owner of `lock` is waiting for `members`, until [`RangeLock::clear_pending`].
-    #[inline]
+    #[inline(always)]
     pub(super) fn watch(self: &Rc<Self>, lock: &RangeLock, members: MemberSet, context: &Context<'_>) {
         lock.set_pending(members, self.world.now(), context);
         if !self.watchdog_running.replace(true) {

@@ -275,40 +275,49 @@ impl<W: World> BlockWriter<W> {
     /// Implements [`Lane::write`]. The last await is followed by the publication of the checksums.
     ///
     /// [`Lane::write`]: crate::lane::Lane::write
-    pub(super) async fn write_with(
+    #[inline]
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    pub(super) fn write_with(
         &self,
         write: &Write<'_, DataOf<W>>,
         recorder: impl Recorder,
-    ) -> Result<(), LaneError> {
-        debug_assert_eq!(write.checksums.len(), write.blocks.count() as usize, "each block has a checksum");
-        assert_eq!(
-            write.data.len(),
-            write.blocks.count() as usize * BLOCK_BYTES,
-            "a write changes only its own blocks"
-        );
-        let journaled = match self.try_journal_write(write, recorder) {
-            Some(journaled) => journaled,
-            None => Box::pin(self.prepare_and_journal_write(write, recorder)).await?,
-        };
-        // Any error from here on has stopped the lane, so nothing needs to be undone.
-        if journaled.method == Method::RecordFirst {
-            self.journal.wait_durable(&journaled.ticket).await?;
-            let is_flushed = self.journal.is_flushed(&journaled.ticket);
-            if !is_flushed && !self.device.world.bug(Bug::DataBeforeRecordFlushed) {
-                self.log.flush().await?;
+    ) -> impl Future<Output = Result<(), LaneError>> {
+        #[inline(always)]
+        async move {
+            debug_assert_eq!(
+                write.checksums.len(),
+                write.blocks.count() as usize,
+                "each block has a checksum"
+            );
+            assert_eq!(
+                write.data.len(),
+                write.blocks.count() as usize * BLOCK_BYTES,
+                "a write changes only its own blocks"
+            );
+            let journaled = match self.try_journal_write(write, recorder) {
+                Some(journaled) => journaled,
+                None => Box::pin(self.prepare_and_journal_write(write, recorder)).await?,
+            };
+            // Any error from here on has stopped the lane, so nothing needs to be undone.
+            if journaled.method == Method::RecordFirst {
+                self.journal.wait_durable(&journaled.ticket).await?;
+                let is_flushed = self.journal.is_flushed(&journaled.ticket);
+                if !is_flushed && !self.device.world.bug(Bug::DataBeforeRecordFlushed) {
+                    self.log.flush().await?;
+                }
             }
+            let address = self.before_data_write(write, &journaled);
+            if let Err(error) = self.device.disk.write(address, write.data.clone()).await {
+                Box::pin(self.retry_data_write(address, write.data, error)).await?;
+            }
+            self.after_data_write(&journaled);
+            if !journaled.ticket.is_written() {
+                self.journal.wait_durable(&journaled.ticket).await?;
+            }
+            self.finish_write(write, &journaled);
+            recorder.publish(self, write);
+            Ok(())
         }
-        let address = self.before_data_write(write, &journaled);
-        if let Err(error) = self.device.disk.write(address, write.data.clone()).await {
-            Box::pin(self.retry_data_write(address, write.data, error)).await?;
-        }
-        self.after_data_write(&journaled);
-        if !journaled.ticket.is_written() {
-            self.journal.wait_durable(&journaled.ticket).await?;
-        }
-        self.finish_write(write, &journaled);
-        recorder.publish(self, write);
-        Ok(())
     }
 
     /// Appends the record of a write, unless that requires waiting.

@@ -378,55 +378,63 @@ impl<C: GateCalls> IoGate<C> {
 
     /// Executes one piece on a shard of this core.
     #[inline]
-    async fn execute(
+    #[expect(clippy::manual_async_fn, reason = "only an async block can force its poll to be inlined")]
+    fn execute(
         &self,
         piece: &Piece,
         request: &RequestOf<C>,
         cancel: Option<&C::CancelToken>,
-    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
-        let volume = self.volume().ok_or_else(|| self.closed_error())?;
-        debug_assert!(!volume.closed.is_canceled(), "no request starts on a volume that has been closed");
-        if cancel.is_some_and(C::is_canceled) && !self.world.bug(Bug::StartLateCommand) {
-            return Err(IoError::Canceled);
+    ) -> impl Future<Output = Result<ShardResponse<BufferOf<C>>, IoError>> {
+        #[inline(always)]
+        async move {
+            let volume = self.volume().ok_or_else(|| self.closed_error())?;
+            debug_assert!(!volume.closed.is_canceled(), "no request starts on a volume that has been closed");
+            if cancel.is_some_and(C::is_canceled) && !self.world.bug(Bug::StartLateCommand) {
+                return Err(IoError::Canceled);
+            }
+            let Some(shard) = volume.shards.shard(piece.segment, piece.shard) else {
+                return Box::pin(volume.execute_unwritten(piece.segment, request)).await;
+            };
+            let started = self.world.now();
+            let record_latency = || {
+                let elapsed = self.world.now().since(started);
+                C::record_latency(RequestStage::Replication, request, piece.range.len, elapsed);
+            };
+            // The rare operations are boxed, because this future is part of every host command.
+            let (traced, durability) = match request {
+                ShardRequest::Read => {
+                    let read = shard.read(piece.extent, piece.range.blocks).await;
+                    record_latency();
+                    return match read {
+                        Err(error) => Err(request_failed(&volume, error)),
+                        Ok(ReadData::Zeroes) => Ok(ShardResponse::Done),
+                        Ok(ReadData::Buffer(buffer)) => Ok(ShardResponse::Blocks(buffer)),
+                    };
+                }
+                ShardRequest::Write(data, durability)
+                    if piece.is_aligned() && data.len() == piece.range.len =>
+                {
+                    let written = shard.write(piece.extent, piece.range.blocks, data.clone()).await;
+                    (written.map_err(|error| request_failed(&volume, error))?, durability)
+                }
+                ShardRequest::Write(data, durability) | ShardRequest::PartialWrite(data, durability) => {
+                    let written = Box::pin(volume.shards.write_unaligned(piece, data)).await;
+                    (written.map_err(|error| request_failed(&volume, error))?, durability)
+                }
+                ShardRequest::Clear(durability) => {
+                    Box::pin(volume.shards.clear(piece))
+                        .await
+                        .map_err(|error| request_failed(&volume, error))?;
+                    (None, durability)
+                }
+            };
+            let must_be_durable = *durability == Durability::Durable || self.is_write_through.get();
+            if must_be_durable && shard.may_need_flush() {
+                shard.flush().await.map_err(|error| request_failed(&volume, error))?;
+            }
+            record_latency();
+            Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))
         }
-        let Some(shard) = volume.shards.shard(piece.segment, piece.shard) else {
-            return Box::pin(volume.execute_unwritten(piece.segment, request)).await;
-        };
-        let started = self.world.now();
-        let record_latency = || {
-            let elapsed = self.world.now().since(started);
-            C::record_latency(RequestStage::Replication, request, piece.range.len, elapsed);
-        };
-        // The rare operations are boxed, because this future is part of every host command.
-        let (traced, durability) = match request {
-            ShardRequest::Read => {
-                let read = shard.read(piece.extent, piece.range.blocks).await;
-                record_latency();
-                return match read {
-                    Err(error) => Err(request_failed(&volume, error)),
-                    Ok(ReadData::Zeroes) => Ok(ShardResponse::Done),
-                    Ok(ReadData::Buffer(buffer)) => Ok(ShardResponse::Blocks(buffer)),
-                };
-            }
-            ShardRequest::Write(data, durability) if piece.is_aligned() && data.len() == piece.range.len => {
-                let written = shard.write(piece.extent, piece.range.blocks, data.clone()).await;
-                (written.map_err(|error| request_failed(&volume, error))?, durability)
-            }
-            ShardRequest::Write(data, durability) | ShardRequest::PartialWrite(data, durability) => {
-                let written = Box::pin(volume.shards.write_unaligned(piece, data)).await;
-                (written.map_err(|error| request_failed(&volume, error))?, durability)
-            }
-            ShardRequest::Clear(durability) => {
-                Box::pin(volume.shards.clear(piece)).await.map_err(|error| request_failed(&volume, error))?;
-                (None, durability)
-            }
-        };
-        let must_be_durable = *durability == Durability::Durable || self.is_write_through.get();
-        if must_be_durable && shard.may_need_flush() {
-            shard.flush().await.map_err(|error| request_failed(&volume, error))?;
-        }
-        record_latency();
-        Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))
     }
 
     fn closed_error(&self) -> IoError {

@@ -191,7 +191,7 @@ impl<W: World> WriteLog<W> {
     }
 
     /// Returns whether any of the blocks at `addresses` has a logged version that is not durably in place.
-    #[inline]
+    #[inline(always)]
     pub(super) fn overlaps(&self, addresses: Range<u64>) -> bool {
         let backlog = self.backlog.borrow();
         backlog.overlaps(addresses.clone()) || backlog.overlaps_unflushed(addresses, self.flushes.sequence())
