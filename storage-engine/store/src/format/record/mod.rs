@@ -63,6 +63,8 @@ impl ChangeSubject {
 
 /// A journal record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// With a tag of its own, the compiler sees the kind of a new record and keeps only the code that encodes it.
+#[repr(u8)]
 pub enum Record<'a> {
     /// Blocks were written.
     Write {
