@@ -207,6 +207,7 @@ impl File {
     }
 
     /// Like [`File::write_at`], for a shared buffer that may be part of several concurrent writes.
+    #[inline(always)]
     pub fn write_frozen_at(
         &self,
         buffer: FrozenBuf,
@@ -216,6 +217,7 @@ impl File {
         self.write(buffer, offset, durability)
     }
 
+    #[inline(always)]
     fn write<B: StableBytes>(&self, buffer: B, offset: u64, durability: Durability) -> Transfer<B> {
         let flags = match durability {
             Durability::Cached => 0,

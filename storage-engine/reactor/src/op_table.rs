@@ -73,6 +73,7 @@ impl OpTable {
         self.live
     }
 
+    #[inline(always)]
     pub(crate) fn insert(&mut self, slot: Slot) -> Key {
         self.live += 1;
         if self.free == FREE_LIST_END {
@@ -82,13 +83,14 @@ impl OpTable {
         }
         let index = self.free;
         let entry = &mut self.entries[index as usize];
-        if let Slot::Vacant { next } = entry.slot {
-            self.free = next;
-        }
-        entry.slot = slot;
+        let Slot::Vacant { next } = std::mem::replace(&mut entry.slot, slot) else {
+            unreachable!("the free list has only vacant slots");
+        };
+        self.free = next;
         Key { index, generation: entry.generation }
     }
 
+    #[inline(always)]
     pub(crate) fn remove(&mut self, key: Key) -> Slot {
         let entry = &mut self.entries[key.index as usize];
         entry.generation = (entry.generation + 1) & GENERATION_MASK;
@@ -103,6 +105,7 @@ impl OpTable {
         (entry.generation == key.generation).then_some(&mut entry.slot)
     }
 
+    #[inline(always)]
     pub(crate) fn complete(&mut self, key: Key, completion: Completion) -> Outcome {
         let more = cqueue::more(completion.flags);
         let Some(slot) = self.get(key) else { return Outcome::Nothing };

@@ -123,7 +123,7 @@ impl Disk for AnyDisk {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
         let timer = self.counters.begin(DiskOperation::Write, data.len());
         let mut writing = match &self.backend {

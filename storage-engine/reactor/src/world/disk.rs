@@ -52,6 +52,7 @@ fn count(blocks: &Range<u64>) -> Option<u64> {
     blocks.end.checked_sub(blocks.start).filter(|count| *count > 0)
 }
 
+#[cold]
 fn disk_error(operation: DiskOperation, block: u64, cause: impl fmt::Display) -> DiskError {
     DiskError { operation, block, cause: cause.to_string() }
 }
@@ -69,7 +70,7 @@ impl FileDisk {
         Ok(block * BLOCK)
     }
 
-    #[inline]
+    #[inline(always)]
     fn submit_write(
         &self,
         block: u64,
@@ -106,6 +107,7 @@ impl FileDisk {
 }
 
 /// Checks that a transfer consists of whole blocks and fits in a disk of `blocks` blocks.
+#[inline]
 pub(super) fn check_bounds(
     blocks: u64,
     operation: DiskOperation,
@@ -141,18 +143,24 @@ struct Request {
 }
 
 /// Converts an I/O result, treating a short transfer as an error.
+#[inline]
 fn check_complete(request: Request, result: io::Result<usize>) -> Result<(), DiskError> {
+    match result {
+        Ok(done) if done == request.len => Ok(()),
+        result => Err(transfer_error(request, result)),
+    }
+}
+
+#[cold]
+fn transfer_error(request: Request, result: io::Result<usize>) -> DiskError {
     let Request { operation, block, len, kind } = request;
     match result {
-        Ok(done) if done == len => Ok(()),
-        Ok(done) => {
-            Err(disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")))
-        }
+        Ok(done) => disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")),
         // The kernel's response to a write beyond the end. A device that is gone has a size of zero.
         Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && kind == FileKind::BlockDevice => {
-            Err(disk_error(operation, block, "the device was unplugged or has shrunk"))
+            disk_error(operation, block, "the device was unplugged or has shrunk")
         }
-        Err(error) => Err(disk_error(operation, block, error)),
+        Err(error) => disk_error(operation, block, error),
     }
 }
 
@@ -196,6 +204,7 @@ impl Disk for FileDisk {
         })
     }
 
+    #[inline(always)]
     fn write(&self, block: u64, data: FrozenBuf) -> impl Future<Output = Result<(), DiskError>> {
         self.submit_write(block, data, Durability::Cached)
     }

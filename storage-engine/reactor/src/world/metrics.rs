@@ -62,6 +62,7 @@ impl Counters {
 }
 
 impl OperationTimer<'_> {
+    #[inline(always)]
     pub(super) fn end(&self, result: &Result<(), DiskError>) {
         let elapsed = crate::now().since(self.start);
         match self.operation {
