@@ -148,6 +148,8 @@ pub struct DeviceStatus {
     pub drive: Option<DriveInfo>,
     /// Whether every overwrite is logged, because the device could tear a block (PROTOCOL S9).
     pub non_atomic_writes: bool,
+    /// Whether the device has a volatile write cache. Unknown unless it is attached.
+    pub is_volatile: Option<bool>,
     /// Reason the device or one of its lanes is unusable, if any.
     pub failure: Option<String>,
 }
@@ -267,6 +269,7 @@ impl<P: Platform> StatusReporter<P> {
             if let Some(attached) = self.devices.attached().get(&id) {
                 status.drive = attached.drive.clone();
                 status.non_atomic_writes = attached.superblock.non_atomic_writes;
+                status.is_volatile = Some(attached.is_volatile);
             }
             if let Some(capacity) = self.devices.device_capacity(id) {
                 status.free_bytes = capacity;

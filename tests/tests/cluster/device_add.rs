@@ -46,7 +46,9 @@ fn blank_devices_can_mirror_each_other_and_are_never_reformatted_while_in_use() 
     let (_, one) = disk(&cluster, "one", 0, &[]);
     let (_, two) = disk(&cluster, "two", 0, &[]);
     let added = cluster.run(&["device", "add", &one, &two]);
-    assert!(added.contains("pool auto-file-1\n") && added.contains("pool auto-file-2\n"), "{added}");
+    for pool in ["auto-file-1", "auto-file-2"] {
+        assert!(added.contains(&format!("pool {pool} (write cache: volatile)\n")), "{added}");
+    }
     cluster.run(&["volume", "create", "db", "--size", "16m", "--replicas", "3", "--allow-any-host"]);
     let verify = |phase| ["io", "verify", "--volume", "db", "--seed", "1", "--phase", phase];
     cluster.run(&verify("write"));

@@ -108,6 +108,17 @@ fn working_device_is_replaced() {
 }
 
 #[test]
+fn file_is_shown_with_a_volatile_cache() {
+    let (cluster, [first, _]) = mirror([1, 1]);
+    assert_eq!(query(&cluster, &["device", "show", &first])["write_cache"], "DEVICE_WRITE_CACHE_VOLATILE");
+    let third = disk(&cluster, "third", 1);
+    for args in [&["device", "list"][..], &["device", "show", &first], &["device", "add", &third]] {
+        let output = cluster.run(args);
+        assert!(output.contains(" volatile"), "{output}");
+    }
+}
+
+#[test]
 fn retargeted_link_selects_no_device() {
     let (cluster, [first, _]) = mirror([1, 1]);
     let link = format!("{first}-by-id");

@@ -17,7 +17,7 @@ use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::device_service_server::DeviceService;
 use ashlar_proto::v1::{
     AddDeviceRequest, AddDeviceResponse, CancelDeviceRemovalRequest, CancelDeviceRemovalResponse, Device,
-    DeviceHealth, Drive, ImportDevicesRequest, ImportDevicesResponse, ListDevicesRequest,
+    DeviceHealth, DeviceWriteCache, Drive, ImportDevicesRequest, ImportDevicesResponse, ListDevicesRequest,
     ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse, Smart,
 };
 use ashlar_reactor::world::medium;
@@ -291,6 +291,11 @@ fn to_proto(device: DeviceStatus) -> Device {
         (None, None) if !warnings.is_empty() => DeviceHealth::AtRisk,
         (None, None) => DeviceHealth::Healthy,
     };
+    let write_cache = match device.is_volatile {
+        Some(true) => DeviceWriteCache::Volatile,
+        Some(false) => DeviceWriteCache::None,
+        None => DeviceWriteCache::Unspecified,
+    };
     Device {
         name: format!("devices/{}", device.id),
         uid: device.id,
@@ -304,6 +309,7 @@ fn to_proto(device: DeviceStatus) -> Device {
         lanes: device.lanes,
         drive,
         non_atomic_writes: device.non_atomic_writes,
+        write_cache: write_cache.into(),
         ..Device::default()
     }
 }

@@ -13,7 +13,7 @@ use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
-    AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, ListDevicesRequest,
+    AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, DeviceWriteCache, ListDevicesRequest,
     ListDevicesResponse, RemoveDeviceRequest,
 };
 use ashlar_store::format::Superblock;
@@ -205,7 +205,9 @@ fn device_bytes(path: &Path) -> Option<u64> {
 
 fn added_message(device: &Device) -> String {
     let place = if device.node.is_empty() { String::new() } else { format!(" on node {}", device.node) };
-    let mut message = format!("device {} added to pool {}{place}", device.uid, device.pool);
+    let cache = format_write_cache(device);
+    let mut message =
+        format!("device {} added to pool {}{place} (write cache: {cache})", device.uid, device.pool);
     if device.non_atomic_writes {
         let note = tearing_note(&device.path, device.drive.as_ref().and_then(|drive| drive.lba_format));
         message = format!("{message}\n{}", note.trim_end());
@@ -328,6 +330,7 @@ fn details(device: &Device) -> Table {
     details.add_row(["lanes", &format_lanes(device)]);
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
+    details.add_row(["write cache", format_write_cache(device)]);
     if device.non_atomic_writes {
         details.add_row(["writes", "overwrites are logged (device lacks atomic 4 KiB writes)"]);
     }
@@ -343,6 +346,14 @@ fn details(device: &Device) -> Table {
         };
     }
     details
+}
+
+fn format_write_cache(device: &Device) -> &'static str {
+    match device.write_cache() {
+        DeviceWriteCache::Unspecified => "unknown",
+        DeviceWriteCache::Volatile => "volatile",
+        DeviceWriteCache::None => "none",
+    }
 }
 
 fn format_lanes(device: &Device) -> String {
@@ -366,6 +377,7 @@ fn device_table(devices: &[Device]) -> Table {
         Column::Number("used"),
         Column::Number("free"),
         Column::Number("lanes"),
+        Column::Text("cache"),
         Column::Text("path"),
     ]);
     for device in devices {
@@ -380,8 +392,21 @@ fn device_table(devices: &[Device]) -> Table {
             format_usage(device, device.used_bytes),
             format_usage(device, device.free_bytes),
             format_lanes(device),
+            format_write_cache(device).to_owned(),
             path,
         ]);
     }
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreported_write_cache_is_not_shown_as_protected() {
+        assert_eq!(format_write_cache(&Device::default()), "unknown");
+        let protected = Device { write_cache: DeviceWriteCache::None.into(), ..Device::default() };
+        assert_eq!(format_write_cache(&protected), "none");
+    }
 }

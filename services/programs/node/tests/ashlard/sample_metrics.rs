@@ -114,6 +114,7 @@ fn device() -> DeviceStatus {
     DeviceStatus {
         drive: Some(ashlar_io::DriveInfo { smart: Some(Default::default()), ..Default::default() }),
         non_atomic_writes: false,
+        is_volatile: Some(false),
         lanes: 4,
         moves: None,
         moved_bytes: 0,
