@@ -154,6 +154,7 @@ fn only_a_write_through_volume_is_slow_on_a_volatile_pool() {
         |seen: &Observation| seen.conditions().iter().any(|found| found.kind == Kind::WriteThroughSlow);
     volume(&mut seen).write_cache = crate::state::WriteCache::WriteThrough;
     assert!(is_slow(&seen));
+    assert!(seen.conditions().iter().any(|found| found.remedy.contains("`ashlar device replace OLD NEW`")));
     volume(&mut seen).write_cache = crate::state::WriteCache::WriteBack;
     assert!(!is_slow(&seen));
 }
