@@ -195,7 +195,8 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
 fn placement(volume: &Volume) -> String {
     let pools = Vec::from_iter(volume.replicas.iter().map(|replica| replica.pool.as_str()));
     let encrypted = if volume.encrypted { ", encrypted" } else { "" };
-    format!("{}{encrypted}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
+    let write_cache = describe_write_cache(volume);
+    format!("{}{encrypted}, {write_cache}, replicas in {}", format_bytes(volume.size_bytes), pools.join(", "))
 }
 
 /// Prints a new volume with its connect commands, or with the command that lets a host connect.
@@ -329,6 +330,14 @@ mod tests {
         };
         assert!(!is_accepted(true, ""));
         assert!(is_accepted(true, "secret") && is_accepted(false, ""));
+    }
+
+    #[test]
+    fn summary_of_a_new_volume_names_its_write_cache_mode() {
+        assert!(placement(&Volume::default()).contains(", write-back, "));
+        assert!(
+            placement(&Volume { write_through: true, ..Volume::default() }).contains(", write-through, ")
+        );
     }
 
     #[test]
