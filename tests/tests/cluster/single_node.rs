@@ -119,6 +119,16 @@ fn file_is_shown_with_a_volatile_cache() {
 }
 
 #[test]
+fn change_to_write_through_needs_confirmation() {
+    let (cluster, _) = mirror([1, 1]);
+    cluster.run(&["volume", "create", "log", "--size", "16m"]);
+    let error = cluster.expect_failure(&["volume", "set", "log", "--write-cache", "write-through"], 2);
+    assert!(error.contains("--yes"), "{error}");
+    let output = cluster.run(&["volume", "set", "log", "--write-cache", "write-through", "--yes"]);
+    assert!(output.contains("write-through"), "{output}");
+}
+
+#[test]
 fn retargeted_link_selects_no_device() {
     let (cluster, [first, _]) = mirror([1, 1]);
     let link = format!("{first}-by-id");

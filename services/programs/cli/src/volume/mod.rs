@@ -49,7 +49,7 @@ pub(crate) enum VolumeCommand {
     Wait(wait::VolumeWaitArgs),
     /// Print the `nvme connect` commands for all paths to a volume
     Connect(create::ConnectArgs),
-    /// Change a volume's replica count, pool class or limits
+    /// Change a volume's replica count, pool class, limits or write cache mode
     Set(update::SetArgs),
     /// Rename a volume. Its hosts stay connected
     Rename(update::RenameArgs),

@@ -48,6 +48,9 @@ pub(crate) struct SetArgs {
     settings: VolumeSettings,
     #[command(flatten)]
     limits: LimitArgs,
+    /// Confirm `--write-cache write-through`, which cannot be undone
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -178,7 +181,7 @@ const ANY_CLASS: &str = "any";
 
 /// Runs `ashlar volume set`.
 pub(super) fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { name, settings, limits, node } = args;
+    let SetArgs { name, settings, limits, yes, node } = args;
     let VolumeSettings {
         replicas,
         failure_domain,
@@ -189,6 +192,10 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         write_cache,
     } = settings;
     let action = format!("updating volume {name}");
+    if *write_cache == Some(WriteCache::WriteThrough) && !yes {
+        return Err(Failure::usage(action, "a write-through volume can never become write-back again")
+            .hint("check with `ashlar device list` that its drives have no volatile cache, and use --yes to confirm"));
+    }
     let desired = Volume {
         name: format!("volumes/{name}"),
         replica_count: replicas.unwrap_or_default(),
