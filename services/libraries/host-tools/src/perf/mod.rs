@@ -258,6 +258,7 @@ fn measure(args: &PerfArgs, data_cores: &DataCores, plan: &Plan, cpus: &[Option<
         header_digest: args.connection.header_digest,
         data_digest: args.connection.data_digest,
         sq_flow_control: flow_control == Switch::On,
+        volatile_write_cache: setup.has_write_cache,
     };
     let run = RunInfo {
         target,

@@ -35,6 +35,8 @@ pub(crate) struct TargetInfo {
     pub(crate) data_digest: bool,
     /// Submission queue flow control was in use (NVME N1).
     pub(crate) sq_flow_control: bool,
+    /// The controller reports a volatile write cache, so commits include a Flush.
+    pub(crate) volatile_write_cache: bool,
 }
 
 /// One core of the load generator.
@@ -280,7 +282,10 @@ impl Report {
         for report in &self.groups {
             let load = &report.group.load;
             let ops = match load.reads() {
-                _ if load.rw == Rw::Commit => "commits (write + Flush)".to_owned(),
+                _ if load.rw == Rw::Commit && target.volatile_write_cache => {
+                    "commits (write + Flush)".to_owned()
+                }
+                _ if load.rw == Rw::Commit => "commits (write-through, no Flush)".to_owned(),
                 100 => "reads".to_owned(),
                 0 => "writes".to_owned(),
                 percent => format!("{percent}% reads"),
@@ -384,6 +389,7 @@ mod tests {
             header_digest: false,
             data_digest: true,
             sq_flow_control: false,
+            volatile_write_cache: true,
         };
         let cores = vec![CoreReport { cpu: Some(1), busy_share: 0.97, enters: 10, iterations: 20 }];
         Report::new(RunInfo { target, seconds: 2.0, warmup_seconds: 1.0, cores }, &plan, &queue_stats)
@@ -415,6 +421,14 @@ mod tests {
         assert_eq!(json["groups"][0]["depth"], 128);
         assert_eq!(json["total"]["all"]["ops"], 1200);
         assert_eq!(json["total"]["all"]["bytes"], 1200 * 4096);
+    }
+
+    #[test]
+    fn commits_mention_a_flush_only_if_one_is_sent() {
+        let mut report = report(&["log:rw=commit"]);
+        assert!(report.tables().contains("commits (write + Flush)"));
+        report.target.volatile_write_cache = false;
+        assert!(report.tables().contains("commits (write-through, no Flush)"));
     }
 
     #[test]
