@@ -335,6 +335,18 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.stalls.update(|stalls| stalls.saturating_add(1));
     }
 
+    /// Closes a dead connection on which calls are waiting. Without peers, there are no renewals that would notice it,
+    /// and the takeover that begins a resync would wait for the timeout of TCP.
+    async fn check_link(&self, link: &D::Link) {
+        if !self.calls.has_calls(self.calls.next_sequence()) {
+            return;
+        }
+        let ping = self.call(Recipient::AnyInstance, Request::Ping, None);
+        if let Either::Right(_) = select(ping, pin!(self.world.sleep(RENEW_TIMEOUT))).await {
+            link.close();
+        }
+    }
+
     async fn renew_leases(&self) {
         loop {
             self.sample_calls().await;
@@ -346,10 +358,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 let releases = join_all(self.unreleased.take().into_iter().map(release));
                 select(pin!(releases), pin!(self.world.sleep(RENEW_INTERVAL))).await;
             }
+            let Some(link) = self.link.borrow().clone() else { continue };
             if self.peers.get() == 0 {
+                self.check_link(&link).await;
                 continue;
             }
-            let Some(link) = self.link.borrow().clone() else { continue };
             let stalled_at = self.world.now() + STALL_TIME;
             if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
             {

@@ -11,13 +11,14 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Listener, Network, SimDial, SimLink};
 use ashlar_store::lane::Origin;
 use ashlar_store::{ExtentIndex, ShardIndex, Version};
-use futures_util::future::{FutureExt as _, join};
+use futures_util::future::{Either, FutureExt as _, join, select};
 use uuid::Uuid;
 
 use super::calls::Recipient;
 use super::codec::decode_exact;
 use super::connection::REQUESTS_MAX;
 use super::cross_core_tests::TestNode;
+use super::fencing::LEASE;
 use super::message::{
     CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, ShardKey, Watermark,
     WriteCache, decode_header, encode_header, to_bytes,
@@ -131,6 +132,23 @@ fn refused_session_fails_for_good_once_the_restart_is_known() {
         assert!(!session.is_refused());
         let result = session.call(Recipient::Instance(INSTANCE), Request::Renew, None).await;
         assert!(matches!(result, Err(PeerError::Stopped { .. })));
+    });
+}
+
+#[test]
+fn session_without_peers_replaces_a_silent_connection() {
+    simulate(async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        let listener = network.listen(1, &world);
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), CoreId::FIRST);
+        let _silent = ScriptedServer::accept(&listener, INSTANCE).await;
+        let call = session.call(Recipient::AnyInstance, Request::Ping, None);
+        let reconnect = pin!(ScriptedServer::accept(&listener, INSTANCE));
+        let Either::Left((server, _)) = select(reconnect, pin!(world.sleep(5 * LEASE))).await else {
+            panic!("the session kept its silent connection");
+        };
+        let (result, _) = join(call, server.respond(Response::Done)).await;
+        assert!(matches!(result, Ok((Response::Done, None))));
     });
 }
 
