@@ -124,6 +124,8 @@ impl TargetShared {
 /// Orders cores that have equally many queues. Lower is better, and earlier fields take precedence.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct PlacementCost {
+    /// Under a saturating load, the cores with lanes are the busiest, so spare cores take queues first.
+    has_lanes: bool,
     /// The core's share of the queue's requests, which it would execute without a call to another core.
     weight: Reverse<usize>,
     lanes: usize,
@@ -132,7 +134,12 @@ struct PlacementCost {
 
 impl PlacementCost {
     fn new(weight: usize, lanes: usize, node: Option<NumaNode>, nic: Option<NumaNode>) -> Self {
-        Self { weight: Reverse(weight), lanes, far_from_nic: nic.is_some() && node != nic }
+        Self {
+            has_lanes: lanes > 0,
+            weight: Reverse(weight),
+            lanes,
+            far_from_nic: nic.is_some() && node != nic,
+        }
     }
 }
 
@@ -250,14 +257,14 @@ mod tests {
     }
 
     #[test]
-    fn queues_prefer_the_cores_that_execute_their_requests_but_stay_balanced() {
-        // Core 1 has the largest share, and core 3 the rest. Both run a lane, away from the network interface.
+    fn queues_prefer_spare_cores_and_then_those_that_execute_their_requests() {
+        // Core 3 has the largest share, and core 2 the rest. All but core 0 run a lane.
         let cost = |core: CoreId| {
-            let weight = [0, 3, 0, 1][core.index()];
-            PlacementCost::new(weight, core.index() % 2, Some(NumaNode(core.0 % 2)), Some(NumaNode(0)))
+            let weight = [0, 0, 1, 3][core.index()];
+            PlacementCost::new(weight, core.index().min(1), None, None)
         };
         let counts = ConnectionCounts::new(4);
-        for expected in [1, 3, 0, 2, 1] {
+        for expected in [0, 3, 2, 1, 0] {
             assert_eq!(counts.assign_core(QueueKind::Io, cost), CoreId(expected));
         }
     }
