@@ -1,7 +1,9 @@
 //! Errors of backup targets and of their contents.
 
+use serde::{Deserialize, Serialize};
+
 /// A failed operation on a backup target.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum BackupError {
     /// The target did not respond, or failed with a transient error.
     #[error("{0}; check the target and the network")]
@@ -17,7 +19,7 @@ pub enum BackupError {
     Invalid(String),
     /// The key is not the one with which the target was set up.
     #[error("{0}")]
-    WrongKey(&'static str),
+    WrongKey(String),
     /// The named object does not exist.
     #[error("object {0} is missing; put it back, or use another backup")]
     Missing(String),

@@ -87,11 +87,12 @@ pub(crate) fn check_key(needed: Option<&str>, key: Option<&Key>) -> Result<(), B
     if needed == given {
         return Ok(());
     }
-    Err(BackupError::WrongKey(match (needed, given) {
+    let message = match (needed, given) {
         (None, _) => {
             "the backups are not encrypted; omit the key, or use an empty location for encrypted ones"
         }
         (_, None) => "the backups are encrypted; specify their key with --key-file",
         _ => "the backups are encrypted with another key; specify the key with which the target was set up",
-    }))
+    };
+    Err(BackupError::WrongKey(message.to_owned()))
 }

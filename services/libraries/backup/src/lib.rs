@@ -11,6 +11,7 @@
 //! | `key` | digests and encryption |
 //! | `bucket` | the operations that a target must provide |
 //! | `object_bucket` | those operations for directories and S3 |
+//! | `pacer` | the bandwidth limit |
 //! | `repository` | reading and writing the objects of a target |
 //! | `merge` | the newest contents of each block among several backups |
 //! | `replay` | reading a chain in passes of bounded size |
@@ -25,10 +26,11 @@ mod merge;
 mod metadata;
 mod names;
 mod object_bucket;
+mod pacer;
 mod replay;
 mod repository;
 
-pub use bucket::Bucket;
+pub use bucket::{Bucket, StoredObject};
 pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
 pub use collection::LiveObjects;
 pub use error::BackupError;

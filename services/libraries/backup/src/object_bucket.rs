@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +16,13 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
 // Selects the system's OpenSSL for HTTPS.
 use reqwest as _;
+use serde::{Deserialize, Serialize};
 
-use crate::bucket::Bucket;
+use crate::bucket::{Bucket, StoredObject};
 use crate::chunk::CHUNK_BYTES_MAX;
 use crate::error::BackupError;
 use crate::names::MARKER;
+use crate::pacer::Pacer;
 
 /// Maximum size of an object: a chunk and the tag of its encryption.
 const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
@@ -40,7 +43,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const MESSAGE_BYTES_MAX: usize = 500;
 
 /// Where a target is, and how to reach it.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// An absolute path of a directory, or `s3://BUCKET[/PREFIX]`.
     pub url: String,
@@ -192,6 +195,7 @@ pub struct ObjectBucket {
     store: Arc<dyn ObjectStore>,
     /// Set for a directory.
     root: Option<PathBuf>,
+    pacer: Arc<Pacer>,
 }
 
 impl ObjectBucket {
@@ -208,6 +212,7 @@ impl ObjectBucket {
                 return Ok(Self {
                     store: open_s3(&location, path).map_err(|error| invalid(&error))?,
                     root: None,
+                    pacer: Arc::new(Pacer::new()),
                 });
             }
             if !url.starts_with('/') {
@@ -218,6 +223,7 @@ impl ObjectBucket {
             Ok(Self {
                 store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
                 root: Some(url.into()),
+                pacer: Arc::new(Pacer::new()),
             })
         })
         .await
@@ -238,6 +244,7 @@ impl ObjectBucket {
 impl Bucket for ObjectBucket {
     async fn put(&self, name: &str, bytes: Vec<u8>) -> Result<(), BackupError> {
         self.check_path(name, check_writable).await?;
+        self.pacer.admit(bytes.len()).await;
         let stored = self.store.put(&name.into(), bytes.into()).await;
         stored.map_err(|error| classify(&format!("write {name}"), &error))?;
         // The directory may have been unmounted in between.
@@ -259,6 +266,7 @@ impl Bucket for ObjectBucket {
         if object.meta.size > OBJECT_BYTES_MAX {
             return Err(BackupError::Altered(name.to_owned()));
         }
+        self.pacer.admit(object.meta.size as usize).await;
         object.bytes().await.map(Vec::from).map_err(failed)
     }
 
@@ -267,6 +275,15 @@ impl Bucket for ObjectBucket {
         let listing = listing.map_err(|error| classify(&format!("list {directory}"), &error))?;
         let paths = listing.objects.iter().map(|object| &object.location).chain(&listing.common_prefixes);
         Ok(paths.filter_map(|path| path.filename().map(str::to_owned)).collect())
+    }
+
+    async fn list_objects(&self, directory: &str) -> Result<Vec<StoredObject>, BackupError> {
+        let prefix = format!("{directory}/");
+        let objects = self.store.list(Some(&directory.into())).map_ok(|object| {
+            let path = object.location.as_ref();
+            StoredObject { name: path.strip_prefix(&prefix).unwrap_or(path).to_owned(), bytes: object.size }
+        });
+        objects.try_collect().await.map_err(|error| classify(&format!("list {directory}"), &error))
     }
 
     async fn delete(&self, name: &str) -> Result<(), BackupError> {
@@ -298,6 +315,10 @@ impl Bucket for ObjectBucket {
         let objects = self.store.list(Some(&directory.into())).map_ok(|object| object.location).boxed();
         let deleted = self.store.delete_stream(objects).map_ok(drop).try_collect().await;
         deleted.map_err(|error| classify(&action, &error))
+    }
+
+    fn limit_bandwidth(&self, bytes_per_second: Option<NonZeroU64>) {
+        self.pacer.set_limit(bytes_per_second);
     }
 
     async fn compute<T: Send + 'static>(

@@ -2,10 +2,11 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_backup::{BackupError, Bucket};
+use ashlar_backup::{BackupError, Bucket, StoredObject};
 use ashlar_io::World;
 use ashlar_sim::Random;
 
@@ -136,6 +137,18 @@ impl Bucket for SimBucket {
         self.request(RequestKind::Other, list).await
     }
 
+    async fn list_objects(&self, directory: &str) -> Result<Vec<StoredObject>, BackupError> {
+        let prefix = format!("{directory}/");
+        let list = move |cluster: &Cluster| {
+            let objects = cluster.backups.store.objects.borrow();
+            let below = objects.iter().rev().filter_map(|(name, bytes)| {
+                Some(StoredObject { name: name.strip_prefix(&prefix)?.to_owned(), bytes: bytes.len() as u64 })
+            });
+            below.collect()
+        };
+        self.request(RequestKind::Other, list).await
+    }
+
     async fn delete(&self, name: &str) -> Result<(), BackupError> {
         let name = name.to_owned();
         self.request(RequestKind::Other, move |cluster| cluster.change_object(&name, None)).await
@@ -150,6 +163,9 @@ impl Bucket for SimBucket {
         }
         Ok(())
     }
+
+    /// The latency of a request does not depend on its size.
+    fn limit_bandwidth(&self, _: Option<NonZeroU64>) {}
 
     async fn compute<T: Send + 'static>(
         &self,
