@@ -457,6 +457,14 @@ bugs! {
     ConfirmRewrapEarly = "E12",
     /// A recovered control plane returns to the master key of its backup.
     UndoRotationAtRecovery = "E12",
+    /// Snapshots stay the bases of backups and listings after a remedy has altered them.
+    TrustAlteredSnapshot = "B15",
+    /// A restore continues where it was after a remedy has altered its volume.
+    KeepRestoreProgress = "B15",
+    /// A backup is deleted while a volume is being restored from it.
+    DeleteBackupInUse = "B4",
+    /// A volume's record does not say that it is backed up.
+    ForgetBackupTargets = "B5",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// A resize does not add the new space to the provisioned bytes of its pools.

@@ -6,7 +6,7 @@ use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, SchedulePolicy, Series, SeriesJob,
-    SeriesKey, SnapshotRef, State, Upload, VolumeBackup,
+    SeriesKey, SnapshotRef, State, Upload, Volume, VolumeBackup,
 };
 
 /// Maximum number of targets in a cluster.
@@ -312,6 +312,11 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             series.failed = Some((*number, backup, failure.clone()));
         }
         SeriesChange::Delete { number } => {
+            if let Some(Volume { name, .. }) = state.user_of_backup(series.id, *number) {
+                return Err(Rejection::InUse(format!(
+                    "volume {name} is being restored from it; wait, or delete that"
+                )));
+            }
             let is_deleted = series.failed.take_if(|(failed, ..)| failed == number).is_some()
                 || remove_pending(series, *number).is_some();
             if !is_deleted {
@@ -402,7 +407,8 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
     let keep =
         schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|found| found.policy.keep as usize);
     let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
-    let expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
+    let mut expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
+    expired.retain(|number| !state.is_backup_in_use(series.id, *number));
     if !expired.is_empty() || (is_new_chain && replaced.is_some()) {
         series.garbage_revision.advance();
     }

@@ -5,11 +5,27 @@ use ashlar_io::PrimaryEpoch;
 use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
 use crate::ids::VolumeId;
-use crate::state::{AbortCause, Format, Population, Restore, SnapshotRef, State, Volume};
+use crate::state::{AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume};
+
+/// Returns the goal of a restore if this cluster has deleted it. Its manifest stays until the next collection.
+fn deleted_goal<'a>(state: &State, restore: &'a Restore) -> Option<&'a RestoreGoal> {
+    // Version 0.4 applied its log without this rule.
+    if !state.feature_level.allows_io() {
+        return None;
+    }
+    let goal = restore.goal.as_ref()?;
+    let mut all = state.backups.series.iter();
+    let (_, series) =
+        all.find(|(key, series)| series.id == restore.series && key.target == restore.target)?;
+    state.backups.all_of(series).all(|(number, _)| number != goal.number).then_some(goal)
+}
 
 pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) -> Result<(), Rejection> {
     if let Population::Restore(restore) = population {
         backups::find_target(state, &restore.target)?;
+        if let Some(goal) = deleted_goal(state, restore) {
+            return Err(Rejection::NotFound(format!("backup {}@{}", restore.source, goal.name)));
+        }
     }
     let volume = records::find(state, id)?;
     if volume.primary_epoch > PrimaryEpoch::ZERO || !volume.history.is_plain() {
@@ -35,8 +51,9 @@ pub(super) fn update(
     old: &Restore,
     new: &Restore,
 ) -> Result<(), Rejection> {
+    let is_deleted = new.goal != old.goal && deleted_goal(state, new).is_some();
     let history = &mut in_epoch(state, id, epoch)?.history;
-    if history.restore() != Some(old) {
+    if history.restore() != Some(old) || is_deleted {
         return Err(Rejection::StaleEpoch { epoch: epoch.0.into() });
     }
     history.population = Some(Population::Restore(Box::new(new.clone())));

@@ -44,9 +44,9 @@ fn parse_token(token: &str) -> Option<Link> {
     Some(Link { run, digest: Digest(digest.to_owned()) })
 }
 
-/// Fails if a volume of this cluster is restoring a backup of a series for which `is_affected` returns true.
-fn check_unused(state: &State, series: Uuid, is_affected: impl Fn(&Restore) -> bool) -> Result<(), Status> {
-    let needs = |restore: &Restore| restore.series.0 == series && is_affected(restore);
+/// Fails if a volume of this cluster is restoring a backup of a series, or follows it as a standby.
+fn check_unused(state: &State, series: Uuid) -> Result<(), Status> {
+    let needs = |restore: &Restore| restore.series.0 == series;
     let user = state.known_volumes().find(|(_, volume)| volume.history.restore().is_some_and(needs));
     let Some((_, volume)) = user else { return Ok(()) };
     Err(Reason::TargetInUse
@@ -154,11 +154,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 name.series.id
             )));
         };
-        let number = own.name.number;
-        check_unused(&state, own.name.series.id, |restore| {
-            restore.goal.as_ref().is_some_and(|goal| goal.number == number)
-        })?;
-        self.change_series(&own.series(), SeriesChange::Delete { number }).await
+        self.change_series(&own.series(), SeriesChange::Delete { number: own.name.number }).await
     }
 
     /// Deletes a foreign series.
@@ -181,7 +177,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 Reason::TargetInUse.status("the series belongs to this cluster; delete its backups instead")
             );
         }
-        check_unused(&state, series.id, |_| true)?;
+        check_unused(&state, series.id)?;
         repository.delete_series(&series).await.map_err(target_status(&target))
     }
 

@@ -1,8 +1,30 @@
-//! The snapshots that backups and standbys still need.
+//! The snapshots and backups that jobs still need.
 
-use crate::state::{PendingBackup, SnapshotRef, State};
+use ashlar_io::Bug;
+
+use crate::ids::SeriesId;
+use crate::state::{PendingBackup, Restore, SnapshotRef, State, Volume};
 
 impl State {
+    /// Returns a volume that is being restored from a backup, or a standby that is applying it. Nothing may delete
+    /// that backup meanwhile (BACKUP B4).
+    pub(crate) fn user_of_backup(&self, series: SeriesId, number: u64) -> Option<&Volume> {
+        // Version 0.4 applied its log without this rule.
+        if !self.feature_level.allows_io() || self.has_bug(Bug::DeleteBackupInUse) {
+            return None;
+        }
+        let needs = |restore: &Restore| {
+            restore.series == series && restore.goal.as_ref().is_some_and(|goal| goal.number == number)
+        };
+        let mut volumes = self.known_volumes().map(|(_, volume)| volume);
+        volumes.find(|volume| volume.history.restore().is_some_and(needs))
+    }
+
+    /// Returns whether retention must spare a backup for now.
+    pub(crate) fn is_backup_in_use(&self, series: SeriesId, number: u64) -> bool {
+        self.user_of_backup(series, number).is_some()
+    }
+
     /// Returns whether a pending backup or a standby needs a snapshot.
     pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
         let standby =
