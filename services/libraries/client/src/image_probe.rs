@@ -1,61 +1,10 @@
-//! Recognizes container formats, partition tables and file systems by the first bytes of an image.
+//! Recognizes partition tables and file systems by the first bytes of an image.
 
 /// Number of bytes that suffice.
 pub const HEAD_BYTES: usize = 8192;
 
-/// The name of the only container format that can be imported.
-pub const QCOW2: &str = "qcow2";
-
-/// The name, offset and signature of disk image formats.
-const CONTAINERS: &[(&str, usize, &[u8])] = &[
-    ("QCOW version 1", 0, b"QFI\xfb\0\0\0\x01"),
-    (QCOW2, 0, b"QFI\xfb"),
-    ("QED", 0, b"QED\0"),
-    ("VMDK", 0, b"KDMV"),
-    ("VMDK", 0, b"COWD"),
-    ("VMDK", 0, b"# Disk DescriptorFile"),
-    ("VHD", 0, b"conectix"),
-    ("VHDX", 0, b"vhdxfile"),
-    ("VDI", 64, b"\x7f\x10\xda\xbe"),
-    ("Parallels", 0, b"WithoutFreeSpace"),
-    ("Parallels", 0, b"WithouFreSpacExt"),
-    ("VMA", 0, b"VMA\0"),
-    ("Android sparse", 0, b"\x3a\xff\x26\xed"),
-];
-
-/// Like [`CONTAINERS`], for formats in which images are distributed.
-const ARCHIVES: &[(&str, usize, &[u8])] = &[
-    ("gzip", 0, b"\x1f\x8b\x08"),
-    ("xz", 0, b"\xfd7zXZ\0"),
-    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
-    ("bzip2", 4, b"1AY&SY"),
-    ("LZ4", 0, b"\x04\x22\x4d\x18"),
-    ("ZIP", 0, b"PK\x03\x04"),
-    ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
-    ("tar", 257, b"ustar"),
-];
-
-fn has(head: &[u8], offset: usize, signature: &[u8]) -> bool {
+pub(crate) fn has(head: &[u8], offset: usize, signature: &[u8]) -> bool {
     head.get(offset..).is_some_and(|rest| rest.starts_with(signature))
-}
-
-fn find(head: &[u8], formats: &[(&'static str, usize, &[u8])]) -> Option<&'static str> {
-    formats.iter().find(|(_, offset, signature)| has(head, *offset, signature)).map(|(name, ..)| *name)
-}
-
-/// Returns the name of an image's container format, unless it is raw.
-pub fn container(head: &[u8]) -> Option<&'static str> {
-    find(head, CONTAINERS)
-}
-
-/// Returns the name of the container format that only the last 512 bytes of an image show, if any.
-pub fn trailer(tail: &[u8]) -> Option<&'static str> {
-    container(tail).filter(|name| *name == "VHD")
-}
-
-/// Returns the name of the format in which an image is compressed or archived, if it is.
-pub fn archive(head: &[u8]) -> Option<&'static str> {
-    find(head, ARCHIVES)
 }
 
 /// Returns a big-endian field of up to 8 bytes.
@@ -63,7 +12,8 @@ pub fn big_endian(head: &[u8], offset: usize, bytes: usize) -> Option<u64> {
     Some(head.get(offset..offset + bytes)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
 }
 
-fn little_endian(head: &[u8], offset: usize, bytes: usize) -> Option<u64> {
+/// Returns a little-endian field of 1 to 8 bytes.
+pub fn little_endian(head: &[u8], offset: usize, bytes: usize) -> Option<u64> {
     Some(big_endian(head, offset, bytes)?.swap_bytes() >> (64 - 8 * bytes))
 }
 

@@ -7,12 +7,13 @@
 //! | [`exit`] | error messages and exit codes |
 //! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
 //! | [`units`], [`stdio`] | sizes, counts, durations and file names in arguments |
-//! | [`image_probe`] | what the first bytes of a disk image tell about it |
+//! | [`image_format`], [`image_probe`] | what the name and the signatures of a disk image tell about it |
 
 pub mod api;
 pub mod contexts;
 pub mod credentials;
 pub mod exit;
+pub mod image_format;
 pub mod image_probe;
 pub mod output;
 pub mod progress;

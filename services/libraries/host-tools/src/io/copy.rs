@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use ashlar_client::exit::{Exit, Failure, Outcome};
-use ashlar_client::image_probe;
+use ashlar_client::image_format::FileKind;
 use ashlar_client::output::{self, Format};
 use ashlar_client::progress::Progress;
 use ashlar_client::stdio::is_stdio;
@@ -214,9 +214,11 @@ fn requested_length(args: &WriteArgs, available: Option<u64>) -> Outcome<Option<
 
 /// Fails if `head`, the start of the input, is the header of an image format such as qcow2.
 fn check_not_an_image(args: &WriteArgs, head: &[u8]) -> Outcome {
-    let Some(name) = image_probe::container(head) else { return Ok(()) };
+    let Some(kind @ (FileKind::Image(_) | FileKind::ForeignImage(_))) = FileKind::from_head(head) else {
+        return Ok(());
+    };
     let action = format!("reading {}", args.from.display());
-    let reason = format!("this is a {name} image, not the bytes of a disk");
+    let reason = format!("this is a {kind}, not the bytes of a disk");
     Err(Failure::usage(action, reason).hint("run `ashlar volume import`, or use --raw"))
 }
 

@@ -1,27 +1,34 @@
-//! Disk images in files, block devices and pipes. Errors name the cause and the remedy, but not the path.
+//! Disk images in files, block devices and pipes, and at URLs. Errors name the cause and the remedy, but not the path.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `qcow2` | the calls of `qemu-img` |
+//! | `input`, `download`, `checksum`, `spool` | fetching, verifying and decompressing the source of an import |
+//! | `detect`, `marker` | telling an image from a raw disk that looks like one |
+//! | `qemu`, `references`, `qcow2` | the calls of `qemu-img`, and the checks that it lacks |
 //! | `source` | reading the data of an image |
 //! | `sink` | writing an image, and reading it back |
 
+mod checksum;
+mod detect;
+mod download;
+mod input;
+mod marker;
 mod qcow2;
+mod qemu;
+mod references;
 mod sink;
 mod source;
+mod spool;
 
+pub(crate) use self::input::SourceArgs;
 pub(crate) use self::sink::{Sink, SinkArgs};
 pub(crate) use self::source::Source;
 use std::io::{Error, ErrorKind};
 
-/// Value of `--format`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum ImageFormat {
-    /// The bytes of the disk
-    Raw,
-    /// QEMU's format. Needs qemu-img
-    Qcow2,
-}
+/// Maximum size of one read, which is the limit of a message.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+const SECTOR_BYTES: u64 = 512;
 
 fn invalid(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidData, text.into())

@@ -7,15 +7,25 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf, absolute};
 
+use ashlar_client::image_format::{FileKind, ImageFormat};
 use ashlar_client::stdio::is_stdio;
 use clap::Args;
 use rustix::fs::{Advice, FallocateFlags, OFlags};
 use tempfile::TempPath;
 
-use super::{ImageFormat, explain_busy, invalid, qcow2};
+use super::{explain_busy, invalid, marker, qemu};
 
 /// Number of writes after which they are flushed and read back. Bounds the memory for their checksums.
 const UNVERIFIED_MAX: usize = 1 << 16;
+
+/// Value of `--format`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum ExportFormat {
+    /// The bytes of the disk
+    Raw,
+    /// QEMU's format. Needs qemu-img
+    Qcow2,
+}
 
 /// Options that select the image to write.
 #[derive(Debug, Clone, Args)]
@@ -25,7 +35,7 @@ pub(crate) struct SinkArgs {
     pub(crate) path: PathBuf,
     /// Image format [default: qcow2 if the name ends in .qcow2, else raw]
     #[arg(long)]
-    pub(super) format: Option<ImageFormat>,
+    pub(super) format: Option<ExportFormat>,
     /// Replace an existing file, or overwrite a block device
     #[arg(long)]
     pub(super) force: bool,
@@ -36,7 +46,7 @@ enum Destination {
     File {
         raw: TempPath,
         path: PathBuf,
-        format: ImageFormat,
+        format: ExportFormat,
         force: bool,
     },
     Device,
@@ -61,15 +71,15 @@ fn temporary_beside(path: &Path) -> Result<(File, TempPath)> {
 impl Sink {
     /// Opens the destination, and changes nothing in it yet.
     pub(crate) fn open(SinkArgs { path, format, force }: &SinkArgs) -> Result<Self> {
-        let format = match (format, path.extension().and_then(|extension| extension.to_str())) {
+        let format = match (format, FileKind::from_name(&path.to_string_lossy())) {
             (Some(format), _) => *format,
-            (None, Some("qcow2")) => ImageFormat::Qcow2,
-            (None, Some(other @ ("vmdk" | "vhd" | "vhdx" | "vdi"))) => {
+            (None, None | Some(FileKind::Image(ImageFormat::Raw))) => ExportFormat::Raw,
+            (None, Some(FileKind::Image(ImageFormat::Qcow2))) => ExportFormat::Qcow2,
+            (None, Some(kind)) => {
                 return Err(invalid(format!(
-                    "{other} is not supported; export raw or qcow2, and convert that"
+                    "a {kind} is not supported; export raw or qcow2, and convert that"
                 )));
             }
-            (None, _) => ImageFormat::Raw,
         };
         let exists =
             |what| Err(Error::new(ErrorKind::AlreadyExists, format!("{what}; use --force to overwrite it")));
@@ -96,9 +106,9 @@ impl Sink {
             return Err(invalid("this is a terminal; redirect the output"));
         }
         match (format, &destination) {
-            (ImageFormat::Qcow2, Destination::File { .. }) => qcow2::check_installed()?,
-            (ImageFormat::Qcow2, _) => return Err(invalid("a qcow2 image can be written only to a file")),
-            (ImageFormat::Raw, _) => {}
+            (ExportFormat::Qcow2, Destination::File { .. }) => qemu::check_installed()?,
+            (ExportFormat::Qcow2, _) => return Err(invalid("a qcow2 image can be written only to a file")),
+            (ExportFormat::Raw, _) => {}
         }
         Ok(Self { file, destination, unverified: Vec::new() })
     }
@@ -110,6 +120,7 @@ impl Sink {
 
     /// Sets the size of the image, before the first write.
     pub(crate) fn set_size(&mut self, bytes: u64) -> Result<()> {
+        marker::start(&self.file, bytes);
         match self.destination {
             Destination::File { .. } => self.file.set_len(bytes),
             Destination::Device if self.file.seek(SeekFrom::End(0))? < bytes => {
@@ -121,6 +132,9 @@ impl Sink {
 
     /// Writes a range, which is zero if `data` is empty. It may overlap only ranges that have been verified.
     pub(crate) fn write(&mut self, range: Range<u64>, data: &[u8]) -> Result<()> {
+        if range.start == 0 {
+            self.warn_of_signature(data);
+        }
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let length = range.end - range.start;
         if !self.is_stream() {
@@ -145,6 +159,17 @@ impl Sink {
         if self.unverified.len() < UNVERIFIED_MAX { Ok(()) } else { self.verify() }
     }
 
+    /// Warns if a copy of the export, which has no marker, could be taken for an image in another format.
+    fn warn_of_signature(&self, head: &[u8]) {
+        let is_raw = !matches!(self.destination, Destination::File { format: ExportFormat::Qcow2, .. });
+        if is_raw && let Some(kind @ FileKind::Image(_)) = FileKind::from_head(head) {
+            eprintln!(
+                "warning: the disk starts like a {kind}; give copies of this export a name that ends in .raw, or \
+                 import them with --format raw"
+            );
+        }
+    }
+
     /// Makes the writes durable, and reads their data back from the medium.
     pub(crate) fn verify(&mut self) -> Result<()> {
         self.file.sync_all()?;
@@ -165,15 +190,17 @@ impl Sink {
 
     /// Completes the image.
     pub(crate) fn finish(mut self) -> Result<()> {
-        if !self.is_stream() {
+        if self.is_stream() {
+            marker::finish(&self.file);
+        } else {
             self.verify()?;
         }
         let Destination::File { raw: mut image, path, format, force } = self.destination else {
             return Ok(());
         };
-        if format == ImageFormat::Qcow2 {
+        if format == ExportFormat::Qcow2 {
             let (file, converted) = temporary_beside(&path)?;
-            qcow2::create(&image, &converted)?;
+            qemu::create_qcow2(&image, &converted)?;
             file.sync_all()?;
             image = converted;
         }

@@ -3,25 +3,22 @@
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read, Result, Seek as _, SeekFrom};
 use std::ops::Range;
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 
 use ashlar_backup::BLOCK_BYTES;
-use ashlar_client::image_probe::{self, BlockSizes, HEAD_BYTES, Layout, QCOW2};
-use ashlar_client::stdio::is_stdio;
-use rustix::fs::OFlags;
+use ashlar_client::image_format::{Compression, FileKind, ImageFormat};
+use ashlar_client::image_probe::{self, BlockSizes, HEAD_BYTES, Layout};
 use rustix::io::Errno;
 
-use super::{ImageFormat, explain_busy, invalid, qcow2};
-
-/// Maximum size of one read, which is the limit of a message.
-const READ_BYTES_MAX: u64 = 1 << 20;
+use super::detect::{self, Detected};
+use super::input::{self, Input, Opened, SourceArgs};
+use super::qemu::{Extent, Image, Map};
+use super::{READ_BYTES_MAX, SECTOR_BYTES, invalid};
 
 enum Contents {
     Raw(File),
-    /// See [`qcow2::Map::extents`].
-    Mapped(File, Vec<(Range<u64>, u64)>),
+    /// The extents are in ascending order.
+    Mapped(File, Vec<Extent>),
     Stream(io::Chain<Cursor<Vec<u8>>, File>),
 }
 
@@ -30,6 +27,8 @@ pub(crate) struct Source {
     contents: Contents,
     /// The size of its disk.
     pub(crate) bytes: u64,
+    pub(crate) format: ImageFormat,
+    pub(crate) compression: Compression,
     layout: Option<Layout>,
     /// The logical block size, if it is a block device.
     device_block_size: Option<u32>,
@@ -43,88 +42,95 @@ fn truncated(error: io::Error) -> io::Error {
     }
 }
 
-fn unsupported(format: &str) -> io::Error {
-    invalid(format!(
-        "the {format} format is not supported; convert the image to raw or qcow2, for example with `qemu-img convert`"
-    ))
-}
-
-/// Returns the format of an image. Nothing is detected in one that is declared to be raw.
-fn detect(head: &[u8], declared: Option<ImageFormat>) -> Result<ImageFormat> {
-    match (declared, image_probe::container(head), image_probe::archive(head)) {
-        (Some(ImageFormat::Raw), ..) | (None, None, None) => Ok(ImageFormat::Raw),
-        (_, Some(QCOW2), _) => Ok(ImageFormat::Qcow2),
-        (_, Some(name), _) => Err(unsupported(name)),
-        (_, None, Some(name)) => {
-            Err(invalid(format!("this is a {name} file; unpack it, or use --format raw")))
-        }
-        (Some(ImageFormat::Qcow2), None, None) => Err(invalid("this is not a qcow2 image")),
-    }
-}
-
 impl Source {
-    /// Opens an image. A pipe must have exactly `size` bytes.
-    pub(crate) fn open(path: &Path, declared: Option<ImageFormat>, size: Option<u64>) -> Result<Self> {
-        let mut file = if is_stdio(path) {
-            File::from(io::stdin().as_fd().try_clone_to_owned()?)
-        } else {
-            // Refuses a block device that is mounted, and has no effect on other files.
-            let flags = OFlags::EXCL.bits().cast_signed();
-            File::options().read(true).custom_flags(flags).open(path).map_err(explain_busy)?
-        };
-        let kind = file.metadata()?.file_type();
-        let mut head = Vec::new();
-        (&file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
-        let mut device_block_size = None;
-        let (contents, bytes) = match detect(&head, declared)? {
-            ImageFormat::Qcow2 if is_stdio(path) || kind.is_fifo() => {
-                return Err(invalid("a qcow2 image cannot be read from a pipe; save it to a file"));
+    /// Opens an image, after fetching and decompressing it. A raw one in a pipe must have exactly `size` bytes.
+    pub(crate) fn open(args: &SourceArgs, size: Option<u64>) -> Result<Self> {
+        let (source, is_export) = match input::open(args, size)? {
+            Opened::Stream { pipe, head, bytes, is_export } => {
+                let layout = image_probe::layout(&head);
+                let contents = Contents::Stream(Cursor::new(head).chain(pipe));
+                (Self { layout, ..Self::new(contents, bytes) }, is_export)
             }
-            ImageFormat::Qcow2 => {
-                qcow2::check_header(&head)?;
-                match qcow2::map(path, &file, &head)? {
-                    qcow2::Map { disk_bytes, extents: Some(extents) } => {
-                        (Contents::Mapped(file, extents), disk_bytes)
-                    }
-                    qcow2::Map { disk_bytes, .. } => (Contents::Raw(qcow2::decompress(path)?), disk_bytes),
-                }
-            }
-            ImageFormat::Raw if kind.is_file() || kind.is_block_device() => {
-                if kind.is_block_device() {
-                    device_block_size = Some(rustix::fs::ioctl_blksszget(&file)?);
-                }
-                let bytes = file.seek(SeekFrom::End(0))?;
-                let mut tail = vec![0; bytes.min(512) as usize];
-                file.read_exact_at(&mut tail, bytes.saturating_sub(512))?;
-                if declared.is_none()
-                    && let Some(name) = image_probe::trailer(&tail)
-                {
-                    return Err(unsupported(name));
-                }
-                (Contents::Raw(file), bytes)
-            }
-            ImageFormat::Raw => {
-                let bytes =
-                    size.ok_or_else(|| invalid("a pipe has no size; specify that of the image with --size"))?;
-                (Contents::Stream(Cursor::new(head.clone()).chain(file)), bytes)
+            Opened::Seekable(input) => {
+                let is_export = input.is_export;
+                (Self::from_input(input, args, size)?, is_export)
             }
         };
-        let mut source = Self { contents, bytes, layout: None, device_block_size, position: 0 };
-        if !matches!(source.contents, Contents::Stream(_)) {
-            head = source.read(0..bytes.min(HEAD_BYTES as u64))?;
-        }
-        source.layout = image_probe::layout(&head);
-        if let Some(cause) = source.find_truncation()
-            && declared != Some(ImageFormat::Raw)
-        {
-            return Err(invalid(format!(
-                "the image is truncated: {cause}; use --format raw to import it anyway"
-            )));
-        }
-        if bytes == 0 {
+        if source.bytes == 0 {
             return Err(invalid("the image is empty"));
         }
+        // An export is complete, whatever its guest wrote to the partition table.
+        if args.format.is_none()
+            && !is_export
+            && let Some(cause) = source.find_truncation()
+        {
+            return Err(invalid(format!(
+                "the image is truncated: {cause}; use --format {} to import it anyway",
+                source.format
+            )));
+        }
         Ok(source)
+    }
+
+    fn new(contents: Contents, bytes: u64) -> Self {
+        Self {
+            contents,
+            bytes,
+            format: ImageFormat::Raw,
+            compression: Compression::None,
+            layout: None,
+            device_block_size: None,
+            position: 0,
+        }
+    }
+
+    fn from_input(input: Input, args: &SourceArgs, size: Option<u64>) -> Result<Self> {
+        if let Some(checksum) = &args.checksum {
+            checksum.verify(input.rewound()?)?;
+        }
+        let compression = match args.compression {
+            Some(declared) => declared,
+            None => detect::compression(&input, args.format)?,
+        };
+        let input = input.decompress(compression)?;
+        let mut source = match detect::format(&input, args.format, size)? {
+            Detected::Raw => Self::from_raw(input, size)?,
+            Detected::Image(format) => {
+                let image = Image::new(&input, format)?;
+                Self::from_image(&image, image.map()?)?
+            }
+            Detected::ImageIfExact(format) => {
+                let may_be_raw =
+                    |error: io::Error| invalid(format!("{error}, or use --format raw for a raw disk"));
+                let image = Image::new(&input, format).map_err(may_be_raw)?;
+                let map = image.map().map_err(may_be_raw)?;
+                if !image.fills_file(&map)? {
+                    return Err(detect::ambiguous(FileKind::Image(format)));
+                }
+                Self::from_image(&image, map)?
+            }
+        };
+        source.compression = compression;
+        source.layout = image_probe::layout(&source.read(0..source.bytes.min(HEAD_BYTES as u64))?);
+        Ok(source)
+    }
+
+    fn from_raw(input: Input, size: Option<u64>) -> Result<Self> {
+        let Input { file, bytes, is_from_pipe, .. } = input;
+        if is_from_pipe && size.is_some_and(|size| size != bytes) {
+            return Err(invalid(format!("the pipe had {bytes} bytes, which differs from --size")));
+        }
+        let is_device = file.metadata()?.file_type().is_block_device();
+        let device_block_size = if is_device { Some(rustix::fs::ioctl_blksszget(&file)?) } else { None };
+        Ok(Self { device_block_size, ..Self::new(Contents::Raw(file), bytes) })
+    }
+
+    fn from_image(image: &Image<'_>, map: Map) -> Result<Self> {
+        let contents = match map.extents {
+            Some(extents) => Contents::Mapped(image.input.file.try_clone()?, extents),
+            None => Contents::Raw(image.unpack()?),
+        };
+        Ok(Self { format: image.format, ..Self::new(contents, map.disk_bytes) })
     }
 
     fn find_truncation(&self) -> Option<String> {
@@ -134,7 +140,7 @@ impl Source {
         {
             return Some(format!("it has {bytes} bytes, but its {name} needs {bytes_min}"));
         }
-        if !bytes.is_multiple_of(512) {
+        if !bytes.is_multiple_of(SECTOR_BYTES) {
             return Some(format!("its {bytes} bytes are not a multiple of 512"));
         }
         None
@@ -163,9 +169,9 @@ impl Source {
                 found => Some(found.unwrap_or(self.position)),
             },
             Contents::Mapped(_, extents) => {
-                let (next, _) =
-                    extents.get(extents.partition_point(|(range, _)| range.end <= self.position))?;
-                Some(next.start.max(self.position))
+                let next =
+                    extents.get(extents.partition_point(|extent| extent.range.end <= self.position))?;
+                Some(next.range.start.max(self.position))
             }
             Contents::Stream(_) => Some(self.position),
         }
@@ -177,9 +183,9 @@ impl Source {
             Contents::Raw(file) => file.read_exact_at(&mut data, range.start),
             Contents::Stream(stream) => stream.read_exact(&mut data),
             Contents::Mapped(file, extents) => {
-                let first = extents.partition_point(|(extent, _)| extent.end <= range.start);
-                let mut parts = extents[first..].iter().take_while(|(extent, _)| extent.start < range.end);
-                parts.try_for_each(|(extent, offset)| {
+                let first = extents.partition_point(|extent| extent.range.end <= range.start);
+                let mut parts = extents[first..].iter().take_while(|extent| extent.range.start < range.end);
+                parts.try_for_each(|Extent { range: extent, offset }| {
                     let start = extent.start.max(range.start);
                     let end = extent.end.min(range.end);
                     let part = &mut data[(start - range.start) as usize..(end - range.start) as usize];

@@ -1,10 +1,19 @@
 //! Tests of image files. `qemu-img` is the reference.
 
 use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Read as _, Result, Write as _};
+use std::net::TcpListener;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
+use ashlar_client::image_format::{Compression, ImageFormat};
+
+use super::checksum::Checksum;
+use super::download::Download;
 use super::*;
 
 const DISK_BYTES: u64 = 64 << 20;
@@ -25,9 +34,70 @@ fn sparse_disk() -> tempfile::TempDir {
     directory
 }
 
+fn detected(path: impl Into<PathBuf>) -> SourceArgs {
+    SourceArgs { path: path.into(), ..SourceArgs::default() }
+}
+
+/// Returns the path by which this process can open one end of a pipe.
+fn pipe_path(end: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", end.as_raw_fd()).into()
+}
+
+/// Opens a pipe into which another thread writes `contents`.
+fn open_pipe(contents: Vec<u8>, size: Option<u64>) -> Result<Source> {
+    let (reader, mut writer) = std::io::pipe().expect("create pipe");
+    // Opening a pipe by its path does not wait for a writer, so the writer may already have finished.
+    thread::spawn(move || writer.write_all(&contents));
+    Source::open(&detected(pipe_path(&reader)), size)
+}
+
+/// Answers one request after the other with `replies`, and returns the server's URL.
+fn serve(replies: Vec<Vec<u8>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    let url = format!("http://{}/image", listener.local_addr().expect("get address"));
+    thread::spawn(move || {
+        for reply in replies {
+            let (mut stream, _) = listener.accept().expect("accept");
+            let mut request = BufReader::new(&stream).lines();
+            while !request.next().expect("request is complete").expect("read request").is_empty() {}
+            let _ = stream.write_all(&reply);
+        }
+    });
+    url
+}
+
+fn reply(header: &str, body: &[u8]) -> Vec<u8> {
+    [format!("HTTP/1.1 {header}\r\nConnection: close\r\n\r\n").as_bytes(), body].concat()
+}
+
+/// Returns the whole disk of an image.
+fn contents(mut source: Source) -> Vec<u8> {
+    let mut disk = vec![0; source.bytes.next_multiple_of(4096) as usize];
+    while let Some((offset, data)) = source.next_data().expect("read image") {
+        disk[offset as usize..][..data.len()].copy_from_slice(&data);
+    }
+    disk.truncate(source.bytes as usize);
+    disk
+}
+
+fn refusal(opened: Result<Source>) -> String {
+    opened.err().expect("the image is refused").to_string()
+}
+
+/// Creates a directory with `disk.raw`, which is small and has data at both ends, and returns its contents.
+fn small_disk() -> (tempfile::TempDir, Vec<u8>) {
+    let directory = tempfile::tempdir().expect("create directory");
+    shell(
+        directory.path(),
+        "seq 20000 >disk.raw; truncate -s 1M disk.raw; seq 9000 | head -c 4608 >>disk.raw",
+    );
+    let disk = fs::read(directory.path().join("disk.raw")).expect("read image");
+    (directory, disk)
+}
+
 /// Copies an image, and returns the bytes that were read.
-fn copy(from: &Path, to: &Path) -> std::io::Result<usize> {
-    let mut source = Source::open(from, None, None)?;
+fn copy(from: &Path, to: &Path) -> Result<usize> {
+    let mut source = Source::open(&detected(from), None)?;
     let mut sink = Sink::open(&SinkArgs { path: to.to_owned(), format: None, force: false })?;
     let mut read = 0;
     sink.set_size(source.bytes)?;
@@ -65,16 +135,20 @@ fn copies_keep_contents_and_holes() {
 #[test]
 fn unusable_images_are_refused_and_leave_no_file() {
     let cases = [
-        ("qemu-img convert -O vmdk disk.raw in", "VMDK format is not supported"),
-        ("qemu-img convert -O vhdx disk.raw in", "VHDX format is not supported"),
-        ("qemu-img convert -O vpc -o subformat=fixed disk.raw in", "VHD format is not supported"),
-        ("qemu-img convert -O qcow disk.raw in", "QCOW version 1 format is not supported"),
-        ("head -c 4096 disk.raw | gzip >in", "gzip file"),
-        ("qemu-img create -f qcow2 -b disk.raw -F raw in", "has a backing file"),
-        ("qemu-img create -f qcow2 -o data_file=data in 1M", "external data file"),
+        ("tar cf in disk.raw --sparse", "tar or OVA file"),
+        ("tar czf in disk.raw --sparse", "tar or OVA file"),
+        ("echo '<html>Not found</html>' >in", "web page"),
+        ("seq 9999 | gzip | head -c -9 >in", "gzip file is truncated"),
+        ("seq 9999 | xz | head -c -9 >in", "xz file is truncated"),
+        ("seq 9999 | zstd | head -c -9 >in", "zstd file is truncated"),
+        ("seq 9999 | bzip2 | head -c -9 >in", "bzip2 file is truncated"),
+        ("qemu-img convert -O vdi disk.raw in; truncate -s -512 in", "truncated"),
+        ("qemu-img convert -O vmdk disk.raw in; truncate -s -512 in", "truncated"),
+        ("qemu-img convert -O qcow disk.raw in; truncate -s -512 in", "truncated"),
+        ("qemu-img convert -O vhdx disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img convert -O qcow2 disk.raw in; truncate -s 1M in", "truncated"),
         ("qemu-img convert -O qcow2 disk.raw in; truncate -s -512 in", "truncated"),
-        ("qemu-img convert -c -O qcow2 disk.raw in; truncate -s -1 in", "its data needs"),
+        ("qemu-img convert -c -O qcow2 disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img create -f qcow2 -o cluster_size=2M in 1P", "larger than a volume"),
         ("head -c 1000 disk.raw >in", "not a multiple of 512"),
         ("PATH=$PATH:/sbin; mkfs.ext4 -q in 8M; truncate -s 4M in", "its ext4 needs 8388608"),
@@ -105,9 +179,197 @@ fn block_size_is_4096_only_if_the_image_is_known_to_work_with_it() {
     for (script, expected, allows_other) in cases {
         let directory = tempfile::tempdir().expect("create directory");
         shell(directory.path(), &script);
-        let source = Source::open(&directory.path().join("in"), None, None).expect("open image");
+        let source = Source::open(&detected(directory.path().join("in")), None).expect("open image");
         let other = source.block_size(Some(512 + 4096 - expected));
         assert_eq!(source.block_size(None).ok(), Some(expected), "{script}");
         assert_eq!(other.is_ok(), allows_other, "{script}");
     }
+}
+
+#[test]
+fn every_format_is_read_from_a_file_and_a_pipe() {
+    let (directory, disk) = small_disk();
+    let path = directory.path().join("in.img");
+    for options in [
+        "qcow2 -o compat=0.10",
+        "qcow2 -c -o compression_type=zstd",
+        "qcow2 -o extended_l2=on",
+        "qcow",
+        "qed",
+        "vmdk",
+        "vmdk -o subformat=streamOptimized",
+        "vdi",
+        "vpc",
+        "vpc -o subformat=fixed,force_size=on",
+        "vhdx -o block_size=1M",
+        "parallels",
+    ] {
+        shell(directory.path(), &format!("rm -f in.img; qemu-img convert -O {options} disk.raw in.img"));
+        let piped = open_pipe(fs::read(&path).expect("read image"), None);
+        for opened in [Source::open(&detected(&path), None), piped] {
+            let read = contents(opened.expect(options));
+            assert!(read.starts_with(&disk), "{options}");
+        }
+    }
+}
+
+#[test]
+fn all_members_of_a_compressed_file_are_read() {
+    let (directory, disk) = small_disk();
+    shell(
+        directory.path(),
+        "qemu-img convert -O qcow2 disk.raw disk.qcow2; qemu-img snapshot -c old disk.qcow2",
+    );
+    for program in ["gzip", "xz -0", "zstd", "bzip2"] {
+        for image in ["disk.raw", "disk.qcow2"] {
+            let script =
+                format!("(head -c 70000 {image} | {program}; tail -c +70001 {image} | {program}) >in");
+            shell(directory.path(), &script);
+            let opened = open_pipe(fs::read(directory.path().join("in")).expect("read image"), None);
+            assert!(contents(opened.expect(&script)) == disk, "{script}");
+        }
+    }
+}
+
+/// Opening the FIFO `other` would block, so the test would time out.
+#[test]
+fn other_files_are_refused_and_never_opened() {
+    let descriptor =
+        "printf 'version=1\\nCID=1\\ncreateType=\"monolithicFlat\"\\nRW 8 FLAT \"%s/other\" 0\\n' $PWD";
+    let patch = |offset: u32| format!("dd of=in bs=1 seek={offset} conv=notrunc");
+    let cases = [
+        ("qemu-img create -f qcow2 -u -b $PWD/other -F raw in 1M".to_owned(), "backing file"),
+        ("qemu-img create -f qcow2 -u -b nbd://127.0.0.1:1 -F raw in 1M".to_owned(), "backing file"),
+        ("qemu-img create -f qcow -u -b $PWD/other -F raw in 1M".to_owned(), "backing file"),
+        ("qemu-img create -f qed -u -b $PWD/other -F raw in 1M".to_owned(), "backing file"),
+        ("qemu-img create -f qcow2 -o data_file=$PWD/other in 1M".to_owned(), "external data file"),
+        (
+            "qemu-img create -f vmdk other 1M; qemu-img create -f vmdk -b $PWD/other -F vmdk in".to_owned(),
+            "backing file",
+        ),
+        ("qemu-img create -f vmdk -o subformat=monolithicFlat in 1M".to_owned(), "several files"),
+        (
+            "qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse x 1M; mv x-s001 in".to_owned(),
+            "several files",
+        ),
+        (
+            format!(
+                "qemu-img create -f vmdk in 1M; head -c 8 /dev/zero | {}; {descriptor} | {}",
+                patch(12),
+                patch(512)
+            ),
+            "several files",
+        ),
+        (format!("qemu-img create -f vpc in 1M; printf '\\4' | {}", patch(63)), "backing file"),
+    ];
+    for (script, expected) in cases {
+        let directory = tempfile::tempdir().expect("create directory");
+        shell(directory.path(), &format!("{script}; rm -f other; mkfifo other"));
+        let error = refusal(Source::open(&detected(directory.path().join("in")), None));
+        assert!(error.contains(expected), "{script}: {error}");
+    }
+}
+
+fn export(disk: &[u8], path: PathBuf) -> Sink {
+    let mut sink = Sink::open(&SinkArgs { path, format: None, force: true }).expect("open destination");
+    sink.set_size(disk.len() as u64).expect("set size");
+    sink.write(0..disk.len() as u64, disk).expect("write image");
+    sink
+}
+
+#[test]
+fn raw_export_is_never_taken_for_what_its_guest_wrote() {
+    let (directory, _) = small_disk();
+    let path = |name: &str| directory.path().join(name);
+    let fills_volume = "qemu-img convert -O qcow2 disk.raw guest";
+    for script in [
+        fills_volume,
+        "qemu-img convert -O qcow2 disk.raw guest; truncate -s 2M guest",
+        "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw guest; truncate -s 2M guest",
+        "qemu-img create -f vpc -o subformat=fixed,force_size=on guest 1048064",
+        "xz -0 <disk.raw >guest; truncate -s 2M guest",
+        "tar cf guest disk.raw; truncate -s 2M guest",
+    ] {
+        shell(directory.path(), &format!("rm -f guest; {script}"));
+        let disk = fs::read(path("guest")).expect("read disk");
+        let check = |opened: Result<Source>| assert!(contents(opened.expect(script)) == disk, "{script}");
+
+        export(&disk, path("marked.img")).finish().expect("finish export");
+        check(Source::open(&detected(path("marked.img")), None));
+        let (reader, writer) = std::io::pipe().expect("create pipe");
+        let exported = disk.clone();
+        thread::spawn(move || export(&exported, pipe_path(&writer)).finish());
+        check(Source::open(&detected(pipe_path(&reader)), None));
+
+        // These copies have no marker.
+        shell(directory.path(), "cat guest >copy.raw; gzip -1 <guest >copy.raw.gz");
+        check(Source::open(&detected(path("copy.raw")), None));
+        check(Source::open(&detected(path("copy.raw.gz")), None));
+        check(Source::open(&SourceArgs { format: Some(ImageFormat::Raw), ..detected(path("guest")) }, None));
+        let check_unnamed = |size| match open_pipe(disk.clone(), size) {
+            Err(error) => assert!(error.to_string().contains("--format raw"), "{script}: {error}"),
+            opened => check(opened),
+        };
+        check_unnamed(Some(disk.len() as u64));
+        if script != fills_volume {
+            check_unnamed(None);
+        }
+    }
+}
+
+#[test]
+fn pipe_of_a_failed_export_is_refused() {
+    let (reader, writer) = std::io::pipe().expect("create pipe");
+    drop(export(&[7; 4096], pipe_path(&writer)));
+    drop(writer);
+    assert!(refusal(Source::open(&detected(pipe_path(&reader)), None)).contains("did not finish"));
+}
+
+#[test]
+fn download_follows_redirects_and_is_verified() {
+    let (directory, disk) = small_disk();
+    shell(directory.path(), "gzip -k disk.raw; sha256sum disk.raw.gz | head -c 64 >sum");
+    let body = fs::read(directory.path().join("disk.raw.gz")).expect("read image");
+    let sum = fs::read_to_string(directory.path().join("sum")).expect("read checksum");
+    let fetch = |sum: &str| {
+        let url = serve(vec![reply("302 Found\r\nLocation: /mirror", b""), reply("200 OK", &body)]);
+        let checksum = Some(Checksum::parse(sum).expect("checksum is valid"));
+        Source::open(&SourceArgs { checksum, ..detected(url) }, None)
+    };
+    let source = fetch(&sum).expect("download image");
+    assert_eq!(source.compression, Compression::Gzip);
+    assert!(contents(source) == disk);
+    assert!(refusal(fetch(&"0".repeat(64))).contains(&sum));
+}
+
+#[test]
+fn failed_downloads_are_refused() {
+    let cases = [
+        (reply("404 Not Found", &[7; 512]), "404"),
+        (reply("206 Partial Content", &[7; 512]), "206"),
+        (reply("200 OK\r\nContent-Length: 1024", &[7; 512]), "incomplete"),
+        (reply("200 OK\r\nTransfer-Encoding: chunked", b"1\r\n7\r\n"), "incomplete"),
+        (reply("200 OK\r\nContent-Type: text/html", &[b' '; 512]), "web page"),
+    ];
+    for (reply, expected) in cases {
+        let error = refusal(Source::open(&detected(serve(vec![reply])), None));
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+    assert_eq!(detected("https://user:secret@host/a.img?token=secret").display(), "https://host/a.img");
+}
+
+#[test]
+fn stalled_download_fails() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    let url =
+        format!("http://{}/", listener.local_addr().expect("get address")).parse().expect("URL is valid");
+    thread::spawn(move || {
+        let (mut stream, _) = listener.accept()?;
+        stream.read_exact(&mut [0])?;
+        stream.write_all(&reply("200 OK", b"start"))?;
+        stream.read_to_end(&mut Vec::new())
+    });
+    let result = Download::start(url, Duration::from_millis(300))
+        .and_then(|mut download| download.read_to_end(&mut Vec::new()));
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::TimedOut));
 }

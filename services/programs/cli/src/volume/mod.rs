@@ -39,7 +39,7 @@ pub(crate) enum VolumeCommand {
     Flatten(clone::FlattenArgs),
     /// Return a detached volume to one of its snapshots
     Revert(clone::RevertArgs),
-    /// Create a volume from a raw or qcow2 image, a block device or a pipe
+    /// Create a volume from a disk image, a URL, a block device or a pipe
     Import(transfer::ImportArgs),
     /// Write a volume or snapshot to a raw or qcow2 image, a block device or a pipe
     Export(transfer::ExportArgs),

@@ -1,12 +1,12 @@
 //! `ashlar volume import|export`. File I/O has its own thread, so that a slow pipe does not stall the connection.
 
 use std::io;
-use std::path::PathBuf;
 use std::thread;
 
 use ashlar_backup::split_zeroes;
 use ashlar_client::api::{EndpointArgs, NO_TIMEOUT};
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::image_format::Compression;
 use ashlar_client::output;
 use ashlar_client::progress::Progress;
 use ashlar_client::units::{format_bytes, parse_size};
@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::create::{NewVolumeArgs, PlacementArgs, print_created};
-use crate::image::{ImageFormat, Sink, SinkArgs, Source};
+use crate::image::{Sink, SinkArgs, Source, SourceArgs};
 use crate::snapshot;
 
 /// Number of messages that wait between the file and the connection.
@@ -32,13 +32,9 @@ const QUEUED_MAX: usize = 8;
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     new: NewVolumeArgs,
-    /// Image file, block device or pipe, or - for standard input
-    #[arg(value_name = "FILE")]
-    path: PathBuf,
-    /// Image format. With raw, the bytes are imported without any check [default: detected]
-    #[arg(long)]
-    format: Option<ImageFormat>,
-    /// Volume size. For a pipe, it is required and must be exactly that of the image [default: that of the image]
+    #[command(flatten)]
+    source: SourceArgs,
+    /// Volume size. For a raw pipe, it must be exact, and avoids a temporary file [default: that of the image]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: Option<u64>,
     /// Logical block size: 512 or 4096 [default: the one that the image needs]
@@ -96,10 +92,10 @@ fn send_image(
 
 /// Runs `ashlar volume import`.
 pub(super) fn import(args: &ImportArgs) -> Outcome {
-    let action = format!("importing {} as volume {}", args.path.display(), args.new.name);
+    let action = format!("importing {} as volume {}", args.source.display(), args.new.name);
     let failed = |error| Failure::file(&action, &error);
     let request = args.placement.apply(args.new.request()?);
-    let source = Source::open(&args.path, args.format, args.size).map_err(failed)?;
+    let source = Source::open(&args.source, args.size).map_err(failed)?;
     let size_bytes = args.size.unwrap_or(source.bytes);
     let block_size = source.block_size(args.block_size).map_err(failed)?;
     if size_bytes < source.bytes {
@@ -109,6 +105,10 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
         ));
     }
     let image_bytes = source.bytes;
+    let format = match source.compression {
+        Compression::None => source.format.to_string(),
+        compression => format!("{compression}-compressed {}", source.format),
+    };
     let (messages, queued) = mpsc::channel(QUEUED_MAX);
     let (report, mut reported) = oneshot::channel();
     // Not joined, because it may wait for a pipe after the call has failed.
@@ -131,7 +131,10 @@ pub(super) fn import(args: &ImportArgs) -> Outcome {
         0 => String::new(),
         bytes => format!(" and {} of zeroes after the image", format_bytes(bytes)),
     };
-    print_created(&volume, &format!("imported and verified, with {block_size}-byte blocks{padding}"))
+    print_created(
+        &volume,
+        &format!("imported from {format} and verified, with {block_size}-byte blocks{padding}"),
+    )
 }
 
 /// Writes the messages of an export. Returns the bytes of data, or `None` if they end before the image does.
