@@ -309,6 +309,8 @@ bugs! {
     LimitPerCore = "Q2",
     /// Background I/O ignores the load on its devices.
     UnthrottledBackground = "Q3",
+    /// The writes of imports and restores reserve no time on their devices.
+    UnpacedTransfer = "Q3",
     /// A new primary admits I/O without enforcing the volume's reservations.
     TakeoverIgnoresReservations = "R24",
     /// A reservation command completes before the target enforces its result.

@@ -11,8 +11,7 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::{SimBuffer, SimData};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{
-    BufferSource, ExtentReport, Footprint, Origin, ReadData, Retention, TailKind, TailRecord, Verdict,
-    ViewUsage,
+    BufferSource, ExtentReport, Footprint, ReadData, Retention, TailKind, TailRecord, Verdict, ViewUsage,
 };
 use ashlar_store::{
     Blocks, Checksum, Checksummer, Delta, EXTENT_BLOCKS, ExtentId, ExtentIndex, SegmentId, Version,
@@ -259,7 +258,7 @@ impl MemoryPeer {
             }
             UpdateKind::Empty => TailKind::Empty,
         };
-        if update.origin == Origin::Shard {
+        if update.origin.is_replicated() {
             assert!(
                 self.sequences.borrow_mut().insert(update.version.sequence),
                 "sequence number applied twice"
@@ -267,7 +266,7 @@ impl MemoryPeer {
             self.tail.borrow_mut().push(TailRecord {
                 extent: update.extent,
                 version: update.version,
-                origin: update.origin,
+                origin: update.origin.in_lane(),
                 kind,
             });
         }

@@ -127,14 +127,14 @@ impl<W: World> LocalPeer<W> {
     #[inline]
     fn change(&self, update: &Update<DataOf<W>>) -> Change {
         let extent = self.extent(update.extent);
-        Change { shard: self.slot, extent, version: update.version, origin: update.origin }
+        Change { shard: self.slot, extent, version: update.version, origin: update.origin.in_lane() }
     }
 
     /// Applies any update other than a write.
     async fn apply_without_data(&self, update: &Update<DataOf<W>>) -> Result<(), LaneError> {
         let change = self.change(update);
         // Repair and resync updates consume no sequence number, so a no-op needs no journal record.
-        let nothing_to_do = update.origin != Origin::Shard && !self.lane.contains(change.extent);
+        let nothing_to_do = !update.origin.is_replicated() && !self.lane.contains(change.extent);
         match (&update.kind, update.delta) {
             (UpdateKind::Write { .. }, _) => unreachable!("a write has data"),
             (UpdateKind::Empty, _) => self.lane.empty(self.slot, update.version).await,

@@ -113,7 +113,7 @@ impl_codec!(struct Version { epoch, sequence });
 impl_codec!(struct ExtentReport { index, last, needs_comparison });
 impl_codec!(struct TailRecord { extent, version, origin, kind });
 impl_codec!(struct ReplicaReport { condition, committed, base, tail, extents });
-impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization });
+impl_codec!(enum Origin { 0 => Shard, 1 => Copy, 2 => Equalization, 3 => Transfer });
 impl_codec!(enum Verdict { 0 => Valid, 1 => NotLanded, 2 => Corrupt });
 impl_codec!(enum Condition { 0 => Intact, 1 => Incomplete, 2 => Damaged });
 impl_codec!(enum TailKind { 0 => Write { blocks, checksums }, 1 => Zero { blocks }, 2 => Free, 3 => Empty });

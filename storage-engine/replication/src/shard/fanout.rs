@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use ashlar_io::{Bug, World};
 use ashlar_store::ExtentIndex;
-use ashlar_store::lane::Origin;
 use smallvec::SmallVec;
 
 use super::error::ShardError;
@@ -334,7 +333,7 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
         }
         let Some((lock, job)) = this.running.take() else { return Poll::Pending };
         lock.clear_pending();
-        if matches!(&*job, Job::Update(update) if update.origin != Origin::Shard) {
+        if matches!(&*job, Job::Update(update) if !update.origin.is_replicated()) {
             shard.record_repair();
         }
         if !this.has_succeeded() || shard.demoted_by().is_some() {

@@ -33,6 +33,7 @@ mod revert;
 mod roles;
 mod state;
 mod tracking;
+mod transfer;
 mod undo;
 mod verification;
 mod view_repair;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_io::trace::Stage;
 use ashlar_store::Version;
-use ashlar_store::lane::Origin;
 use pin_project_lite::pin_project;
 
 use crate::member::{Role, UpdateGuard};
@@ -42,7 +41,7 @@ impl<D> Job<D> {
     /// Returns the update if it goes to all replicas and therefore consumes a sequence number (PROTOCOL S3).
     pub(super) fn replicated(&self) -> Option<&Update<D>> {
         match self {
-            Job::Update(update) if update.origin == Origin::Shard => Some(update),
+            Job::Update(update) if update.origin.is_replicated() => Some(update),
             _ => None,
         }
     }

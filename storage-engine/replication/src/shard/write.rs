@@ -63,13 +63,14 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         lock: RangeLock,
         extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
+        origin: Origin,
         traced: &mut Option<Traced>,
     ) -> Fanout<'_, W, P> {
         let DeltaExtent { delta, index: extent } = extent;
         debug_assert!(self.demoted_by().is_none(), "a demoted primary starts no update");
         let version = self.versions.assign();
         // An update is large, so it is moved to its final place before anything borrows it.
-        let job = self.share(Job::Update(Update { extent, delta, version, origin: Origin::Shard, kind }));
+        let job = self.share(Job::Update(Update { extent, delta, version, origin, kind }));
         let update = job.replicated().expect("the update has the shard's next version");
         if let UpdateKind::Write { .. } = &update.kind {
             self.mark_present(extent);
@@ -107,12 +108,23 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         extent: DeltaExtent,
         kind: UpdateKind<DataOf<W>>,
     ) -> Result<CompletedUpdate, ShardError> {
+        self.replicate_as(Origin::Shard, lock, extent, kind).await
+    }
+
+    /// Like [`Self::replicate`], with either origin of replicated updates.
+    pub(super) async fn replicate_as(
+        self: &Rc<Self>,
+        origin: Origin,
+        lock: RangeLock,
+        extent: DeltaExtent,
+        kind: UpdateKind<DataOf<W>>,
+    ) -> Result<CompletedUpdate, ShardError> {
         self.check_primary()?;
         // Snapshots and ancestors keep their data in the extent (SNAPSHOTS H4).
         let frees = matches!(kind, UpdateKind::Free) && !self.inherits(extent);
         let blocks = lock.blocks();
         let mut traced = None;
-        let outcome = self.start_update(lock, extent, kind, &mut traced).await;
+        let outcome = self.start_update(lock, extent, kind, origin, &mut traced).await;
         let lock = match outcome {
             FanoutOutcome::Completed(lock) => lock,
             FanoutOutcome::Failed(_, error) => return Err(error),
@@ -130,7 +142,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     }
 
     /// Like [`Self::in_head`], after any cut that is in progress.
-    async fn writable_head(&self, extent: ExtentIndex) -> Result<DeltaExtent, ShardError> {
+    pub(super) async fn writable_head(&self, extent: ExtentIndex) -> Result<DeltaExtent, ShardError> {
         self.wait_for_cut().await;
         self.in_head(extent)
     }
@@ -286,7 +298,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         shard.check_primary()?;
         let head = shard.in_head(extent)?;
         let kind = shard.write_update(extent, blocks, data);
-        let rollback = match shard.start_update(lock, head, kind, &mut traced).await {
+        let rollback = match shard.start_update(lock, head, kind, Origin::Shard, &mut traced).await {
             FanoutOutcome::Completed(_lock) => {
                 if let Some(traced) = &traced {
                     traced.end(&shard.world, Stage::Shard);
@@ -347,6 +359,15 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
 
     /// Zeroes blocks, or frees the extent if the range covers all of it.
     pub async fn clear(&self, extent: ExtentIndex, blocks: Blocks) -> Result<(), ShardError> {
+        self.clear_as(Origin::Shard, extent, blocks).await
+    }
+
+    pub(super) async fn clear_as(
+        &self,
+        origin: Origin,
+        extent: ExtentIndex,
+        blocks: Blocks,
+    ) -> Result<(), ShardError> {
         debug_assert!(self.0.owns(extent), "a discard is routed to the shard that orders its extent");
         let lock = self.0.lock(extent, blocks, LockMode::Exclusive).await;
         if !self.0.present.contains(extent) {
@@ -356,6 +377,6 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         }
         let head = self.0.writable_head(extent).await?;
         let kind = if blocks == Blocks::ALL { UpdateKind::Free } else { UpdateKind::Zero(blocks) };
-        self.0.replicate(lock, head, kind).await.map(drop)
+        self.0.replicate_as(origin, lock, head, kind).await.map(drop)
     }
 }

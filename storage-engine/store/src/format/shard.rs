@@ -25,4 +25,22 @@ pub enum Origin {
     /// A copy that may restore an acknowledged write during a takeover, and so may exceed the space limit (SNAPSHOTS
     /// H6). The journal records it as a [`Self::Copy`].
     Equalization,
+    /// A replicated change of an import or restore, which is background I/O (PROTOCOL Q3). Lanes get it as a
+    /// [`Self::Shard`].
+    Transfer,
+}
+
+impl Origin {
+    /// Returns whether the change goes to all replicas, and has a sequence number of its own.
+    #[inline]
+    pub fn is_replicated(self) -> bool {
+        matches!(self, Self::Shard | Self::Transfer)
+    }
+
+    /// Returns the origin under which a lane applies the change.
+    #[inline]
+    #[must_use]
+    pub fn in_lane(self) -> Self {
+        if self == Self::Transfer { Self::Shard } else { self }
+    }
 }

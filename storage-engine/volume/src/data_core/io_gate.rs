@@ -54,6 +54,31 @@ pub(super) fn request_failed<C: ServerCalls>(
     error.into()
 }
 
+async fn execute_in_background<C: GateCalls>(
+    volume: &OpenVolume<C>,
+    piece: &Piece,
+    request: &RequestOf<C>,
+) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+    debug_assert!(piece.is_aligned(), "transfers have whole blocks");
+    let Some(shard) = volume.shards.shard(piece.segment, piece.shard) else {
+        return volume.execute_unwritten(piece.segment, request).await;
+    };
+    let blocks = piece.range.blocks;
+    let result = match request {
+        ShardRequest::Read => shard.read_in_background(piece.extent, blocks).await.map(|read| match read {
+            ReadData::Zeroes => ShardResponse::Done,
+            ReadData::Buffer(buffer) => ShardResponse::Blocks(buffer),
+        }),
+        ShardRequest::Write(data, _) | ShardRequest::PartialWrite(data, _) => {
+            shard.write_in_background(piece.extent, blocks, data.clone()).await.map(|()| ShardResponse::Done)
+        }
+        ShardRequest::Clear(_) => {
+            shard.clear_in_background(piece.extent, blocks).await.map(|()| ShardResponse::Done)
+        }
+    };
+    result.map_err(|error| request_failed(volume, error))
+}
+
 /// The queue ID of requests that do not come from a host.
 const INTERNAL_QUEUE: u64 = 0;
 
@@ -345,6 +370,32 @@ impl<C: GateCalls> IoGate<C> {
                 };
                 Box::pin(self.wait_for_retry(error, piece.segment, generation, &mut failing_since)).await?;
             }
+        }
+    }
+
+    /// Like [`Self::submit`], for whole blocks of an import or restore, on the core that owns their shard. They are
+    /// paced as background I/O instead of being queued (PROTOCOL Q3), and are durable only after a flush.
+    pub(crate) async fn submit_in_background(
+        &self,
+        volume: &OpenVolume<C>,
+        piece: &Piece,
+        request: &RequestOf<C>,
+    ) -> Result<ShardResponse<BufferOf<C>>, IoError> {
+        let mut failing_since = None;
+        loop {
+            let generation = self.generation.get();
+            // The first write to a segment may give its shards other owners.
+            if self.route.borrow().owner(piece.segment, piece.shard) != Some(self.core_id) {
+                return Err(IoError::NotReady);
+            }
+            let error = match execute_in_background(volume, piece, request).await {
+                Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
+                Ok(ShardResponse::Blocks(mut blocks)) => {
+                    return self.unseal(piece, &mut blocks).map(|()| ShardResponse::Blocks(blocks));
+                }
+                result => return result,
+            };
+            self.wait_for_retry(error, piece.segment, generation, &mut failing_since).await?;
         }
     }
 

@@ -1,8 +1,7 @@
 //! Reads and writes of volume data for the control side: imports, exports, backups and restores.
 //!
 //! A request is split into pieces, and each core gets those of the shards that it owns. Unlike host I/O, it is bound
-//! to one primary epoch. Reads of snapshots are paced as background work (PROTOCOL Q3). Requests for the head take the
-//! volume's share of the fair queues like a host's, so pacing would slow them down in favor of themselves.
+//! to one primary epoch. It is paced as background work (PROTOCOL Q3).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -110,7 +109,7 @@ async fn execute<C: CoreCalls>(
                 }
                 _ => ShardRequest::Read,
             };
-            Box::pin(gate.submit(&piece, &request, None)).await?
+            Box::pin(gate.submit_in_background(volume, &piece, &request)).await?
         }
     };
     let data = if let ShardResponse::Blocks(buffer) = response { buffer.to_vec() } else { Vec::new() };

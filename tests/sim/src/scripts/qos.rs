@@ -11,10 +11,13 @@ use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{DeviceSettings, Latency};
 use ashlar_volume::data_core::{Durability, ShardRequest};
+use ashlar_volume::{DataRange, Transfer};
+use futures_util::{StreamExt as _, stream};
 
 use crate::cluster::Process;
 use crate::controller::Controller;
 use crate::harness::Harness;
+use crate::rpc::run_in;
 
 /// The part of each extent that loads use, in blocks. The model covers only earlier blocks.
 const FIRST_BLOCK: u64 = 64;
@@ -238,4 +241,57 @@ pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
         format!("median {alone:?} alone, {during:?} in a {elapsed:?} rebuild (Q3)"),
     )
     .await;
+}
+
+/// Writes the blocks that loads use as a restore does, and returns how long that took.
+async fn transfer(h: &Harness, volume: VolumeId) -> Duration {
+    const REQUEST_BLOCKS: u64 = 240;
+    const REQUEST_BYTES: u64 = REQUEST_BLOCKS * BLOCK_BYTES as u64;
+    let process = primary_of(h, volume);
+    let agent = Rc::clone(process.agent.get().expect("the node has started"));
+    let epoch = h.cluster.state().volumes[&volume].primary_epoch;
+    let starts = (0..extents(h, volume)).flat_map(|extent| {
+        let first = extent * EXTENT_BYTES + FIRST_BLOCK * BLOCK_BYTES as u64;
+        (0..LOAD_BLOCKS / REQUEST_BLOCKS).map(move |index| first + index * REQUEST_BYTES)
+    });
+    let started = h.cluster.world.now();
+    let writes = stream::iter(starts).for_each_concurrent(8, move |start| {
+        let agent = Rc::clone(&agent);
+        async move {
+            let data = vec![1; REQUEST_BYTES as usize].into();
+            let ranges = vec![DataRange { range: start..start + REQUEST_BYTES, data }];
+            let written = agent.engine().transfers().transfer(volume, epoch, Transfer::Write, ranges).await;
+            written.expect("I/O succeeds without faults");
+        }
+    });
+    run_in(&process.world, writes).await.expect("the node keeps running");
+    h.cluster.world.now().since(started)
+}
+
+/// A restore has the speed of idle drives, and leaves a light writer half of its IOPS on those of both replicas.
+pub(super) async fn restore_beside_busy_volume(h: &Harness) {
+    // The writer does not follow a switchover.
+    let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
+    let is_paused = h.operator.propose(Command::UpdateRebalance { update }).await;
+    h.ensure(is_paused, "failed to pause rebalancing").await;
+    let busy = h.volume_id();
+    fill(h, busy).await;
+    let volume = create_volume(h, 2, 32).await;
+    h.sleep_ms(2000).await;
+    let idle = transfer(h, volume).await;
+    // The drives need 1.95 s for these 120 MiB.
+    check(h, idle <= Duration::from_millis(2150), format!("a restore took {idle:?} on idle drives (Q3)"))
+        .await;
+    let loads = [start(h, busy, Load { depth: 1, ..WRITER })];
+    h.sleep_ms(1000).await;
+    let alone = measure(h, &loads).await[0];
+    loads[0].take();
+    // The throttle takes about 1.5 s to find the rate, so a single pass would mostly measure that.
+    let mut elapsed = Duration::ZERO;
+    for _ in 0..3 {
+        elapsed += transfer(h, volume).await;
+    }
+    let during = loads[0].borrow().len() as f64 / elapsed.as_secs_f64();
+    let result = format!("{alone} IOPS alone, {during:.0} beside a restore of {elapsed:?} (Q3)");
+    check(h, during >= alone / 2.0 && elapsed <= 3 * 3 * idle, result).await;
 }
