@@ -285,6 +285,8 @@ bugs! {
     QuotaOmitsRewrite = "F6",
     /// Volumes with thin snapshots allocate the space that is guaranteed to other volumes.
     IgnoreSpaceLimit = "F9",
+    /// A write fails for lack of space while the snapshots of backups have yet to be released.
+    FailWriteBeforeRelease = "B16",
     /// The shared limit keeps a takeover from restoring a write that a replica has lost with its cache.
     LimitEqualization = "H6",
     /// A deleted ancestor is freed while its deleted clone can still be read.

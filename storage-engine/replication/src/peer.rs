@@ -283,7 +283,7 @@ pub enum PeerError {
     #[error("no space for extent {extent}")]
     NoSpace {
         extent: ExtentIndex,
-        /// Whether a shard move is expected to free space (PROTOCOL V6).
+        /// Whether a shard move or the release of a snapshot is expected to free space (PROTOCOL V6).
         is_temporary: bool,
     },
     /// The backing file system or the lane is full. The request had no effect.

@@ -34,7 +34,7 @@ pub(crate) async fn fill(cluster: &Cluster, machines: &[Rc<Machine>], duration: 
         let state = cluster.state();
         let volumes = state.volumes.iter().filter(|(_, volume)| volume.history.uses_shared_space());
         let thin = VolumeSet { volumes: volumes.map(|(id, _)| *id).collect(), provisioned_bytes: 0 };
-        let policy = SharingPolicy { limit_bytes: 0, thin, formerly_thin: VolumeSet::default() };
+        let policy = SharingPolicy { limit_bytes: 0, thin, ..SharingPolicy::default() };
         let policies = BTreeMap::from_iter(state.pools.keys().map(|pool| (*pool, policy.clone())));
         join_all(machines.iter().map(|machine| set_policies(machine, policies.clone()))).await;
         cluster.world.sleep(INTERVAL).await;

@@ -1,6 +1,7 @@
 //! Wires the parts together, starts their tasks, and passes each request to the part that serves it.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -143,7 +144,10 @@ impl<E: Environment> Agent<E> {
         let mut collector = GarbageCollector::new(&self.node, &self.volumes, &self.replicas);
         self.repeat(Task::Devices, async |agent| agent.devices.reconcile().await);
         self.repeat(Task::ShardMoves, async |agent| reconcile_moves(&agent.node).await);
-        self.repeat(Task::SharedSpace, async |agent| limit_shared_space(&agent.node, &agent.reporter).await);
+        let mut releasing = BTreeSet::new();
+        self.repeat(Task::SharedSpace, async move |agent| {
+            limit_shared_space(&agent.node, &agent.reporter, &mut releasing).await
+        });
         self.repeat(Task::GarbageCollection, async move |_| collector.collect().await);
         let agent = Rc::clone(self);
         self.node.spawn(async move {

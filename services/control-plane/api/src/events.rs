@@ -228,6 +228,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             state::SnapshotEvent::Created => EventType::SnapshotCreated,
             state::SnapshotEvent::Aborted(_) => EventType::SnapshotAborted,
             state::SnapshotEvent::Deleted => EventType::SnapshotDeleted,
+            state::SnapshotEvent::Released => EventType::SnapshotReleased,
         },
         EventKind::Integrity { change, .. } => integrity_event_type(*change),
         EventKind::Primary { from, to, cause, .. } => {

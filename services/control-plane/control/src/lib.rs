@@ -46,6 +46,7 @@ pub mod scheduler;
 pub mod state;
 pub mod takeover;
 
+mod backup_space;
 mod connectivity;
 #[cfg(test)]
 mod fixture;

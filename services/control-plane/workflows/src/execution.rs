@@ -65,6 +65,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
             | SnapshotError::TooManyClones { .. } => Reason::SnapshotLimit,
             SnapshotError::NoSpace { .. }
             | SnapshotError::NoHeadroom { .. }
+            | SnapshotError::NoSpaceForBackup { .. }
             | SnapshotError::FamilyTooLarge { .. } => Reason::NoSpace,
             SnapshotError::NoPrimary(_) | SnapshotError::SourceNotInSync { .. } => Reason::NotInSync,
             SnapshotError::Pending { .. } | SnapshotError::Reverting(_) => Reason::SnapshotBusy,

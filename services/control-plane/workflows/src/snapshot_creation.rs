@@ -10,7 +10,7 @@ use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{
-    ANCESTORS_MAX, AbortCause, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
+    ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
 };
 use ashlar_control::{ClusterView, Command};
 use ashlar_proto::reason::Reason;
@@ -205,6 +205,9 @@ impl<C: Client> Workflows<'_, C> {
         };
         for id in volumes {
             view.check_headroom(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+            if name.starts_with(BACKUP_PREFIX) {
+                view.check_backup_space(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+            }
         }
         let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };

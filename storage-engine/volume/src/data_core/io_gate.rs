@@ -32,7 +32,7 @@ use crate::task::until;
 /// a retryable error first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request is retried while shard moves free space. Also shorter than the host's timeout.
+/// How long a request is retried while space is being freed. Also shorter than the host's timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -49,8 +49,8 @@ pub enum IoError {
     /// A device is full.
     #[error("no space left")]
     NoSpace,
-    /// A device is full, but a shard move is freeing space. The host should retry on this path.
-    #[error("waiting for a shard move to free space")]
+    /// A device is full, but space is being freed. The host should retry on this path.
+    #[error("waiting for space to be freed")]
     AwaitingSpace,
     /// No replica has valid data.
     #[error("unrecovered read error")]

@@ -47,7 +47,7 @@ impl<C: ServerCalls> OpenVolume<C> {
         }));
     }
 
-    /// Records that a write has been waiting for a shard move to free space, unless the wait is still brief.
+    /// Records that a write has been waiting for space to be freed, unless the wait is still brief.
     pub(super) fn record_space_wait(&self, segment: SegmentIndex, waited: Duration) {
         if waited >= STALLED_AFTER {
             let cause = IoError::AwaitingSpace.to_string();

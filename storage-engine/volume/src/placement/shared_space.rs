@@ -37,6 +37,8 @@ pub struct SharingPolicy {
     pub thin: VolumeSet,
     /// The volumes that had some. They have their guarantee again, unless the others have used that space meanwhile.
     pub formerly_thin: VolumeSet,
+    /// Whether writes that find no space wait for the release of snapshots, instead of failing (BACKUP B16).
+    pub expects_space: bool,
 }
 
 /// The use of the space that a pool's volumes without a guarantee share.
@@ -53,7 +55,7 @@ pub struct SharedUsage {
 impl SharingPolicy {
     /// Returns the volumes without a guarantee and their usage, given the bytes that each volume has allocated.
     fn resolve(self, allocated: &BTreeMap<VolumeId, u64>) -> (BTreeSet<VolumeId>, SharedUsage) {
-        let Self { mut limit_bytes, mut thin, formerly_thin } = self;
+        let Self { mut limit_bytes, mut thin, formerly_thin, .. } = self;
         let used = |set: &VolumeSet| set.volumes.iter().filter_map(|id| allocated.get(id)).sum::<u64>();
         if used(&thin) + formerly_thin.provisioned_bytes <= limit_bytes {
             limit_bytes -= formerly_thin.provisioned_bytes;
@@ -107,16 +109,18 @@ impl<P: Platform> SharedSpace<P> {
         let mut limits = BTreeMap::new();
         let mut usages = BTreeMap::new();
         for (pool, policy) in policies {
+            let expects_space = policy.expects_space;
             let (volumes, usage) = policy.resolve(allocated.get(&pool).unwrap_or(&BTreeMap::new()));
-            if volumes.is_empty() {
+            if !volumes.is_empty() {
+                usages.insert(pool, usage);
+            } else if !expects_space {
                 continue;
             }
             let remaining_extents = previous.remove(&pool).unwrap_or_default().remaining_extents;
             let measured =
                 (usage.limit_bytes / EXTENT_BYTES) as i64 - (usage.used_bytes / EXTENT_BYTES) as i64;
             remaining_extents.fetch_add(measured - before.get(&pool).unwrap_or(&0), Relaxed);
-            limits.insert(pool, SpaceLimit { volumes: Arc::new(volumes), remaining_extents });
-            usages.insert(pool, usage);
+            limits.insert(pool, SpaceLimit { volumes: Arc::new(volumes), remaining_extents, expects_space });
         }
         let by_device =
             map.devices().iter().filter_map(|(id, device)| Some((*id, limits.get(&device.pool)?.clone())));
@@ -161,7 +165,12 @@ mod tests {
         let thin = VolumeId(Uuid::from_u128(1));
         let former = VolumeId(Uuid::from_u128(2));
         let set = |volume| VolumeSet { volumes: [volume].into(), provisioned_bytes: 40 };
-        let policy = SharingPolicy { limit_bytes: 100, thin: set(thin), formerly_thin: set(former) };
+        let policy = SharingPolicy {
+            limit_bytes: 100,
+            thin: set(thin),
+            formerly_thin: set(former),
+            expects_space: false,
+        };
         let resolve = |bytes| {
             let (volumes, usage) = policy.clone().resolve(&[(thin, bytes), (former, 5)].into());
             (volumes.len(), usage.used_bytes, usage.limit_bytes)

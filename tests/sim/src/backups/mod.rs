@@ -6,12 +6,14 @@
 //! | `client` | a node's access to the workflows that move data |
 //! | `model`, `checker` | every complete backup equals its snapshot, and keeps its objects |
 //! | `operations` | random requests, and the final check for leaked objects |
+//! | `steps` | backups in scripts |
 
 mod bucket;
 mod checker;
 mod client;
 mod model;
 mod operations;
+mod steps;
 mod store;
 
 use std::cell::{Cell, RefCell};

@@ -71,7 +71,7 @@ impl Cluster {
 
 impl Operator {
     /// Runs a request on a random node. Returns its result if it is known to have succeeded.
-    async fn on_node<T: 'static>(
+    pub(super) async fn on_node<T: 'static>(
         &self,
         request: impl AsyncFnOnce(Workflows<'_, NodeClient>) -> Result<T, Status> + 'static,
     ) -> Option<T> {
@@ -150,6 +150,7 @@ impl Operator {
             }
             10 if may_add => self.import_image(random),
             11 if !snapshots.is_empty() => self.export_image(*random.pick(&snapshots)),
+            23 => self.release_backup_snapshot(&state, random),
             choice => {
                 let mut request = CreateBackupRequest {
                     target,
@@ -170,6 +171,17 @@ impl Operator {
                 });
             }
         }
+    }
+
+    /// Releases a snapshot at any stage of its backup, as the leader does when a pool runs short.
+    fn release_backup_snapshot(self: &Rc<Self>, state: &State, random: &mut Random) {
+        let snapshots = Vec::from_iter(state.releasable_snapshots());
+        let Some(&snapshot) = snapshots.get(random.index(snapshots.len().max(1))) else { return };
+        let Some(&pool) = state.pools.keys().next() else { return };
+        self.spawn(format!("release {snapshot:?}"), async move |operator| {
+            operator.cluster.simulation.cover("snapshots of backups released");
+            operator.change_backups(BackupChange::ReleaseSnapshot { snapshot, pool }).await;
+        });
     }
 
     fn existing_backups(&self) -> Vec<BackupName> {

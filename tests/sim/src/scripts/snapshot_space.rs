@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use ashlar_agent::{AgentError, ViewSpace};
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
+use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{EXTENT_BYTES, Provisioning};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_store::EXTENT_BLOCKS;
@@ -40,10 +41,9 @@ async fn make_thin(h: &Harness) {
     h.ensure(h.operator.change(change).await, "failed to make the snapshots thin").await;
 }
 
-/// Thin snapshots use up their pools. Only writes to their own volume fail, until they are deleted (SNAPSHOTS F9).
-pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
+/// Makes the snapshots of the volume thin, and returns a new volume that takes nearly all the rest of its pools.
+async fn leave_one_extent(h: &Harness) -> VolumeId {
     let thin = h.volume_id();
-    let mut snapshots = Vec::new();
     make_thin(h).await;
     let capacity = h.cluster.state().pools.values().map(|pool| pool.capacity_bytes).min().unwrap_or(0);
     // One extent is spare. After a snapshot, each shard needs another for its first pack.
@@ -51,6 +51,14 @@ pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
     let neighbor = h.create_volume(Setup { extents, shard_extents: extents, ..PAIR }).await;
     h.settle().await;
     h.select(thin);
+    neighbor
+}
+
+/// Thin snapshots use up their pools. Only writes to their own volume fail, until they are deleted (SNAPSHOTS F9).
+pub(super) async fn snapshots_fill_the_pool(h: &Harness) {
+    let thin = h.volume_id();
+    let mut snapshots = Vec::new();
+    let neighbor = leave_one_extent(h).await;
     h.overwrite().await;
     snapshots.push(h.snapshot().await);
     h.sleep_ms(3000).await;
@@ -88,4 +96,22 @@ pub(super) async fn snapshots_grow_during_a_drain(h: &Harness) {
     h.write(primary, 0).await;
     h.operator.propose(limit(None)).await;
     wait_for_removal(h, &drive).await;
+}
+
+/// A write that finds the pool full waits until the snapshot of the last backup has been released (BACKUP B16).
+pub(super) async fn backup_gives_way_to_writes(h: &Harness) {
+    h.start_backups().await;
+    let neighbor = leave_one_extent(h).await;
+    h.overwrite().await;
+    h.back_up(h.volume_id()).await;
+    h.sleep_ms(3000).await;
+    h.ensure(h.volume().history.snapshots.len() == 1, "the base was released while the pool had space").await;
+    for block in [0, u64::from(EXTENT_BLOCKS)] {
+        let result = h.path(h.primary().await).write(block..block + 1, h.value()).await;
+        h.ensure(result.is_ok(), &format!("the write returned {result:?} (B16)")).await;
+    }
+    h.ensure(h.volume().history.snapshots.is_empty(), "the base was not released").await;
+    h.verify().await;
+    h.select(neighbor);
+    h.delete_volume().await;
 }

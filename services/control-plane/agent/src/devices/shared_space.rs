@@ -1,10 +1,11 @@
 //! Derives the limit on volumes with thin snapshots from the cluster state, and reports their usage (SNAPSHOTS F9).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_control::ids::PoolId;
+use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::report::SharedSpace;
 use ashlar_control::state::State;
+use ashlar_io::Bug;
 use ashlar_volume::{SharedUsage, SharingPolicy};
 
 use crate::environment::Environment;
@@ -33,9 +34,22 @@ fn limit_bytes<E: Environment>(
     Some(capacity_bytes.saturating_sub(pool.provisioned_bytes.saturating_sub(own_bytes)))
 }
 
+/// Updates the set of volumes that give space back if a pool runs short. They have snapshots of backups, or have yet to
+/// reclaim the last of those (BACKUP B16).
+fn update_releasing(state: &State, releasing: &mut BTreeSet<VolumeId>) {
+    releasing.retain(|id| {
+        state.volumes.get(id).is_some_and(|volume| {
+            volume.primary.is_some() && volume.history.reported_revision != volume.history.revision
+        })
+    });
+    releasing.extend(state.releasable_snapshots().map(|snapshot| snapshot.volume));
+}
+
+/// Applies the limits. `releasing` must be kept between calls, and starts empty.
 pub(crate) async fn limit_shared_space<E: Environment>(
     node: &LocalNode<E>,
     reporter: &Reporter<E>,
+    releasing: &mut BTreeSet<VolumeId>,
 ) -> Result<(), AgentError> {
     let state = node.env().read_local().await?.state;
     let local = node.engine().state()?;
@@ -64,7 +78,17 @@ pub(crate) async fn limit_shared_space<E: Environment>(
     let limited = policies.into_iter().filter_map(|(pool, policy)| {
         Some((pool, SharingPolicy { limit_bytes: limit_bytes(node, &state, pool, &policy)?, ..policy }))
     });
-    let usages = node.engine().shared_space().limit_shared_space(limited.collect()).await?.into_iter();
+    let mut limited = BTreeMap::from_iter(limited);
+    if !node.bug(Bug::FailWriteBeforeRelease) {
+        update_releasing(&state, releasing);
+    }
+    let local_releasing = releasing.iter().filter(|id| local.replicas.contains_key(*id));
+    for volume in local_releasing.filter_map(|id| state.volumes.get(id)) {
+        for pool in volume.pools().intersection(&pools) {
+            limited.entry(*pool).or_default().expects_space = true;
+        }
+    }
+    let usages = node.engine().shared_space().limit_shared_space(limited).await?.into_iter();
     let reported = usages.map(|(pool, SharedUsage { limit_bytes, used_bytes, provisioned_bytes })| {
         let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
         (pool, SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes })

@@ -2,6 +2,7 @@
 
 mod adoption;
 mod backup_changes;
+mod backup_space;
 mod backups;
 mod batches;
 pub(crate) mod clones;

@@ -291,7 +291,12 @@ pub(super) fn delete(
 }
 
 pub(super) fn delete_ready(state: &mut State, id: VolumeId, layer: Layer) {
-    record_event(state, id, layer, SnapshotEvent::Deleted);
+    remove_ready(state, id, layer, SnapshotEvent::Deleted);
+}
+
+/// Deletes a ready snapshot, and records the reason as `event`.
+pub(super) fn remove_ready(state: &mut State, id: VolumeId, layer: Layer, event: SnapshotEvent) {
+    record_event(state, id, layer, event);
     hide(state, id, layer, AbortCause::Deleted);
     collect(state, [id]);
 }

@@ -3,7 +3,7 @@
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{SeriesId, VolumeId};
+use crate::ids::{PoolId, SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
     BackupTarget, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob, SeriesKey,
@@ -53,6 +53,12 @@ pub enum BackupChange {
         id: SeriesId,
         change: SeriesChange,
     },
+    /// Deletes a snapshot that a backup has taken, and fails the pending backups that still have to read it.
+    ReleaseSnapshot {
+        snapshot: SnapshotRef,
+        /// The pool that is running out of space.
+        pool: PoolId,
+    },
     /// Keeps hosts from a volume. Valid only in the batch that creates it.
     Populate {
         volume: VolumeId,
@@ -88,6 +94,7 @@ impl BackupChange {
             Self::Start { schedule, .. } => schedule.is_some(),
             Self::RemoveTarget { .. }
             | Self::SetSchedule { .. }
+            | Self::ReleaseSnapshot { .. }
             | Self::Populate { .. }
             | Self::Promote { .. } => false,
         }

@@ -27,6 +27,7 @@ pub use crate::state::{ConditionKey, Object};
 pub use condition::Condition;
 pub use kind::{Kind, Severity};
 pub use observation::Observation;
+pub(crate) use storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 pub use volumes::{VolumeHealth, adoption_condition};
 
 use crate::ClusterView;

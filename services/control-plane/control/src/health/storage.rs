@@ -6,10 +6,10 @@ use crate::report::PoolUsage;
 use crate::{ClusterView, State};
 
 /// Free space below which a pool is nearly full. Leaves time to add a device.
-pub(super) const NEAR_FULL_FREE_PERCENT: u64 = 10;
+pub(crate) const NEAR_FULL_FREE_PERCENT: u64 = 10;
 
 /// Free space below which writes are about to fail.
-pub(super) const FULL_FREE_PERCENT: u64 = 3;
+pub(crate) const FULL_FREE_PERCENT: u64 = 3;
 
 /// Describes how to extend a pool. Without `--pool`, the device may go to another.
 fn add_device(state: &State, pool: PoolId) -> String {

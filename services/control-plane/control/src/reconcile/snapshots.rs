@@ -1,5 +1,5 @@
 //! Takes scheduled snapshots, deletes expired ones, aborts those that stay pending, and starts flattens and copies
-//! (CONTROL C32, C35, C38, C48, C50).
+//! (CONTROL C32, C35, C38, C48, C50). Also releases those of backups when a pool runs short (BACKUP B16).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,6 @@ use super::{flatten, snapshot_copies};
 use crate::apply::{SnapshotError, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, Layer, SnapshotId, VolumeId};
-use crate::report::SharedSpace;
 use crate::state::{AbortCause, Schedule, SnapshotKey, SnapshotRef, SnapshotState, State};
 use crate::{ClusterView, Command, Rejection};
 
@@ -20,9 +19,6 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long a temporary snapshot may be ready. The call that took it needs it for only one more command.
 const TEMPORARY_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The share of a pool's shared space that must be free for the bases of backups to be kept.
-const BASE_FREE_PERCENT_MIN: u64 = 5;
 
 /// Time between two attempts of one schedule. A failed attempt may have paused writes.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -74,6 +70,7 @@ impl Reconciler for Snapshots {
             .values()
             .any(|volume| volume.history.cut.is_some() || !volume.history.schedules.is_empty());
         let mut plan = Plan { is_waiting, ..Plan::default() };
+        plan_releases(view, &mut plan);
         self.plan_removals(view, elapsed, &mut plan);
         plan.commands.extend(flatten::plan(view));
         snapshot_copies::plan(view, &mut self.unused_copies, elapsed, ids, &mut plan);
@@ -97,14 +94,13 @@ impl Snapshots {
         let temporary = state
             .find_snapshots(SnapshotKey::Temporary)
             .filter(|(.., item)| item.state == SnapshotState::Ready);
-        let ExpendableSnapshots { unused, bases } = backup_snapshots(view);
         let temporary = temporary.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
-        let temporary = Vec::from_iter(temporary.chain(unused));
+        let temporary = Vec::from_iter(temporary.chain(unused_backup_snapshots(state)));
         plan.is_waiting |= !temporary.is_empty();
         let abandoned = self.temporary.update(temporary, elapsed, TEMPORARY_TIMEOUT).into_iter();
         let delete =
             |SnapshotRef { volume, snapshot }| SnapshotChange::Delete { snapshot, volume: Some(volume) };
-        let abandoned = abandoned.chain(bases).map(delete);
+        let abandoned = abandoned.map(delete);
         let expired = expired(state, self.settled.as_ref());
         if expired.is_empty() {
             self.settled = Some(state.clone());
@@ -160,33 +156,21 @@ impl Snapshots {
     }
 }
 
-/// The snapshots of backups that can be deleted.
-struct ExpendableSnapshots {
-    /// Nothing needs these.
-    unused: Vec<SnapshotRef>,
-    /// The bases of future backups in pools that are about to fill up. Without its base, the next backup is full
-    /// (BACKUP B6).
-    bases: Vec<SnapshotRef>,
+/// Returns the snapshots of backups and standbys that nothing needs (BACKUP B6).
+fn unused_backup_snapshots(state: &State) -> impl Iterator<Item = SnapshotRef> {
+    state
+        .find_snapshots(SnapshotKey::Backup)
+        .filter(|(.., item)| item.state == SnapshotState::Ready)
+        .map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id })
+        .filter(|snapshot| !state.is_snapshot_in_use(*snapshot) && !state.is_backup_base(*snapshot))
 }
 
-fn backup_snapshots(view: ClusterView<'_>) -> ExpendableSnapshots {
-    let state = view.state;
-    let ready =
-        state.find_snapshots(SnapshotKey::Backup).filter(|(.., item)| item.state == SnapshotState::Ready);
-    let idle = ready.map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id });
-    let (mut bases, unused): (Vec<_>, _) = idle
-        .filter(|snapshot| !state.is_snapshot_in_use(*snapshot))
-        .partition(|snapshot| state.is_backup_base(*snapshot));
-    let is_filling = |pool| {
-        let free_percent = |space: SharedSpace| {
-            space.limit_bytes.saturating_sub(space.used_bytes) / (space.limit_bytes / 100).max(1)
-        };
-        view.shared_space(pool).is_some_and(|space| free_percent(space) < BASE_FREE_PERCENT_MIN)
-    };
-    bases.retain(|base| {
-        state.volumes.get(&base.volume).is_some_and(|volume| volume.pools().into_iter().any(is_filling))
-    });
-    ExpendableSnapshots { unused, bases }
+/// Releases the snapshots of backups in pools that are running out of space (BACKUP B16).
+fn plan_releases(view: ClusterView<'_>, plan: &mut Plan) {
+    // Pools fill up without a change of the state.
+    plan.is_waiting |= view.state.releasable_snapshots().next().is_some();
+    let releases = view.backup_releases().into_iter().take(DELETIONS_MAX);
+    plan.commands.extend(releases.map(|change| Command::ChangeBackups { change: Box::new(change) }));
 }
 
 /// Names a scheduled snapshot. Every leader derives the same name, so a repeated proposal takes no second snapshot.
@@ -226,6 +210,8 @@ fn expired(state: &State, settled: Option<&State>) -> Vec<SnapshotChange> {
     deletions
 }
 
+#[cfg(test)]
+mod backup_tests;
 #[cfg(test)]
 mod checker;
 #[cfg(test)]

@@ -218,6 +218,8 @@ pub enum SnapshotEvent {
     Aborted(AbortCause),
     /// The snapshot was deleted.
     Deleted,
+    /// A snapshot that a backup had taken was deleted to make room for host writes (BACKUP B16).
+    Released,
 }
 
 impl fmt::Display for SnapshotEvent {
@@ -225,6 +227,7 @@ impl fmt::Display for SnapshotEvent {
         f.write_str(match self {
             Self::Created => "was created",
             Self::Deleted => "was deleted",
+            Self::Released => "was released because a pool is running out of space; the next backup may be full",
             Self::Aborted(AbortCause::Failed) => "was aborted: a primary failed to take it",
             Self::Aborted(AbortCause::PrimaryChanged) => "was aborted: a primary changed",
             Self::Aborted(AbortCause::Deleted) => "was aborted by a deletion or a revert",

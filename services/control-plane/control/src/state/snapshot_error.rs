@@ -66,6 +66,16 @@ pub enum SnapshotError {
         /// The bytes that the volume could certainly allocate.
         free_bytes: u64,
     },
+    /// The snapshot of a backup would be released at once (BACKUP B16).
+    #[error(
+        "cannot take a snapshot for a backup of volume {volume}: pool {pool} is full; free space or add a device, or \
+         back up an existing snapshot with --snapshot"
+    )]
+    NoSpaceForBackup {
+        volume: String,
+        /// The name of the pool.
+        pool: String,
+    },
     /// The families of a segment could not be divided among the devices of a pool.
     #[error(
         "volume {volume} would not stay fully writable in pool {pool}: with its snapshots, sources and clones it needs \

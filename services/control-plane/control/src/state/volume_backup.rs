@@ -204,6 +204,11 @@ pub struct Parent {
 }
 
 impl VolumeBackup {
+    /// Returns whether a snapshot is the backup's own, or the base of its upload.
+    pub(crate) fn reads(&self, snapshot: SnapshotRef) -> bool {
+        self.snapshot == snapshot || self.upload.as_ref().is_some_and(|upload| upload.base == Some(snapshot))
+    }
+
     /// Returns the last run that the backup needs so far.
     pub fn head(&self) -> Option<&RunLink> {
         self.upload.as_ref().map(|upload| &upload.chain.head)

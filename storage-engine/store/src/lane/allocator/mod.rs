@@ -222,7 +222,9 @@ impl<W: World> Allocator<W> {
             }
         }
         self.slabs.stop_waiting(self.device.site.lane);
-        Err(LaneError::NoSpace { extent: change.extent, is_temporary: self.expects_space.get() })
+        let pool_expects_space = self.space_limit.borrow().as_ref().is_some_and(|limit| limit.expects_space);
+        let is_temporary = self.expects_space.get() || pool_expects_space;
+        Err(LaneError::NoSpace { extent: change.extent, is_temporary })
     }
 
     /// Preallocates the next free extent on a sparse device, because running out of space mid-write would leave blocks
@@ -335,7 +337,7 @@ impl<W: World> Allocator<W> {
         if is_taken || may_exceed || self.device.world.bug(Bug::IgnoreSpaceLimit) {
             return Ok(());
         }
-        Err(LaneError::NoSpace { extent: change.extent, is_temporary: false })
+        Err(LaneError::NoSpace { extent: change.extent, is_temporary: limit.expects_space })
     }
 
     /// Returns the extent of `change`. If it has to be allocated, waits until that record is written.

@@ -12,4 +12,6 @@ pub struct SpaceLimit {
     pub volumes: Arc<BTreeSet<VolumeId>>,
     /// Lanes only take from this. Its owner adds what they have freed.
     pub remaining_extents: Arc<AtomicI64>,
+    /// Whether the pool is about to get space back if it runs out. Any lack of space is then temporary (BACKUP B16).
+    pub expects_space: bool,
 }

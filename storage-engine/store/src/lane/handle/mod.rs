@@ -234,7 +234,7 @@ impl<W: World> Lane<W> {
         self.0.metadata.allocator.set_expects_space(expects_space);
     }
 
-    /// Makes the allocations of some volumes fail with a permanent [`LaneError::NoSpace`] once they exceed `limit`.
+    /// Makes the allocations of some volumes fail with [`LaneError::NoSpace`] once they exceed `limit`.
     pub fn set_space_limit(&self, limit: Option<SpaceLimit>) {
         self.0.metadata.allocator.set_space_limit(limit);
     }

@@ -11,12 +11,12 @@ use crate::report::{Reports, SharedSpace};
 use crate::state::{CopyStage, Provisioning, SnapshotRef};
 use crate::{ClusterView, Command, Rejection};
 
-fn pool() -> PoolId {
+pub(super) fn pool() -> PoolId {
     PoolId(id(1))
 }
 
 /// Returns a cluster with one pool and one volume. Sizes are in segments.
-fn cluster(capacity: u64, size: u64) -> (Model, VolumeId) {
+pub(super) fn cluster(capacity: u64, size: u64) -> (Model, VolumeId) {
     let mut model = Model::thin(&[capacity]);
     let volume = model.create(size, 1).expect("create volume");
     model.fail_over();
@@ -28,7 +28,7 @@ fn provisioned(model: &Model) -> u64 {
 }
 
 /// Returns the reports of a node whose pool has `used` segments allocated.
-fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>) -> Reports {
+pub(super) fn reports(model: &mut Model, used: u64, shared: Option<SharedSpace>) -> Reports {
     let mut reports = report_usage(&mut model.state, 1, used * SEGMENT_BYTES);
     let node = NodeId(id(1));
     let mut report = reports.latest(node).expect("the node has reported").0.clone();

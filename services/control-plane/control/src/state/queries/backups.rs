@@ -2,8 +2,8 @@
 
 use ashlar_io::Bug;
 
-use crate::ids::SeriesId;
-use crate::state::{PendingBackup, Restore, SnapshotRef, State, Volume};
+use crate::ids::{SeriesId, VolumeId};
+use crate::state::{PendingBackup, Restore, SnapshotKey, SnapshotRef, SnapshotState, State, Volume};
 
 impl State {
     /// Returns a volume that is being restored from a backup, or a standby that is applying it. Nothing may delete
@@ -25,16 +25,26 @@ impl State {
         self.user_of_backup(series, number).is_some()
     }
 
+    /// Returns the ready snapshots that backups have taken, which give way to host writes. Those of standbys are their
+    /// only consistent contents, and are left out (BACKUP B16).
+    pub fn releasable_snapshots(&self) -> impl Iterator<Item = SnapshotRef> {
+        let all = self.find_snapshots(SnapshotKey::Backup);
+        all.filter(|(id, _, snapshot)| snapshot.state == SnapshotState::Ready && !self.is_standby_volume(*id))
+            .map(|(volume, _, snapshot)| SnapshotRef { volume, snapshot: snapshot.id })
+    }
+
+    pub(crate) fn is_standby_volume(&self, id: VolumeId) -> bool {
+        let restore = self.volumes.get(&id).and_then(|volume| volume.history.restore());
+        restore.is_some_and(|restore| restore.poll_s.is_some())
+    }
+
     /// Returns whether a pending backup or a standby needs a snapshot.
     pub(crate) fn is_snapshot_in_use(&self, snapshot: SnapshotRef) -> bool {
         let standby =
             self.volumes.get(&snapshot.volume).and_then(|volume| volume.history.restore()?.reached.as_ref());
         standby.is_some_and(|(_, kept)| *kept == snapshot.snapshot)
             || self.backups.series_of(snapshot.volume).any(|(_, series)| {
-                series.pending.iter().any(|PendingBackup { backup, .. }| {
-                    backup.snapshot == snapshot
-                        || backup.upload.as_ref().is_some_and(|upload| upload.base == Some(snapshot))
-                })
+                series.pending.iter().any(|PendingBackup { backup, .. }| backup.reads(snapshot))
             })
     }
 

@@ -1,0 +1,157 @@
+//! Tests of how backups meet full pools and existing volumes (BACKUP B16, B17).
+
+use super::model::Model;
+use super::thin_tests::{cluster, pool, reports};
+use crate::command::{BackupChange, SeriesChange, SnapshotChange};
+use crate::fixture::{SEGMENT_BYTES, id, view};
+use crate::ids::{SeriesId, SnapshotId, VolumeId};
+use crate::report::{Reports, SharedSpace};
+use crate::state::{
+    BackupTarget, Chain, JobFailure, Population, Restore, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
+    TargetSecrets, Upload,
+};
+use crate::{ClusterView, Command, Rejection};
+
+const TARGET: &str = "target";
+
+fn change(model: &mut Model, change: BackupChange) -> Result<(), Rejection> {
+    model.apply(Command::ChangeBackups { change: Box::new(change) })
+}
+
+/// Returns a cluster with a target, and a volume in a pool of 100 segments.
+fn cluster_with_target() -> (Model, VolumeId) {
+    let (mut model, volume) = cluster(100, 10);
+    let target = BackupTarget {
+        url: "/backups".to_owned(),
+        endpoint: None,
+        region: None,
+        ca_certificates: None,
+        is_read_only: false,
+        key_id: None,
+        secrets: Some(TargetSecrets::default()),
+        wrapped_secrets: None,
+    };
+    change(&mut model, BackupChange::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
+    (model, volume)
+}
+
+fn take_backup_snapshot(model: &mut Model, volume: VolumeId, number: u128) -> Result<SnapshotRef, Rejection> {
+    let snapshot = SnapshotId(id(1000 + number));
+    let name = format!("backup:{number}");
+    model.change(SnapshotChange::Create { snapshot, name, volumes: [volume].into(), schedule: None })?;
+    model.seal(volume);
+    Ok(SnapshotRef { volume, snapshot })
+}
+
+fn start_backup(model: &mut Model, snapshot: SnapshotRef) {
+    let members = vec![(snapshot, SeriesId(id(1)))];
+    let name = snapshot.snapshot.to_string();
+    change(model, BackupChange::Start { target: TARGET.to_owned(), name, members, schedule: None })
+        .expect("start backup");
+}
+
+fn series(model: &Model) -> (&SeriesKey, &Series) {
+    model.state.backups.series.iter().next().expect("a backup has been started")
+}
+
+fn change_series(model: &mut Model, update: SeriesChange) {
+    let (key, series) = series(model);
+    let update = BackupChange::Series { key: key.clone(), id: series.id, change: update };
+    change(model, update).expect("change series");
+}
+
+fn run() -> RunLink {
+    RunLink { chain: 1, position: 0, attempt: 1, digest: String::new() }
+}
+
+fn complete_first_backup(model: &mut Model) {
+    let chain = Chain { head: run(), stored_bytes: 0, cost_bytes: 0, live_bytes: 0 };
+    let upload = Upload { base: None, offset: 10 * SEGMENT_BYTES, stored_bytes: 0, chain };
+    change_series(model, SeriesChange::Claim { attempt: 1 });
+    change_series(model, SeriesChange::Advance { attempt: 1, previous: None, upload });
+    change_series(model, SeriesChange::Complete { attempt: 1 });
+}
+
+fn restore() -> Restore {
+    Restore {
+        target: TARGET.to_owned(),
+        source: "source".to_owned(),
+        series: SeriesId(id(2)),
+        poll_s: None,
+        goal: None,
+        reached: None,
+        applied: None,
+        partial: None,
+        applied_bytes: 0,
+        is_blank: false,
+        failure: None,
+    }
+}
+
+fn shared_usage(model: &mut Model, percent: u64) -> Reports {
+    let limit_bytes = 100 * SEGMENT_BYTES;
+    let shared = SharedSpace { limit_bytes, used_bytes: percent * SEGMENT_BYTES, unprovisioned_bytes: 0 };
+    reports(model, 0, Some(shared))
+}
+
+/// Applies the releases that `reports` call for. Returns the snapshots that the volume has left.
+fn release(model: &mut Model, volume: VolumeId, reports: &Reports) -> Vec<SnapshotRef> {
+    for due in (ClusterView { reports, ..view(&model.state, &model.live_nodes) }).backup_releases() {
+        change(model, due).expect("release snapshot");
+    }
+    let listed = model.state.volumes[&volume].history.listed();
+    listed.map(|(_, snapshot)| SnapshotRef { volume, snapshot: snapshot.id }).collect()
+}
+
+fn release_at(model: &mut Model, volume: VolumeId, percent: u64) -> Vec<SnapshotRef> {
+    let reports = shared_usage(model, percent);
+    release(model, volume, &reports)
+}
+
+#[test]
+fn base_is_released_before_a_running_upload_and_a_users_snapshot_never() {
+    let (mut model, volume) = cluster_with_target();
+    let base = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
+    start_backup(&mut model, base);
+    complete_first_backup(&mut model);
+    let running = take_backup_snapshot(&mut model, volume, 2).expect("take snapshot");
+    start_backup(&mut model, running);
+    let own = model.snapshot(volume);
+    start_backup(&mut model, own);
+    assert_eq!(release_at(&mut model, volume, 89), [base, running, own]);
+    assert_eq!(release_at(&mut model, volume, 91), [running, own]);
+    assert_eq!(release_at(&mut model, volume, 100), [own]);
+    let (_, series) = series(&model);
+    assert_eq!(series.failed.as_ref().map(|(_, backup, _)| backup.snapshot), Some(running));
+    assert_eq!(series.pending.len(), 1);
+    assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot: own, pool: pool() }).is_err());
+}
+
+#[test]
+fn failing_upload_is_released_early_also_in_an_overcommitted_pool() {
+    let (mut model, volume) = cluster_with_target();
+    let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
+    start_backup(&mut model, snapshot);
+    model.state.pools.get_mut(&pool()).expect("the pool exists").overcommit_percent = Some(200);
+    let usage = reports(&mut model, 95, None);
+    assert_eq!(release(&mut model, volume, &usage), [snapshot]);
+    let failure = Some(JobFailure { reason: "TARGET_UNREACHABLE".to_owned(), message: String::new() });
+    change_series(&mut model, SeriesChange::SetFailure { job: SeriesJob::Upload, failure });
+    assert_eq!(release(&mut model, volume, &usage), []);
+}
+
+#[test]
+fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
+    let (mut model, volume) = cluster_with_target();
+    let full = shared_usage(&mut model, 100);
+    let check = |model: &Model| {
+        ClusterView { reports: &full, ..view(&model.state, &model.live_nodes) }.check_backup_space(volume)
+    };
+    assert!(check(&model).is_err());
+    let standby = Population::Restore(Box::new(Restore { poll_s: Some(1), ..restore() }));
+    model.state.volumes.get_mut(&volume).expect("the volume exists").history.population = Some(standby);
+    assert_eq!(check(&model), Ok(()));
+    let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
+    assert_eq!(release(&mut model, volume, &full), [snapshot]);
+    assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot, pool: pool() }).is_err());
+}
