@@ -287,6 +287,8 @@ bugs! {
     IgnoreSpaceLimit = "F9",
     /// A write fails for lack of space while the snapshots of backups have yet to be released.
     FailWriteBeforeRelease = "B16",
+    /// A restore in place takes its volume for blank, and so keeps the data that the backup lacks.
+    RestoreInPlaceKeepsNewBlocks = "B17",
     /// The shared limit keeps a takeover from restoring a write that a replica has lost with its cache.
     LimitEqualization = "H6",
     /// A deleted ancestor is freed while its deleted clone can still be read.

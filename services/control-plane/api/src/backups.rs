@@ -106,6 +106,17 @@ impl BackupService for Api {
         Ok(Response::new(v1::RestoreBackupResponse { volume: Some(self.get(id).await?) }))
     }
 
+    async fn restore_backup_in_place(
+        &self,
+        request: Request<v1::RestoreBackupInPlaceRequest>,
+    ) -> Reply<v1::RestoreBackupInPlaceResponse> {
+        let request = request.into_inner();
+        let started =
+            self.transfers.call(async move |workflows| workflows.restore_in_place(&request).await).await?;
+        let volume = Some(self.get(started.volume).await?);
+        Ok(Response::new(v1::RestoreBackupInPlaceResponse { volume, snapshot: started.snapshot }))
+    }
+
     async fn promote_standby(
         &self,
         request: Request<v1::PromoteStandbyRequest>,

@@ -206,6 +206,7 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::PossibleWriteLoss => EventType::VolumePossibleWriteLoss,
         VolumeChange::Recovered => EventType::VolumeRecovered,
         VolumeChange::Reverted => EventType::VolumeReverted,
+        VolumeChange::Restored => EventType::VolumeRestored,
         VolumeChange::Flattened => EventType::VolumeFlattened,
     }
 }

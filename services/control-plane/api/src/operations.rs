@@ -123,7 +123,13 @@ fn restore_operation(volume: &Volume) -> Option<Operation> {
         volume: volume.display_name.clone(),
         remaining_bytes: restore.total_bytes.saturating_sub(restore.done_bytes),
         total_bytes: Some(restore.total_bytes),
-        blocked_reason: if restore.error.is_empty() { blocked_reason(volume) } else { restore.error.clone() },
+        blocked_reason: match (restore.error.as_str(), restore.previous_snapshot.as_str()) {
+            ("", _) => blocked_reason(volume),
+            (error, "") => error.to_owned(),
+            (error, snapshot) => {
+                format!("{error} (to cancel, run `ashlar volume revert {} {snapshot}`)", volume.display_name)
+            }
+        },
         ..Operation::default()
     })
 }

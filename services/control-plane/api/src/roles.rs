@@ -22,6 +22,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("BackupService/ListBackups", &[Admin, Viewer]),
     ("BackupService/PromoteStandby", &[Admin]),
     ("BackupService/RestoreBackup", &[Admin, CsiController]),
+    ("BackupService/RestoreBackupInPlace", &[Admin]),
     ("BackupService/SetBackupSchedule", &[Admin]),
     ("BackupService/SetBackupTarget", &[Admin]),
     ("BackupService/VerifyBackup", &[Admin]),

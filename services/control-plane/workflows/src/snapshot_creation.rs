@@ -136,7 +136,7 @@ impl<C: Client> Workflows<'_, C> {
             check_adopted(&state, entry.volume_id)?;
         }
         let first = entries.first().ok_or_else(|| selector.not_found(&state))?;
-        if first.volume.history.restore().is_some() {
+        if first.volume.history.restore().is_some_and(|restore| restore.previous.is_none()) {
             return Err(Reason::VolumeIncomplete.status(format!(
                 "cannot delete snapshot {}: standby {} needs it for its promotion; promote or delete the volume",
                 first.snapshot.name, first.volume.name

@@ -51,6 +51,13 @@ pub struct Pass {
     pub end: u64,
 }
 
+impl Pass {
+    /// Returns the size of the snapshot of the oldest backup.
+    pub fn first_end(&self) -> u64 {
+        self.backups.first().and_then(|runs| runs.last()).map_or(0, |run| run.range.end)
+    }
+}
+
 /// What the volume or image holds before a chain is replayed into it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {

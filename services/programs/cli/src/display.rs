@@ -69,5 +69,8 @@ pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
         let done = percent(restore.done_bytes, restore.total_bytes);
         parts.push(format!("restoring backup {} from target {}: {done}", restore.backup, restore.target));
     }
+    if !restore.previous_snapshot.is_empty() {
+        parts.push(format!("a revert to snapshot {} cancels that", restore.previous_snapshot));
+    }
     Some(format!("{}: {}\n", volume.display_name, parts.join("; ")))
 }

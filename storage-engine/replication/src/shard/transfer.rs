@@ -13,6 +13,7 @@ use super::error::ShardError;
 use super::state::Shard;
 use crate::peer::{DataOf, Peer};
 use crate::range_lock::LockMode;
+use crate::runs::{chunks, max_read_blocks};
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
     /// Waits until all replicas that receive writes have time for `blocks` blocks.
@@ -57,11 +58,26 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
         shard.replicate_as(Origin::Transfer, lock, head, kind).await.map(drop)
     }
 
-    /// Like [`Self::clear`], as background I/O.
+    /// Returns whether the head is known to have no data in `blocks`. Reads at most one buffer of data.
+    async fn is_hole(&self, extent: ExtentIndex, blocks: Blocks) -> bool {
+        for chunk in chunks(blocks, max_read_blocks::<W>()) {
+            let lock = self.0.lock(extent, chunk, LockMode::Exclusive).await;
+            let (_lock, data) = self.0.read_head(lock, extent, chunk, None).await;
+            if !matches!(data, Ok(ReadData::Zeroes)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Like [`Self::clear`], as background I/O. Leaves holes alone, because zeroes take a cell above a snapshot.
     pub async fn clear_in_background(&self, extent: ExtentIndex, blocks: Blocks) -> Result<(), ShardError> {
         // One block stands for the record. An unallocated extent gets none.
         if self.0.present.contains(extent) {
             self.pace_update(1).await;
+            if !self.0.is_plain() && self.is_hole(extent, blocks).await {
+                return self.0.ensure_leases().await;
+            }
         }
         self.clear_as(Origin::Transfer, extent, blocks).await
     }

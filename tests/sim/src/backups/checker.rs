@@ -37,7 +37,14 @@ impl Cluster {
         let mut model = self.backups.model.borrow_mut();
         let snapshots = self.snapshots.borrow();
         let history = &volume.history;
+        let incarnation = self.incarnation();
+        let in_place = model.in_place.remove(&id);
         let contents = match &history.population {
+            // A revert has canceled the restore, or a recovered control plane has lost it before its first write.
+            None if in_place.is_some_and(|seen| seen != incarnation || history.reverting.is_some()) => {
+                model.populating.remove(&id);
+                return;
+            }
             // The snapshot model follows the revert of a promotion.
             Some(_) if history.reverting.is_some() => {
                 model.populating.remove(&id);
@@ -60,7 +67,10 @@ impl Cluster {
                 return set_contents(&contents, &snapshots, head);
             }
         };
-        if let Some(new) =
+        if history.before_restore().is_some() {
+            self.simulation.cover("restores in place");
+            model.in_place.insert(id, incarnation);
+        } else if let Some(new) =
             history.snapshots.values().find(|snapshot| !model.checkpoints.contains(&snapshot.id))
         {
             model.checkpoints.insert(new.id);

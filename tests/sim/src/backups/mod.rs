@@ -6,11 +6,13 @@
 //! | `client` | a node's access to the workflows that move data |
 //! | `model`, `checker` | every complete backup equals its snapshot, and keeps its objects |
 //! | `operations` | random requests, and the final check for leaked objects |
+//! | `in_place` | restores into existing volumes |
 //! | `steps` | backups in scripts |
 
 mod bucket;
 mod checker;
 mod client;
+mod in_place;
 mod model;
 mod operations;
 mod steps;

@@ -46,6 +46,8 @@ pub(super) struct BackupModel {
     /// The image of each import, by volume name.
     pub(super) imports: BTreeMap<String, Image>,
     pub(super) populating: BTreeMap<VolumeId, Contents>,
+    /// The incarnation of the control plane in which each restore in place was last seen.
+    pub(super) in_place: BTreeMap<VolumeId, u64>,
     /// The snapshots that standbys have taken.
     pub(super) checkpoints: BTreeSet<SnapshotId>,
 }

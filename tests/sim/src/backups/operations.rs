@@ -150,6 +150,7 @@ impl Operator {
             }
             10 if may_add => self.import_image(random),
             11 if !snapshots.is_empty() => self.export_image(*random.pick(&snapshots)),
+            21..23 if !self.cluster.settings.faults.damages_drives() => self.restore_random_in_place(random),
             23 => self.release_backup_snapshot(&state, random),
             choice => {
                 let mut request = CreateBackupRequest {
@@ -184,7 +185,7 @@ impl Operator {
         });
     }
 
-    fn existing_backups(&self) -> Vec<BackupName> {
+    pub(super) fn existing_backups(&self) -> Vec<BackupName> {
         let model = self.cluster.backups.model.borrow();
         Vec::from_iter(
             model.completed.iter().filter(|(_, backup)| !backup.is_deleted).map(|(name, _)| name.clone()),
@@ -289,7 +290,10 @@ impl Operator {
         if restore.reached.is_some() {
             self.change_backups(BackupChange::Promote { volume }).await;
         } else if restore.failure.is_some() && !self.existing_backups().iter().any(is_goal) {
-            self.delete_volume(volume).await;
+            match restore.previous {
+                Some(snapshot) => self.revert(SnapshotRef { volume, snapshot }).await,
+                None => self.delete_volume(volume).await,
+            };
         }
     }
 }

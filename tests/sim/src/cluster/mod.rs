@@ -393,6 +393,11 @@ impl Cluster {
         self.update_histories();
     }
 
+    /// Returns the incarnation of the control plane that has the latest state.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.latest.borrow().revision.incarnation
+    }
+
     pub(crate) fn update_histories(&self) {
         let state = self.state();
         for (id, volume) in &state.volumes {

@@ -239,6 +239,7 @@ scripts! {
     snapshot_space::snapshots_grow_during_a_drain: PAIR,
     clone_spread::clone_inherits_from_a_copy: Setup { nodes: &[ONE_DRIVE; 4], ..FAMILY },
     clone_spread::clone_outgrows_its_source: FAMILY,
+    reverts::backup_is_restored_in_place: FAMILY,
     reverts::reverts_add_no_ancestors: FAMILY,
     reverts::revert_survives_failover_and_deletion: FAMILY,
     reverts::restore_does_not_repeat_a_revert: FAMILY,

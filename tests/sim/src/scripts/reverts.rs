@@ -1,5 +1,7 @@
 //! Reverts (SNAPSHOTS H10, A7, CONTROL C49).
 
+use std::time::Duration;
+
 use ashlar_control::Command;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::state::SnapshotRef;
@@ -61,4 +63,27 @@ pub(super) async fn restore_does_not_repeat_a_revert(h: &Harness) {
     h.wait_for_revert().await;
     h.overwrite().await;
     h.cluster.bootstrap(&h.cluster.machine(0), Some(backup));
+}
+
+/// A volume has grown since its full backup, and has been written since its last one. A restore in place undoes those
+/// writes, the next backup follows it, and its snapshot leads back (BACKUP B17).
+pub(super) async fn backup_is_restored_in_place(h: &Harness) {
+    let volume = h.volume_id();
+    h.start_backups().await;
+    h.overwrite().await;
+    h.back_up(volume).await;
+    h.grow().await;
+    h.settle().await;
+    h.write_block(1).await;
+    let backup = h.back_up(volume).await;
+    h.overwrite().await;
+    h.overwrite().await;
+    let has_started = h.operator.restore_in_place(volume, &backup, Duration::from_secs(60)).await;
+    h.ensure(has_started, "the restore was refused").await;
+    h.verify().await;
+    let history = h.volume().history;
+    let (_, previous) = history.listed().last().expect("the restore has taken a snapshot");
+    h.back_up(volume).await;
+    h.revert(SnapshotRef { volume, snapshot: previous.id }).await;
+    h.verify().await;
 }

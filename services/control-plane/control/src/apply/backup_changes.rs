@@ -1,7 +1,7 @@
 //! Dispatches the commands on backups, restores and imports.
 
 use super::backups::{BackupRequest, remove_target, set_schedule, set_target, start, update_series};
-use super::{Rejection, backup_space, population};
+use super::{Rejection, backup_space, population, restore_in_place};
 use crate::command::BackupChange;
 use crate::state::State;
 
@@ -21,6 +21,7 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
         BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
         BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),
         BackupChange::Populate { volume, population } => population::start(state, *volume, population),
+        BackupChange::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
         BackupChange::UpdateRestore { volume, epoch, old, new } => {
             population::update(state, *volume, *epoch, old, new)
         }

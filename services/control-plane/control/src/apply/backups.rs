@@ -55,7 +55,7 @@ pub(super) fn remove_target(state: &mut State, name: &str, force: bool) -> Resul
     find_target(state, name)?;
     if let Some(volume) = restoring_volume(state, name) {
         return Err(Rejection::InUse(format!(
-            "volume {volume} is being restored from backup target {name}; wait for that, or promote or delete it"
+            "volume {volume} is being restored from backup target {name}; wait, or promote, revert or delete it"
         )));
     }
     for key in Vec::from_iter(state.backups.series.keys().filter(|key| key.target == name).cloned()) {
@@ -314,7 +314,7 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
         SeriesChange::Delete { number } => {
             if let Some(Volume { name, .. }) = state.user_of_backup(series.id, *number) {
                 return Err(Rejection::InUse(format!(
-                    "volume {name} is being restored from it; wait, or delete that"
+                    "volume {name} is being restored from it; wait, or cancel that restore"
                 )));
             }
             let is_deleted = series.failed.take_if(|(failed, ..)| failed == number).is_some()

@@ -30,6 +30,7 @@ mod rebalance;
 mod records;
 mod replicas;
 mod reservations;
+mod restore_in_place;
 mod reverts;
 mod snapshot_adoption;
 mod snapshot_changes;

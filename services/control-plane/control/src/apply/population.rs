@@ -5,7 +5,9 @@ use ashlar_io::PrimaryEpoch;
 use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
 use crate::ids::VolumeId;
-use crate::state::{AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume};
+use crate::state::{
+    AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume, VolumeChange,
+};
 
 /// Returns the goal of a restore if this cluster has deleted it. Its manifest stays until the next collection.
 fn deleted_goal<'a>(state: &State, restore: &'a Restore) -> Option<&'a RestoreGoal> {
@@ -20,12 +22,18 @@ fn deleted_goal<'a>(state: &State, restore: &'a Restore) -> Option<&'a RestoreGo
     state.backups.all_of(series).all(|(number, _)| number != goal.number).then_some(goal)
 }
 
+/// Fails unless the target of a new restore exists, and its backup as far as this cluster knows.
+pub(super) fn check_source(state: &State, restore: &Restore) -> Result<(), Rejection> {
+    backups::find_target(state, &restore.target)?;
+    match deleted_goal(state, restore) {
+        Some(goal) => Err(Rejection::NotFound(format!("backup {}@{}", restore.source, goal.name))),
+        None => Ok(()),
+    }
+}
+
 pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) -> Result<(), Rejection> {
     if let Population::Restore(restore) = population {
-        backups::find_target(state, &restore.target)?;
-        if let Some(goal) = deleted_goal(state, restore) {
-            return Err(Rejection::NotFound(format!("backup {}@{}", restore.source, goal.name)));
-        }
+        check_source(state, restore)?;
     }
     let volume = records::find(state, id)?;
     if volume.primary_epoch > PrimaryEpoch::ZERO || !volume.history.is_plain() {
@@ -78,6 +86,9 @@ pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
     let (reached, snapshot) = restore.reached.unzip();
     let filesystem = reached.or(restore.goal).and_then(|goal| goal.filesystem);
     volume.format = filesystem.map(|filesystem| Format { filesystem, is_done: true });
+    if restore.previous.is_some() {
+        state.record_volume_event(id, VolumeChange::Restored);
+    }
     if let Some(snapshot) = snapshot {
         backups::release(state, SnapshotRef { volume: id, snapshot });
     }

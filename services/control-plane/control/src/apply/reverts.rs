@@ -4,6 +4,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError, population, records, snapshots};
 use crate::command::Proposer;
+use crate::ids::VolumeId;
 use crate::state::{AbortCause, CopyStage, Revert, SnapshotRef, State, Volume, VolumeChange};
 
 /// Fails if a host has access to the volume, or may still have I/O in flight.
@@ -16,10 +17,21 @@ fn check_detached(state: &State, volume: &Volume) -> Result<(), Rejection> {
     }
 }
 
-pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
-    let volume = records::writable(state, source.volume)?;
-    volume.check_complete()?;
+/// Returns a volume whose contents may be replaced.
+pub(super) fn find_revertible(state: &State, id: VolumeId) -> Result<&Volume, Rejection> {
+    let volume = records::writable(state, id)?;
+    if volume.history.before_restore().is_none() {
+        volume.check_complete()?;
+    }
     check_detached(state, volume)?;
+    Ok(volume)
+}
+
+pub(super) fn start(state: &mut State, source: SnapshotRef) -> Result<(), Rejection> {
+    // A revert cancels a restore in place (BACKUP B17).
+    if find_revertible(state, source.volume)?.history.population.is_some() {
+        records::find(state, source.volume)?.history.population = None;
+    }
     begin(state, source)
 }
 

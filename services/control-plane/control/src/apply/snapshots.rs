@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, records, snapshot_space as space};
+use super::{Rejection, SnapshotError, records, restore_in_place, snapshot_space as space};
 use crate::command::Proposer;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
@@ -126,7 +126,9 @@ pub(super) fn create(
         check_idle(volume)?;
         records::check_not_reverting(volume)?;
         // A standby takes snapshots of the backups that it has applied.
-        if !name.starts_with(BACKUP_PREFIX) || volume.history.restore().is_none() {
+        if !name.starts_with(BACKUP_PREFIX)
+            || volume.history.restore().is_none_or(|restore| restore.previous.is_some())
+        {
             volume.check_complete()?;
         }
         let layer = volume.history.head;
@@ -283,6 +285,7 @@ pub(super) fn delete(
         Some((id, _, SnapshotState::Pending)) => abort(state, *id, AbortCause::Deleted),
         Some(_) => {
             for (id, layer, _) in members {
+                restore_in_place::check_deletable(state, id, snapshot)?;
                 delete_ready(state, id, layer);
             }
         }

@@ -65,6 +65,12 @@ pub enum BackupChange {
         /// The source of its contents.
         population: Population,
     },
+    /// Starts restoring a backup into a detached volume. Replaces such a restore that is in progress.
+    RestoreInPlace {
+        volume: VolumeId,
+        /// It must name a ready snapshot of the volume as `previous`.
+        restore: Box<Restore>,
+    },
     /// Records the progress of a restore or standby.
     UpdateRestore {
         volume: VolumeId,
@@ -96,6 +102,7 @@ impl BackupChange {
             | Self::SetSchedule { .. }
             | Self::ReleaseSnapshot { .. }
             | Self::Populate { .. }
+            | Self::RestoreInPlace { .. }
             | Self::Promote { .. } => false,
         }
     }

@@ -65,7 +65,14 @@ fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condi
     let Restore { target, source, .. } = restore;
     if let Some(failure) = &restore.failure {
         let cause = format!("cannot restore {source} from target {target}: {}", failure.message);
-        return Some(Kind::RestoreFailing.on(object, cause, "remove the cause, or delete the volume"));
+        let remedy = match restore.previous {
+            Some(_) => {
+                "remove the cause, restore another backup in place, or revert to the snapshot that `ashlar volume \
+                 show` names"
+            }
+            None => "remove the cause, or delete the volume",
+        };
+        return Some(Kind::RestoreFailing.on(object, cause, remedy));
     }
     let (reached, _) = restore.reached.as_ref()?;
     let poll_s = restore.poll_s?;

@@ -204,6 +204,8 @@ pub enum VolumeChange {
     PossibleWriteLoss,
     /// The volume was reverted to a snapshot.
     Reverted,
+    /// A backup was restored into the existing volume.
+    Restored,
     /// The clone no longer depends on its ancestors.
     Flattened,
 }
@@ -383,6 +385,7 @@ impl VolumeChange {
                 "continues without a replica that is absent or damaged after an outage; unflushed writes may be lost"
             }
             Self::Reverted => "was reverted to a snapshot",
+            Self::Restored => "was restored from a backup",
             Self::Flattened => "was flattened",
         }
     }

@@ -41,6 +41,9 @@ pub struct Restore {
     pub applied_bytes: u64,
     /// Whether the volume has never had anything but runs of `goal`.
     pub is_blank: bool,
+    /// For a restore in place, the snapshot that has the volume's previous contents (BACKUP B17).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<SnapshotId>,
     /// The error of the last attempt.
     pub failure: Option<JobFailure>,
 }

@@ -73,7 +73,7 @@ pub struct History {
     /// The revert that is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reverting: Option<Revert>,
-    /// Set until the volume has its initial contents.
+    /// Set until the volume has its initial contents, and during a restore in place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub population: Option<Population>,
     /// The snapshot schedules by name.

@@ -75,6 +75,7 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     let name = |goal: &RestoreGoal| format!("{}@{}", restore.source, goal.name);
     let JobFailure { reason, message } =
         restore.failure.clone().unwrap_or(JobFailure { reason: String::new(), message: String::new() });
+    let previous = restore.previous.and_then(|id| volume.history.find(id));
     let kind = if restore.poll_s.is_some() { PopulationType::Standby } else { PopulationType::Restore };
     Some(v1::VolumePopulation {
         r#type: kind.into(),
@@ -86,6 +87,7 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
         applied_time: reached.map(|reached| time(reached.created_ms).into()),
         error: message,
         error_reason: reason,
+        previous_snapshot: previous.map(|(_, snapshot)| snapshot.name.clone()).unwrap_or_default(),
     })
 }
 

@@ -8,11 +8,13 @@
 //! | `targets` | adding and opening targets |
 //! | [`catalog`] | finding and listing backups |
 //! | `requests` | creating, deleting, verifying and restoring backups; schedules |
+//! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; scheduled backups and garbage collection |
 //! | `upload` | the job that stores a backup |
 //! | `restore` | the job that populates a volume or standby |
 
 pub mod catalog;
+mod in_place;
 mod jobs;
 mod requests;
 mod restore;
@@ -29,6 +31,7 @@ use ashlar_control::state::{JobFailure, RunLink, Series, SeriesKey, State};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
+pub use self::in_place::StartedRestore;
 use crate::client::{Client, Workflows};
 
 /// The sizes and times that shape backups. Tests use small ones.

@@ -50,7 +50,7 @@ fn check_unused(state: &State, series: Uuid) -> Result<(), Status> {
     let user = state.known_volumes().find(|(_, volume)| volume.history.restore().is_some_and(needs));
     let Some((_, volume)) = user else { return Ok(()) };
     Err(Reason::TargetInUse
-        .status(format!("volume {} is being restored from it; wait, or delete that", volume.name)))
+        .status(format!("volume {} is being restored from it; wait, or cancel that restore", volume.name)))
 }
 
 impl<C: DataClient> Workflows<'_, C> {
@@ -274,6 +274,7 @@ impl<C: DataClient> Workflows<'_, C> {
             partial: None,
             applied_bytes: 0,
             is_blank: true,
+            previous: None,
             failure: None,
         };
         let population = Some(Population::Restore(Box::new(restore)));

@@ -182,18 +182,17 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
         for pass in &passes {
-            self.apply_pass(job, repository, pass, goal.bytes).await?;
+            self.apply_pass(job, repository, pass).await?;
         }
         Ok(())
     }
 
-    /// Writes the rest of a pass of a backup of `goal_bytes`, and commits the progress at intervals and at its end.
+    /// Writes the rest of a pass, and commits the progress at intervals and at its end.
     async fn apply_pass(
         &self,
         job: &mut Attempt,
         repository: &Repository<C::Bucket>,
         pass: &Pass,
-        goal_bytes: u64,
     ) -> Result<(), Status> {
         let head = recorded_link(pass.head.clone());
         let series = job.series();
@@ -202,8 +201,10 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut offset = partial.map_or(0, |(_, offset)| *offset);
         let mut done_bytes = if pass.is_full && offset == 0 { 0 } else { job.restore.applied_bytes };
         let replaces_chain = pass.is_full && !job.restore.is_blank;
-        if replaces_chain && offset == 0 && goal_bytes < job.volume_bytes {
-            let tail = DataRange::blank(goal_bytes..job.volume_bytes);
+        let skips_equal = replaces_chain || job.restore.previous.is_some();
+        // The later backups of a volume that has grown have only what was written to the new space.
+        if replaces_chain && offset == 0 && pass.first_end() < job.volume_bytes {
+            let tail = DataRange::blank(pass.first_end()..job.volume_bytes);
             self.write_ranges(job, stream::iter([Ok(std::iter::once(tail))]), false).await?;
         }
         let destination = if job.restore.is_blank { Destination::Blank } else { Destination::Written };
@@ -222,7 +223,7 @@ impl<C: DataClient> Workflows<'_, C> {
                     step.chunk.into_ranges().map(|(range, data)| DataRange { range, data })
                 })
             });
-            self.write_ranges(job, until_due, replaces_chain).await?;
+            self.write_ranges(job, until_due, skips_equal).await?;
             self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
             let record = |restore: &mut Restore| {
                 restore.applied_bytes = done_bytes;
@@ -242,7 +243,7 @@ impl<C: DataClient> Workflows<'_, C> {
         self.populate(&job.state, job.id, |_| request.clone()).await
     }
 
-    /// Writes ranges that do not overlap. With `skips_equal`, a standby's snapshot need not hold unchanged blocks.
+    /// Writes ranges that do not overlap. With `skips_equal`, snapshots need not hold unchanged blocks twice.
     async fn write_ranges(
         &self,
         job: &Attempt,

@@ -1,5 +1,6 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
+mod in_place;
 mod list;
 mod names;
 mod offline;
@@ -41,7 +42,7 @@ pub(crate) enum BackupCommand {
     Schedule(schedule::ScheduleCommand),
     /// Download and verify everything that a backup needs
     Verify(NamedArgs),
-    /// Create a volume or a standby from a backup
+    /// Create a volume or a standby from a backup, or restore one into an existing volume
     Restore(Box<restore::RestoreArgs>),
     /// Write a backup to an image file or a block device. Needs no cluster
     Export(offline::ExportArgs),

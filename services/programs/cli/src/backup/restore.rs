@@ -6,13 +6,32 @@ use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::parse_volume_size;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
-use ashlar_proto::v1::{CreateVolumeRequest, PromoteStandbyRequest, RestoreBackupRequest};
+use ashlar_proto::v1::{
+    CreateVolumeRequest, PromoteStandbyRequest, RestoreBackupInPlaceRequest, RestoreBackupRequest,
+};
 use clap::Args;
 
+use super::in_place;
 use super::names::TargetArg;
 use crate::display::{describe_population, format_interval, parse_interval};
 use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::wait::WaitArgs;
+
+/// The IDs of the options, and groups of options, that apply only to a new volume.
+const NEW_VOLUME_OPTIONS: [&str; 12] = [
+    "LimitArgs",
+    "PlacementArgs",
+    "allow_any_host",
+    "encrypted",
+    "hosts",
+    "labels",
+    "preferred_topology",
+    "require",
+    "size",
+    "snapshot_provisioning",
+    "standby",
+    "write_cache",
+];
 
 /// Options of `ashlar backup restore`.
 #[derive(Debug, Clone, Args)]
@@ -28,6 +47,9 @@ pub(crate) struct RestoreArgs {
     size: Option<u64>,
     #[command(flatten)]
     placement: PlacementArgs,
+    /// Replace the contents of the existing volume NAME, after taking a snapshot. No host may have access to it
+    #[arg(long, conflicts_with_all = NEW_VOLUME_OPTIONS)]
+    in_place: bool,
     /// Keep applying newer backups until `ashlar volume promote`
     #[arg(long)]
     standby: bool,
@@ -53,6 +75,15 @@ pub(crate) struct PromoteArgs {
 /// Runs `ashlar backup restore`.
 pub(super) fn restore(args: &RestoreArgs) -> Outcome {
     let name = &args.new.name;
+    if args.in_place {
+        let request = RestoreBackupInPlaceRequest {
+            source: args.target.backup_name(&args.backup),
+            volume: format!("volumes/{name}"),
+        };
+        let action = format!("restoring backup {} into volume {name}", args.backup);
+        let wait = if args.no_wait { None } else { Some(&args.wait) };
+        return in_place::restore(&action, request, &args.wait.per_request(), wait);
+    }
     let node = args.wait.per_request();
     let action = format!("restoring backup {} as volume {name}", args.backup);
     let volume = Some(CreateVolumeRequest {

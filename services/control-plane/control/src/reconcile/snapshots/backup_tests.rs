@@ -2,13 +2,14 @@
 
 use super::model::Model;
 use super::thin_tests::{cluster, pool, reports};
+use crate::apply::SnapshotError;
 use crate::command::{BackupChange, SeriesChange, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, view};
 use crate::ids::{SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
 use crate::state::{
-    BackupTarget, Chain, JobFailure, Population, Restore, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
-    TargetSecrets, Upload,
+    BackupTarget, Chain, JobFailure, Population, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
+    SnapshotRef, TargetSecrets, Upload,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -84,6 +85,7 @@ fn restore() -> Restore {
         partial: None,
         applied_bytes: 0,
         is_blank: false,
+        previous: None,
         failure: None,
     }
 }
@@ -154,4 +156,47 @@ fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
     let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
     assert_eq!(release(&mut model, volume, &full), [snapshot]);
     assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot, pool: pool() }).is_err());
+}
+
+fn restore_in_place(model: &mut Model, previous: SnapshotRef, segments: u64) -> Result<(), Rejection> {
+    let goal = RestoreGoal {
+        number: 1,
+        name: "monday".to_owned(),
+        head: run(),
+        chain_bytes: 0,
+        bytes: segments * SEGMENT_BYTES,
+        created_ms: 0,
+        interval_s: None,
+        filesystem: Some("xfs".to_owned()),
+    };
+    let restore = Box::new(Restore { goal: Some(goal), previous: Some(previous.snapshot), ..restore() });
+    change(model, BackupChange::RestoreInPlace { volume: previous.volume, restore })
+}
+
+#[test]
+fn restore_in_place_needs_a_detached_volume_and_keeps_the_way_back() {
+    let (mut model, volume) = cluster_with_target();
+    let older = model.snapshot(volume);
+    let previous = model.snapshot(volume);
+    let set_hosts = |model: &mut Model, hosts: &[&str]| {
+        model
+            .apply(Command::SetHosts { volume, hosts: hosts.iter().map(|host| (*host).to_owned()).collect() })
+    };
+    set_hosts(&mut model, &["host"]).expect("grant access");
+    let refused = restore_in_place(&mut model, previous, 10);
+    assert!(matches!(refused, Err(Rejection::Snapshot(SnapshotError::Attached { .. }))), "{refused:?}");
+    set_hosts(&mut model, &[]).expect("revoke access");
+    assert!(restore_in_place(&mut model, previous, 11).is_err(), "the backup is too large");
+    restore_in_place(&mut model, previous, 10).expect("start restore");
+
+    assert!(set_hosts(&mut model, &["host"]).is_err());
+    assert!(take_backup_snapshot(&mut model, volume, 1).is_err());
+    assert!(model.change(SnapshotChange::Delete { snapshot: previous.snapshot, volume: None }).is_err());
+    assert!(restore_in_place(&mut model, older, 5).is_err(), "another restore keeps the snapshot");
+    restore_in_place(&mut model, previous, 5).expect("replace restore");
+
+    model.revert(previous).expect("cancel restore");
+    assert!(model.settle());
+    assert_eq!(model.state.volumes[&volume].format, None);
+    set_hosts(&mut model, &["host"]).expect("grant access");
 }

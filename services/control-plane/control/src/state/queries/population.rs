@@ -1,5 +1,6 @@
 //! Whether the initial contents of a volume are complete (BACKUP B8).
 
+use crate::ids::SnapshotId;
 use crate::state::{History, Population, Rejection, Restore, Volume};
 
 impl History {
@@ -9,6 +10,11 @@ impl History {
             Population::Import => None,
             Population::Restore(restore) => Some(restore),
         }
+    }
+
+    /// Returns the snapshot that preceded the restore in place that is in progress (BACKUP B17).
+    pub fn before_restore(&self) -> Option<SnapshotId> {
+        self.restore()?.previous
     }
 
     /// Returns whether an import or restore may write. A standby that is being promoted is reverted instead.

@@ -1,0 +1,94 @@
+//! Restores a backup into an existing volume (BACKUP B17).
+
+use std::collections::BTreeSet;
+
+use ashlar_backup::{BackupName, Manifest};
+use ashlar_control::Command;
+use ashlar_control::command::BackupChange;
+use ashlar_control::ids::{SeriesId, SnapshotId, VolumeId};
+use ashlar_control::state::{Restore, Volume};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::RestoreBackupInPlaceRequest;
+use tonic::Status;
+
+use super::catalog::StoredBackup;
+use super::restore::restore_goal;
+use crate::client::{DataClient, Workflows};
+use crate::execution::rejection_status;
+use crate::lookup::{check_adopted, resolve_in, resource_id};
+use crate::snapshot_catalog::Selector;
+
+/// A restore in place that has been started.
+#[derive(Debug)]
+pub struct StartedRestore {
+    pub volume: VolumeId,
+    /// The name of the snapshot that has the previous contents. Empty if the volume has since lost that.
+    pub snapshot: String,
+}
+
+/// Fails unless a volume can take the contents of a backup without a change of its settings.
+fn check_fit(volume: &Volume, backup: &BackupName, manifest: &Manifest) -> Result<(), Status> {
+    let name = &volume.name;
+    let problem = if manifest.size_bytes > volume.bytes {
+        format!("is larger than volume {name}; resize that to {} bytes first", manifest.size_bytes)
+    } else if manifest.block_size != volume.block_size.bytes() {
+        format!("has another block size than volume {name}; restore it as a new volume")
+    } else if manifest.encrypted && volume.encryption.is_none() {
+        format!("is of an encrypted volume, and volume {name} is not encrypted; restore it as a new volume")
+    } else {
+        return Ok(());
+    };
+    Err(Reason::InvalidField.status(format!("backup {backup} {problem}")))
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Takes a snapshot of a volume, and has its primary replace its contents with those of a backup.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup, it does not fit, or the volume could not be reverted or have a snapshot.
+    pub async fn restore_in_place(
+        &self,
+        request: &RestoreBackupInPlaceRequest,
+    ) -> Result<StartedRestore, Status> {
+        let StoredBackup { target, name, manifest, .. } =
+            self.find_stored(&self.0.read().await?, &request.source).await?;
+        // The target may have taken long, and the snapshot must follow the check for hosts closely.
+        let state = self.0.read().await?;
+        let id = resolve_in(&state, resource_id("volumes", &request.volume)?)?;
+        let volume = check_adopted(&state, id)?;
+        state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
+        check_fit(volume, &name, &manifest)?;
+        let previous = match volume.history.before_restore() {
+            Some(kept) => kept,
+            None => self.take_previous(id).await?,
+        };
+        let restore = Box::new(Restore {
+            target,
+            source: name.series.volume.clone(),
+            series: SeriesId(name.series.id),
+            poll_s: None,
+            goal: Some(restore_goal(&name, manifest)),
+            reached: None,
+            applied: None,
+            partial: None,
+            applied_bytes: 0,
+            is_blank: false,
+            previous: Some(previous),
+            failure: None,
+        });
+        let state = self.0.read().await?;
+        let found = state.volumes.get(&id).and_then(|volume| volume.history.find(previous));
+        let snapshot = found.map(|(_, snapshot)| snapshot.name.clone()).unwrap_or_default();
+        let change = Box::new(BackupChange::RestoreInPlace { volume: id, restore });
+        self.submit(Command::ChangeBackups { change }).await?;
+        Ok(StartedRestore { volume: id, snapshot })
+    }
+
+    /// Takes an ordinary snapshot under a new name, so that one of an earlier request is never mistaken for it.
+    async fn take_previous(&self, id: VolumeId) -> Result<SnapshotId, Status> {
+        let name = format!("before-restore-{:08x}", self.0.new_id().as_fields().0);
+        let state = self.take_snapshot(&name, &BTreeSet::from([id])).await?;
+        let volume = id.to_string();
+        Ok(Selector { volume: Some(&volume), snapshot: Some(&name) }.one(&state)?.snapshot.id)
+    }
+}
