@@ -10,7 +10,7 @@
 //! | `chunk` | the encoding of data |
 //! | `key` | digests and encryption |
 //! | `bucket` | the operations that a target must provide |
-//! | `object_bucket` | those operations for directories and S3 |
+//! | `object_bucket`, `directory`, `s3` | those operations for directories and S3 |
 //! | `pacer` | the bandwidth limit |
 //! | `repository` | reading and writing the objects of a target |
 //! | `merge` | the newest contents of each block among several backups |
@@ -20,6 +20,7 @@
 mod bucket;
 mod chunk;
 mod collection;
+mod directory;
 mod error;
 mod key;
 mod merge;
@@ -29,6 +30,7 @@ mod object_bucket;
 mod pacer;
 mod replay;
 mod repository;
+mod s3;
 
 pub use bucket::{Bucket, StoredObject};
 pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
@@ -37,6 +39,6 @@ pub use error::BackupError;
 pub use key::{Digest, Key};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};
-pub use object_bucket::{Location, ObjectBucket};
+pub use object_bucket::{Addressing, Location, ObjectBucket};
 pub use replay::{Destination, MERGE_BYTES, Pass, ReplayStep, VerifiedRun};
 pub use repository::{Repository, StoredChunk};

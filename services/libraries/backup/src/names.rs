@@ -22,6 +22,11 @@ pub(crate) const VOLUMES: &str = "volumes";
 /// The directory of all [`NameRecord`]s.
 pub(crate) const NAMES: &str = "names";
 
+/// Returns whether an object is a chunk, whose name is its number.
+pub(crate) fn is_chunk(name: &str) -> bool {
+    name.rsplit('/').next().is_some_and(|last| last.parse::<usize>().is_ok())
+}
+
 /// Returns whether a name from a listing is safe in paths and on terminals.
 fn is_plain(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())

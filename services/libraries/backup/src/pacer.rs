@@ -10,6 +10,10 @@ use tokio::time::{Instant, sleep_until};
 /// Unused time that can be made up for. It covers the timer's resolution and short pauses between objects.
 const BURST: Duration = Duration::from_millis(100);
 
+/// Bytes are admitted in slices of this fraction of a second, so that concurrent transfers take turns.
+const SLICES_PER_SECOND: u64 = 20;
+const SLICE_BYTES_MIN: u64 = 1 << 10;
+
 /// Admits bytes in the order of arrival.
 #[derive(Debug)]
 pub(crate) struct Pacer {
@@ -28,14 +32,15 @@ impl Pacer {
         self.bytes_per_second.store(bytes_per_second.map_or(0, NonZeroU64::get), Ordering::Relaxed);
     }
 
-    pub(crate) fn limit(&self) -> Option<NonZeroU64> {
+    fn limit(&self) -> Option<NonZeroU64> {
         NonZeroU64::new(self.bytes_per_second.load(Ordering::Relaxed))
     }
 
-    /// Waits until `bytes` more may be transferred.
-    pub(crate) async fn admit(&self, bytes: usize) {
+    /// Waits until some of `wanted` bytes may be transferred, and returns how many. Without a limit, that is all.
+    pub(crate) async fn admit_slice(&self, wanted: usize) -> usize {
+        let Some(limit) = self.limit() else { return wanted };
+        let bytes = (limit.get() / SLICES_PER_SECOND).max(SLICE_BYTES_MIN).min(wanted as u64);
         let mut paid_at = self.paid_at.lock().await;
-        let Some(limit) = self.limit() else { return };
         let now = Instant::now();
         let start = now.checked_sub(BURST).unwrap_or(now).max(*paid_at);
         let end = start + Duration::from_secs_f64(bytes as f64 / limit.get() as f64);
@@ -43,5 +48,13 @@ impl Pacer {
             sleep_until(end).await;
         }
         *paid_at = end;
+        bytes as usize
+    }
+
+    /// Waits until all of `bytes` may be transferred.
+    pub(crate) async fn admit(&self, mut bytes: usize) {
+        while bytes > 0 {
+            bytes -= self.admit_slice(bytes).await;
+        }
     }
 }

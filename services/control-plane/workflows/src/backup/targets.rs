@@ -129,6 +129,7 @@ impl<C: DataClient> Workflows<'_, C> {
             region: target.region.clone(),
             ca_certificates: target.ca_certificates.clone(),
             credentials: secrets.credentials.map(|(id, secret)| (id.0, secret.0)),
+            ..Location::default()
         };
         let key = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose().map_err(failed)?;
         Ok(Repository::new(self.0.open_bucket(location).await.map_err(failed)?, key))

@@ -59,6 +59,7 @@ fn with_target<T>(
         region: optional(target.region),
         ca_certificates: optional(target.ca_certificates),
         credentials: optional(secrets.access_key_id).map(|id| (id, secrets.secret_access_key)),
+        ..Location::default()
     };
     let work = async {
         let key = optional(secrets.encryption_key).as_deref().map(Key::parse).transpose()?;
