@@ -122,6 +122,10 @@ impl<C: Client> Workflows<'_, C> {
         base: Option<Entry<'_>>,
         mut window: Range<u64>,
     ) -> Result<ChangedRanges, Status> {
+        // The caller's copy of an altered base may differ from it anywhere (BACKUP B15).
+        if base.is_some_and(|base| base.volume.integrity.is_altered(base.layer)) {
+            return Ok(ChangedRanges::new(Vec::from([window.clone()]), window));
+        }
         let base = match base {
             Some(base) => lineage(base, &mut window),
             None => Lineage::new(),

@@ -97,7 +97,10 @@ impl<C: DataClient> Workflows<'_, C> {
                 return Ok(());
             }
             let change = BackupChange::FinishPopulation { volume: id, epoch: current.primary_epoch };
-            self.change_backups(change).await.map_err(|status| Reason::NotReady.status(status.message()))
+            self.change_backups(change).await.map_err(|status| match Reason::from_status(&status) {
+                Some(Reason::VolumeIncomplete) => Reason::DataLost.status(status.message()),
+                _ => Reason::NotReady.status(status.message()),
+            })
         };
         self.with_retries(cached, finish).await
     }
@@ -166,6 +169,13 @@ impl<C: DataClient> Workflows<'_, C> {
         while let Some(mut batch) = batches.try_next().await? {
             batch.ranges.retain(|part| !part.data.is_empty());
             send(entry.snapshot.bytes, batch).await?;
+        }
+        let current = self.with_retries(&RefCell::new(state.clone()), async |_| self.0.read().await).await?;
+        let volume = current.known_volume(entry.volume_id);
+        if volume.is_some_and(|volume| volume.integrity.alteration != entry.volume.integrity.alteration) {
+            return Err(Reason::DataLost.status(
+                "a remedy for lost data has changed the volume during the export; repeat the export",
+            ));
         }
         Ok(())
     }

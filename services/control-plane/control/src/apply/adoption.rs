@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{Rejection, encryption, host_keys, snapshot_adoption};
+use super::{Rejection, encryption, host_keys, population, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -251,6 +251,11 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
         }
         // The schedules come from a backup of the control plane, which may predate a rename.
         state.backups.rename(id, &volume.name);
+    }
+    // The record of a standby may not know of the last backup that it began to apply (BACKUP B15).
+    let is_standby = volume.history.restore().is_some_and(|restore| restore.poll_s.is_some());
+    if is_standby && volume.history.is_populating() && state.feature_level.allows_io() {
+        population::forget_progress(&mut volume);
     }
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);

@@ -223,6 +223,23 @@ pub(super) fn on_volume_deleted(state: &mut State, volume: VolumeId) {
     }
 }
 
+/// Starts the uploads of a volume anew, because what they have read may have changed (BACKUP B15).
+pub(super) fn restart_uploads(state: &mut State, volume: VolumeId) {
+    let all = state.backups.series_of(volume).map(|(key, series)| (key.clone(), series.clone()));
+    for (key, mut series) in Vec::from_iter(all) {
+        let Some(first) = series.pending.first_mut() else { continue };
+        // One that is stored in full predates the change, and its manifest may be on its way (BACKUP B2).
+        if first.backup.upload.as_ref().is_some_and(|upload| upload.offset == first.backup.bytes) {
+            continue;
+        }
+        if first.backup.upload.take().is_some() {
+            series.garbage_revision.advance();
+        }
+        abandon_attempt(&mut series);
+        store(state, &key, series);
+    }
+}
+
 fn held_snapshots(series: &Series) -> Vec<SnapshotRef> {
     let pending = series.pending.iter().map(|pending| pending.backup.snapshot);
     pending.chain(series.parent.as_ref().map(|parent| parent.snapshot)).collect()

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::{self, add_tombstone};
-use super::{Rejection, family, snapshots};
+use super::{Rejection, alterations, family, reverts, snapshots};
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
 
@@ -166,11 +166,21 @@ pub(super) fn accept(
             "the newer replica on node {name} is incomplete; use `ashlar device salvage` there, or choose another node"
         )));
     }
+    // Nothing tells which snapshots the rollback has damaged, and a standby can fetch its backup again.
+    if !newer_pools.is_empty() && volume.history.restore().is_some() && state.feature_level.allows_io() {
+        losses.missed.insert(Layer::default());
+    }
+    let is_altered = !losses.discarded.is_empty() || !newer_pools.is_empty();
+    let first_missed = losses.missed.first().copied();
     volume.primary = None;
     volume.primary_epoch.advance();
     volume.blocked_nodes.clear();
     state.volumes.insert(id, volume);
     apply_losses(state, id, losses);
+    if is_altered {
+        reverts::on_recovery(state, id, first_missed);
+        alterations::record(state, id, Layer::default());
+    }
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use ashlar_io::Bug;
 
 use super::snapshots::served_by;
-use super::{Rejection, records, replicas};
+use super::{Rejection, alterations, records, replicas};
 use crate::command::{IntegrityChange, PrimaryChange};
 use crate::ids::{PoolId, VolumeId};
 use crate::state::{
@@ -24,8 +24,9 @@ pub(super) fn change(state: &mut State, change: &IntegrityChange) -> Result<(), 
         IntegrityChange::FinishAcceptance { proposer, id, blocks } => {
             served_by(state, *proposer)?;
             let pending = &mut records::find(state, proposer.volume)?.integrity.acceptance;
-            if pending.take_if(|acceptance| acceptance.id == *id).is_some() {
+            if let Some(acceptance) = pending.take_if(|acceptance| acceptance.id == *id) {
                 record_event(state, proposer.volume, IntegrityEvent::LostBlocksAccepted(*blocks));
+                record_alteration(state, proposer.volume, &acceptance.ranges);
             }
         }
         IntegrityChange::ReportRollback { proposer, newer_pools } => {
@@ -143,14 +144,24 @@ fn accept(
         let name = volume.display_name(id);
         return Err(Rejection::NotFound(format!("lost blocks in the requested range of volume {name}")));
     }
-    for (owner, ranges) in by_owner {
+    for (&owner, ranges) in &by_owner {
         let start = ranges.iter().map(|range| range.bytes().start).min().unwrap_or(0);
         let end = ranges.iter().map(|range| range.bytes().end).max().unwrap_or(0);
-        let acceptance = Acceptance { id: state.revision, ranges, sources: sources.clone() };
+        let acceptance = Acceptance { id: state.revision, ranges: ranges.clone(), sources: sources.clone() };
         records::find(state, owner)?.integrity.acceptance = Some(acceptance);
         record_event(state, owner, IntegrityEvent::AcceptanceRequested { start, end });
     }
+    for (owner, ranges) in by_owner {
+        record_alteration(state, owner, &ranges);
+    }
     Ok(())
+}
+
+/// Call at both ends of an acceptance: the blocks change at some time in between.
+fn record_alteration(state: &mut State, owner: VolumeId, ranges: &[LostRange]) {
+    if let Some(first) = ranges.iter().map(|range| range.layer).min() {
+        alterations::record(state, owner, first);
+    }
 }
 
 /// Checks that each segment of a range has an in-sync replica in one of the pools, if any are given.

@@ -1,6 +1,7 @@
 //! Applies commands to the state. A rejected command has no effect.
 
 mod adoption;
+mod alterations;
 mod backup_changes;
 mod backup_space;
 mod backups;

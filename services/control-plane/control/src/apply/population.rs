@@ -1,6 +1,6 @@
 //! Imports, restores and standbys (BACKUP B8, B9).
 
-use ashlar_io::PrimaryEpoch;
+use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
@@ -71,9 +71,49 @@ pub(super) fn update(
     Ok(())
 }
 
+/// Makes a restore or standby write its whole backup again, because the volume may have changed (BACKUP B15).
+pub(super) fn restart(state: &mut State, id: VolumeId) {
+    let is_restoring = |volume: &Volume| volume.history.restore().is_some() && volume.history.is_populating();
+    if !state.volumes.get(&id).is_some_and(is_restoring) || state.has_bug(Bug::KeepRestoreProgress) {
+        return;
+    }
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    forget_progress(volume);
+    // This fences the running attempt.
+    volume.primary_epoch.advance();
+    snapshots::on_new_epoch(state, id);
+}
+
+/// Makes the next backup that a restore or standby applies replace all its contents. If the snapshot of a standby may
+/// no longer equal its backup, that one is the next.
+pub(super) fn forget_progress(volume: &mut Volume) {
+    let Some(mut restore) = volume.history.restore().cloned() else { return };
+    restore.applied = None;
+    restore.partial = None;
+    restore.applied_bytes = 0;
+    restore.is_blank = false;
+    if let Some((backup, snapshot)) = restore.reached.clone() {
+        let layer = volume.history.find(snapshot).map(|(layer, _)| layer);
+        if layer.is_none_or(|layer| volume.integrity.is_altered(layer)) {
+            restore.goal.get_or_insert(backup);
+        }
+        if layer.is_none() {
+            restore.reached = None;
+        }
+    }
+    volume.history.population = Some(Population::Restore(Box::new(restore)));
+}
+
 pub(super) fn finish(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Result<(), Rejection> {
+    let volume = in_epoch(state, id, epoch)?;
+    if volume.history.population == Some(Population::Import) && volume.integrity.alteration.is_some() {
+        return Err(Rejection::Incomplete(format!(
+            "volume {} has lost data during its import; repeat the import",
+            volume.name
+        )));
+    }
     // The takeover fences the last writes.
-    in_epoch(state, id, epoch)?.primary_epoch.advance();
+    volume.primary_epoch.advance();
     snapshots::abort(state, id, AbortCause::PrimaryChanged);
     admit_hosts(state, id);
     Ok(())

@@ -4,7 +4,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError, population, records, snapshots};
 use crate::command::Proposer;
-use crate::ids::VolumeId;
+use crate::ids::{Layer, VolumeId};
 use crate::state::{AbortCause, CopyStage, Revert, SnapshotRef, State, Volume, VolumeChange};
 
 /// Fails if a host has access to the volume, or may still have I/O in flight.
@@ -49,6 +49,21 @@ pub(super) fn begin(state: &mut State, source: SnapshotRef) -> Result<(), Reject
     volume.primary_epoch.advance();
     snapshots::collect(state, [id]);
     Ok(())
+}
+
+/// Repeats a revert that a newly authoritative replica may have missed, or ends it if that lacks its snapshot.
+pub(super) fn on_recovery(state: &mut State, id: VolumeId, first_missed: Option<Layer>) {
+    // Version 0.4 applied its log without this rule.
+    if !state.feature_level.allows_io() {
+        return;
+    }
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let Some(Revert { layer, .. }) = volume.history.reverting.take() else { return };
+    if first_missed.is_none_or(|first| layer < first) {
+        volume.history.reverting = Some(Revert { layer, stage: CopyStage::Copying });
+    }
+    volume.history.revision.advance();
+    snapshots::collect(state, [id]);
 }
 
 pub(super) fn advance(state: &mut State, proposer: Proposer, completed: CopyStage) -> Result<(), Rejection> {

@@ -33,6 +33,19 @@ pub struct Integrity {
     /// primary until an operator chooses a side (PROTOCOL R33).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub newer_pools: BTreeSet<PoolId>,
+    /// The last time that a remedy may have changed the contents of the volume, or of a snapshot that it inherits from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alteration: Option<Alteration>,
+}
+
+/// A change of contents that no write has made, so that no list of changed ranges has it (BACKUP B15).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Alteration {
+    /// The revision at the time, which distinguishes it from an earlier one.
+    pub id: StateRevision,
+    /// The head at the time. The snapshots below it may differ from what was read from them before.
+    pub head: Layer,
 }
 
 /// A range of blocks in one layer, some or all of which have no valid data on any in-sync replica.
@@ -204,6 +217,11 @@ impl Integrity {
     /// Returns the number of lost blocks in all layers.
     pub fn lost_blocks(&self) -> u64 {
         self.lost.iter().map(|range| range.lost_blocks).fold(0, u64::saturating_add)
+    }
+
+    /// Returns whether the snapshot in `layer` may have changed since it was taken.
+    pub fn is_altered(&self, layer: Layer) -> bool {
+        self.alteration.is_some_and(|alteration| layer < alteration.head)
     }
 
     /// Returns the requested scrub, unless it has ended.

@@ -68,8 +68,8 @@ pub use filesystem::Format;
 pub use host::{Host, HostChange, KeySet, KeyType, KeyVersion, Keys, Mechanism, Registration};
 pub use impairment::Impairment;
 pub use integrity::{
-    Acceptance, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts, ScrubStage,
-    merge_lost_ranges,
+    Acceptance, Alteration, Integrity, IntegrityEvent, LOST_RANGES_MAX, LostRange, Scrub, ScrubCounts,
+    ScrubStage, merge_lost_ranges,
 };
 pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::{LatestData, Standing};

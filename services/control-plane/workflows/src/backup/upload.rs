@@ -185,6 +185,9 @@ impl<C: DataClient> Workflows<'_, C> {
         if snapshot_bytes(state, base).is_none_or(|bytes| bytes > job.backup.bytes) {
             return full("the snapshot of the previous backup is gone or larger");
         }
+        if state.is_snapshot_altered(base) {
+            return full("a remedy for lost data has changed the volume since the previous backup");
+        }
         match job.repository.index(&job.name, &stored_link(&chain.head)).await {
             Err(error) if error.is_damage() => return full("the previous backup is damaged"),
             result => result.map_err(target_status(&job.series.key.target))?,

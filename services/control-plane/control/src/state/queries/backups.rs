@@ -20,6 +20,16 @@ impl State {
         volumes.find(|volume| volume.history.restore().is_some_and(needs))
     }
 
+    /// Returns whether a remedy may have changed a snapshot since it was taken (BACKUP B15).
+    pub fn is_snapshot_altered(&self, snapshot: SnapshotRef) -> bool {
+        self.known_volume(snapshot.volume).is_some_and(|volume| {
+            volume
+                .history
+                .find(snapshot.snapshot)
+                .is_some_and(|(layer, _)| volume.integrity.is_altered(layer))
+        })
+    }
+
     /// Returns whether retention must spare a backup for now.
     pub(crate) fn is_backup_in_use(&self, series: SeriesId, number: u64) -> bool {
         self.user_of_backup(series, number).is_some()

@@ -1,0 +1,53 @@
+//! Remedies that change contents without a write: accepting lost blocks, and falling back to a stale replica
+//! (BACKUP B15).
+//!
+//! Incremental backups, listings of changed ranges and standbys all assume that data changes only through writes. Each
+//! such remedy therefore calls [`record`], which withdraws whatever was derived from the previous contents.
+
+use ashlar_io::Bug;
+
+use super::{backups, population, snapshots};
+use crate::ids::{Layer, VolumeId};
+use crate::state::{Alteration, State, Volume};
+
+/// Records that the layers of a volume from `first` on may have changed, also in the clones that inherit them.
+pub(super) fn record(state: &mut State, id: VolumeId, first: Layer) {
+    // Version 0.4 applied its log without this rule.
+    if !state.feature_level.allows_io() {
+        return;
+    }
+    let inherits = |clone: &Volume| {
+        clone.ancestors().iter().any(|ancestor| ancestor.volume == id && ancestor.layer >= first)
+    };
+    let clones = state.clones().filter(|(_, clone)| inherits(clone)).map(|(clone, _)| clone);
+    for affected in Vec::from_iter(clones.chain([id])) {
+        mark(state, affected);
+        backups::restart_uploads(state, affected);
+        population::restart(state, affected);
+        release_copies(state, affected);
+    }
+}
+
+fn mark(state: &mut State, id: VolumeId) {
+    if state.has_bug(Bug::TrustAlteredSnapshot) {
+        return;
+    }
+    let revision = state.revision;
+    if let Some(volume) = state.volumes.get_mut(&id) {
+        volume.integrity.alteration = Some(Alteration { id: revision, head: volume.history.head });
+    }
+}
+
+/// Keeps new clones from inheriting from a copy that may no longer equal its snapshot (CONTROL C50).
+fn release_copies(state: &mut State, altered: VolumeId) {
+    let copies = state.clones().filter(|(id, copy)| {
+        copy.history.snapshot_copy.is_some()
+            && (*id == altered || copy.history.origin.is_some_and(|origin| origin.volume == altered))
+    });
+    for id in Vec::from_iter(copies.map(|(id, _)| id)) {
+        if let Some(copy) = state.volumes.get_mut(&id) {
+            copy.history.snapshot_copy = None;
+        }
+        snapshots::collect(state, [id]);
+    }
+}
