@@ -23,7 +23,9 @@ mod upload;
 
 use std::time::Duration;
 
-use ashlar_backup::{BackupError, Digest, Link, MERGE_BYTES, RunId, SeriesName};
+use ashlar_backup::{
+    BackupError, BackupName, Bucket, Digest, Link, MERGE_BYTES, Repository, RunId, SeriesName,
+};
 use ashlar_control::Command;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::SeriesId;
@@ -83,6 +85,25 @@ fn target_status(target: &str) -> impl Fn(BackupError) -> Status + Copy {
         };
         reason.status(format!("target {target}: {error}"))
     }
+}
+
+/// Replaces the error about a missing object if the whole backup has been deleted while it was being read. Nothing
+/// keeps another cluster from doing so.
+async fn explain_deletion<B: Bucket>(
+    repository: &Repository<B>,
+    backup: &BackupName,
+    status: Status,
+) -> Status {
+    if Reason::from_status(&status) == Some(Reason::BackupDamaged)
+        && let Ok(all) = repository.backups(&backup.series).await
+        && all.iter().all(|other| other.number != backup.number)
+    {
+        return Reason::BackupDamaged.status(format!(
+            "backup {backup} has been deleted, by a command or by retention in the cluster that made it; use a \
+             newer one"
+        ));
+    }
+    status
 }
 
 fn job_failure(status: &Status) -> JobFailure {

@@ -21,7 +21,7 @@ use ashlar_volume::DataRange;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
-use super::{job_failure, recorded_link, stored_link, target_status};
+use super::{explain_deletion, job_failure, recorded_link, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
 
@@ -151,7 +151,10 @@ impl<C: DataClient> Workflows<'_, C> {
             self.execute(Request::UpdateVolume { volume, update }).await?;
             job.volume_bytes = goal.bytes;
         }
-        self.replay(job, repository, &goal).await?;
+        if let Err(status) = self.replay(job, repository, &goal).await {
+            let backup = BackupName { series: job.series(), number: goal.number, name: goal.name };
+            return Err(explain_deletion(repository, &backup, status).await);
+        }
         if job.restore.poll_s.is_none() {
             return self.change_backups(BackupChange::FinishPopulation { volume, epoch }).await;
         }
