@@ -111,6 +111,8 @@ reasons! {
     VolumeReadOnly = "VOLUME_READ_ONLY", FailedPrecondition;
     /// The volume is being imported or restored, or is a standby.
     VolumeIncomplete = "VOLUME_INCOMPLETE", FailedPrecondition;
+    /// The standby is still getting the newest backup. Repeat the promotion.
+    StandbyBehind = "STANDBY_BEHIND", FailedPrecondition;
     /// Blocks of the volume have no valid replica.
     DataLost = "DATA_LOST", DataLoss;
     /// The backup target does not respond, or has failed in a way that may pass.

@@ -99,7 +99,8 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
 
     minio.crash();
     remote.wait_for_output("cluster check", "RestoreFailing");
-    remote.run("volume promote standby");
+    expect_error(&mut remote.command("volume promote standby"), 6, "--force");
+    remote.run("volume promote standby --force");
     assert!(remote.cluster.read("standby") == contents);
     expect_error(&mut main.command("backup create third db"), 6, "target s3");
     minio.restart();

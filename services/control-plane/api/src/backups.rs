@@ -121,8 +121,8 @@ impl BackupService for Api {
         &self,
         request: Request<v1::PromoteStandbyRequest>,
     ) -> Reply<v1::PromoteStandbyResponse> {
-        let name = request.into_inner().name;
-        self.transfers.call(async move |workflows| workflows.promote_standby(&name).await).await?;
+        let v1::PromoteStandbyRequest { name, force } = request.into_inner();
+        self.transfers.call(async move |workflows| workflows.promote_standby(&name, force).await).await?;
         Ok(Response::new(v1::PromoteStandbyResponse {}))
     }
 

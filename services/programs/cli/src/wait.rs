@@ -26,8 +26,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The default of `--timeout`.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// How long a command without `--timeout` waits for a flatten, which copies a whole volume.
-const FLATTEN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(24 * 3600);
+/// How long a command without `--timeout` waits for work that can copy a whole volume.
+const COPY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of commands that wait for a condition.
 #[derive(Debug, Clone, Args)]
@@ -49,21 +49,32 @@ impl WaitArgs {
         Waiter { args: self, start: Instant::now() }
     }
 
-    /// Like [`Waiter::call`], but repeats `work` while it has to wait for a flatten. That can take hours, so the
-    /// default timeout applies to each attempt.
+    /// Like [`Waiter::call`], but repeats `work` while it has to wait for a flatten.
     pub(crate) fn call_after_flatten<T>(
         &self,
         action: &str,
         work: impl AsyncFn(Channel) -> Result<T, Status>,
     ) -> Outcome<T> {
+        self.call_after(Reason::VolumeFlattening, "a flatten", action, work)
+    }
+
+    /// Like [`Waiter::call`], but repeats `work` while it fails for `reason`, which means that it has to wait for
+    /// `awaited`. That can take hours, so the default timeout applies to each attempt.
+    pub(crate) fn call_after<T>(
+        &self,
+        reason: Reason,
+        awaited: &str,
+        action: &str,
+        work: impl AsyncFn(Channel) -> Result<T, Status>,
+    ) -> Outcome<T> {
         let start = Instant::now();
-        let limit = self.timeout.unwrap_or(FLATTEN_TIMEOUT_DEFAULT);
+        let limit = self.timeout.unwrap_or(COPY_TIMEOUT_DEFAULT);
         loop {
             let attempt = self.start().call(action, async |channel| match work(channel).await {
-                Err(status) if Reason::from_status(&status) == Some(Reason::VolumeFlattening) => Ok(None),
+                Err(status) if Reason::from_status(&status) == Some(reason) => Ok(None),
                 result => result.map(Some),
             });
-            let state = "waiting for a flatten; see `ashlar operation list`";
+            let state = format!("waiting for {awaited}; see `ashlar operation list`");
             match attempt? {
                 Some(value) => return Ok(value),
                 None if start.elapsed() >= limit => {

@@ -139,9 +139,12 @@ impl Operator {
                     workflows.verify_backup(&request).await
                 });
             }
-            8 => self.spawn_on_node(format!("promote {volume}"), async move |workflows| {
-                workflows.promote_standby(&volume).await
-            }),
+            8 => {
+                let force = random.coin();
+                self.spawn_on_node(format!("promote {volume}, force: {force}"), async move |workflows| {
+                    workflows.promote_standby(&volume, force).await
+                });
+            }
             9 => {
                 let policy = Some(SchedulePolicy { interval_s: SCHEDULE_INTERVAL_S, keep: 1 });
                 self.spawn_on_node(format!("schedule backups of {volume}"), async move |workflows| {
@@ -288,7 +291,7 @@ impl Operator {
                 && restore.goal.as_ref().is_some_and(|goal| goal.number == name.number)
         };
         if restore.reached.is_some() {
-            self.change_backups(BackupChange::Promote { volume }).await;
+            self.change_backups(BackupChange::Promote { volume, must_be_idle: false }).await;
         } else if restore.failure.is_some() && !self.existing_backups().iter().any(is_goal) {
             match restore.previous {
                 Some(snapshot) => self.revert(SnapshotRef { volume, snapshot }).await,

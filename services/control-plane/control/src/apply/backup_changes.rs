@@ -26,6 +26,6 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             population::update(state, *volume, *epoch, old, new)
         }
         BackupChange::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
-        BackupChange::Promote { volume } => population::promote(state, *volume),
+        BackupChange::Promote { volume, must_be_idle } => population::promote(state, *volume, *must_be_idle),
     }
 }

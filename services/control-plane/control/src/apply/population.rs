@@ -134,7 +134,7 @@ pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
     }
 }
 
-pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+pub(super) fn promote(state: &mut State, id: VolumeId, must_be_idle: bool) -> Result<(), Rejection> {
     let volume = records::visible(state, id)?;
     let name = &volume.name;
     let Some(standby) = volume.history.restore().filter(|restore| restore.poll_s.is_some()) else {
@@ -142,6 +142,9 @@ pub(super) fn promote(state: &mut State, id: VolumeId) -> Result<(), Rejection> 
     };
     if volume.history.reverting.is_some() {
         return Ok(());
+    }
+    if must_be_idle && standby.goal.is_some() {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
     let source = standby.reached.as_ref().map(|&(_, snapshot)| SnapshotRef { volume: id, snapshot });
     match source.filter(|source| snapshots::find_ready(state, *source).is_ok()) {

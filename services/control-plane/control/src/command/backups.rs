@@ -88,7 +88,12 @@ pub enum BackupChange {
         epoch: PrimaryEpoch,
     },
     /// Makes a standby an ordinary volume, with the contents of the last backup that it has applied in full.
-    Promote { volume: VolumeId },
+    Promote {
+        volume: VolumeId,
+        /// Fails if it has begun to apply another.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        must_be_idle: bool,
+    },
 }
 
 impl BackupChange {

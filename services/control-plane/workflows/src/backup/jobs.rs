@@ -51,8 +51,8 @@ enum Job {
     Schedule { series: SeriesRef },
     /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
     Collect { series: SeriesRef, abandoned_attempt: Option<u64> },
-    /// Populates a volume in a primary epoch.
-    Restore { volume: VolumeId, epoch: PrimaryEpoch },
+    /// Populates a volume in a primary epoch. A goal that a promotion sets makes it a new job, which starts at once.
+    Restore { volume: VolumeId, epoch: PrimaryEpoch, has_goal: bool },
 }
 
 /// A job that is due on this node.
@@ -204,11 +204,12 @@ impl<C: DataClient> Workflows<'_, C> {
             return (due, delay);
         }
         for (id, volume) in &state.volumes {
-            if volume.history.restore().is_some()
+            if let Some(restore) = volume.history.restore()
                 && volume.history.is_populating()
                 && volume.primary.is_some_and(|primary| primary.node == node)
             {
-                due.insert(Job::Restore { volume: *id, epoch: volume.primary_epoch });
+                let has_goal = restore.goal.is_some();
+                due.insert(Job::Restore { volume: *id, epoch: volume.primary_epoch, has_goal });
             }
         }
         (due, delay)
@@ -263,7 +264,7 @@ impl<C: DataClient> Workflows<'_, C> {
             Job::Collect { series, abandoned_attempt } => {
                 Box::pin(self.collect(series, *abandoned_attempt)).await?
             }
-            Job::Restore { volume, epoch } => {
+            Job::Restore { volume, epoch, .. } => {
                 let mut attempt = self.begin_restore(*volume, *epoch).await?;
                 let repository = Box::pin(self.choose_goal(&mut attempt)).await?;
                 if attempt.restore.goal.is_none() {
@@ -282,7 +283,7 @@ impl<C: DataClient> Workflows<'_, C> {
             Job::Upload { series, .. } => (series, SeriesJob::Upload),
             Job::Schedule { series } => (series, SeriesJob::Schedule),
             Job::Collect { series, .. } => (series, SeriesJob::Collect),
-            Job::Restore { volume, epoch } => {
+            Job::Restore { volume, epoch, .. } => {
                 return self.record_restore_failure(*volume, *epoch, status).await;
             }
         };

@@ -11,11 +11,13 @@
 //! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; scheduled backups and garbage collection |
 //! | `upload` | the job that stores a backup |
+//! | `promotion` | promoting a standby once it has the newest backup |
 //! | `restore` | the job that populates a volume or standby |
 
 pub mod catalog;
 mod in_place;
 mod jobs;
+mod promotion;
 mod requests;
 mod restore;
 mod targets;

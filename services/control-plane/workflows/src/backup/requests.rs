@@ -285,15 +285,6 @@ impl<C: DataClient> Workflows<'_, C> {
         Ok(volume)
     }
 
-    /// Promotes the standby with a resource name.
-    ///
-    /// # Errors
-    /// Fails if the volume is not a standby, or has not applied any backup in full.
-    pub async fn promote_standby(&self, name: &str) -> Result<(), Status> {
-        let volume = resolve_in(&self.0.read().await?, resource_id("volumes", name)?)?;
-        self.change_backups(BackupChange::Promote { volume }).await
-    }
-
     /// Sets a schedule of the volume and target with these resource names, or with `None` deletes it.
     ///
     /// # Errors

@@ -49,7 +49,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    fn series(&self) -> SeriesName {
+    pub(super) fn series(&self) -> SeriesName {
         SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0, renamed_to: None }
     }
 }

@@ -5,6 +5,7 @@ use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::parse_volume_size;
 use ashlar_proto::readiness::Readiness;
+use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     CreateVolumeRequest, PromoteStandbyRequest, RestoreBackupInPlaceRequest, RestoreBackupRequest,
@@ -68,6 +69,9 @@ pub(crate) struct RestoreArgs {
 pub(crate) struct PromoteArgs {
     /// Volume name or ID
     name: String,
+    /// Keep the last backup that the standby has applied, even if newer ones exist. Needs no access to the target
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -119,12 +123,11 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
 }
 
 /// Runs `ashlar volume promote`.
-pub(crate) fn promote(PromoteArgs { name, wait }: &PromoteArgs) -> Outcome {
+pub(crate) fn promote(PromoteArgs { name, force, wait }: &PromoteArgs) -> Outcome {
     let action = format!("promoting standby {name}");
-    let waiter = wait.start();
-    let request = PromoteStandbyRequest { name: format!("volumes/{name}") };
-    let uid = waiter.call(&action, async |channel| {
-        BackupServiceClient::new(channel.clone()).promote_standby(request).await?;
+    let request = PromoteStandbyRequest { name: format!("volumes/{name}"), force: *force };
+    let uid = wait.call_after(Reason::StandbyBehind, "the newest backup", &action, async |channel| {
+        BackupServiceClient::new(channel.clone()).promote_standby(request.clone()).await?;
         Ok(fetch_volume(channel, name).await?.uid)
     })?;
     wait.for_operation(&action, "reverting", &format!("operations/revert-{uid}"))?;
