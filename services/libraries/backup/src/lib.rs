@@ -11,6 +11,7 @@
 //! | `key` | digests and encryption |
 //! | `bucket` | the operations that a target must provide |
 //! | `object_bucket`, `directory`, `s3` | those operations for directories and S3 |
+//! | `lookup` | host names and role tokens, for a process that cannot read files |
 //! | `pacer` | the bandwidth limit |
 //! | `repository` | reading and writing the objects of a target |
 //! | `merge` | the newest contents of each block among several backups |
@@ -23,6 +24,7 @@ mod collection;
 mod directory;
 mod error;
 mod key;
+mod lookup;
 mod merge;
 mod metadata;
 mod names;
@@ -37,8 +39,9 @@ pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
 pub use collection::LiveObjects;
 pub use error::BackupError;
 pub use key::{Digest, Key};
+pub use lookup::{LocalLookups, Lookup, Lookups};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};
-pub use object_bucket::{Addressing, Location, ObjectBucket};
+pub use object_bucket::{Addressing, Location, OBJECT_BYTES_MAX, ObjectBucket};
 pub use replay::{Destination, MERGE_BYTES, Pass, ReplayStep, VerifiedRun};
 pub use repository::{Repository, StoredChunk};

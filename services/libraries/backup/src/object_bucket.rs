@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +13,13 @@ use crate::bucket::{Bucket, StoredObject};
 use crate::chunk::CHUNK_BYTES_MAX;
 use crate::directory::Directory;
 use crate::error::BackupError;
+use crate::lookup::{LocalLookups, Lookups};
 use crate::names::MARKER;
 use crate::pacer::Pacer;
 use crate::s3::S3;
 
 /// Maximum size of an object: a chunk and the tag of its encryption.
-pub(crate) const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
+pub const OBJECT_BYTES_MAX: u64 = CHUNK_BYTES_MAX as u64 + 16;
 
 /// Time for which a request may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,6 +53,13 @@ pub struct Location {
     pub credentials: Option<(String, String)>,
     /// Set if the credentials are temporary.
     pub session_token: Option<String>,
+}
+
+impl Location {
+    /// Returns the path of the target, if that is a directory.
+    pub fn directory(&self) -> Option<&Path> {
+        self.url.starts_with('/').then(|| Path::new(&self.url))
+    }
 }
 
 impl fmt::Debug for Location {
@@ -114,14 +123,30 @@ impl ObjectBucket {
 
     /// Like [`Self::open`], with another time for which a request may make no progress. All timeouts scale with it.
     pub async fn open_with_timeout(location: Location, stall_timeout: Duration) -> Result<Self, BackupError> {
+        Self::new(location, stall_timeout, Arc::new(LocalLookups)).await
+    }
+
+    /// Like [`Self::open`]. Afterwards, the access to S3 opens no file.
+    pub async fn open_with_lookups(
+        location: Location,
+        lookups: Arc<dyn Lookups>,
+    ) -> Result<Self, BackupError> {
+        Self::new(location, STALL_TIMEOUT, lookups).await
+    }
+
+    async fn new(
+        location: Location,
+        stall_timeout: Duration,
+        lookups: Arc<dyn Lookups>,
+    ) -> Result<Self, BackupError> {
         blocking(move || {
             let url = &location.url;
             let invalid = |cause: Box<dyn Error>| BackupError::Invalid(format!("cannot use {url}: {cause}"));
             let pacer = Arc::new(Pacer::new());
             let store = if let Some(path) = url.strip_prefix("s3://") {
-                let s3 = S3::open(&location, path, Arc::clone(&pacer), stall_timeout);
+                let s3 = S3::open(&location, path, Arc::clone(&pacer), stall_timeout, lookups);
                 Store::S3(Arc::new(s3.map_err(invalid)?))
-            } else if url.starts_with('/') {
+            } else if location.directory().is_some() {
                 Store::Directory(Arc::new(Directory::open(url, Arc::clone(&pacer)).map_err(invalid)?))
             } else {
                 return Err(invalid(

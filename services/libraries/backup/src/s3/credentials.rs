@@ -4,7 +4,6 @@
 //! renewed before that, so the clock need not be right.
 
 use std::error::Error;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +16,8 @@ use tokio::time::{Instant, timeout};
 use super::dialect::{amazon_endpoint, encode, encode_query};
 use super::reply::{Failure, Refusal, receive, xml_element};
 use crate::error::BackupError;
-use crate::object_bucket::{Location, blocking};
+use crate::lookup::{Lookup, Lookups, Resolver};
+use crate::object_bucket::Location;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(240);
 
@@ -39,21 +39,19 @@ fn variable(name: &str) -> Option<String> {
 /// A token that proves who the caller is.
 enum Token {
     /// Read at each renewal, because it is rotated.
-    File(PathBuf),
+    File(Lookup),
     Text(String),
 }
 
 impl Token {
-    async fn read(&self) -> Result<String, Failure> {
-        let path = match self {
-            Self::File(path) => path.clone(),
-            Self::Text(text) => return Ok(text.clone()),
-        };
-        let read = blocking(move || match std::fs::read_to_string(&path) {
-            Ok(text) => Ok(text.trim().to_owned()),
-            Err(error) => Err(BackupError::Denied(format!("failed to read {}: {error}", path.display()))),
-        });
-        read.await.map_err(Failure::Local)
+    async fn read(&self, lookups: &dyn Lookups) -> Result<String, Failure> {
+        match self {
+            Self::File(lookup) => {
+                let token = lookups.look_up(lookup.clone()).await;
+                token.map_err(|cause| Failure::Local(BackupError::Denied(cause)))
+            }
+            Self::Text(text) => Ok(text.clone()),
+        }
     }
 }
 
@@ -103,7 +101,7 @@ fn is_usable(credential: &AwsCredential) -> bool {
 
 impl Role {
     fn from_environment(region: &str) -> Self {
-        if let Some(path) = variable("AWS_WEB_IDENTITY_TOKEN_FILE")
+        if variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some()
             && let Some(arn) = variable("AWS_ROLE_ARN")
         {
             let region = variable("AWS_REGION").unwrap_or_else(|| region.to_owned());
@@ -111,14 +109,14 @@ impl Role {
                 endpoint: variable("AWS_ENDPOINT_URL_STS").unwrap_or_else(|| amazon_endpoint("sts", &region)),
                 arn,
                 session: variable("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "ashlar".to_owned()),
-                token: Token::File(path.into()),
+                token: Token::File(Lookup::WebIdentityToken),
             };
         }
         let relative = variable("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
         let url = relative.map(|path| format!("http://169.254.170.2{path}"));
         if let Some(url) = url.or_else(|| variable("AWS_CONTAINER_CREDENTIALS_FULL_URI")) {
-            let file =
-                variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(|path| Token::File(path.into()));
+            let file = variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+                .map(|_| Token::File(Lookup::ContainerToken));
             let token = file.or_else(|| variable("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(Token::Text));
             return Self::Container { url, token };
         }
@@ -127,10 +125,10 @@ impl Role {
         Self::Instance { endpoint: endpoint.trim_end_matches('/').to_owned() }
     }
 
-    async fn fetch(&self, client: &Client) -> Result<AwsCredential, Failure> {
+    async fn fetch(&self, client: &Client, lookups: &dyn Lookups) -> Result<AwsCredential, Failure> {
         let credential = match self {
             Self::WebIdentity { endpoint, arn, session, token } => {
-                let token = token.read().await?;
+                let token = token.read(lookups).await?;
                 let form = encode_query(&[
                     ("Action", "AssumeRoleWithWebIdentity"),
                     ("Version", "2011-06-15"),
@@ -145,7 +143,7 @@ impl Role {
             Self::Container { url, token } => {
                 let mut request = client.get(url);
                 if let Some(token) = token {
-                    request = request.header("authorization", token.read().await?);
+                    request = request.header("authorization", token.read(lookups).await?);
                 }
                 parse_json(&fetch_text(request).await?)
             }
@@ -190,6 +188,7 @@ struct Renewal {
 pub(super) struct RoleCredentials {
     role: Role,
     client: Client,
+    lookups: Arc<dyn Lookups>,
     last: Mutex<Option<Renewal>>,
 }
 
@@ -199,7 +198,7 @@ impl RoleCredentials {
         if let Some(renewal) = last.as_ref().filter(|renewal| Instant::now() < renewal.next_at) {
             return renewal.result.clone();
         }
-        let fetched = timeout(FETCH_TIMEOUT, self.role.fetch(&self.client)).await;
+        let fetched = timeout(FETCH_TIMEOUT, self.role.fetch(&self.client, &*self.lookups)).await;
         let (result, delay) = match fetched.unwrap_or(Err(Failure::Stalled(FETCH_TIMEOUT))) {
             Ok(credential) => (Ok(Arc::new(credential)), RENEWAL_INTERVAL),
             Err(failure) => {
@@ -220,7 +219,12 @@ pub(super) enum Credentials {
 
 impl Credentials {
     /// `client` is that of the bucket.
-    pub(super) fn new(location: &Location, region: &str, client: &Client) -> Result<Self, Box<dyn Error>> {
+    pub(super) fn new(
+        location: &Location,
+        region: &str,
+        client: &Client,
+        lookups: Arc<dyn Lookups>,
+    ) -> Result<Self, Box<dyn Error>> {
         if let Some((key_id, secret_key)) = location.credentials.clone() {
             let credential = AwsCredential { key_id, secret_key, token: location.session_token.clone() };
             if !is_usable(&credential) {
@@ -232,11 +236,13 @@ impl Credentials {
         let client = match role {
             Role::WebIdentity { .. } => client.clone(),
             // These services are local to the machine.
-            Role::Container { .. } | Role::Instance { .. } => {
-                ClientBuilder::new().no_proxy().connect_timeout(METADATA_CONNECT_TIMEOUT).build()?
-            }
+            Role::Container { .. } | Role::Instance { .. } => ClientBuilder::new()
+                .no_proxy()
+                .dns_resolver(Resolver(Arc::clone(&lookups)))
+                .connect_timeout(METADATA_CONNECT_TIMEOUT)
+                .build()?,
         };
-        Ok(Self::Role(Box::new(RoleCredentials { role, client, last: Mutex::new(None) })))
+        Ok(Self::Role(Box::new(RoleCredentials { role, client, lookups, last: Mutex::new(None) })))
     }
 
     pub(super) async fn get(&self) -> Result<Arc<AwsCredential>, BackupError> {

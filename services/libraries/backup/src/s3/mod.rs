@@ -38,6 +38,7 @@ use self::reply::Failure;
 use self::request::Request;
 use crate::bucket::StoredObject;
 use crate::error::BackupError;
+use crate::lookup::{Lookups, Resolver};
 use crate::object_bucket::Location;
 use crate::pacer::Pacer;
 
@@ -74,6 +75,7 @@ impl S3 {
         path: &str,
         pacer: Arc<Pacer>,
         stall_timeout: Duration,
+        lookups: Arc<dyn Lookups>,
     ) -> Result<Self, Box<dyn Error>> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         let (address, dialect) = Address::parse(location, bucket)?;
@@ -85,6 +87,7 @@ impl S3 {
         let mut builder = Client::builder()
             .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
             .tls_certs_merge(Certificate::from_pem_bundle(ca_certificates.as_bytes())?)
+            .dns_resolver(Resolver(Arc::clone(&lookups)))
             .redirect(Policy::none())
             .http1_only()
             .no_gzip()
@@ -96,7 +99,7 @@ impl S3 {
         }
         let client = builder.build()?;
         Ok(Self {
-            credentials: Credentials::new(location, &dialect.region, &client)?,
+            credentials: Credentials::new(location, &dialect.region, &client, lookups)?,
             client,
             address,
             prefix,
