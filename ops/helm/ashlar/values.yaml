@@ -32,7 +32,7 @@ storage:
   # Additional options for ashlard, such as [--accept-missing-devices].
   extraArgs: []
   # Resources for ashlard. The CPU request defaults to `cores`. Do not set a CPU limit: a throttled data core disconnects
-  # its hosts.
+  # its hosts. A memory limit must leave 1 GiB for each backup target, because exceeding it kills the whole container.
   resources: { requests: { memory: 512Mi } }
 
 # Kubernetes CSI sidecar images, pinned by digest. The digests were cross-checked against several public lists; verify

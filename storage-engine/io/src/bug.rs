@@ -475,6 +475,8 @@ bugs! {
     AdmitConcurrentMaintenance = "C51",
     /// A resize does not add the new space to the provisioned bytes of its pools.
     GrowWithoutProvisioning = "C11",
+    /// A read whose transfer process has ended reports the object as missing.
+    TransferCrashIsMissing = "B13",
     /// The log is compacted without syncing the state first.
     StateIsNotSynced = "C4",
     /// The applied index is not written atomically with the state.

@@ -10,6 +10,7 @@ use ashlar_control_server::ControlPlane;
 use ashlar_control_server::leader::Delivery;
 use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
+use ashlar_transfer::Supervisor;
 use ashlar_workflows::Workflows;
 use tokio::sync::Mutex;
 use tonic::Status;
@@ -50,11 +51,12 @@ impl Api {
         agent: AgentHandle,
         target: impl TargetView,
         cores: CoresHandle,
+        supervisor: Supervisor,
     ) -> io::Result<Self> {
         let target = Arc::new(target);
         let origin = RequestOrigin::Local;
         let add_device_lock = Arc::default();
-        TransferThread::start(|transfers| Self {
+        TransferThread::start(supervisor, |transfers| Self {
             plane,
             agent,
             target,

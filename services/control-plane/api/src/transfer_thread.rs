@@ -4,14 +4,13 @@
 //! pool that it starts have a lower priority. Calls to other members are made on the API's runtime, because a
 //! connection stays on the runtime that first used it, and Raft shares it.
 
-use std::cell::RefCell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
-use ashlar_backup::{BackupError, Location, ObjectBucket};
+use ashlar_backup::{BackupError, Location};
 use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
@@ -20,6 +19,7 @@ use ashlar_control::state::State;
 use ashlar_control::{Command, Outcome, Rejection};
 use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
+use ashlar_transfer::{ProcessBucket, Supervisor};
 use ashlar_volume::DataRange;
 use ashlar_workflows::transfer::transfer_status;
 use ashlar_workflows::{Client, DataClient, Workflows};
@@ -37,13 +37,10 @@ use crate::context::Api;
 /// Number of requests that run at a time, and that can be queued.
 const REQUESTS_MAX: usize = 64;
 
-/// Number of threads that compress, encrypt and access directories.
+/// Number of threads that compress, encrypt and resolve names.
 const BLOCKING_THREADS_MAX: usize = 32;
 
-/// Number of S3 clients that are kept. A new one loads all certificates of the system, and has no connections.
-const BUCKETS_MAX: usize = 64;
-
-/// The nice value of all these threads.
+/// The nice value of all these threads, and of the transfer processes.
 const NICE: i32 = 5;
 
 type Task = Box<dyn for<'a> FnOnce(&'a TransferClient) -> LocalBoxFuture<'a, ()> + Send>;
@@ -58,13 +55,9 @@ pub(crate) struct TransferThread(mpsc::Sender<Task>);
 
 impl TransferThread {
     /// Starts the thread, with the handlers that `api` builds around it. It ends with the current runtime.
-    pub(crate) fn start(api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
+    pub(crate) fn start(supervisor: Supervisor, api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
         let (tasks, mut queued) = mpsc::channel::<Task>(REQUESTS_MAX);
-        let client = TransferClient {
-            api: api(Self(tasks)),
-            api_runtime: Handle::current(),
-            buckets: RefCell::default(),
-        };
+        let client = TransferClient { api: api(Self(tasks)), api_runtime: Handle::current(), supervisor };
         let api = client.api.clone();
         let (running, ended) = oneshot::channel::<()>();
         let runtime = Builder::new_current_thread()
@@ -117,8 +110,7 @@ impl TransferThread {
 pub(crate) struct TransferClient {
     api: Api,
     api_runtime: Handle,
-    /// The newest first.
-    buckets: RefCell<VecDeque<(Location, ObjectBucket)>>,
+    supervisor: Supervisor,
 }
 
 impl TransferClient {
@@ -190,7 +182,7 @@ impl Client for TransferClient {
 }
 
 impl DataClient for TransferClient {
-    type Bucket = ObjectBucket;
+    type Bucket = ProcessBucket;
 
     async fn read_local(&self) -> Result<State, Status> {
         self.api.plane.read_local(State::clone).await
@@ -211,17 +203,7 @@ impl DataClient for TransferClient {
         self.on_api_runtime(|api| async move { api.transfer_remotely(&state, volume, request).await }).await
     }
 
-    async fn open_bucket(&self, location: Location) -> Result<ObjectBucket, BackupError> {
-        if let Some((_, bucket)) = self.buckets.borrow().iter().find(|(known, _)| *known == location) {
-            return Ok(bucket.clone());
-        }
-        let bucket = ObjectBucket::open(location.clone()).await?;
-        // A directory may be gone the next time.
-        if location.url.starts_with("s3://") {
-            let mut buckets = self.buckets.borrow_mut();
-            buckets.push_front((location, bucket.clone()));
-            buckets.truncate(BUCKETS_MAX);
-        }
-        Ok(bucket)
+    async fn open_bucket(&self, location: Location) -> Result<ProcessBucket, BackupError> {
+        self.supervisor.open(location).await
     }
 }

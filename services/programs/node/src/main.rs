@@ -54,6 +54,9 @@ enum Subcommands {
     /// Offline control plane maintenance (the node must be stopped)
     #[command(subcommand)]
     Control(ControlCommand),
+    /// Access a backup target for the parent process
+    #[command(name = cluster::TRANSFER_COMMAND, hide = true)]
+    Transfer,
 }
 
 #[derive(Subcommand)]
@@ -76,6 +79,7 @@ fn main() -> ExitCode {
                 }
             };
         }
+        Some(Subcommands::Transfer) => ashlar_transfer::run_worker(),
         None => {}
     }
     if let Some(parent) = arguments.exit_with_parent

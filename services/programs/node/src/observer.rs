@@ -10,6 +10,7 @@ use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_target::Target;
+use ashlar_transfer::TransferMetrics;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
@@ -33,6 +34,7 @@ pub struct Observer {
     plane: Arc<ControlPlane>,
     agent: AgentHandle,
     calls: RequestMetrics,
+    transfers: TransferMetrics,
     counts: Mutex<NodeCounts>,
     events: Mutex<EventCounts>,
     /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
@@ -64,6 +66,7 @@ impl Observer {
             plane: Arc::clone(&cluster.plane),
             agent: cluster.handle.clone(),
             calls,
+            transfers: cluster.transfers.clone(),
             counts: Mutex::new(NodeCounts { start_s, ..NodeCounts::default() }),
             events: Mutex::default(),
             hidden_names: Mutex::default(),
@@ -130,7 +133,7 @@ impl Source for Observer {
         for id in self.cores.cores().ids() {
             cores.push(self.cores.snapshot(id).await);
         }
-        let node = *self.counts.lock();
+        let node = NodeCounts { transfers: self.transfers.snapshot(), ..*self.counts.lock() };
         // Unresponsive cores are reported by /healthz.
         let (mut volumes, devices) = self.volumes().await.unwrap_or_default();
         let (health, cluster) = self.cluster().await;

@@ -9,6 +9,7 @@
 //! | `identity` | serial numbers and NGUIDs of volumes |
 //! | `keyring` | reading the master keys |
 //! | `security` | the target's security policies, from the keys of hosts |
+//! | `transfers` | the supervisor of the transfer processes |
 
 pub(crate) mod discovery;
 mod environment;
@@ -17,6 +18,7 @@ mod identity;
 mod keyring;
 mod security;
 pub mod status;
+mod transfers;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -40,6 +42,7 @@ use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_target::Target;
+use ashlar_transfer::TransferMetrics;
 use ashlar_volume::{
     ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
     RestoreSettings,
@@ -50,6 +53,7 @@ use tokio::sync::mpsc;
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
 use self::security::DiscoveryKeys;
+pub use self::transfers::TRANSFER_COMMAND;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
 use crate::platform::{NodePlatform, devices};
 use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
@@ -117,6 +121,7 @@ pub(crate) struct Cluster {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) handle: AgentHandle,
     pub(crate) listen_address: SocketAddr,
+    pub(crate) transfers: TransferMetrics,
     agent: Rc<Agent<NodeEnvironment>>,
 }
 
@@ -240,7 +245,9 @@ impl Cluster {
         );
         reservation_server.start(&agent);
         keyring::start_reloading(&agent, config).await;
-        let cluster = Self { plane, handle: AgentHandle::new(&agent), listen_address, agent };
+        let handle = AgentHandle::new(&agent);
+        let supervisor = transfers::supervisor(config, handle.clone());
+        let cluster = Self { plane, handle, listen_address, transfers: supervisor.metrics(), agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
@@ -255,8 +262,9 @@ impl Cluster {
         tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
         let allocator = cluster.agent.engine().platform().core_allocator().clone();
         tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
-        let api = Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores)
-            .map_err(ClusterError::TransferThread)?;
+        let api =
+            Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores, supervisor)
+                .map_err(ClusterError::TransferThread)?;
         let listeners = Listeners { socket, clients: incoming_clients, members: incoming_members };
         ashlar_api::serve(api, listeners, request_metrics);
         Ok(cluster)

@@ -6,6 +6,7 @@ use std::fmt;
 use ashlar_api::RequestCounts;
 use ashlar_nvme::Status;
 use ashlar_target::target::Metrics;
+use ashlar_transfer::TransferCounts;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType;
 
@@ -17,6 +18,15 @@ const RELOADS: Descriptor = Descriptor::count("config_reloads", "Configuration r
 const VALID: Descriptor = Descriptor::count(
     "config_applied",
     "1 if the most recently loaded configuration was applied, otherwise 0.",
+);
+
+const TRANSFER_PROCESSES: Descriptor =
+    Descriptor::count("transfer_processes", "Processes that access backup targets.");
+const TRANSFER_FAILURES: Descriptor =
+    Descriptor::count("transfer_process_failures", "Transfer processes that had to be replaced, by reason.");
+const TRANSFER_UNCONFINED: Descriptor = Descriptor::count(
+    "transfer_process_unconfined",
+    "1 if the process of a backup directory has run without Landlock, otherwise 0.",
 );
 
 const CONNECTIONS: Descriptor = Descriptor::count(
@@ -49,6 +59,7 @@ pub struct NodeCounts {
     pub reloads_failed: u64,
     /// Result of the most recent reload.
     pub last_reload: LastReload,
+    pub transfers: TransferCounts,
 }
 
 /// Result of the most recent configuration load.
@@ -77,7 +88,16 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> 
     let reloads = [("applied", node.reloads_applied), ("failed", node.reloads_failed)];
     counters(encoder, &RELOADS, reloads.map(|(result, count)| (Labels([("result", result)]), count)))?;
     let applied = u64::from(node.last_reload == LastReload::Applied);
-    gauge(encoder, &VALID, applied)
+    gauge(encoder, &VALID, applied)?;
+    let TransferCounts { processes, crashes, hangs, is_unconfined } = node.transfers;
+    gauge(encoder, &TRANSFER_PROCESSES, processes)?;
+    let failures = [("crashed", crashes), ("hung", hangs)];
+    counters(
+        encoder,
+        &TRANSFER_FAILURES,
+        failures.map(|(reason, count)| (Labels([("reason", reason)]), count)),
+    )?;
+    gauge(encoder, &TRANSFER_UNCONFINED, u64::from(is_unconfined))
 }
 
 pub(super) fn encode_connections(

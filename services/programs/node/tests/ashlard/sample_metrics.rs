@@ -22,6 +22,7 @@ use ashlar_reactor::stages::{Direction, Size, Stage, Stages};
 use ashlar_target::target::{
     AuthenticationMetrics, CoreMetrics, CoreQueues, Counts, Metrics, NamespaceMetrics,
 };
+use ashlar_transfer::TransferCounts;
 use ashlar_volume::data_core::OperationCounts;
 use ashlar_volume::status::{DeviceStatus, ReplicaStatus, ScrubProgress, ScrubStage, VolumeStatus};
 use uuid::Uuid;
@@ -247,6 +248,7 @@ pub(crate) fn snapshot() -> Snapshot {
             reloads_applied: 2,
             reloads_failed: 1,
             last_reload: LastReload::Failed,
+            transfers: TransferCounts { processes: 1, crashes: 3, hangs: 2, is_unconfined: false },
         },
     }
 }
