@@ -36,6 +36,22 @@ groups:
           summary: '{{ $labels.instance }} failed to apply its configuration'
           runbook_url: docs/runbooks/AshlarConfigReloadFailed.md
 
+      - alert: AshlarTransferProcessFailing
+        expr: sum by (cluster, instance) (increase(ashlar_transfer_process_failures_total[30m])) > 3
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'The processes that access backup targets keep failing on {{ $labels.instance }}'
+          runbook_url: docs/runbooks/AshlarTransferProcessFailing.md
+
+      - alert: AshlarTransferProcessUnconfined
+        expr: ashlar_transfer_process_unconfined == 1
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} accesses a backup directory without Landlock'
+          runbook_url: docs/runbooks/AshlarTransferProcessUnconfined.md
+
   - name: ashlar-volumes
     rules:
       - alert: AshlarVolumesUnavailable

@@ -133,5 +133,23 @@ export default board(
         queries: { '{{node_name}} core {{core}}': top(20, 'ashlar_core_tasks') },
       }),
     ],
+    'Transfer processes': [
+      graphPanel({
+        title: 'Transfer processes',
+        description: 'Processes that access backup targets. A node has one for each target that it is using.',
+        unit: 'short',
+        queries: { '{{node_name}}': top(20, 'ashlar_transfer_processes') },
+        span: 12,
+      }),
+      graphPanel({
+        title: 'Failed transfer processes',
+        description: 'Processes that crashed or hung, and were replaced. Only the jobs of their target are affected.',
+        unit: 'short',
+        queries: {
+          '{{reason}}': 'sum by (reason) (increase(ashlar_transfer_process_failures_total[$__rate_interval]))',
+        },
+        span: 12,
+      }),
+    ],
   },
 );
