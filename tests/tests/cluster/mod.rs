@@ -32,3 +32,4 @@ mod single_node;
 mod slow_disk;
 mod snapshot_api;
 mod snapshots;
+mod transfer_process;
