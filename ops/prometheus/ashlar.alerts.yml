@@ -174,7 +174,7 @@ groups:
       - alert: AshlarBackupBehind
         expr: >-
           max by (cluster, object)
-          (object:ashlar_condition:present{kind=~"BackupFailing|BackupOverdue|RestoreFailing|StandbyLagging"})
+          (object:ashlar_condition:present{kind=~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"})
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -232,7 +232,7 @@ groups:
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
           kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)",
-          kind!~"Backup(Failing|Overdue)|RestoreFailing|StandbyLagging"} > 0
+          kind!~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"} > 0
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -5,7 +5,7 @@ use ashlar_control::state::{SchedulePolicy, State};
 use ashlar_proto::v1;
 use ashlar_proto::v1::backup_service_server::BackupService;
 use ashlar_workflows::backup::catalog::{schedules, target_to_proto};
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
@@ -115,6 +115,19 @@ impl BackupService for Api {
             self.transfers.call(async move |workflows| workflows.restore_in_place(&request).await).await?;
         let volume = Some(self.get(started.volume).await?);
         Ok(Response::new(v1::RestoreBackupInPlaceResponse { volume, snapshot: started.snapshot }))
+    }
+
+    async fn dismiss_stopped_backups(
+        &self,
+        request: Request<v1::DismissStoppedBackupsRequest>,
+    ) -> Reply<v1::DismissStoppedBackupsResponse> {
+        let state = self.plane.read(State::clone).await?;
+        let volume = match resource_id("volumes", &request.get_ref().volume)? {
+            "-" => None,
+            name => Some(resolve_in(&state, name)?),
+        };
+        self.workflows().change_backups(BackupChange::DismissStopped { volume }).await?;
+        Ok(Response::new(v1::DismissStoppedBackupsResponse {}))
     }
 
     async fn promote_standby(

@@ -16,6 +16,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("BackupService/DeleteBackupSchedule", &[Admin]),
     ("BackupService/DeleteBackupSeries", &[Admin]),
     ("BackupService/DeleteBackupTarget", &[Admin]),
+    ("BackupService/DismissStoppedBackups", &[Admin]),
     ("BackupService/GetBackup", &[Admin, Viewer, CsiController]),
     ("BackupService/ListBackupSchedules", &[Admin, Viewer]),
     ("BackupService/ListBackupTargets", &[Admin, Viewer]),

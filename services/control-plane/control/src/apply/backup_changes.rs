@@ -1,7 +1,7 @@
 //! Dispatches the commands on backups, restores and imports.
 
 use super::backups::{BackupRequest, remove_target, set_schedule, set_target, start, update_series};
-use super::{Rejection, backup_space, population, restore_in_place};
+use super::{Rejection, backup_notes, backup_space, population, restore_in_place};
 use crate::command::BackupChange;
 use crate::state::State;
 
@@ -26,6 +26,7 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             population::update(state, *volume, *epoch, old, new)
         }
         BackupChange::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
+        BackupChange::DismissStopped { volume } => backup_notes::dismiss(state, *volume),
         BackupChange::Promote { volume, must_be_idle } => population::promote(state, *volume, *must_be_idle),
     }
 }

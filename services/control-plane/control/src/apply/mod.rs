@@ -3,6 +3,7 @@
 mod adoption;
 mod alterations;
 mod backup_changes;
+mod backup_notes;
 mod backup_space;
 mod backups;
 mod batches;
@@ -79,13 +80,14 @@ pub(crate) fn apply_checked(
 ) -> Result<Result<Outcome, Rejection>, Violation> {
     // Cloning is cheap, because the tables share structure.
     let mut next = state.clone();
-    let result = apply_unchecked(&mut next, entry);
+    let result = apply_unchecked(state, &mut next, entry);
     invariants::check_change(state, &next)?;
     *state = next;
     Ok(result)
 }
 
-fn apply_unchecked(state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
+/// Applies an entry to `state`, which is a copy of `before`.
+fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<Outcome, Rejection> {
     // Keep time monotonic even though leaders' clocks differ (CONTROL C8).
     state.now_ms = state.now_ms.max(entry.now_ms);
     state.requests.expire(state.now_ms);
@@ -98,15 +100,16 @@ fn apply_unchecked(state: &mut State, entry: &Entry) -> Result<Outcome, Rejectio
         }
     }
     let result = execute(state, &entry.command);
-    state.update_index();
     let changed = match &result {
         Ok(Outcome::Done) => true,
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),
         Err(_) => false,
     };
     if changed {
+        backup_notes::update(before, state);
         state.revision.advance();
     }
+    state.update_index();
     if let Some(request) = &entry.request {
         state.requests.insert(request, state.now_ms, result.clone());
     }

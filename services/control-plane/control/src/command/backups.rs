@@ -87,6 +87,11 @@ pub enum BackupChange {
         /// The primary epoch in which it was flushed.
         epoch: PrimaryEpoch,
     },
+    /// Accepts that backups have stopped since a recovery of the control plane.
+    DismissStopped {
+        /// `None` selects all volumes.
+        volume: Option<VolumeId>,
+    },
     /// Makes a standby an ordinary volume, with the contents of the last backup that it has applied in full.
     Promote {
         volume: VolumeId,
@@ -101,6 +106,7 @@ impl BackupChange {
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
+            Self::DismissStopped { .. } => true,
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
             Self::Start { schedule, .. } => schedule.is_some(),
             Self::RemoveTarget { .. }

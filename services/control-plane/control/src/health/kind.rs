@@ -145,6 +145,8 @@ kinds! {
     BackupFailing: Warning,
     /// A volume with a backup schedule has had no complete backup for two intervals.
     BackupOverdue: Warning,
+    /// A volume was backed up before the control plane was recovered, which has lost its target.
+    BackupsStopped: Warning,
     /// A restore or a standby cannot read its backup or write its volume.
     RestoreFailing: Warning,
     /// A standby is more than three backup intervals behind its source.
@@ -204,6 +206,7 @@ impl Kind {
             | Self::SnapshotIndexLarge
             | Self::BackupFailing
             | Self::BackupOverdue
+            | Self::BackupsStopped
             | Self::RestoreFailing
             | Self::StandbyLagging
             | Self::CloneCountHigh => false,

@@ -18,6 +18,7 @@ pub(crate) mod pki;
 mod rebuilds;
 pub(crate) mod snapshots;
 mod stop_check;
+mod stopped_backups;
 mod storage;
 mod volumes;
 
@@ -46,6 +47,7 @@ const RULES: &[Rule] = &[
     impairments::check,
     rebuilds::check,
     snapshots::check,
+    stopped_backups::check,
     storage::check,
 ];
 

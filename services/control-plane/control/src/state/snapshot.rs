@@ -79,6 +79,10 @@ pub struct History {
     /// The snapshot schedules by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, Schedule>,
+    /// The targets in which the volume has a series. Nodes store no targets, so after a recovery of the control plane
+    /// only this tells that some are missing (BACKUP B5).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub backup_targets: BTreeSet<String>,
     /// How snapshots are provisioned. The first snapshot sets it, if nothing else has.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub provisioning: Option<Provisioning>,

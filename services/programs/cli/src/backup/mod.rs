@@ -1,5 +1,6 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
+mod dismiss;
 mod in_place;
 mod list;
 mod names;
@@ -50,6 +51,8 @@ pub(crate) enum BackupCommand {
     Delete(DeleteArgs),
     /// Permanently delete all backups that a cluster which no longer exists has made of a volume
     DeleteSeries(DeleteSeriesArgs),
+    /// Stop warning that a recovery of the control plane has ended the backups of a volume
+    Dismiss(dismiss::DismissArgs),
 }
 
 /// Options of commands that take one backup.
@@ -128,6 +131,7 @@ pub(crate) fn run(command: &BackupCommand, format: Format) -> Outcome {
         BackupCommand::Export(args) => offline::export(args),
         BackupCommand::Delete(args) => delete(args),
         BackupCommand::DeleteSeries(args) => delete_series(args),
+        BackupCommand::Dismiss(args) => dismiss::run(args),
     }
 }
 

@@ -20,6 +20,16 @@ impl State {
         volumes.find(|volume| volume.history.restore().is_some_and(needs))
     }
 
+    /// Returns the targets of a volume that a recovery of the control plane has lost, unless others have replaced them.
+    pub(crate) fn lost_backup_targets(&self, id: VolumeId) -> Vec<&str> {
+        let Some(volume) = self.visible_volume(id) else { return Vec::new() };
+        let noted = &volume.history.backup_targets;
+        if noted.is_empty() || self.backups.series_of(id).count() >= noted.len() {
+            return Vec::new();
+        }
+        noted.iter().filter(|name| !self.backups.targets.contains_key(*name)).map(String::as_str).collect()
+    }
+
     /// Returns whether a remedy may have changed a snapshot since it was taken (BACKUP B15).
     pub fn is_snapshot_altered(&self, snapshot: SnapshotRef) -> bool {
         self.known_volume(snapshot.volume).is_some_and(|volume| {
