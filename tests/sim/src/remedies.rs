@@ -151,7 +151,7 @@ impl Operator {
         damaged.chain(state.pools.keys().copied().filter(is_on_dead_machine)).collect()
     }
 
-    async fn recover_volume(&self, volume: VolumeId, from: NodeId) {
+    pub(crate) async fn recover_volume(&self, volume: VolumeId, from: NodeId) {
         self.note(format!("recover {volume} from {}", self.cluster.state().node_name(from)));
         if let Some(oracle) = &mut *self.cluster.oracle.borrow_mut() {
             let mut history = self.cluster.history(volume);
@@ -180,7 +180,7 @@ impl Operator {
         }
     }
 
-    async fn accept_lost_blocks(&self, volume: VolumeId) {
+    pub(crate) async fn accept_lost_blocks(&self, volume: VolumeId) {
         let state = self.cluster.state();
         let Some(record) = state.volumes.get(&volume) else { return };
         let lost = state.lost_data(volume, record);

@@ -168,6 +168,9 @@ impl Run {
         if self.has_snapshots {
             multipath::heal(&cluster);
             self.harness.converge(Duration::ZERO).await?;
+            if self.profile == Profile::Backup {
+                self.harness.force_random_recoveries(&mut self.random).await?;
+            }
             if self.profile.has_backups() {
                 self.harness.finish_backups(&mut self.random).await?;
             }

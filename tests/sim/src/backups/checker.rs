@@ -9,7 +9,6 @@ use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repositor
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
 use ashlar_sim::model::Model;
-use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 
@@ -22,8 +21,8 @@ fn set_contents(contents: &Contents, snapshots: &SnapshotModel, head: &mut Model
     match contents {
         Contents::Snapshot(source) => snapshots.copy(*source, head),
         Contents::Image(Image(blocks)) => {
-            let write =
-                head.write(blocks.iter().map(|(block, value)| (*block, value.expect("image is valid"))));
+            let write = head
+                .write(blocks.iter().map(|(block, value)| (*block, value.clone().expect("image is valid"))));
             head.acknowledge(write);
             let flush = head.flush();
             head.flushed(flush);
@@ -54,6 +53,9 @@ impl Cluster {
             Some(Population::Restore(restore)) => {
                 if restore.partial.is_some() {
                     self.simulation.cover("restores committed within a pass");
+                }
+                if let Some((reached, _)) = &restore.reached {
+                    model.reached.insert(id, reached.number);
                 }
                 let goal = restore.goal.as_ref().or(restore.reached.as_ref().map(|(reached, _)| reached));
                 Contents::Snapshot(
@@ -96,28 +98,39 @@ impl Cluster {
                     SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: None };
                 let name = BackupName { series, number, name: backup.name.clone() };
                 model.completed.entry(name.clone()).or_insert_with(|| {
-                    let objects = self.check_backup(&name, backup.snapshot).unwrap_or_else(|error| {
-                        self.simulation.fail(format!("backup {name}: {error}"));
-                        BTreeSet::new()
-                    });
-                    Completed { objects, incarnation, is_deleted: false }
+                    let (objects, image) =
+                        self.check_backup(&name, backup.snapshot).unwrap_or_else(|error| {
+                            self.simulation.fail(format!("backup {name}: {error}"));
+                            Default::default()
+                        });
+                    Completed { objects, image, incarnation, is_deleted: false }
                 });
                 current.insert(name);
             }
         }
+        let restores = versioned.state.volumes.values().filter_map(|volume| volume.history.restore());
+        let goals = BTreeSet::from_iter(
+            restores.filter_map(|restore| Some((restore.series.0, restore.goal.as_ref()?.number))),
+        );
+        let in_use = &goals & &model.goals;
+        model.goals = goals;
         for (name, backup) in
             model.completed.iter_mut().filter(|(_, backup)| backup.incarnation == incarnation)
         {
-            backup.is_deleted = !current.contains(name);
+            let is_deleted = !current.contains(name);
+            if is_deleted && !backup.is_deleted && in_use.contains(&(name.series.id, name.number)) {
+                self.simulation.fail(format!("backup {name} was deleted during its restore (B4)"));
+            }
+            backup.is_deleted = is_deleted;
         }
     }
 
-    /// Restores a backup and compares it with its snapshot. Returns the objects that it needs.
+    /// Restores a backup and compares it with its snapshot. Returns the objects that it needs, and its contents.
     fn check_backup(
         self: &Rc<Self>,
         name: &BackupName,
         source: SnapshotRef,
-    ) -> Result<BTreeSet<String>, String> {
+    ) -> Result<(BTreeSet<String>, Image), String> {
         let reads = Rc::default();
         let bucket = SimBucket { cluster: Rc::clone(self), reads: Some(Rc::clone(&reads)) };
         let repository = Repository::new(bucket, self.backups.key());
@@ -151,23 +164,17 @@ impl Cluster {
             self.simulation.cover("backups of reverted volumes");
         }
         self.check_image(source, manifest.size_bytes, &image)?;
-        Ok(reads.take())
+        Ok((reads.take(), image))
     }
 
-    /// Compares an image of `bytes` with a snapshot.
-    pub(super) fn check_image(
-        &self,
-        source: SnapshotRef,
-        bytes: u64,
-        Image(image): &Image,
-    ) -> Result<(), String> {
+    /// Compares an image of `bytes` with the model of a snapshot, which does not know the accepted blocks.
+    pub(super) fn check_image(&self, source: SnapshotRef, bytes: u64, image: &Image) -> Result<(), String> {
         let firsts = (0..bytes / EXTENT_BYTES).map(|extent| extent * u64::from(EXTENT_BLOCKS));
         let used = firsts.flat_map(|first| first..=first + self.settings.blocks);
-        for block in BTreeSet::from_iter(used.chain(image.keys().copied())) {
+        for block in BTreeSet::from_iter(used.chain(image.0.keys().copied())) {
             let possible = || Vec::from_iter(self.snapshots.borrow().possible(source, block));
             if !self.is_accepted(source.volume, block, possible) {
-                let value = image.get(&block).copied().unwrap_or(Some(Value::Zero));
-                let value = value.ok_or_else(|| format!("block {block} is garbage"))?;
+                let value = image.get(block).map_err(|_| format!("block {block} is garbage"))?;
                 self.snapshots.borrow_mut().check_block(source, block, value)?;
             }
         }

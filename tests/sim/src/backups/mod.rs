@@ -6,6 +6,7 @@
 //! | `client` | a node's access to the workflows that move data |
 //! | `model`, `checker` | every complete backup equals its snapshot, and keeps its objects |
 //! | `operations` | random requests, and the final check for leaked objects |
+//! | `remedies` | forced recoveries, and the check that backups equal their volumes after all remedies |
 //! | `in_place` | restores into existing volumes |
 //! | `steps` | backups in scripts |
 
@@ -15,6 +16,7 @@ mod client;
 mod in_place;
 mod model;
 mod operations;
+mod remedies;
 mod steps;
 mod store;
 

@@ -10,23 +10,30 @@ use ashlar_io::BLOCK_BYTES;
 use ashlar_sim::value::Value;
 use uuid::Uuid;
 
-/// The blocks of a disk that are not zero. `None` is garbage.
+/// The blocks of a disk that are not zero. Garbage is an error, with its bytes.
 #[derive(Default, Clone)]
-pub(super) struct Image(pub(super) BTreeMap<u64, Option<Value>>);
+pub(super) struct Image(pub(super) BTreeMap<u64, Result<Value, Vec<u8>>>);
 
 impl Image {
     pub(super) fn apply(&mut self, range: Range<u64>, data: &[u8]) {
         let blocks = range.start / BLOCK_BYTES as u64..range.end / BLOCK_BYTES as u64;
         self.0.retain(|block, _| !blocks.contains(block));
         self.0.extend(
-            blocks.zip(data.chunks(BLOCK_BYTES)).map(|(block, bytes)| (block, Value::decode(block, bytes))),
+            blocks
+                .zip(data.chunks(BLOCK_BYTES))
+                .map(|(block, bytes)| (block, Value::decode(block, bytes).ok_or_else(|| bytes.to_vec()))),
         );
+    }
+
+    pub(super) fn get(&self, block: u64) -> Result<Value, Vec<u8>> {
+        self.0.get(&block).cloned().unwrap_or(Ok(Value::Zero))
     }
 }
 
 /// A backup that has been complete.
 pub(super) struct Completed {
     pub(super) objects: BTreeSet<String>,
+    pub(super) image: Image,
     /// The incarnation of the control plane that can delete it.
     pub(super) incarnation: u64,
     pub(super) is_deleted: bool,
@@ -50,6 +57,12 @@ pub(super) struct BackupModel {
     pub(super) in_place: BTreeMap<VolumeId, u64>,
     /// The snapshots that standbys have taken.
     pub(super) checkpoints: BTreeSet<SnapshotId>,
+    /// The number of the last backup that each standby has applied.
+    pub(super) reached: BTreeMap<VolumeId, u64>,
+    /// The backups that volumes were being restored from in the previous state, by series and number.
+    pub(super) goals: BTreeSet<(Uuid, u64)>,
+    /// Whether the operator has tried to remove the target, which makes its series foreign.
+    pub(super) may_have_removed_target: bool,
 }
 
 impl BackupModel {

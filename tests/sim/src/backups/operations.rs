@@ -40,11 +40,11 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long an idle cluster is watched for requests to the target.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-fn resource_name(backup: &str) -> String {
+pub(super) fn resource_name(backup: &str) -> String {
     format!("backupTargets/{TARGET}/backups/{backup}")
 }
 
-fn new_volume(random: &mut Random) -> CreateVolumeRequest {
+pub(super) fn new_volume(random: &mut Random) -> CreateVolumeRequest {
     CreateVolumeRequest {
         display_name: format!("r{}", random.bits() as u32),
         allow_any_host: true,
@@ -155,6 +155,14 @@ impl Operator {
             11 if !snapshots.is_empty() => self.export_image(*random.pick(&snapshots)),
             21..23 if !self.cluster.settings.faults.damages_drives() => self.restore_random_in_place(random),
             23 => self.release_backup_snapshot(&state, random),
+            14 if random.one_in(4) => self.spawn("remove the target by force".to_owned(), async |operator| {
+                operator.cluster.backups.model.borrow_mut().may_have_removed_target = true;
+                operator
+                    .change_backups(BackupChange::RemoveTarget { name: TARGET.to_owned(), force: true })
+                    .await;
+                // Otherwise the end of the run adds it.
+                _ = operator.add_backup_target().await;
+            }),
             choice => {
                 let mut request = CreateBackupRequest {
                     target,
@@ -239,7 +247,7 @@ impl Operator {
         });
     }
 
-    async fn change_backups(&self, change: BackupChange) {
+    pub(super) async fn change_backups(&self, change: BackupChange) {
         self.outcome(Workflows(self).change_backups(change).await);
     }
 
@@ -291,7 +299,7 @@ impl Operator {
                 && restore.goal.as_ref().is_some_and(|goal| goal.number == name.number)
         };
         if restore.reached.is_some() {
-            self.change_backups(BackupChange::Promote { volume, must_be_idle: false }).await;
+            self.promote(volume, restore.series).await;
         } else if restore.failure.is_some() && !self.existing_backups().iter().any(is_goal) {
             match restore.previous {
                 Some(snapshot) => self.revert(SnapshotRef { volume, snapshot }).await,
@@ -322,16 +330,19 @@ impl Harness {
         let cluster = &self.cluster;
         let backups = &self.cluster.backups;
         cluster.heal_bucket().await;
+        self.resume_backups().await?;
+        self.compare_backups_with_volumes().await?;
         self.end_jobs(false).await?;
         self.end_jobs(random.one_in(4)).await?;
         let own = BTreeSet::from_iter(cluster.state().backups.series.values().map(|series| series.id.0));
-        let is_recovered = cluster.versioned_state().revision.incarnation > 1;
+        let has_disowned = cluster.versioned_state().revision.incarnation > 1
+            || backups.model.borrow().may_have_removed_target;
         for (name, backup) in &mut backups.model.borrow_mut().completed {
             backup.is_deleted |= !own.contains(&name.series.id);
         }
         let series_of = |object: &String| object.split('/').nth(1)?.rsplit('.').next()?.parse().ok();
         let stored = BTreeSet::from_iter(backups.store.objects.borrow().keys().filter_map(series_of));
-        let foreign = if is_recovered { &stored - &own } else { BTreeSet::new() };
+        let foreign = if has_disowned { &stored - &own } else { BTreeSet::new() };
         for id in foreign {
             let name = format!("backupTargets/{TARGET}/series/{id}");
             let deleted =

@@ -23,6 +23,7 @@ mod overwrites;
 mod paths;
 mod qos;
 mod recovery;
+mod remedies;
 mod reservations;
 mod resync;
 mod reverts;
@@ -266,6 +267,10 @@ scripts! {
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     recovery::new_name_survives_a_restore: PAIR,
     halt::io_continues_after_violated_invariant: DURABLE_PAIR,
+    remedies::backups_follow_accepted_blocks: Setup { cache: Cache::Durable, ..FAMILY },
+    remedies::standby_is_rewritten_after_recovery: Setup { replicas: 3, ..FAMILY },
+    remedies::backup_outlasts_its_restore: FAMILY,
+    remedies::stopped_backups_are_reported: Setup { slabs: FAMILY.slabs, ..MIRROR },
 }
 
 /// A scripted scenario.
