@@ -41,11 +41,29 @@ impl<B: Bucket> Repository<B> {
         }
         let mut backups = self.backups(series).await?;
         backups.retain(|backup| backup.number < live.next_number && !live.backups.contains(&backup.number));
-        let deletions =
-            stream::iter(backups).map(|backup| async move { self.bucket.delete(&backup.manifest()).await });
-        deletions.buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
-        self.delete_names(series, ..live.name_revision).await?;
+        let deletions = stream::iter(backups).map(|backup| async move {
+            self.bucket.delete(&backup.manifest()).await.map_err(|error| (backup, error))
+        });
+        if let Err((oldest, error)) = deletions.buffered(DELETIONS_MAX).try_collect::<()>().await {
+            // With a retention period, some manifest may always be locked. No later backup needs an earlier chain.
+            if matches!(error, BackupError::Denied(_))
+                && let Ok(manifest) = self.manifest(&oldest).await
+            {
+                self.delete_runs(series, live, ..manifest.head.run.chain).await?;
+            }
+            return Err(error);
+        }
+        let names = self.delete_names(series, ..live.name_revision).await;
+        self.delete_runs(series, live, ..).await.and(names)
+    }
 
+    /// Deletes the runs in `chains` that `live` does not need, oldest first.
+    async fn delete_runs(
+        &self,
+        series: &SeriesName,
+        live: &LiveObjects,
+        chains: impl RangeBounds<u64>,
+    ) -> Result<(), BackupError> {
         let entries = self.bucket.list(&series.runs()).await?;
         let mut garbage = BTreeSet::from_iter(entries.iter().filter_map(|entry| RunId::parse(entry)));
         for head in &live.heads {
@@ -53,10 +71,10 @@ impl<B: Bucket> Repository<B> {
             let runs = Vec::from_iter(garbage.extract_if(.., is_in_chain));
             garbage.extend(self.uncommitted_runs(series, head, &runs).await?);
         }
-        garbage.retain(|run| run.attempt < live.open_attempt);
+        garbage.retain(|run| run.attempt < live.open_attempt && chains.contains(&run.chain));
         let deletions = stream::iter(garbage)
             .map(|run| async move { self.bucket.delete_directory(&series.run(run)).await });
-        deletions.buffer_unordered(DELETIONS_MAX).try_collect().await
+        deletions.buffered(DELETIONS_MAX).try_collect().await
     }
 
     async fn delete_names(
