@@ -32,9 +32,10 @@ use tonic::Status;
 use tracing::{Instrument as _, Span};
 use uuid::Uuid;
 
+use crate::call_slots::CallSlots;
 use crate::context::Api;
 
-/// Number of requests that run at a time, and that can be queued.
+/// Number of requests that can be queued.
 const REQUESTS_MAX: usize = 64;
 
 /// Number of threads that compress, encrypt and resolve names.
@@ -57,7 +58,12 @@ impl TransferThread {
     /// Starts the thread, with the handlers that `api` builds around it. It ends with the current runtime.
     pub(crate) fn start(supervisor: Supervisor, api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
         let (tasks, mut queued) = mpsc::channel::<Task>(REQUESTS_MAX);
-        let client = TransferClient { api: api(Self(tasks)), api_runtime: Handle::current(), supervisor };
+        let client = TransferClient {
+            api: api(Self(tasks)),
+            api_runtime: Handle::current(),
+            call_slots: CallSlots::new(),
+            supervisor,
+        };
         let api = client.api.clone();
         let (running, ended) = oneshot::channel::<()>();
         let runtime = Builder::new_current_thread()
@@ -70,9 +76,10 @@ impl TransferThread {
             let _ = rustix::process::setpriority_process(None, NICE);
             runtime.block_on(async {
                 let tasks = stream::poll_fn(|context| queued.poll_recv(context));
+                let admitted = tasks.then(|task| client.call_slots.admit(task(&client)));
                 let workflows = Workflows(&client);
                 tokio::select! {
-                    () = tasks.for_each_concurrent(REQUESTS_MAX, |task| task(&client)) => {}
+                    () = admitted.for_each_concurrent(None, |call| call) => {}
                     () = workflows.run_backup_jobs(client.api.agent.local().node) => {}
                     _ = ended => {}
                 }
@@ -110,6 +117,7 @@ impl TransferThread {
 pub(crate) struct TransferClient {
     api: Api,
     api_runtime: Handle,
+    call_slots: CallSlots,
     supervisor: Supervisor,
 }
 
@@ -204,6 +212,7 @@ impl DataClient for TransferClient {
     }
 
     async fn open_bucket(&self, location: Location) -> Result<ProcessBucket, BackupError> {
+        self.call_slots.enter_target(&location).await?;
         self.supervisor.open(location).await
     }
 }
