@@ -477,6 +477,8 @@ bugs! {
     GrowWithoutProvisioning = "C11",
     /// A read whose transfer process has ended reports the object as missing.
     TransferCrashIsMissing = "B13",
+    /// All transfer permits are shared, so a backup target that hangs can hold them all.
+    ShareAllTransfers = "B14",
     /// The log is compacted without syncing the state first.
     StateIsNotSynced = "C4",
     /// The applied index is not written atomically with the state.

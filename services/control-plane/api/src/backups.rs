@@ -23,6 +23,15 @@ impl BackupService for Api {
         Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target) }))
     }
 
+    async fn update_backup_target(
+        &self,
+        request: Request<v1::UpdateBackupTargetRequest>,
+    ) -> Reply<v1::UpdateBackupTargetResponse> {
+        let request = request.into_inner();
+        let target = self.transfers.call(async |workflows| workflows.update_target(request).await).await?;
+        Ok(Response::new(v1::UpdateBackupTargetResponse { target: Some(target) }))
+    }
+
     async fn list_backup_targets(
         &self,
         _: Request<v1::ListBackupTargetsRequest>,

@@ -26,6 +26,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("BackupService/RestoreBackupInPlace", &[Admin]),
     ("BackupService/SetBackupSchedule", &[Admin]),
     ("BackupService/SetBackupTarget", &[Admin]),
+    ("BackupService/UpdateBackupTarget", &[Admin]),
     ("BackupService/VerifyBackup", &[Admin]),
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),

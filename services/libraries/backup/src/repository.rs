@@ -1,6 +1,7 @@
 //! Reads and writes the objects of a target. Everything that is read is verified against the digest that refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::ops::Range;
 
 use serde::Serialize;
@@ -45,6 +46,11 @@ impl<B: Bucket> Repository<B> {
     /// Uses a bucket without checking it.
     pub fn new(bucket: B, key: Option<Key>) -> Self {
         Self { bucket, key }
+    }
+
+    /// See [`Bucket::limit_bandwidth`].
+    pub fn limit_bandwidth(&self, bytes_per_second: Option<NonZeroU64>) {
+        self.bucket.limit_bandwidth(bytes_per_second);
     }
 
     /// Returns whether the target has a marker, and fails if that does not match the key or this version.

@@ -1,14 +1,22 @@
 //! Dispatches the commands on backups, restores and imports.
 
-use super::backups::{BackupRequest, remove_target, set_schedule, set_target, start, update_series};
+use super::backups::{
+    BackupRequest, find_target, remove_target, set_schedule, set_target, start, update_series,
+};
 use super::{Rejection, backup_notes, backup_space, population, restore_in_place};
 use crate::command::BackupChange;
-use crate::state::State;
+use crate::state::{BackupTarget, State};
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
 pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Rejection> {
     match change {
         BackupChange::SetTarget { name, target } => set_target(state, name, target),
+        BackupChange::LimitBandwidth { target, bytes_per_second } => {
+            let limited =
+                BackupTarget { bandwidth_limit: *bytes_per_second, ..find_target(state, target)?.clone() };
+            state.backups.targets.insert(target.clone(), limited);
+            Ok(())
+        }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
         BackupChange::Start { target, name, members, schedule } => {
             let group_size = members.len() as u32;

@@ -1,5 +1,7 @@
 //! The commands for backups, restores and imports (`docs/design/backup.md`).
 
+use std::num::NonZeroU64;
+
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,13 @@ pub enum BackupChange {
         name: String,
         /// The settings.
         target: BackupTarget,
+    },
+    /// Changes the bandwidth limit of a target, and leaves its secrets alone.
+    LimitBandwidth {
+        /// The name of the target.
+        target: String,
+        /// `None` removes the limit.
+        bytes_per_second: Option<NonZeroU64>,
     },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
@@ -106,7 +115,7 @@ impl BackupChange {
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
-            Self::DismissStopped { .. } => true,
+            Self::DismissStopped { .. } | Self::LimitBandwidth { .. } => true,
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
             Self::Start { schedule, .. } => schedule.is_some(),
             Self::RemoveTarget { .. }

@@ -98,8 +98,8 @@ pub use table::Table;
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{ANY_HOST, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
 pub use volume_backup::{
-    BACKUP_PREFIX, BackupTarget, Backups, Chain, Parent, PendingBackup, Series, SeriesJob, SeriesKey,
-    TargetSecrets, Upload, VolumeBackup,
+    BACKUP_PREFIX, BackupTarget, Backups, BucketAddressing, Chain, Parent, PendingBackup, Series, SeriesJob,
+    SeriesKey, TargetSecrets, Upload, VolumeBackup,
 };
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};

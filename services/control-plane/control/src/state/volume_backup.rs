@@ -3,6 +3,7 @@
 //! None of this is part of a volume's record. Backups outlive their volume, and nodes need not persist them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 
 use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,12 @@ pub struct BackupTarget {
     pub endpoint: Option<String>,
     /// The S3 region.
     pub region: Option<String>,
+    /// `None` follows what the S3 server asks for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addressing: Option<BucketAddressing>,
+    /// Bytes per second for all nodes together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_limit: Option<NonZeroU64>,
     /// PEM certificates that are trusted in addition to the system's.
     pub ca_certificates: Option<String>,
     /// Whether the cluster may only restore from it.
@@ -48,11 +55,22 @@ pub struct BackupTarget {
     pub wrapped_secrets: Option<Wrapped>,
 }
 
+/// Where a request names its S3 bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BucketAddressing {
+    Path,
+    VirtualHosted,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TargetSecrets {
     /// The S3 access key ID and secret access key.
     pub credentials: Option<(Secret, Secret)>,
+    /// Set if the credentials are temporary.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_token: Option<Secret>,
     /// The encryption key.
     pub key: Option<Secret>,
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{
-    BackupTarget, JobFailure, Population, RestoreGoal, Series, SeriesJob, SeriesKey, State, Volume,
-    VolumeBackup,
+    BackupTarget, BucketAddressing, JobFailure, Population, RestoreGoal, Series, SeriesJob, SeriesKey, State,
+    Volume, VolumeBackup,
 };
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
@@ -42,6 +42,13 @@ pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
         endpoint: target.endpoint.clone().unwrap_or_default(),
         region: target.region.clone().unwrap_or_default(),
         ca_certificates: target.ca_certificates.clone().unwrap_or_default(),
+        addressing: match target.addressing {
+            None => v1::BucketAddressing::Unspecified,
+            Some(BucketAddressing::Path) => v1::BucketAddressing::Path,
+            Some(BucketAddressing::VirtualHosted) => v1::BucketAddressing::VirtualHosted,
+        }
+        .into(),
+        bandwidth_limit_bytes_per_second: target.bandwidth_limit.map_or(0, |limit| limit.get()),
         read_only: target.is_read_only,
         key_id: target.key_id.clone().unwrap_or_default(),
         secrets_lost: target.secrets.is_none() && target.wrapped_secrets.is_none(),

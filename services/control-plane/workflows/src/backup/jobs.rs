@@ -3,11 +3,10 @@
 //! The cluster state alone tells which jobs are due, and a node starts and cancels them as that changes. Two nodes may
 //! run the same job for a while; the state machine then fences one of them. Without a due job, no target is contacted.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::LiveObjects;
@@ -20,18 +19,12 @@ use ashlar_proto::reason::Reason;
 use ashlar_volume::task::{CancelSignal, until};
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::permits::Permits;
 use super::{SeriesRef, job_failure, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
-
-/// Number of uploads and restores that a node runs at a time. Each takes about 100 MiB.
-const TRANSFERS_MAX: usize = 4;
-
-/// Number of other jobs that it runs at a time for each target, so that they wait neither for transfers nor for a
-/// target that hangs.
-const SHORT_JOBS_MAX: usize = 16;
 
 /// Minimum time between two looks at the state, and between two runs of a job.
 const PASS_INTERVAL: Duration = Duration::from_millis(50);
@@ -64,25 +57,6 @@ struct Slot {
     obsolete: CancelSignal,
 }
 
-struct Permits {
-    transfers: Semaphore,
-    /// By target, while it has such jobs.
-    short_jobs: RefCell<BTreeMap<String, Arc<Semaphore>>>,
-}
-
-impl Permits {
-    async fn short_job(&self, target: &str) -> Option<OwnedSemaphorePermit> {
-        let semaphore = {
-            let mut all = self.short_jobs.borrow_mut();
-            all.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-            Arc::clone(
-                all.entry(target.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(SHORT_JOBS_MAX))),
-            )
-        };
-        semaphore.acquire_owned().await.ok()
-    }
-}
-
 fn live_objects(state: &State, series: &Series) -> LiveObjects {
     let heads = state.backups.all_of(series).filter_map(|(_, backup)| backup.head());
     let mut heads = Vec::from_iter(heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)));
@@ -103,8 +77,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn run_backup_jobs(&self, node: NodeId) {
         // Each due job is queued at most once.
         let (queue, mut queued) = mpsc::unbounded_channel::<(Job, Rc<Slot>)>();
-        let permits = Permits { transfers: Semaphore::new(TRANSFERS_MAX), short_jobs: RefCell::default() };
-        let permits = &permits;
+        let permits = &Permits::new();
         let finished = &Notify::new();
         let mut slots = BTreeMap::<Job, Rc<Slot>>::new();
         let run = stream::poll_fn(|context| queued.poll_recv(context)).for_each_concurrent(
@@ -247,6 +220,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 restore.map(|restore| restore.target.clone()).unwrap_or_default()
             }
         };
+        let bugs = self.0.read_local().await?.bugs;
         let permit = permits.short_job(&target).await;
         // Boxed, so that the jobs that wait for a permit take little memory.
         match job {
@@ -257,8 +231,9 @@ impl<C: DataClient> Workflows<'_, C> {
                     Box::pin(self.open_target(&state, &target)).await?
                 };
                 drop(permit);
-                let _permit = permits.transfers.acquire().await;
-                Box::pin(self.upload(series, *number, &repository)).await?;
+                let _permit = permits.transfer(&target, bugs).await;
+                let upload = Box::pin(self.upload(series, *number, &repository));
+                self.within_share(&target, &repository, upload).await?;
             }
             Job::Schedule { series } => Box::pin(self.start_scheduled(series)).await?,
             Job::Collect { series, abandoned_attempt } => {
@@ -271,8 +246,9 @@ impl<C: DataClient> Workflows<'_, C> {
                     return Ok(Duration::from_secs(attempt.restore.poll_s.unwrap_or(1).into()));
                 }
                 drop(permit);
-                let _permit = permits.transfers.acquire().await;
-                Box::pin(self.reach_goal(&mut attempt, &repository)).await?;
+                let _permit = permits.transfer(&target, bugs).await;
+                let restore = Box::pin(self.reach_goal(&mut attempt, &repository));
+                self.within_share(&target, &repository, restore).await?;
             }
         }
         Ok(PASS_INTERVAL)

@@ -10,18 +10,22 @@
 //! | `requests` | creating, deleting, verifying and restoring backups; schedules |
 //! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; scheduled backups and garbage collection |
-//! | `upload` | the job that stores a backup |
+//! | `permits`, `bandwidth` | the share of a node and of a link that each target gets |
+//! | `upload`, `window` | the job that stores a backup, and the size of its chunks |
 //! | `promotion` | promoting a standby once it has the newest backup |
 //! | `restore` | the job that populates a volume or standby |
 
+mod bandwidth;
 pub mod catalog;
 mod in_place;
 mod jobs;
+mod permits;
 mod promotion;
 mod requests;
 mod restore;
 mod targets;
 mod upload;
+mod window;
 
 use std::time::Duration;
 

@@ -1,16 +1,18 @@
 //! Adds targets, and opens them for requests and jobs.
 
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-use ashlar_backup::{BackupError, Key, Location, Repository};
+use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
 use ashlar_control::command::BackupChange;
-use ashlar_control::state::{BackupTarget, Secret, State, TargetSecrets};
+use ashlar_control::state::{BackupTarget, BucketAddressing, Secret, State, TargetSecrets};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest};
+use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest, UpdateBackupTargetRequest};
 use tonic::Status;
 
+use super::bandwidth::node_share;
 use super::catalog::target_to_proto;
 use super::target_status;
 use crate::client::{DataClient, Workflows};
@@ -19,6 +21,9 @@ use crate::lookup::resource_id;
 
 /// Maximum size of all settings of a target, which are in the cluster state.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
+
+/// The lowest bandwidth limit in bytes per second. The share of a node must still keep its connections busy.
+const BANDWIDTH_LIMIT_MIN: u64 = 64 << 10;
 
 /// Returns the targets that a name selects: that one, or all for `-`.
 pub(super) fn select<'a>(
@@ -50,24 +55,67 @@ pub(super) fn select_writable(state: &State, resource: &str) -> Result<String, S
     }
 }
 
-fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarget, Status> {
-    let invalid = |text: String| Reason::InvalidField.status(text);
-    let v1::BackupTarget { display_name, url, endpoint, region, ca_certificates, read_only, .. } = target;
-    let BackupSecrets { access_key_id: id, secret_access_key: secret, encryption_key } = secrets;
-    Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
-    let fields = [&url, &endpoint, &region, &ca_certificates, &id, &secret, &encryption_key];
+fn optional(text: String) -> Option<String> {
+    if text.is_empty() { None } else { Some(text) }
+}
+
+fn check_size(fields: &[&String]) -> Result<(), Status> {
     if fields.iter().map(|field| field.len()).sum::<usize>() > SETTINGS_BYTES_MAX {
-        return Err(invalid(format!("the settings of a target must not exceed {SETTINGS_BYTES_MAX} bytes")));
+        let text = format!("the settings of a target must not exceed {SETTINGS_BYTES_MAX} bytes");
+        return Err(Reason::InvalidField.status(text));
     }
-    if id.is_empty() != secret.is_empty() {
-        return Err(invalid(
-            "specify both the access key ID and the secret access key, or neither".to_owned(),
+    Ok(())
+}
+
+fn parse_secrets(secrets: BackupSecrets) -> Result<TargetSecrets, Status> {
+    let BackupSecrets { access_key_id: id, secret_access_key: secret, session_token, encryption_key } =
+        secrets;
+    check_size(&[&id, &secret, &session_token, &encryption_key])?;
+    if id.is_empty() != secret.is_empty() || (id.is_empty() && !session_token.is_empty()) {
+        return Err(Reason::InvalidField.status(
+            "specify both the access key ID and the secret access key, or neither of them and no session token",
         ));
     }
-    let optional = |text: String| if text.is_empty() { None } else { Some(text) };
-    let key = optional(encryption_key);
-    let parsed = key.as_deref().map(Key::parse).transpose().map_err(|error| invalid(error.to_string()))?;
-    let credentials = optional(id).map(|id| (Secret(id), Secret(secret)));
+    Ok(TargetSecrets {
+        credentials: optional(id).map(|id| (Secret(id), Secret(secret))),
+        session_token: optional(session_token).map(Secret),
+        key: optional(encryption_key).map(Secret),
+    })
+}
+
+fn parse_limit(bytes_per_second: u64) -> Result<Option<NonZeroU64>, Status> {
+    if (1..BANDWIDTH_LIMIT_MIN).contains(&bytes_per_second) {
+        return Err(Reason::InvalidField.status(format!(
+            "a bandwidth limit of {bytes_per_second} bytes per second is too low; specify at least 64K, or 0 for none"
+        )));
+    }
+    Ok(NonZeroU64::new(bytes_per_second))
+}
+
+/// Members of version 0.4 could not decode the newer settings (CONTROL C8).
+fn check_upgraded(state: &State) -> Result<(), Status> {
+    if state.feature_level.allows_io() {
+        return Ok(());
+    }
+    Err(Reason::InvalidField
+        .status("cannot change this setting of a backup target before `ashlar cluster finalize-upgrade`"))
+}
+
+fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarget, Status> {
+    let invalid = |text: String| Reason::InvalidField.status(text);
+    let addressing = match v1::BucketAddressing::try_from(target.addressing) {
+        Ok(v1::BucketAddressing::Unspecified) => None,
+        Ok(v1::BucketAddressing::Path) => Some(BucketAddressing::Path),
+        Ok(v1::BucketAddressing::VirtualHosted) => Some(BucketAddressing::VirtualHosted),
+        Err(error) => return Err(invalid(format!("addressing: {error}"))),
+    };
+    let bandwidth_limit = parse_limit(target.bandwidth_limit_bytes_per_second)?;
+    let v1::BackupTarget { display_name, url, endpoint, region, ca_certificates, read_only, .. } = target;
+    Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
+    check_size(&[&url, &endpoint, &region, &ca_certificates])?;
+    let secrets = parse_secrets(secrets)?;
+    let parsed = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose();
+    let parsed = parsed.map_err(|error| invalid(error.to_string()))?;
     let url = if url.starts_with('/') {
         PathBuf::from_iter(Path::new(&url).components()).display().to_string()
     } else {
@@ -77,10 +125,12 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         url,
         endpoint: optional(endpoint),
         region: optional(region),
+        addressing,
+        bandwidth_limit,
         ca_certificates: optional(ca_certificates),
         is_read_only: read_only,
         key_id: parsed.map(|key| key.id().to_owned()),
-        secrets: Some(TargetSecrets { credentials, key: key.map(Secret) }),
+        secrets: Some(secrets),
         wrapped_secrets: None,
     })
 }
@@ -129,7 +179,11 @@ impl<C: DataClient> Workflows<'_, C> {
             region: target.region.clone(),
             ca_certificates: target.ca_certificates.clone(),
             credentials: secrets.credentials.map(|(id, secret)| (id.0, secret.0)),
-            ..Location::default()
+            session_token: secrets.session_token.map(|token| token.0),
+            addressing: target.addressing.map(|addressing| match addressing {
+                BucketAddressing::Path => Addressing::Path,
+                BucketAddressing::VirtualHosted => Addressing::VirtualHosted,
+            }),
         };
         let key = secrets.key.as_ref().map(|key| Key::parse(&key.0)).transpose().map_err(failed)?;
         Ok(Repository::new(self.0.open_bucket(location).await.map_err(failed)?, key))
@@ -144,6 +198,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let missing = || Reason::NoSuchResource.status(format!("backup target {name} not found"));
         let target = state.backups.targets.get(name).ok_or_else(missing)?;
         let repository = self.connect(name, target).await?;
+        repository.limit_bandwidth(node_share(state, name));
         repository.check().await.map_err(target_status(name))?;
         Ok(repository)
     }
@@ -157,6 +212,10 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = request.target.unwrap_or_default();
         let name = target.display_name.clone();
         let target = parse(target, request.secrets.unwrap_or_default())?;
+        let has_token = target.secrets.as_ref().is_some_and(|secrets| secrets.session_token.is_some());
+        if has_token || target.addressing.is_some() || target.bandwidth_limit.is_some() {
+            check_upgraded(&state)?;
+        }
         if !request.replace && state.backups.targets.contains_key(&name) {
             return Err(
                 Reason::NameTaken.status(format!("backup target {name} already exists; use --replace"))
@@ -182,5 +241,53 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = self.wrap_secrets(&state, target)?;
         self.change_backups(BackupChange::SetTarget { name, target }).await?;
         Ok(response)
+    }
+
+    /// Changes the bandwidth limit or the credentials of a target.
+    ///
+    /// # Errors
+    /// Fails if there is no such target, the request is invalid, or this node cannot use the new credentials.
+    pub async fn update_target(
+        &self,
+        request: UpdateBackupTargetRequest,
+    ) -> Result<v1::BackupTarget, Status> {
+        let state = self.0.read().await?;
+        check_upgraded(&state)?;
+        let name = resource_id("backupTargets", &request.name)?;
+        let missing = || Reason::NoSuchResource.status(format!("backup target {name} not found"));
+        let mut target = state.backups.targets.get(name).ok_or_else(missing)?.clone();
+        if let Some(limit) = request.bandwidth_limit_bytes_per_second {
+            target.bandwidth_limit = parse_limit(limit)?;
+        } else if request.credentials.is_none() {
+            return Err(Reason::InvalidField.status("specify a bandwidth limit or credentials"));
+        }
+        let change = match request.credentials {
+            None => BackupChange::LimitBandwidth {
+                target: name.to_owned(),
+                bytes_per_second: target.bandwidth_limit,
+            },
+            Some(credentials) => {
+                let new = parse_secrets(credentials)?;
+                if new.key.is_some() || !target.url.starts_with("s3://") {
+                    return Err(
+                        Reason::InvalidField.status("only the credentials of an S3 target can be replaced")
+                    );
+                }
+                let key = if target.key_id.is_some() { self.secrets(name, &target)?.key } else { None };
+                target.secrets = Some(TargetSecrets { key, ..new });
+                target.wrapped_secrets = None;
+                let repository = self.connect(name, &target).await?;
+                repository.check().await.map_err(target_status(name))?;
+                if !target.is_read_only {
+                    repository.initialize().await.map_err(target_status(name))?;
+                }
+                BackupChange::SetTarget {
+                    name: name.to_owned(),
+                    target: self.wrap_secrets(&state, target.clone())?,
+                }
+            }
+        };
+        self.change_backups(change).await?;
+        Ok(target_to_proto(name, &target))
     }
 }

@@ -15,15 +15,11 @@ use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, future, stream};
 use tonic::Status;
 
+use super::bandwidth::burst_bytes;
+use super::window::{Admission, UPLOADS_MAX, Window};
 use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{Batch, RangePage};
-
-/// Number of chunks that are compressed and uploaded at a time.
-const UPLOADS_MAX: u64 = 16;
-
-/// Their total size. Each takes up to three times its size in memory.
-const UPLOAD_BYTES_MAX: u64 = 32 << 20;
 
 /// What a range of zeroes counts towards the size of a chunk.
 const ZERO_RANGE_BYTES: u64 = 256;
@@ -45,6 +41,7 @@ struct ChunkContents {
     ranges: Vec<DataRange>,
     /// The part of the volume that the chunk covers, including the gaps between its ranges.
     covered: Range<u64>,
+    admission: Admission,
 }
 
 /// The chunks that have been stored since the last commit.
@@ -68,13 +65,15 @@ fn snapshot_bytes(state: &State, snapshot: SnapshotRef) -> Option<u64> {
 fn group(
     batches: impl Stream<Item = Result<Batch, Status>> + Unpin,
     remaining: Range<u64>,
-    chunk_bytes: u64,
+    window: &Window,
 ) -> impl Stream<Item = Result<ChunkContents, Status>> {
     let size = remaining.end;
     stream::try_unfold((batches, None, remaining.start), move |(mut batches, mut next, start)| async move {
         if start >= size {
             return Ok(None);
         }
+        let admission = window.admit().await;
+        let chunk_bytes = admission.chunk_bytes;
         let mut ranges = Vec::new();
         let mut bytes = 0;
         let mut end = start;
@@ -91,7 +90,7 @@ fn group(
                 end = batch.end;
             }
         }
-        let chunk = ChunkContents { ranges, covered: start..end };
+        let chunk = ChunkContents { ranges, covered: start..end, admission };
         Ok(Some((chunk, (batches, next, end))))
     })
 }
@@ -234,8 +233,10 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut begun = self.0.now();
         let batches = pin!(self.read_ranges(state, job.backup.snapshot, base, offset));
         let chunk_bytes = if base.is_none() { limits.chunk_bytes } else { limits.incremental_chunk_bytes };
+        let chunk_bytes = chunk_bytes.min(burst_bytes(state, &job.series.key.target));
+        let window = &Window::new(limits.incremental_chunk_bytes, chunk_bytes);
         let uploads =
-            group(batches, offset..size, chunk_bytes).map_ok(|ChunkContents { ranges, covered }| {
+            group(batches, offset..size, window).map_ok(|ChunkContents { ranges, covered, admission }| {
                 let id = ChunkId { run: next, number: count };
                 let end = covered.end;
                 let now = self.0.now();
@@ -252,11 +253,11 @@ impl<C: DataClient> Workflows<'_, C> {
                     let build = move || build_chunk(ranges, covered, base.is_none());
                     let stored =
                         job.repository.put_chunk(&job.name, id, range, build).await.map_err(failed)?;
+                    window.release(admission, self.0.now().since(now));
                     Ok::<_, Status>((stored, ends_run.then_some((id.run, end))))
                 }
             });
-        let mut uploads =
-            pin!(uploads.try_buffered((UPLOAD_BYTES_MAX / chunk_bytes).clamp(1, UPLOADS_MAX) as usize));
+        let mut uploads = pin!(uploads.try_buffered(UPLOADS_MAX as usize));
         let mut run = Run::default();
         while let Some((stored, completed)) = uploads.try_next().await? {
             run.chunks.push(stored.entry);

@@ -5,13 +5,13 @@ use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{
-    BackupError, BackupName, Destination, Key, Location, MERGE_BYTES, ObjectBucket, Repository,
+    Addressing, BackupError, BackupName, Destination, Key, Location, MERGE_BYTES, ObjectBucket, Repository,
 };
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::progress::Progress;
 use ashlar_client::units::format_bytes;
-use ashlar_proto::v1::{Backup, BackupState};
+use ashlar_proto::v1::{Backup, BackupState, BucketAddressing};
 use clap::Args;
 use tokio_stream::StreamExt as _;
 
@@ -25,7 +25,7 @@ pub(crate) struct ExportArgs {
     backup: String,
     #[command(flatten)]
     sink: SinkArgs,
-    /// The directory or s3://BUCKET/PREFIX. S3 credentials are taken from $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY
+    /// The directory or s3://BUCKET/PREFIX. S3 credentials or a role are taken from the environment, as for `target add`
     #[arg(long, value_name = "URL")]
     from: String,
     #[command(flatten)]
@@ -48,6 +48,11 @@ fn with_target<T>(
     work: impl AsyncFnOnce(&Repository<ObjectBucket>) -> Result<T, Error>,
 ) -> Outcome<T> {
     let (target, secrets) = access.load(url)?;
+    let addressing = match target.addressing() {
+        BucketAddressing::Unspecified => None,
+        BucketAddressing::Path => Some(Addressing::Path),
+        BucketAddressing::VirtualHosted => Some(Addressing::VirtualHosted),
+    };
     let optional = |text: String| if text.is_empty() { None } else { Some(text) };
     let url = match std::path::absolute(url) {
         Ok(directory) if !url.contains("://") => directory.display().to_string(),
@@ -59,7 +64,8 @@ fn with_target<T>(
         region: optional(target.region),
         ca_certificates: optional(target.ca_certificates),
         credentials: optional(secrets.access_key_id).map(|id| (id, secrets.secret_access_key)),
-        ..Location::default()
+        session_token: optional(secrets.session_token),
+        addressing,
     };
     let work = async {
         let key = optional(secrets.encryption_key).as_deref().map(Key::parse).transpose()?;

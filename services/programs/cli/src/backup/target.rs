@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
+use ashlar_client::units::{format_bytes, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
-    BackupSecrets, BackupTarget, DeleteBackupTargetRequest, ListBackupTargetsRequest,
-    ListBackupTargetsResponse, SetBackupTargetRequest,
+    BackupSecrets, BackupTarget, BucketAddressing, DeleteBackupTargetRequest, ListBackupTargetsRequest,
+    ListBackupTargetsResponse, SetBackupTargetRequest, UpdateBackupTargetRequest,
 };
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
 use crate::wait::WaitArgs;
 
@@ -20,10 +21,23 @@ use crate::wait::WaitArgs;
 pub(crate) enum TargetCommand {
     /// List targets
     List(ApiArgs),
-    /// Add a target. S3 credentials are taken from $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY
+    /// Add a target. S3 credentials are taken from $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and
+    /// $AWS_SESSION_TOKEN. Without them, each node uses its role
     Add(AddArgs),
+    /// Change the bandwidth limit or the S3 credentials of a target
+    Update(UpdateArgs),
     /// Remove a target from the cluster. Nothing in it is deleted
     Remove(RemoveArgs),
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Addressing {
+    /// Follow what the server asks for
+    Auto,
+    /// In the path
+    Path,
+    /// In the host name
+    Virtual,
 }
 
 /// Options that give access to a directory or bucket.
@@ -32,9 +46,12 @@ pub(super) struct AccessArgs {
     /// URL of an S3 server other than Amazon's
     #[arg(long = "endpoint", value_name = "URL")]
     s3_endpoint: Option<String>,
-    /// S3 region [default: us-east-1]
+    /// S3 region, if the server does not name it [default: us-east-1]
     #[arg(long)]
     region: Option<String>,
+    /// Where requests name the S3 bucket
+    #[arg(long, value_enum, value_name = "STYLE", default_value_t = Addressing::Auto)]
+    addressing: Addressing,
     /// PEM certificates to trust in addition to the system's
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -52,12 +69,31 @@ pub(crate) struct AddArgs {
     url: String,
     #[command(flatten)]
     access: AccessArgs,
+    /// Maximum bytes per second of all nodes together, such as 10M, uploads and downloads combined. At least 64K
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    bandwidth_limit: Option<u64>,
     /// Only restore from the target
     #[arg(long)]
     read_only: bool,
     /// Replace all settings and secrets of an existing target
     #[arg(long)]
     replace: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Options of `ashlar backup target update`.
+#[derive(Debug, Clone, Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+pub(crate) struct UpdateArgs {
+    /// Target name
+    name: String,
+    /// Maximum bytes per second of all nodes together, such as 10M. At least 64K, or 0 for unlimited
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, group = "change")]
+    bandwidth_limit: Option<u64>,
+    /// Take new S3 credentials from the environment, as `add` does. The key of the backups is kept
+    #[arg(long, group = "change")]
+    credentials: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -84,30 +120,43 @@ fn read(path: Option<&Path>) -> Outcome<String> {
     }
 }
 
+/// Returns the S3 credentials in the environment.
+fn credentials() -> BackupSecrets {
+    let variable = |name: &str| std::env::var(name).unwrap_or_default();
+    BackupSecrets {
+        access_key_id: variable("AWS_ACCESS_KEY_ID"),
+        secret_access_key: variable("AWS_SECRET_ACCESS_KEY"),
+        session_token: variable("AWS_SESSION_TOKEN"),
+        encryption_key: String::new(),
+    }
+}
+
+fn expiry_note(secrets: &BackupSecrets) -> &'static str {
+    if secrets.session_token.is_empty() {
+        ""
+    } else {
+        ". Its credentials are temporary: replace them in time with `ashlar backup target update --credentials`"
+    }
+}
+
 impl AccessArgs {
     /// Returns the settings and secrets of the target at `url`.
     pub(super) fn load(&self, url: &str) -> Outcome<(BackupTarget, BackupSecrets)> {
-        let is_s3 = url.starts_with("s3://");
-        let variable = |name| if is_s3 { std::env::var(name).unwrap_or_default() } else { String::new() };
-        if !variable("AWS_SESSION_TOKEN").is_empty() {
-            return Err(Failure::usage(
-                "reading the S3 credentials",
-                "temporary credentials are not supported",
-            )
-            .hint("unset AWS_SESSION_TOKEN, and use an access key or the role of the instance"));
-        }
+        let addressing = match self.addressing {
+            Addressing::Auto => BucketAddressing::Unspecified,
+            Addressing::Path => BucketAddressing::Path,
+            Addressing::Virtual => BucketAddressing::VirtualHosted,
+        };
         let target = BackupTarget {
             url: url.to_owned(),
             endpoint: self.s3_endpoint.clone().unwrap_or_default(),
             region: self.region.clone().unwrap_or_default(),
+            addressing: addressing.into(),
             ca_certificates: read(self.ca_file.as_deref())?,
             ..BackupTarget::default()
         };
-        let secrets = BackupSecrets {
-            access_key_id: variable("AWS_ACCESS_KEY_ID"),
-            secret_access_key: variable("AWS_SECRET_ACCESS_KEY"),
-            encryption_key: read(self.key_file.as_deref())?,
-        };
+        let credentials = if url.starts_with("s3://") { credentials() } else { BackupSecrets::default() };
+        let secrets = BackupSecrets { encryption_key: read(self.key_file.as_deref())?, ..credentials };
         Ok((target, secrets))
     }
 }
@@ -122,6 +171,7 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
             output::print(&format.render(all.get_ref(), render)?)
         }
         TargetCommand::Add(args) => add(args),
+        TargetCommand::Update(args) => update(args),
         TargetCommand::Remove(RemoveArgs { name, force, node }) => {
             let request = DeleteBackupTargetRequest { name: format!("backupTargets/{name}"), force: *force };
             node.call(&format!("removing backup target {name}"), async |channel| {
@@ -132,9 +182,15 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
     }
 }
 
-fn add(AddArgs { name, url, access, read_only, replace, wait }: &AddArgs) -> Outcome {
+fn add(AddArgs { name, url, access, bandwidth_limit, read_only, replace, wait }: &AddArgs) -> Outcome {
     let (target, secrets) = access.load(url)?;
-    let target = Some(BackupTarget { display_name: name.clone(), read_only: *read_only, ..target });
+    let expiry = expiry_note(&secrets);
+    let target = Some(BackupTarget {
+        display_name: name.clone(),
+        read_only: *read_only,
+        bandwidth_limit_bytes_per_second: bandwidth_limit.unwrap_or(0),
+        ..target
+    });
     let request = SetBackupTargetRequest { target, secrets: Some(secrets), replace: *replace };
     let response = wait.per_request().call(&format!("adding backup target {name}"), async |channel| {
         BackupServiceClient::new(channel).set_backup_target(request).await
@@ -145,12 +201,40 @@ fn add(AddArgs { name, url, access, read_only, replace, wait }: &AddArgs) -> Out
     } else {
         "keep the key outside the cluster, because no backup can be restored without it"
     };
-    output::print_updated(&target, &format!("backup target {name} added; {note}"))
+    output::print_updated(&target, &format!("backup target {name} added; {note}{expiry}"))
+}
+
+fn update(args: &UpdateArgs) -> Outcome {
+    let name = &args.name;
+    let credentials = args.credentials.then(credentials);
+    let note = match &credentials {
+        Some(new) if new.access_key_id.is_empty() => {
+            "; AWS_ACCESS_KEY_ID is not set, so each node uses its role"
+        }
+        Some(new) => expiry_note(new),
+        None => "",
+    };
+    let request = UpdateBackupTargetRequest {
+        name: format!("backupTargets/{name}"),
+        bandwidth_limit_bytes_per_second: args.bandwidth_limit,
+        credentials,
+    };
+    let response =
+        args.wait.per_request().call(&format!("updating backup target {name}"), async |channel| {
+            BackupServiceClient::new(channel).update_backup_target(request).await
+        })?;
+    let target = response.into_inner().target.unwrap_or_default();
+    output::print_updated(&target, &format!("backup target {name} updated{note}"))
 }
 
 fn render(all: &ListBackupTargetsResponse) -> String {
-    let mut rows =
-        table(&[Column::Id("target"), Column::Text("location"), Column::Text("access"), Column::Text("key")]);
+    let mut rows = table(&[
+        Column::Id("target"),
+        Column::Text("location"),
+        Column::Text("access"),
+        Column::Text("limit"),
+        Column::Text("key"),
+    ]);
     for target in &all.targets {
         let access = if target.secrets_lost {
             "secrets lost; add it again with --replace"
@@ -161,7 +245,11 @@ fn render(all: &ListBackupTargetsResponse) -> String {
         };
         let location = format!("{} {}", target.url, target.endpoint);
         let key = if target.key_id.is_empty() { "none" } else { &target.key_id };
-        rows.add_row([&target.display_name, location.trim_end(), access, key]);
+        let limit = match target.bandwidth_limit_bytes_per_second {
+            0 => "none".to_owned(),
+            bytes => format!("{}/s", format_bytes(bytes)),
+        };
+        rows.add_row([target.display_name.as_str(), location.trim_end(), access, limit.as_str(), key]);
     }
     render_table(&rows)
 }

@@ -1,0 +1,88 @@
+//! Limits the jobs that a node runs at a time, so that a target that is slow or hangs holds up no other (BACKUP B14).
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+
+use ashlar_io::{Bug, Bugs};
+use futures_util::future::select;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Number of uploads and restores that each target can run whatever the others do. Each takes about 100 MiB.
+const OWN_TRANSFERS: usize = 1;
+
+/// Number of further ones, for all targets together.
+const SHARED_TRANSFERS: usize = 3;
+
+/// Number of other jobs for each target, which thus do not wait for transfers.
+const SHORT_JOBS_MAX: usize = 16;
+
+/// A semaphore for each target, while that has jobs.
+#[derive(Default)]
+struct ByTarget(RefCell<BTreeMap<String, Arc<Semaphore>>>);
+
+impl ByTarget {
+    fn get(&self, target: &str, permits: usize) -> Arc<Semaphore> {
+        let mut all = self.0.borrow_mut();
+        all.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+        Arc::clone(all.entry(target.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(permits))))
+    }
+}
+
+async fn acquire(semaphore: Arc<Semaphore>) -> OwnedSemaphorePermit {
+    semaphore.acquire_owned().await.expect("the semaphore is never closed")
+}
+
+pub(super) struct Permits {
+    own_transfers: ByTarget,
+    shared_transfers: Arc<Semaphore>,
+    short_jobs: ByTarget,
+}
+
+impl Permits {
+    pub(super) fn new() -> Self {
+        Self {
+            own_transfers: ByTarget::default(),
+            shared_transfers: Arc::new(Semaphore::new(SHARED_TRANSFERS)),
+            short_jobs: ByTarget::default(),
+        }
+    }
+
+    pub(super) async fn short_job(&self, target: &str) -> OwnedSemaphorePermit {
+        acquire(self.short_jobs.get(target, SHORT_JOBS_MAX)).await
+    }
+
+    pub(super) async fn transfer(&self, target: &str, bugs: Bugs) -> OwnedSemaphorePermit {
+        let shares_all = cfg!(debug_assertions) && bugs.contains(Bug::ShareAllTransfers);
+        let owner = if shares_all { "" } else { target };
+        let own = pin!(acquire(self.own_transfers.get(owner, OWN_TRANSFERS)));
+        let shared = pin!(acquire(Arc::clone(&self.shared_transfers)));
+        select(own, shared).await.factor_first().0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn hung_target_leaves_a_transfer_to_each_other() {
+        let bugs: Bugs =
+            std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
+        let permits = Permits::new();
+        let try_transfer = |target| permits.transfer(target, bugs).now_or_never();
+        let mut hung = Vec::from_iter(std::iter::from_fn(|| try_transfer("hung")));
+        assert_eq!(hung.len(), OWN_TRANSFERS + SHARED_TRANSFERS);
+        let mut waiting = pin!(permits.transfer("hung", bugs));
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        let others = [try_transfer("second"), try_transfer("third")];
+        assert!(others.iter().all(Option::is_some));
+        assert!(try_transfer("second").is_none());
+        hung.pop();
+        assert!(waiting.now_or_never().is_some());
+    }
+}
