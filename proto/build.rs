@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/key.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
+    "ashlar/v1/policy.proto",
     "ashlar/v1/snapshot.proto",
     "ashlar/v1/volume.proto",
     "ashlar/control/v1/layer.proto",

@@ -174,7 +174,8 @@ groups:
       - alert: AshlarBackupBehind
         expr: >-
           max by (cluster, object)
-          (object:ashlar_condition:present{kind=~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"})
+          (object:ashlar_condition:present{
+          kind=~"BackupFailing|BackupOverdue|BackupsStopped|SnapshotOverdue|RestoreFailing|StandbyLagging"})
         for: 15m
         labels: { severity: ticket }
         annotations:

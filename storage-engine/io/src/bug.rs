@@ -443,6 +443,10 @@ bugs! {
     KeepMissedSnapshots = "C37",
     /// A pending snapshot counts toward those that a schedule keeps.
     ExpireBeforeSuccessorIsReady = "C38",
+    /// A damaged backup counts toward those that a policy keeps.
+    RetainDamagedAsGood = "B19",
+    /// A backup counts toward those that a group keeps although another member lacks it.
+    RetainPartialGroupAsWhole = "B19",
     /// The record of lost blocks is cleared when the primary changes.
     ForgetLostBlocks = "C43",
     /// A requested scrub of a clone omits what it inherits.

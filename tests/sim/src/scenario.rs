@@ -239,7 +239,11 @@ impl Run {
         let Self { harness: Harness { cluster, operator, .. }, media, random, profile, has_snapshots } = self;
         let faults = Faults::new(cluster, media);
         let has_schedules = *has_snapshots && cluster.settings.faults.has(FaultClass::Schedules);
+        let has_policy = profile.has_backups() && random.one_in(3);
         for event in 0..random.between(5, 25) {
+            if has_policy && [1, 4, 9].contains(&event) {
+                operator.run_backup_policy(random).await;
+            }
             // Twice in most runs, so that the schedules also delete snapshots.
             if has_schedules && [2, 7].contains(&event) {
                 operator.add_schedules().await;

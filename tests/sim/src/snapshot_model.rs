@@ -164,7 +164,9 @@ impl SnapshotModel {
                         may_be_deleted: snapshot.is_temporary()
                             || snapshot.name.starts_with(BACKUP_PREFIX)
                             || history.snapshot_copy.is_some(),
-                        scheduled_for: snapshot.schedule.as_ref().map(|_| id),
+                        scheduled_for: (snapshot.schedule.is_some()
+                            && !snapshot.name.starts_with(BACKUP_PREFIX))
+                        .then_some(id),
                     }
                 });
             if snapshot.state == SnapshotState::Pending {

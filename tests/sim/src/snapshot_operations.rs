@@ -169,7 +169,8 @@ impl Operator {
 
     pub(crate) async fn remove_schedules(&self) {
         for (&volume, record) in &self.cluster.state().volumes {
-            for name in record.history.schedules.keys().cloned() {
+            for schedule in record.history.policies.iter().filter(|item| item.policy.target.is_none()) {
+                let name = schedule.policy.name.clone();
                 self.change(SnapshotChange::SetSchedule { volume, name, policy: None }).await;
             }
         }

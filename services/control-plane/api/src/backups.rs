@@ -4,11 +4,12 @@ use ashlar_control::command::BackupChange;
 use ashlar_control::state::{SchedulePolicy, State};
 use ashlar_proto::v1;
 use ashlar_proto::v1::backup_service_server::BackupService;
-use ashlar_workflows::backup::catalog::{schedules, target_to_proto};
+use ashlar_workflows::backup::catalog::target_to_proto;
 use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
 use crate::context::Api;
+use crate::policies::backup_schedules;
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -168,7 +169,7 @@ impl BackupService for Api {
         &self,
         _: Request<v1::ListBackupSchedulesRequest>,
     ) -> Reply<v1::ListBackupSchedulesResponse> {
-        let schedules = schedules(&self.plane.read(State::clone).await?);
+        let schedules = backup_schedules(&self.plane.read(State::clone).await?);
         Ok(Response::new(v1::ListBackupSchedulesResponse { schedules }))
     }
 

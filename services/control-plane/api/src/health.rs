@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::context::Api;
 use crate::convert::timestamp;
 
-fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
+pub(crate) fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
     let reference = |object: &Object| v1::ObjectReference {
         r#type: object.type_name().to_owned(),
         uid: object.id(),

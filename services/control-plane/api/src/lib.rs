@@ -12,7 +12,7 @@
 //! | `member`, `replicas`, `layers` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
-//! | `snapshots`, `keys` | the snapshot and key services |
+//! | `snapshots`, `policies`, `keys` | the snapshot, policy and key services |
 //! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and the thread that runs them |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
@@ -57,6 +57,7 @@ mod member;
 mod nodes;
 mod operations;
 mod pagination;
+mod policies;
 mod rebalance;
 mod replicas;
 mod request_metrics;

@@ -28,6 +28,7 @@ use ashlar_proto::v1::key_service_server::KeyServiceServer;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
+use ashlar_proto::v1::policy_service_server::PolicyServiceServer;
 use ashlar_proto::v1::snapshot_service_server::SnapshotServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use axum::middleware::from_fn_with_state;
@@ -147,6 +148,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(ImageServiceServer::new(api.clone()))
         .add_service(KeyServiceServer::new(api.clone()))
         .add_service(OperationServiceServer::new(api.clone()))
+        .add_service(PolicyServiceServer::new(api.clone()))
         .add_service(SnapshotServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));
     let reflection = || {

@@ -131,7 +131,7 @@ impl SnapshotService for Api {
         let state = self.plane.read(State::clone).await?;
         let volume = resolve_in(&state, resource_id("volumes", &volume)?)?;
         let current = check_adopted(&state, volume)?;
-        if !current.history.schedules.contains_key(&name) {
+        if !state.schedules_of(volume, current).iter().any(|schedule| schedule.policy.is(&name, None)) {
             return Err(Reason::NoSuchResource
                 .status(format!("schedule {name} of volume {} not found", current.name)));
         }

@@ -6,6 +6,7 @@ mod encryption;
 mod integrity;
 mod maintenance;
 mod placement;
+mod policies;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
+pub use self::policies::PolicyChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
@@ -453,6 +455,8 @@ pub enum Command {
     ChangeIntegrity { change: IntegrityChange },
     /// Changes backups, or a volume that is being imported or restored.
     ChangeBackups { change: Box<BackupChange> },
+    /// Changes policies, or carries out their retention.
+    ChangePolicies { change: Box<PolicyChange> },
     /// Changes master keys, or what they wrap.
     ChangeEncryption { change: EncryptionChange },
     /// Deletes a volume. Its snapshots remain.
@@ -611,6 +615,7 @@ impl Command {
             Self::ChangeSnapshots { change } => change.is_idempotent(),
             Self::ChangeIntegrity { change } => change.is_idempotent(),
             Self::ChangeBackups { change } => change.is_idempotent(),
+            Self::ChangePolicies { change } => change.is_idempotent(),
             Self::ChangeEncryption { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }

@@ -13,6 +13,7 @@
 //! | [`apply`](mod@apply) | command validation and execution |
 //! | [`invariants`] | what must hold after every command |
 //! | [`backup`] | backup file format |
+//! | [`calendar`] | the times at which policies run |
 //! | [`feature_level`] | the versions that can share a cluster |
 //! | [`raft`] | the Raft member that replicates commands |
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
@@ -28,6 +29,7 @@
 
 pub mod apply;
 pub mod backup;
+pub mod calendar;
 pub mod command;
 pub mod feature_level;
 pub mod gray_failure;

@@ -217,16 +217,6 @@ pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
     })
 }
 
-/// Returns the schedules of a volume in API form.
-pub fn schedules(volume: &Volume) -> Vec<v1::SnapshotSchedule> {
-    let schedules = volume.history.schedules.iter().map(|(name, schedule)| v1::SnapshotSchedule {
-        display_name: name.clone(),
-        interval_seconds: schedule.policy.interval_s,
-        keep: schedule.policy.keep,
-    });
-    schedules.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,7 +20,7 @@ const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
 /// Limits on a volume's labels, which every node stores.
 const LABELS_MAX: usize = 16;
 
-const LABEL_KEY_BYTES_MAX: usize = 63;
+pub(crate) const LABEL_KEY_BYTES_MAX: usize = 63;
 
 /// Replica count used when the request specifies none.
 const DEFAULT_REPLICA_COUNT: u32 = 2;
@@ -59,6 +59,7 @@ pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status
 pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Result<VolumeUpdate, Status> {
     let mut nqns = &before.host_nqns;
     let mut any = before.allow_any_host;
+    let mut labels = before.labels.clone();
     let mut changes = VolumeUpdate::default();
     let limits = || parse_io_limits(desired.io_limits);
     let required = desired.required_security.unwrap_or_default();
@@ -90,8 +91,20 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
             "write_through" => changes.write_cache = Some(write_cache(desired.write_through)),
             "host_nqns" => nqns = &desired.host_nqns,
             "allow_any_host" => any = desired.allow_any_host,
-            other => return Err(invalid(format!("update_mask: {other} cannot be changed"))),
+            "labels" => labels.clone_from(&desired.labels),
+            other => {
+                let Some(key) = other.strip_prefix("labels.") else {
+                    return Err(invalid(format!("update_mask: {other} cannot be changed")));
+                };
+                match desired.labels.get(key) {
+                    Some(value) => labels.insert(key.to_owned(), value.clone()),
+                    None => labels.remove(key),
+                };
+            }
         }
+    }
+    if labels != before.labels {
+        changes.labels = Some(parse_labels(labels)?);
     }
     if *nqns != before.host_nqns || any != before.allow_any_host {
         changes.hosts = Some(parse_hosts(nqns, any)?);
@@ -157,7 +170,7 @@ fn parse_topology(labels: HashMap<String, String>) -> Result<BTreeMap<String, St
     Ok(labels.into_iter().collect())
 }
 
-fn parse_labels(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
+pub(crate) fn parse_labels(labels: HashMap<String, String>) -> Result<BTreeMap<String, String>, Status> {
     if labels.len() > LABELS_MAX {
         return Err(invalid(format!("labels: {} labels exceed the limit of {LABELS_MAX}", labels.len())));
     }

@@ -13,6 +13,7 @@ mod image;
 mod key;
 mod node;
 mod operation;
+mod policy;
 mod pool;
 mod rebalance;
 mod replica;
@@ -72,6 +73,9 @@ enum Command {
     /// Back up volumes to a directory or S3, and restore them
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Take snapshots or backups of many volumes periodically
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     /// Manage the master keys of encrypted volumes
     #[command(subcommand)]
     Key(key::KeyCommand),
@@ -126,6 +130,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Volume(command) => volume::run(command, format),
         Command::Snapshot(command) => snapshot::run(command, format),
         Command::Backup(command) => backup::run(command, format),
+        Command::Policy(command) => policy::run(command, format),
         Command::Key(command) => key::run(command, format),
         Command::Replica(command) => replica::run(command, format),
         Command::Host(command) => host::run(command, format),

@@ -15,9 +15,19 @@ const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
 const MUTABLE_PARAMETERS: [&str; 5] =
     ["replicas", "iopsLimit", "iopsBurst", "bandwidthLimit", "bandwidthBurst"];
 
-/// Returns the volume labels for the claim that the provisioner names with `--extra-create-metadata`.
+/// The parameter with the labels of a class's volumes, by which policies select them.
+const LABELS: &str = "labels";
+
+/// Parses a list of the form `KEY=VALUE,KEY=VALUE`. The cluster checks the characters.
+fn parse_labels(text: &str) -> Option<HashMap<String, String>> {
+    let pairs = text.split(',').map(|pair| pair.split_once('='));
+    pairs.map(|pair| pair.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))).collect()
+}
+
+/// Returns the volume labels of the class, and those for the claim that the provisioner names with
+/// `--extra-create-metadata`. [`VolumeParameters::parse`] has validated the parameters.
 pub(crate) fn labels(parameters: &HashMap<String, String>) -> HashMap<String, String> {
-    let mut labels = HashMap::new();
+    let mut labels = parameters.get(LABELS).and_then(|text| parse_labels(text)).unwrap_or_default();
     for (key, label) in [("pvc/name", PVC_NAME_LABEL), ("pvc/namespace", PVC_NAMESPACE_LABEL)] {
         if let Some(value) = parameters.get(&format!("{RESERVED_PREFIX}{key}")) {
             labels.insert(label.to_owned(), value.clone());
@@ -51,7 +61,7 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 15] = [
+const PARAMETERS: [&str; 16] = [
     "replicas",
     "failureDomain",
     "class",
@@ -61,6 +71,7 @@ const PARAMETERS: [&str; 15] = [
     "authentication",
     "tls",
     "snapshotProvisioning",
+    LABELS,
     "iopsLimit",
     "iopsBurst",
     "bandwidthLimit",
@@ -243,6 +254,9 @@ impl VolumeParameters {
                         "thick" => true,
                         _ => return Err(invalid("thin and thick")),
                     }
+                }
+                LABELS => {
+                    parse_labels(value).ok_or_else(|| invalid("lists such as tier=gold,team=shop"))?;
                 }
                 "iopsLimit" => settings.io_limits.iops = count()?,
                 "iopsBurst" => settings.io_limits.burst_ios = count()?,

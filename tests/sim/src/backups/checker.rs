@@ -13,7 +13,7 @@ use ashlar_store::EXTENT_BLOCKS;
 use futures_util::{FutureExt as _, TryStreamExt as _};
 
 use super::bucket::SimBucket;
-use super::model::{Completed, Contents, Image};
+use super::model::{BackupModel, Completed, Contents, Image};
 use crate::cluster::Cluster;
 use crate::snapshot_model::SnapshotModel;
 
@@ -103,6 +103,11 @@ impl Cluster {
                             self.simulation.fail(format!("backup {name}: {error}"));
                             Default::default()
                         });
+                    match (&backup.schedule, backup.group_size) {
+                        (None, _) => {}
+                        (Some(_), 1) => self.simulation.cover("backups by policies"),
+                        (Some(_), _) => self.simulation.cover("backups of groups by policies"),
+                    }
                     Completed { objects, image, incarnation, is_deleted: false }
                 });
                 current.insert(name);
@@ -114,12 +119,21 @@ impl Cluster {
         );
         let in_use = &goals & &model.goals;
         model.goals = goals;
-        for (name, backup) in
-            model.completed.iter_mut().filter(|(_, backup)| backup.incarnation == incarnation)
-        {
+        let BackupModel { completed, unwanted, .. } = &mut *model;
+        for (name, backup) in completed.iter_mut().filter(|(_, backup)| backup.incarnation == incarnation) {
             let is_deleted = !current.contains(name);
             if is_deleted && !backup.is_deleted && in_use.contains(&(name.series.id, name.number)) {
                 self.simulation.fail(format!("backup {name} was deleted during its restore (B4)"));
+            }
+            // The forced removal of a target forgets whole series.
+            let has_series = || backups.series.values().any(|series| series.id.0 == name.series.id);
+            if is_deleted && !backup.is_deleted && !unwanted.contains(&name.uid()) && has_series() {
+                self.simulation.cover("backups deleted by retention");
+                let is_newer =
+                    |other: &BackupName| other.series.id == name.series.id && other.number > name.number;
+                if !current.iter().any(is_newer) {
+                    self.simulation.fail(format!("retention has deleted {name} without a successor (B19)"));
+                }
             }
             backup.is_deleted = is_deleted;
         }

@@ -5,6 +5,7 @@
 //! | `store`, `bucket` | an object store with faults, and the requests to it |
 //! | `client` | a node's access to the workflows that move data |
 //! | `model`, `checker` | every complete backup equals its snapshot, and keeps its objects |
+//! | `policies` | policies and their groups |
 //! | `operations` | random requests, and the final check for leaked objects |
 //! | `remedies` | forced recoveries, and the check that backups equal their volumes after all remedies |
 //! | `in_place` | restores into existing volumes |
@@ -16,6 +17,7 @@ mod client;
 mod in_place;
 mod model;
 mod operations;
+mod policies;
 mod remedies;
 mod steps;
 mod store;

@@ -50,6 +50,8 @@ pub(super) struct BackupModel {
     /// The snapshot of each backup, by series and number.
     pub(super) sources: BTreeMap<(Uuid, u64), SnapshotRef>,
     pub(super) completed: BTreeMap<BackupName, Completed>,
+    /// The UIDs of the backups that the operator has asked to delete. Only a policy may delete others.
+    pub(super) unwanted: BTreeSet<String>,
     /// The image of each import, by volume name.
     pub(super) imports: BTreeMap<String, Image>,
     pub(super) populating: BTreeMap<VolumeId, Contents>,

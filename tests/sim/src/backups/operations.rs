@@ -118,7 +118,9 @@ impl Operator {
         let Some(volume) = volumes.get(random.index(volumes.len().max(1))).cloned() else { return };
         match random.below(24) {
             0..3 if !own.is_empty() => {
-                let name = resource_name(&own[random.index(own.len())]);
+                let uid = random.pick(&own);
+                self.cluster.backups.model.borrow_mut().unwanted.insert(uid.clone());
+                let name = resource_name(uid);
                 self.spawn_on_node(format!("delete {name}"), async move |workflows| {
                     workflows.delete_backup(&name).await
                 });
@@ -251,13 +253,16 @@ impl Operator {
         self.outcome(Workflows(self).change_backups(change).await);
     }
 
-    /// Ends one standby, schedule or unwanted backup. Returns a description of the first unfinished job, if any.
+    /// Ends one standby, policy or unwanted backup. Returns a description of the first unfinished job, if any.
     async fn end_next_job(&self, state: &State, deletes_all: bool) -> Option<String> {
         let mut populations =
             state.volumes.iter().filter_map(|(id, volume)| Some((*id, volume.history.population.as_ref()?)));
         if let Some((id, population)) = populations.next() {
             self.end_population(id, population).await;
             return Some(format!("volume {id} is incomplete: {population:?}"));
+        }
+        if let Some(policy) = self.end_next_policy(state).await {
+            return Some(policy);
         }
         for (key, series) in &state.backups.series {
             let complete = if deletes_all { state.backups.of(series.id).next() } else { None };
@@ -266,11 +271,8 @@ impl Operator {
             let key = key.clone();
             let id = series.id;
             let problem = Some(format!("{series:?}"));
-            if let Some(name) = series.schedules.keys().next().cloned() {
-                self.change_backups(BackupChange::SetSchedule { key, new_series: id, name, policy: None })
-                    .await;
-                return problem;
-            } else if let Some(number) = unwanted {
+            if let Some(number) = unwanted {
+                self.cluster.backups.model.borrow_mut().unwanted.insert(format!("{id}.{number}"));
                 self.change_backups(BackupChange::Series {
                     key,
                     id,

@@ -84,6 +84,7 @@ impl Operator {
     /// Returns whether a backup is known to have been deleted.
     pub(crate) async fn delete_backup(&self, backup: &BackupName) -> bool {
         let name = resource_name(&backup.uid());
+        self.cluster.backups.model.borrow_mut().unwanted.insert(backup.uid());
         self.on_node(async move |workflows| workflows.delete_backup(&name).await).await.is_some()
     }
 

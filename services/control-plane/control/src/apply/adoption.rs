@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{Rejection, encryption, host_keys, population, snapshot_adoption};
+use super::{Rejection, encryption, host_keys, old_schedules, policies, population, snapshot_adoption};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -259,6 +259,8 @@ fn adopt(state: &mut State, id: VolumeId, resolved: ResolvedVolume) {
     }
     state.volumes.insert(id, volume);
     host_keys::adopt(state, id);
+    policies::adopt(state, id);
+    old_schedules::convert(state, id);
     for replica in discarded {
         add_tombstone(state, id, replica.pool, replica.id, replica.provisioned_bytes);
         state.record_replica_event(id, replica.pool, ReplicaChange::Removed);

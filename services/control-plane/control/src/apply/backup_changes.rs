@@ -1,9 +1,7 @@
 //! Dispatches the commands on backups, restores and imports.
 
-use super::backups::{
-    BackupRequest, find_target, remove_target, set_schedule, set_target, start, update_series,
-};
-use super::{Rejection, backup_notes, backup_space, population, restore_in_place};
+use super::backups::{BackupRequest, find_target, remove_target, set_target, start, update_series};
+use super::{Rejection, backup_notes, backup_space, old_schedules, policies, population, restore_in_place};
 use crate::command::BackupChange;
 use crate::state::{BackupTarget, State};
 
@@ -18,13 +16,17 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             Ok(())
         }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
-        BackupChange::Start { target, name, members, schedule } => {
+        BackupChange::Start { target, name, members, schedule, intervals_s } => {
             let group_size = members.len() as u32;
-            let request = BackupRequest { target, name, group_size, schedule: schedule.as_ref() };
+            let request =
+                BackupRequest { target, name, group_size, schedule: schedule.as_ref(), intervals_s };
             members.iter().try_for_each(|&(snapshot, new_series)| start(state, request, snapshot, new_series))
         }
+        BackupChange::SetSchedule { key, name, policy, .. } if state.feature_level.allows_io() => {
+            policies::set_schedule(state, key.volume, name, Some(&key.target), *policy)
+        }
         BackupChange::SetSchedule { key, new_series, name, policy } => {
-            set_schedule(state, key, *new_series, name, *policy)
+            old_schedules::set_for_backups(state, key, *new_series, name, *policy)
         }
         BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
         BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),

@@ -1,12 +1,14 @@
-//! Backup targets, series and their schedules (BACKUP B2, B4, B6).
+//! Backup targets and series (BACKUP B2, B4, B6).
+
+use std::collections::BTreeMap;
 
 use super::records::invalid;
-use super::{Rejection, encryption, records, snapshots};
+use super::{Rejection, encryption, old_schedules, policies, snapshots};
 use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
-    BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, SchedulePolicy, Series, SeriesJob,
-    SeriesKey, SnapshotRef, State, Upload, Volume, VolumeBackup,
+    BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
+    State, Upload, Volume, VolumeBackup,
 };
 
 /// Maximum number of targets in a cluster.
@@ -58,6 +60,7 @@ pub(super) fn remove_target(state: &mut State, name: &str, force: bool) -> Resul
             "volume {volume} is being restored from backup target {name}; wait, or promote, revert or delete it"
         )));
     }
+    policies::remove_for_target(state, name, force)?;
     for key in Vec::from_iter(state.backups.series.keys().filter(|key| key.target == name).cloned()) {
         let Some(series) = state.backups.series.remove(&key) else { continue };
         if !force && !is_unused(state, &series) {
@@ -83,7 +86,7 @@ fn is_unused(state: &State, series: &Series) -> bool {
         && series.garbage_revision == series.collected_revision
 }
 
-fn store(state: &mut State, key: &SeriesKey, series: Series) {
+pub(super) fn store(state: &mut State, key: &SeriesKey, series: Series) {
     if is_unused(state, &series) && series.abandoned_attempt.is_none() && series.failed.is_none() {
         state.backups.series.remove(key);
     } else {
@@ -91,11 +94,16 @@ fn store(state: &mut State, key: &SeriesKey, series: Series) {
     }
 }
 
-/// Returns a copy of a series to which backups are about to be added.
-fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<Series, Rejection> {
-    if find_target(state, &key.target)?.is_read_only {
-        return invalid(format!("backup target {} is read-only; choose another", key.target));
+pub(super) fn check_writable(state: &State, target: &str) -> Result<(), Rejection> {
+    if find_target(state, target)?.is_read_only {
+        return invalid(format!("backup target {target} is read-only; choose another"));
     }
+    Ok(())
+}
+
+/// Returns a copy of a series to which backups are about to be added.
+pub(super) fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) -> Result<Series, Rejection> {
+    check_writable(state, &key.target)?;
     let volume = state.volumes.get(&key.volume);
     if let Some(volume) = volume {
         state.check_backup_encryption(volume, &key.target)?;
@@ -114,6 +122,7 @@ pub(super) struct BackupRequest<'a> {
     pub(super) name: &'a String,
     pub(super) group_size: u32,
     pub(super) schedule: Option<&'a String>,
+    pub(super) intervals_s: &'a BTreeMap<VolumeId, u32>,
 }
 
 pub(super) fn start(
@@ -122,7 +131,7 @@ pub(super) fn start(
     snapshot: SnapshotRef,
     new_series: SeriesId,
 ) -> Result<(), Rejection> {
-    let BackupRequest { target, name, group_size, schedule } = request;
+    let BackupRequest { target, name, group_size, schedule, intervals_s } = request;
     snapshots::check_name("backup", name, snapshots::NAME_MAX)?;
     let (volume, _, source) = snapshots::find_ready(state, snapshot)?;
     volume.check_complete()?;
@@ -172,40 +181,14 @@ pub(super) fn start(
             .as_ref()
             .filter(|format| format.is_done)
             .map(|format| format.filesystem.clone()),
-        interval_s: series.interval_s(),
+        interval_s: intervals_s.get(&snapshot.volume).copied().or(old_schedules::interval_s(&series)),
     });
     series.next_number += 1;
-    if let Some(schedule) = schedule.and_then(|name| series.schedules.get_mut(name)) {
-        // The proposer's clock may be ahead of the state's.
-        schedule.last_ms = state.now_ms.max(schedule.due_ms());
-        series.failures.remove(&SeriesJob::Schedule);
+    if let Some(schedule) = schedule {
+        old_schedules::on_backup_started(&mut series, schedule, state.now_ms);
+        policies::record_run(state, snapshot.volume, schedule, Some(target));
     }
     store(state, &key, series);
-    Ok(())
-}
-
-pub(super) fn set_schedule(
-    state: &mut State,
-    key: &SeriesKey,
-    new_series: SeriesId,
-    name: &str,
-    policy: Option<SchedulePolicy>,
-) -> Result<(), Rejection> {
-    let mut series = writable_series(state, key, new_series)?;
-    if policy.is_some() {
-        records::writable(state, key.volume)?.check_complete()?;
-    } else if !series.schedules.contains_key(name) {
-        return Err(Rejection::NotFound(format!(
-            "backup schedule {name} of volume {}",
-            series.display_name()
-        )));
-    }
-    if series.schedules.is_empty() {
-        series.covered_ms = state.now_ms;
-    }
-    snapshots::change_schedule(&mut series.schedules, name, policy, state.now_ms, "backup")?;
-    series.failures.remove(&SeriesJob::Schedule);
-    store(state, key, series);
     Ok(())
 }
 
@@ -420,17 +403,9 @@ fn complete(state: &mut State, series: &mut Series, attempt: u64) -> Result<(), 
     let replaced = series.parent.replace(Parent { snapshot: backup.snapshot, chain: upload.chain });
     let schedule = backup.schedule.clone();
     state.backups.complete.insert((series.id, number), backup);
-    // Retention acts only now that a newer backup is complete.
-    let keep =
-        schedule.as_ref().and_then(|name| series.schedules.get(name)).map(|found| found.policy.keep as usize);
-    let own = state.backups.of(series.id).rev().filter(|(_, backup)| backup.schedule == schedule);
-    let mut expired = Vec::from_iter(own.skip(keep.unwrap_or(usize::MAX)).map(|(number, _)| number));
-    expired.retain(|number| !state.is_backup_in_use(series.id, *number));
-    if !expired.is_empty() || (is_new_chain && replaced.is_some()) {
+    let expired = old_schedules::expire_backups(state, series, schedule.as_ref());
+    if expired > 0 || (is_new_chain && replaced.is_some()) {
         series.garbage_revision.advance();
-    }
-    for number in expired {
-        state.backups.complete.remove(&(series.id, number));
     }
     Ok(())
 }

@@ -264,6 +264,7 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         volume.history.next_placement = None;
         volume.history.population = None;
         volume.history.schedules.clear();
+        volume.history.policies.clear();
         volume.hosts.clear();
         volume.read_only_hosts.clear();
         volume.revoking_hosts.clear();

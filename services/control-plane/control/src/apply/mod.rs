@@ -24,8 +24,10 @@ mod hosts;
 mod integrity;
 mod join_tokens;
 mod nodes;
+mod old_schedules;
 mod paths;
 mod pki;
+mod policies;
 mod pool_move;
 mod population;
 mod rebalance;
@@ -106,6 +108,7 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
         Err(_) => false,
     };
     if changed {
+        policies::update(before, state);
         backup_notes::update(before, state);
         state.revision.advance();
     }
@@ -183,6 +186,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangeSnapshots { change } => atomically(state, |new| snapshot_changes::apply(new, change))?,
         Command::ChangeIntegrity { change } => atomically(state, |next| integrity::change(next, change))?,
         Command::ChangeBackups { change } => atomically(state, |next| backup_changes::apply(next, change))?,
+        Command::ChangePolicies { change } => atomically(state, |next| policies::apply(next, change))?,
         Command::ChangeEncryption { change } => encryption::apply(state, change)?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,

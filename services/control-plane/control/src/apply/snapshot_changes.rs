@@ -1,7 +1,7 @@
 //! Dispatches the commands on snapshots and clones.
 
-use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning, set_schedule};
-use super::{Rejection, clones, reverts};
+use super::snapshots::{abort, create, cut_of, delete, report_usage, seal, set_provisioning};
+use super::{Rejection, clones, old_schedules, policies, reverts};
 use crate::command::SnapshotChange;
 use crate::state::State;
 
@@ -42,6 +42,11 @@ pub(super) fn apply(state: &mut State, change: &SnapshotChange) -> Result<(), Re
         SnapshotChange::SetProvisioning { volume, provisioning } => {
             set_provisioning(state, *volume, *provisioning)
         }
-        SnapshotChange::SetSchedule { volume, name, policy } => set_schedule(state, *volume, name, *policy),
+        SnapshotChange::SetSchedule { volume, name, policy } if state.feature_level.allows_io() => {
+            policies::set_schedule(state, *volume, name, None, *policy)
+        }
+        SnapshotChange::SetSchedule { volume, name, policy } => {
+            old_schedules::set_for_snapshots(state, *volume, name, *policy)
+        }
     }
 }

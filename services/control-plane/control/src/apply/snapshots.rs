@@ -1,4 +1,4 @@
-//! The life cycle of snapshots: creation, seal, abort, deletion and schedules (CONTROL C31, C32, C35).
+//! The life cycle of snapshots: creation, seal, abort and deletion (CONTROL C31, C32, C35).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,27 +6,17 @@ use std::sync::Arc;
 use ashlar_io::Bug;
 
 use super::snapshot_space::update;
-use super::{Rejection, SnapshotError, records, restore_in_place, snapshot_space as space};
+use super::{Rejection, SnapshotError, policies, records, restore_in_place, snapshot_space as space};
 use crate::command::Proposer;
 use crate::ids::{Layer, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 use crate::state::{
     ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, Cut, EventKind, GROUP_VOLUMES_MAX, Provisioning, SNAPSHOTS_MAX,
-    Schedule, SchedulePolicy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState,
-    SnapshotUsage, State, Volume,
+    Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, SnapshotUsage, State, Volume,
 };
 
 /// Maximum length of a snapshot name in bytes, as in CSI.
 pub(super) const NAME_MAX: usize = 128;
-
-/// Maximum length of a schedule name in bytes. It is part of the names of its snapshots.
-const SCHEDULE_NAME_MAX: usize = 32;
-
-/// Maximum number of schedules per volume: enough for hourly to yearly ones.
-const SCHEDULES_MAX: usize = 8;
-
-/// Minimum interval of a schedule. Each snapshot pauses writes and rewrites the volume's record on its nodes.
-const INTERVAL_S_MIN: u32 = 60;
 
 /// Returns the proposer's volume if it is still the primary.
 pub(super) fn served_by(state: &State, proposer: Proposer) -> Result<&Volume, Rejection> {
@@ -110,7 +100,7 @@ pub(super) fn create(
 ) -> Result<(), Rejection> {
     check_name("snapshot", name, NAME_MAX)?;
     if let Some(schedule) = schedule {
-        check_name("schedule", schedule, SCHEDULE_NAME_MAX)?;
+        check_name("schedule", schedule, policies::NAME_MAX)?;
     }
     if !(1..=GROUP_VOLUMES_MAX).contains(&group.len()) {
         return Err(SnapshotError::GroupSize(group.len()).into());
@@ -221,10 +211,14 @@ pub(super) fn make_ready(state: &mut State, id: VolumeId) {
     let Some(Cut { layer, .. }) = volume.history.cut.take() else { return };
     let Some(snapshot) = snapshot_mut(volume, layer) else { return };
     snapshot.state = SnapshotState::Ready;
-    let name = snapshot.schedule.clone();
     let created_ms = snapshot.created_ms;
-    if let Some(schedule) = name.and_then(|name| volume.history.schedules.get_mut(&name)) {
-        schedule.last_ms = created_ms;
+    if !snapshot.name.starts_with(BACKUP_PREFIX)
+        && let Some(name) = snapshot.schedule.clone()
+    {
+        if let Some(old_schedule) = volume.history.schedules.get_mut(&name) {
+            old_schedule.last_ms = created_ms;
+        }
+        policies::record_run(state, id, &name, None);
     }
     record_event(state, id, layer, SnapshotEvent::Created);
 }
@@ -365,44 +359,4 @@ pub(super) fn set_provisioning(
             volume.history.revision.advance();
         }
     })
-}
-
-pub(super) fn set_schedule(
-    state: &mut State,
-    id: VolumeId,
-    name: &str,
-    policy: Option<SchedulePolicy>,
-) -> Result<(), Rejection> {
-    let mut schedules = records::writable(state, id)?.history.schedules.clone();
-    change_schedule(&mut schedules, name, policy, state.now_ms, "snapshot")?;
-    records::find(state, id)?.history.schedules = schedules;
-    Ok(())
-}
-
-/// Sets or removes a schedule that makes snapshots or backups, as `kind` says.
-pub(super) fn change_schedule(
-    schedules: &mut BTreeMap<String, Schedule>,
-    name: &str,
-    policy: Option<SchedulePolicy>,
-    now_ms: u64,
-    kind: &str,
-) -> Result<(), Rejection> {
-    check_name("schedule", name, SCHEDULE_NAME_MAX)?;
-    let last_ms = schedules.remove(name).map_or(now_ms, |schedule| schedule.last_ms);
-    let Some(policy) = policy else { return Ok(()) };
-    schedules.insert(name.to_owned(), Schedule { policy, last_ms });
-    // A schedule deletes its oldest snapshot only after the next one is ready.
-    let needed: u64 = schedules.values().map(|schedule| u64::from(schedule.policy.keep) + 1).sum();
-    let problem = if policy.interval_s < INTERVAL_S_MIN {
-        format!("the interval must be at least {INTERVAL_S_MIN} seconds")
-    } else if policy.keep == 0 {
-        format!("it must keep at least one {kind}")
-    } else if schedules.len() > SCHEDULES_MAX {
-        format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one")
-    } else if needed > SNAPSHOTS_MAX as u64 {
-        format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
-    } else {
-        return Ok(());
-    };
-    Err(Rejection::Invalid(format!("invalid schedule {name}: {problem}")))
 }

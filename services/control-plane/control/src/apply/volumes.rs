@@ -7,7 +7,7 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
 };
-use super::{Rejection, adoption, backups, clones, family, family_limits, hosts};
+use super::{Rejection, adoption, backups, clones, family, family_limits, hosts, policies};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
@@ -104,7 +104,8 @@ pub(super) fn rename(state: &mut State, id: VolumeId, name: &str) -> Result<(), 
     }
     check_name(state, name)?;
     state.backups.rename(id, name);
-    name.clone_into(&mut find(state, id)?.name);
+    let old = std::mem::replace(&mut find(state, id)?.name, name.to_owned());
+    policies::on_rename(state, &old, name);
     state.record_volume_event(id, VolumeChange::Renamed);
     Ok(())
 }

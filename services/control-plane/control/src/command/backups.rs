@@ -1,5 +1,6 @@
 //! The commands for backups, restores and imports (`docs/design/backup.md`).
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use ashlar_io::PrimaryEpoch;
@@ -32,7 +33,7 @@ pub enum BackupChange {
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
         name: String,
-        /// Also forgets its backups and schedules.
+        /// Also forgets its backups, and deletes its policies.
         force: bool,
     },
     /// Records pending backups.
@@ -42,13 +43,16 @@ pub enum BackupChange {
         name: String,
         /// Ready snapshots of different volumes, each with a newly generated ID for a series that does not exist yet.
         members: Vec<(SnapshotRef, SeriesId)>,
-        /// The schedule that requests the backup.
+        /// The policy that requests the backup.
         schedule: Option<String>,
+        /// The seconds between the backups of each member that has a policy for the target.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        intervals_s: BTreeMap<VolumeId, u32>,
     },
-    /// Creates, changes or deletes a schedule.
+    /// Creates, changes or deletes a schedule: a policy of one volume.
     SetSchedule {
         key: SeriesKey,
-        /// A newly generated ID, in case the series does not exist yet.
+        /// A newly generated ID, for the series in which version 0.4 stores the schedule.
         new_series: SeriesId,
         /// The name of the schedule.
         name: String,

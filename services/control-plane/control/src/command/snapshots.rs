@@ -57,7 +57,7 @@ pub enum SnapshotChange {
         name: String,
         /// 1 to 64 volumes.
         volumes: BTreeSet<VolumeId>,
-        /// The schedule that requests the snapshot.
+        /// The policy that requests the snapshot.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         schedule: Option<String>,
     },
@@ -166,7 +166,7 @@ pub enum SnapshotChange {
         /// The new setting.
         provisioning: Provisioning,
     },
-    /// Creates, changes or removes a schedule. Removing it keeps its snapshots.
+    /// Creates, changes or removes a schedule: a policy of one volume. Removing it keeps its snapshots.
     SetSchedule {
         volume: VolumeId,
         /// The schedule's name, of 1 to 32 bytes.

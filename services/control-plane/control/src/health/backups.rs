@@ -1,13 +1,13 @@
-//! Backups that fail or are overdue, and standbys that lag (BACKUP B10).
+//! Backups that fail, and standbys that lag (BACKUP B10).
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
 use crate::state::{Restore, Series, SeriesJob, SeriesKey};
 
-/// A backup is overdue after this many intervals: one until the next is due, and one for its upload.
-const OVERDUE_INTERVALS: u64 = 2;
+/// A standby lags after this many intervals: one until the next backup is due, one to upload it, and one to apply it.
+const LAG_INTERVALS: u64 = 3;
 
-fn describe_age(age_s: u64) -> String {
+pub(super) fn describe_age(age_s: u64) -> String {
     match age_s {
         ..7_200 => format!("{} minutes", age_s / 60),
         7_200..172_800 => format!("{} hours", age_s / 3_600),
@@ -51,14 +51,6 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
             "make another backup, and delete those that `ashlar backup list` shows as damaged",
         ));
     }
-    let age_s = view.now_ms.saturating_sub(series.covered_ms) / 1000;
-    if series.interval_s().is_some_and(|interval_s| age_s > OVERDUE_INTERVALS * u64::from(interval_s)) {
-        found.push(Kind::BackupOverdue.on(
-            object(),
-            format!("target {target} has no backup of the last {}", describe_age(age_s)),
-            "check `ashlar operation list`; if uploads take longer than the interval, lengthen it",
-        ));
-    }
 }
 
 fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condition> {
@@ -76,8 +68,7 @@ fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condi
     }
     let (reached, _) = restore.reached.as_ref()?;
     let poll_s = restore.poll_s?;
-    // The standby may take another interval to apply a backup.
-    let limit_s = (OVERDUE_INTERVALS + 1) * u64::from(reached.interval_s?) + u64::from(poll_s);
+    let limit_s = LAG_INTERVALS * u64::from(reached.interval_s?) + u64::from(poll_s);
     let age_s = now_ms.saturating_sub(reached.created_ms) / 1000;
     if age_s <= limit_s {
         return None;

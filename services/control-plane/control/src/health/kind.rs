@@ -143,10 +143,12 @@ kinds! {
     CloneCountHigh: Warning,
     /// A backup cannot be started or uploaded, has failed, or is damaged. Or deleted ones cannot be removed.
     BackupFailing: Warning,
-    /// A volume with a backup schedule has had no complete backup for two intervals.
+    /// A backup that a policy or schedule owes a volume is not complete when the next one is due, or after a day.
     BackupOverdue: Warning,
     /// A volume was backed up before the control plane was recovered, which has lost its target.
     BackupsStopped: Warning,
+    /// A snapshot that a policy or schedule owes a volume has not been taken when the next one is due, or after a day.
+    SnapshotOverdue: Warning,
     /// A restore or a standby cannot read its backup or write its volume.
     RestoreFailing: Warning,
     /// A standby is more than three backup intervals behind its source.
@@ -207,6 +209,7 @@ impl Kind {
             | Self::BackupFailing
             | Self::BackupOverdue
             | Self::BackupsStopped
+            | Self::SnapshotOverdue
             | Self::RestoreFailing
             | Self::StandbyLagging
             | Self::CloneCountHigh => false,

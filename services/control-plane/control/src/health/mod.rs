@@ -15,6 +15,7 @@ mod lost_blocks;
 mod nodes;
 mod observation;
 pub(crate) mod pki;
+mod policies;
 mod rebuilds;
 pub(crate) mod snapshots;
 mod stop_check;
@@ -28,6 +29,7 @@ pub use crate::state::{ConditionKey, Object};
 pub use condition::Condition;
 pub use kind::{Kind, Severity};
 pub use observation::Observation;
+pub use policies::policy_condition;
 pub(crate) use storage::{FULL_FREE_PERCENT, NEAR_FULL_FREE_PERCENT};
 pub use volumes::{VolumeHealth, adoption_condition};
 
@@ -45,6 +47,7 @@ const RULES: &[Rule] = &[
     backups::check,
     encryption::check,
     impairments::check,
+    policies::check,
     rebuilds::check,
     snapshots::check,
     stopped_backups::check,

@@ -24,7 +24,7 @@ struct PoolSnapshots {
 }
 
 fn uses_thick_snapshots(volume: &Volume) -> bool {
-    (!volume.history.snapshots.is_empty() || !volume.history.schedules.is_empty())
+    (!volume.history.snapshots.is_empty() || !volume.history.policies.is_empty())
         && volume.history.next_provisioning() == Provisioning::Thick
 }
 

@@ -14,6 +14,7 @@ use crate::ids::IdGenerator;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
 use crate::reconcile::failover::Failover;
 use crate::reconcile::impairments::{Impairments, relieve_leader};
+use crate::reconcile::policies::Policies;
 use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Runner;
@@ -41,6 +42,7 @@ struct Leadership {
     replica_balancer: Runner<ReplicaBalancer>,
     primary_balancer: Runner<PrimaryBalancer>,
     snapshots: Runner<Snapshots>,
+    policies: Runner<Policies>,
 }
 
 impl Reconcilers {
@@ -72,6 +74,7 @@ impl Reconcilers {
             replica_balancer,
             primary_balancer,
             snapshots,
+            policies,
             ..
         } = self.leadership.get_or_insert_with(|| Leadership {
             term,
@@ -84,6 +87,7 @@ impl Reconcilers {
             replica_balancer: Runner::new(ReplicaBalancer::default()),
             primary_balancer: Runner::new(PrimaryBalancer::default()),
             snapshots: Runner::new(Snapshots::default()),
+            policies: Runner::new(Policies::default()),
         });
         *elapsed += TICK;
         rewind_time(member, now_ms);
@@ -94,6 +98,7 @@ impl Reconcilers {
         replica_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         primary_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         snapshots.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        policies.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         health_events.tick(member, now_ms, *elapsed);
         voters.tick(member, *elapsed);
     }
@@ -107,6 +112,7 @@ impl Reconcilers {
             replica_balancer,
             primary_balancer,
             snapshots,
+            policies,
             ..
         }) = &mut self.leadership
         {
@@ -116,6 +122,7 @@ impl Reconcilers {
             replica_balancer.on_completion(ticket, completion);
             primary_balancer.on_completion(ticket, completion);
             snapshots.on_completion(ticket, completion);
+            policies.on_completion(ticket, completion);
         }
     }
 }

@@ -127,16 +127,17 @@ fn schedules_and_tokens_recover_from_a_clock_that_was_ahead() {
     let mut state = cluster(1);
     let volume = VolumeId(id(1));
     let year_ms = 365 * 86_400_000;
-    let schedule = serde_json::json!({ "policy": { "interval_s": 60, "keep": 1 }, "last_ms": year_ms });
-    let schedules = &mut state.volumes.get_mut(&volume).expect("volume exists").history.schedules;
-    schedules.insert("often".to_owned(), serde_json::from_value(schedule).expect("valid schedule"));
+    let policy = Some(crate::state::SchedulePolicy { interval_s: 60, keep: 1 });
+    let change = crate::command::SnapshotChange::SetSchedule { volume, name: "often".to_owned(), policy };
+    let command = Command::ChangeSnapshots { change };
+    crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("set schedule");
     let command = Command::AddToken { hash: "old".to_owned(), expires_at_ms: year_ms + 1 };
     crate::apply(&mut state, &Entry { now_ms: year_ms, request: None, command }).expect("add token");
     let mut member = leader(state);
     run(&mut member, &mut Reconcilers::new(None, 1), 2);
     let state = member.state();
     assert_eq!(state.now_ms, 0);
-    assert_eq!(state.volumes[&volume].history.schedules["often"].last_ms, 0);
+    assert_eq!(state.volumes[&volume].history.policies[0].last_ms, 0);
     assert!(state.tokens.is_empty());
     assert_eq!(
         state.events.values().filter(|event| event.kind.to_string().contains("moved back")).count(),

@@ -16,6 +16,8 @@ use crate::{ClusterView, Command};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct VolumeUpdate {
     pub name: Option<String>,
+    /// All labels.
+    pub labels: Option<BTreeMap<String, String>>,
     /// Size in bytes.
     pub bytes: Option<u64>,
     /// Desired number of replicas.
@@ -47,6 +49,7 @@ impl VolumeUpdate {
     fn commands(&self, volume: VolumeId, before: &BTreeSet<String>) -> Vec<Command> {
         let Self {
             name,
+            labels,
             bytes: _,
             replica_count,
             domain,
@@ -61,6 +64,9 @@ impl VolumeUpdate {
         let mut commands = Vec::new();
         if let Some(name) = name {
             commands.push(Command::RenameVolume { volume, name });
+        }
+        if let Some(labels) = labels {
+            commands.push(Command::SetLabels { volume, labels });
         }
         if let Some(replica_count) = replica_count {
             commands.push(Command::SetReplicaCount { volume, replica_count });

@@ -14,7 +14,8 @@
 //! | [`rebalance`] | evening out pool utilization and the number of primaries |
 //! | [`drain`] | capacity checks and progress of node and device drains |
 //! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
-//! | `snapshots` | snapshot schedules, and the timeout of pending snapshots |
+//! | `snapshots` | the timeouts of pending and temporary snapshots |
+//! | `policies` | the runs and the retention of policies |
 //! | `flatten`, `snapshot_copies` | which clones are flattened, and which snapshots are copied for their clones |
 //! | `diagnosis`, `impairments` | gray failures of nodes and devices |
 //! | `candidates` | the ranking of possible primaries |
@@ -34,6 +35,7 @@ mod diagnosis;
 mod family;
 mod flatten;
 pub(crate) mod impairments;
+pub(crate) mod policies;
 pub(crate) mod rebuild;
 pub(crate) mod runner;
 mod snapshot_copies;

@@ -25,6 +25,7 @@ mod node;
 mod outcome;
 mod paths;
 mod pki;
+mod policy;
 mod population;
 mod queries;
 mod rebalance;
@@ -42,6 +43,7 @@ mod volume_settings;
 mod voter_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use ashlar_io::{Bug, Bugs};
 use uuid::Uuid;
@@ -80,6 +82,9 @@ pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
 pub use outcome::{Outcome, Rejection};
 pub use paths::{HostPath, PathPolicy, PathState, VolumePaths};
 pub use pki::{CaGeneration, CertificateAuthority, Holdings, MemberKey};
+pub use policy::{
+    Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Schedule, SchedulePolicy, Timing,
+};
 pub use population::{Population, Restore, RestoreGoal};
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
@@ -90,8 +95,8 @@ pub use rows::{Changes, HEADER_KEY, Row, RowError, feature_level_in};
 pub(crate) use snapshot::is_default;
 pub use snapshot::{
     ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, Provisioning,
-    Revert, SNAPSHOTS_MAX, Schedule, SchedulePolicy, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef,
-    SnapshotState, SnapshotUsage, TEMPORARY_PREFIX, clone_shards_max,
+    Revert, SNAPSHOTS_MAX, SegmentHistory, Snapshot, SnapshotCopy, SnapshotRef, SnapshotState, SnapshotUsage,
+    TEMPORARY_PREFIX, clone_shards_max,
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
@@ -169,6 +174,8 @@ pub struct State {
     pub node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
     /// Backup targets, and the backups of volumes.
     pub backups: Backups,
+    /// The shared policies by name. The records of the volumes that they cover have copies.
+    pub policies: Table<String, Arc<Policy>>,
     /// The latest error of each reconciliation that keeps failing.
     pub failures: Table<FailureKey, String>,
     /// The health conditions whose start is in the event log, with the time of that event. Never an input to health.
@@ -219,6 +226,7 @@ impl State {
             adoptions: Table::default(),
             node_reports: None,
             backups: Backups::default(),
+            policies: Table::default(),
             failures: Table::default(),
             conditions: Table::default(),
             events: Table::default(),

@@ -137,6 +137,7 @@ impl State {
         changes.take("backup_target", &mut self.backups.targets)?;
         changes.take("backup_series", &mut self.backups.series)?;
         changes.take("backup", &mut self.backups.complete)?;
+        changes.take("policy", &mut self.policies)?;
         changes.take("failure", &mut self.failures)?;
         changes.take("condition", &mut self.conditions)?;
         changes.take("event", &mut self.events)?;
@@ -197,6 +198,7 @@ impl State {
         put_all("backup_target", &self.backups.targets, &mut rows)?;
         put_all("backup_series", &self.backups.series, &mut rows)?;
         put_all("backup", &self.backups.complete, &mut rows)?;
+        put_all("policy", &self.policies, &mut rows)?;
         put_all("failure", &self.failures, &mut rows)?;
         put_all("condition", &self.conditions, &mut rows)?;
         put_all("event", &self.events, &mut rows)?;
@@ -259,6 +261,7 @@ impl State {
                 b"backup_target" => restore(&mut state.backups.targets, key, value),
                 b"backup_series" => restore(&mut state.backups.series, key, value),
                 b"backup" => restore(&mut state.backups.complete, key, value),
+                b"policy" => restore(&mut state.policies, key, value),
                 b"failure" => restore(&mut state.failures, key, value),
                 b"condition" => restore(&mut state.conditions, key, value),
                 b"event" => restore(&mut state.events, key, value),

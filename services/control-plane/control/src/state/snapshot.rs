@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Format, PlacementSettings, Population};
+use super::{Assignment, Format, PlacementSettings, Population, Schedule};
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 
@@ -76,9 +76,12 @@ pub struct History {
     /// Set until the volume has its initial contents, and during a restore in place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub population: Option<Population>,
-    /// The snapshot schedules by name.
+    /// The snapshot schedules of version 0.4 by name, until the upgrade is finalized.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, Schedule>,
+    /// The policies that cover the volume, ordered by name and target.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<Assignment>,
     /// The targets in which the volume has a series. Nodes store no targets, so after a recovery of the control plane
     /// only this tells that some are missing (BACKUP B5).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -137,7 +140,7 @@ pub struct Snapshot {
     /// The volume's file system at the time of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<Format>,
-    /// The schedule that took the snapshot and will delete it.
+    /// The policy that took the snapshot. It deletes it too, unless it is that of a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
 }
@@ -198,35 +201,6 @@ pub struct Revert {
     pub layer: Layer,
     /// The progress.
     pub stage: CopyStage,
-}
-
-/// How often snapshots are taken, and how many are kept (CONTROL C38).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct SchedulePolicy {
-    /// Seconds between snapshots, at least 60. They are due at multiples of this since the Unix epoch.
-    pub interval_s: u32,
-    /// Number of ready snapshots to keep, at least 1.
-    pub keep: u32,
-}
-
-/// A snapshot schedule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Schedule {
-    /// The interval and the retention.
-    pub policy: SchedulePolicy,
-    /// The time of the last snapshot that became ready, or of the schedule's creation, in milliseconds since the Unix
-    /// epoch.
-    pub last_ms: u64,
-}
-
-impl Schedule {
-    /// Returns the start of the first interval that has no snapshot or backup, in milliseconds since the Unix epoch.
-    pub fn due_ms(&self) -> u64 {
-        let interval_ms = u64::from(self.policy.interval_s.max(1)) * 1000;
-        (self.last_ms / interval_ms + 1).saturating_mul(interval_ms)
-    }
 }
 
 /// A snapshot from which a segment inherits, in the segment with the same index.

@@ -31,7 +31,7 @@ pub fn subsystem(volume: VolumeId) -> String {
 pub struct Volume {
     /// The volume name, unique in the cluster.
     pub name: String,
-    /// Informational labels.
+    /// The labels, by which policies select volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Size in bytes; it only grows.

@@ -116,7 +116,7 @@ pub struct Series {
     /// The numbers of the complete backups in which a verification has found damage.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged: BTreeSet<u64>,
-    /// The schedules by name. Their time is that of their last request.
+    /// The schedules of version 0.4 by name, until the upgrade is finalized.
     pub schedules: BTreeMap<String, Schedule>,
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
     pub covered_ms: u64,
@@ -136,7 +136,7 @@ pub struct Series {
 pub enum SeriesJob {
     /// Uploading the first pending backup.
     Upload,
-    /// Taking the snapshot for a schedule.
+    /// Taking the snapshot for a schedule, in version 0.4.
     Schedule,
     /// Deleting garbage.
     Collect,
@@ -184,7 +184,7 @@ pub struct VolumeBackup {
     pub bytes: u64,
     /// Number of volumes in the request.
     pub group_size: u32,
-    /// The schedule that made the backup and will delete it.
+    /// The policy that made the backup and will delete it.
     pub schedule: Option<String>,
     /// `None` until the first run is committed.
     pub upload: Option<Upload>,
@@ -208,7 +208,7 @@ pub struct PendingBackup {
     pub labels: BTreeMap<String, String>,
     /// The type of its file system, if one is recorded.
     pub filesystem: Option<String>,
-    /// The shortest interval of the series' schedules.
+    /// The seconds between the backups of the series, if it has a policy.
     pub interval_s: Option<u32>,
 }
 
@@ -258,11 +258,6 @@ impl Series {
     pub fn display_name(&self) -> &str {
         self.renamed_to.as_ref().unwrap_or(&self.volume_name)
     }
-
-    /// Returns the shortest interval of the schedules in seconds.
-    pub fn interval_s(&self) -> Option<u32> {
-        self.schedules.values().map(|schedule| schedule.policy.interval_s).min()
-    }
 }
 
 impl Backups {
@@ -304,7 +299,7 @@ impl Backups {
         }
     }
 
-    /// Forgets all backups, and moves the schedules to new series whose IDs derive from the random `seed`.
+    /// Forgets all backups, and moves the schedules of version 0.4 to new series, with IDs from the random `seed`.
     pub(crate) fn disown(&mut self, seed: uuid::Uuid) {
         self.complete.retain(|_, _| false);
         self.series.retain(|_, series| !series.schedules.is_empty());

@@ -55,23 +55,6 @@ pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
     }
 }
 
-/// Returns all schedules.
-pub fn schedules(state: &State) -> Vec<v1::BackupSchedule> {
-    let all = state.backups.series.iter().flat_map(|(key, series)| {
-        series.schedules.iter().map(move |(name, schedule)| v1::BackupSchedule {
-            volume: format!("volumes/{}", series.display_name()),
-            target: format!("backupTargets/{}", key.target),
-            policy: Some(v1::SnapshotSchedule {
-                display_name: name.clone(),
-                interval_seconds: schedule.policy.interval_s,
-                keep: schedule.policy.keep,
-            }),
-            next_time: Some(time(schedule.due_ms()).into()),
-        })
-    });
-    all.collect()
-}
-
 /// Describes the import or restore that keeps hosts from a volume, if there is one.
 pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     let Population::Restore(restore) = volume.history.population.as_ref()? else {

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use ashlar_backup::LiveObjects;
 use ashlar_control::command::SeriesChange;
@@ -29,7 +29,7 @@ use crate::client::{DataClient, Workflows};
 /// Minimum time between two looks at the state, and between two runs of a job.
 const PASS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Maximum time between two looks. Schedules follow the cluster time, which can be corrected.
+/// Maximum time between two looks.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delay after the first failure of a job. It doubles with each further one.
@@ -40,8 +40,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 enum Job {
     /// Uploads the first pending backup.
     Upload { series: SeriesRef, number: u64 },
-    /// Starts the backup of a schedule that is due.
-    Schedule { series: SeriesRef },
     /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
     Collect { series: SeriesRef, abandoned_attempt: Option<u64> },
     /// Populates a volume in a primary epoch. A goal that a promotion sets makes it a new job, which starts at once.
@@ -96,7 +94,8 @@ impl<C: DataClient> Workflows<'_, C> {
                     self.0.sleep(BACKOFF_MIN * 2).await;
                     continue;
                 };
-                let (due, mut delay) = self.due_jobs(&state, node);
+                let due = self.due_jobs(&state, node);
+                let mut delay = IDLE_INTERVAL;
                 let now = self.0.now();
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
@@ -132,17 +131,14 @@ impl<C: DataClient> Workflows<'_, C> {
         Rc::new(slot)
     }
 
-    /// Returns the jobs that are due on `node`, and the time until the next one is.
-    fn due_jobs(&self, state: &State, node: NodeId) -> (BTreeSet<Job>, Duration) {
+    /// Returns the jobs that are due on `node`.
+    fn due_jobs(&self, state: &State, node: NodeId) -> BTreeSet<Job> {
         let mut due = BTreeSet::new();
-        let mut delay = IDLE_INTERVAL;
-        let now_ms = self.0.now_ms();
         let fallback = state.nodes.iter().find(|(_, node)| !node.is_down).map(|(id, _)| *id);
         for (key, series) in &state.backups.series {
-            let schedule_ms = series.schedules.values().map(|schedule| schedule.due_ms()).min();
             let is_dirty = series.garbage_revision != series.collected_revision;
             let has_garbage = is_dirty || series.abandoned_attempt.is_some();
-            if series.pending.is_empty() && !has_garbage && schedule_ms.is_none() {
+            if series.pending.is_empty() && !has_garbage {
                 continue;
             }
             // The volume may be hidden. Once it is gone, the first node that is up runs its jobs.
@@ -164,17 +160,11 @@ impl<C: DataClient> Workflows<'_, C> {
             }
             if let Some(first) = series.pending.first() {
                 due.insert(Job::Upload { series: own(), number: first.number });
-            } else if let Some(due_ms) = schedule_ms {
-                if due_ms <= now_ms {
-                    due.insert(Job::Schedule { series: own() });
-                } else {
-                    delay = delay.min(Duration::from_millis(due_ms - now_ms));
-                }
             }
         }
         // Without a target, no volume is being restored.
         if state.backups.targets.is_empty() {
-            return (due, delay);
+            return due;
         }
         for (id, volume) in &state.volumes {
             if let Some(restore) = volume.history.restore()
@@ -185,7 +175,7 @@ impl<C: DataClient> Workflows<'_, C> {
                 due.insert(Job::Restore { volume: *id, epoch: volume.primary_epoch, has_goal });
             }
         }
-        (due, delay)
+        due
     }
 
     /// Runs a job once, records its failure, and returns the time until it may run again.
@@ -211,9 +201,7 @@ impl<C: DataClient> Workflows<'_, C> {
 
     async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
         let target = match job {
-            Job::Upload { series, .. } | Job::Schedule { series } | Job::Collect { series, .. } => {
-                series.key.target.clone()
-            }
+            Job::Upload { series, .. } | Job::Collect { series, .. } => series.key.target.clone(),
             Job::Restore { volume: id, .. } => {
                 let state = self.0.read_local().await?;
                 let restore = state.volumes.get(id).and_then(|volume| volume.history.restore());
@@ -235,7 +223,6 @@ impl<C: DataClient> Workflows<'_, C> {
                 let upload = Box::pin(self.upload(series, *number, &repository));
                 self.within_share(&target, &repository, upload).await?;
             }
-            Job::Schedule { series } => Box::pin(self.start_scheduled(series)).await?,
             Job::Collect { series, abandoned_attempt } => {
                 Box::pin(self.collect(series, *abandoned_attempt)).await?
             }
@@ -257,7 +244,6 @@ impl<C: DataClient> Workflows<'_, C> {
     async fn record_failure(&self, job: &Job, status: &Status) -> Result<(), Status> {
         let (series, job) = match job {
             Job::Upload { series, .. } => (series, SeriesJob::Upload),
-            Job::Schedule { series } => (series, SeriesJob::Schedule),
             Job::Collect { series, .. } => (series, SeriesJob::Collect),
             Job::Restore { volume, epoch, .. } => {
                 return self.record_restore_failure(*volume, *epoch, status).await;
@@ -270,25 +256,6 @@ impl<C: DataClient> Workflows<'_, C> {
             return Ok(());
         }
         self.change_series(series, SeriesChange::SetFailure { job, failure: Some(failure) }).await
-    }
-
-    /// Starts the backup of one schedule that is due. Missed intervals are not made up for.
-    async fn start_scheduled(&self, series: &SeriesRef) -> Result<(), Status> {
-        let state = self.0.read().await?;
-        let now_ms = self.0.now_ms();
-        let key = &series.key;
-        let current = series.find(&state)?;
-        if !current.pending.is_empty() {
-            return Ok(());
-        }
-        let due = current.schedules.iter().filter(|(_, schedule)| schedule.due_ms() <= now_ms);
-        let Some((name, schedule)) = due.min_by_key(|(_, schedule)| schedule.due_ms()) else { return Ok(()) };
-        let now_s = now_ms / 1000;
-        let start_s = now_s - now_s % u64::from(schedule.policy.interval_s.max(1));
-        let start = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(start_s)).to_string();
-        let backup = format!("{name}-{}", start.replace(['-', ':'], ""));
-        let snapshots = self.take_backup_snapshot(&key.target, &BTreeSet::from([key.volume])).await?;
-        self.start_backups(&key.target, &backup, snapshots, Some(name.clone())).await
     }
 
     /// Deletes the garbage of a series, including what the `abandoned` attempt has left.

@@ -9,7 +9,7 @@
 //! | [`catalog`] | finding and listing backups |
 //! | `requests` | creating, deleting, verifying and restoring backups; schedules |
 //! | `in_place` | restoring a backup into an existing volume |
-//! | `jobs` | running the jobs of one node; scheduled backups and garbage collection |
+//! | `jobs` | running the jobs of one node; garbage collection |
 //! | `permits`, `bandwidth` | the share of a node and of a link that each target gets |
 //! | `upload`, `window` | the job that stores a backup, and the size of its chunks |
 //! | `promotion` | promoting a standby once it has the newest backup |
@@ -40,6 +40,7 @@ use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 pub use self::in_place::StartedRestore;
+pub(crate) use self::targets::select_writable;
 use crate::client::{Client, Workflows};
 
 /// The sizes and times that shape backups. Tests use small ones.

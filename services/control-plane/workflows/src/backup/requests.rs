@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_backup::{BackupError, Digest, Link, RunId};
+use ashlar_control::calendar::Calendar;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
@@ -69,19 +70,22 @@ impl<C: DataClient> Workflows<'_, C> {
             .collect())
     }
 
-    pub(super) async fn start_backups(
+    async fn start_backups(
         &self,
+        state: &State,
         target: &str,
         name: &str,
         snapshots: Vec<SnapshotRef>,
-        schedule: Option<String>,
     ) -> Result<(), Status> {
+        let volumes = snapshots.iter().map(|snapshot| snapshot.volume);
+        let intervals_s = Calendar::new(self.0.now_ms()).backup_intervals_s(state, volumes, target);
         let members = snapshots.into_iter().map(|snapshot| (snapshot, SeriesId(self.0.new_id()))).collect();
         self.change_backups(BackupChange::Start {
             target: target.to_owned(),
             name: name.to_owned(),
             members,
-            schedule,
+            schedule: None,
+            intervals_s,
         })
         .await
     }
@@ -132,7 +136,7 @@ impl<C: DataClient> Workflows<'_, C> {
         } else {
             entries.iter().map(Entry::reference).collect()
         };
-        self.start_backups(&target, name, snapshots, None).await?;
+        self.start_backups(&state, &target, name, snapshots).await?;
         Ok(CreateBackupResponse { backups: find(&self.0.read().await?), already_existed: false })
     }
 

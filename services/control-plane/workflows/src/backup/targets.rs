@@ -43,7 +43,7 @@ pub(super) fn select<'a>(
 }
 
 /// Returns the name of the writable target that a resource name selects.
-pub(super) fn select_writable(state: &State, resource: &str) -> Result<String, Status> {
+pub(crate) fn select_writable(state: &State, resource: &str) -> Result<String, Status> {
     let mut found = select(state, resource_id("backupTargets", resource)?)?;
     found.retain(|(_, target)| !target.is_read_only);
     match Vec::from_iter(found.iter().map(|(name, _)| name.as_str()))[..] {

@@ -14,7 +14,7 @@ use super::names::TargetArg;
 use crate::display::{format_interval, format_time, parse_interval};
 use crate::snapshot::schedule::NamedArgs;
 
-/// Make backups periodically
+/// Make backups of one volume periodically. See also `ashlar policy`
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// List schedules

@@ -103,7 +103,7 @@ pub(crate) struct UpdateArgs {
 pub(crate) struct RemoveArgs {
     /// Target name
     name: String,
-    /// Also forget its schedules and backups. They can still be restored after adding it again
+    /// Also delete its policies and schedules, and forget its backups. Those can be restored after adding it again
     #[arg(long)]
     force: bool,
     #[command(flatten)]

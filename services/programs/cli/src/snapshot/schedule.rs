@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::display::{format_interval, parse_interval};
 use crate::watch::WatchArgs;
 
-/// Take snapshots periodically
+/// Take snapshots of one volume periodically. See also `ashlar policy`
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// List schedules

@@ -73,7 +73,7 @@ pub(crate) struct NewVolumeArgs {
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
-    /// Informational label. Repeatable
+    /// Label, by which policies select volumes. Repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
     #[command(flatten)]
@@ -150,7 +150,7 @@ pub(crate) struct ConnectArgs {
     node: ApiArgs,
 }
 
-fn parse_key_value(text: &str) -> Result<(String, String), InvalidValue> {
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), InvalidValue> {
     let (key, value) = text.split_once('=').ok_or_else(|| InvalidValue::new("label", text, "KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -12,7 +12,7 @@ use ashlar_proto::v1::{
 use clap::Args;
 use prost_types::FieldMask;
 
-use super::create::{Provisioning, WriteCache, describe_write_cache};
+use super::create::{Provisioning, WriteCache, describe_write_cache, parse_key_value};
 use super::limits::{self, LimitArgs};
 use super::security::{self, Mechanism};
 
@@ -81,6 +81,12 @@ struct VolumeSettings {
     /// volume cannot become write-back
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
+    /// Add or change a label, by which policies select volumes. Repeatable
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    labels: Vec<(String, String)>,
+    /// Remove a label. Repeatable
+    #[arg(long = "remove-label", value_name = "KEY")]
+    removed_labels: Vec<String>,
 }
 
 /// Options of `ashlar volume grant`.
@@ -190,6 +196,8 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         require,
         snapshot_provisioning,
         write_cache,
+        labels,
+        removed_labels,
     } = settings;
     let action = format!("updating volume {name}");
     if *write_cache == Some(WriteCache::WriteThrough) && !yes {
@@ -206,6 +214,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         required_security: security::required(require)?,
         thick_snapshots: *snapshot_provisioning == Some(Provisioning::Thick),
         write_through: *write_cache == Some(WriteCache::WriteThrough),
+        labels: labels.iter().cloned().collect(),
         ..Volume::default()
     };
     let fields = [
@@ -216,7 +225,10 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         snapshot_provisioning.map(|_| "thick_snapshots"),
         write_cache.map(|_| "write_through"),
     ];
+    let label_keys = labels.iter().map(|(key, _)| key).chain(removed_labels);
+    let label_fields = Vec::from_iter(label_keys.map(|key| format!("labels.{key}")));
     let mut fields: Vec<&str> = fields.into_iter().chain(limits.fields()).flatten().collect();
+    fields.extend(label_fields.iter().map(String::as_str));
     if !require.is_empty() {
         fields.extend(security::FIELDS);
     }
@@ -247,6 +259,11 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     }
     if write_cache.is_some() {
         limit += &format!(", {}", describe_write_cache(&volume));
+    }
+    if !label_fields.is_empty() {
+        let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));
+        labels.sort();
+        limit += &format!(", labels [{}]", labels.join(", "));
     }
     let summary = format!(
         "volume {name} updated: {replicas}, class {class}, {limit}, failure domain {}{progress}",

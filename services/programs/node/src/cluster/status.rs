@@ -147,7 +147,17 @@ fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), u64> {
         let newest_ms = state.backups.of(series.id).map(|(_, backup)| backup.created_ms).max();
         Some(((key.volume.to_string(), key.target.clone()), newest_ms.unwrap_or(0) / 1000))
     });
-    all.collect()
+    let mut all = BTreeMap::from_iter(all);
+    // A series begins only with a policy's first backup.
+    for (id, volume) in &state.volumes {
+        if volume.history.population.is_none() && volume.primary.is_some_and(|primary| primary.node == local)
+        {
+            for target in volume.history.policies.iter().filter_map(|item| item.policy.target.clone()) {
+                all.entry((id.to_string(), target)).or_default();
+            }
+        }
+    }
+    all
 }
 
 fn standbys(state: &State, local: NodeId) -> BTreeMap<String, u64> {

@@ -47,8 +47,17 @@ fn take_backup_snapshot(model: &mut Model, volume: VolumeId, number: u128) -> Re
 fn start_backup(model: &mut Model, snapshot: SnapshotRef) {
     let members = vec![(snapshot, SeriesId(id(1)))];
     let name = snapshot.snapshot.to_string();
-    change(model, BackupChange::Start { target: TARGET.to_owned(), name, members, schedule: None })
-        .expect("start backup");
+    change(
+        model,
+        BackupChange::Start {
+            target: TARGET.to_owned(),
+            name,
+            members,
+            schedule: None,
+            intervals_s: [].into(),
+        },
+    )
+    .expect("start backup");
 }
 
 fn series(model: &Model) -> (&SeriesKey, &Series) {

@@ -35,17 +35,19 @@ fn segments(state: &State) -> impl Iterator<Item = (SegmentId, &Segment)> {
     })
 }
 
-/// Checks that a pass of the leader has left each schedule as many ready snapshots as it had, up to those it keeps.
+/// Checks that a pass of the leader has left each policy as many ready snapshots as it had, up to those it keeps.
 pub(super) fn check_retention(before: &State, after: &State) -> Result<(), String> {
     for (&id, volume) in &before.volumes {
-        for (name, schedule) in &volume.history.schedules {
+        let policies = volume.history.policies.iter().map(|assignment| &assignment.policy);
+        for policy in policies.filter(|policy| policy.target.is_none()) {
+            let name = &policy.name;
             let ready = |state: &State| {
                 let all = state.volumes.get(&id).into_iter().flat_map(|volume| volume.history.listed());
                 let own = all.filter(|(_, item)| item.schedule.as_ref() == Some(name));
                 own.filter(|(_, item)| item.state == SnapshotState::Ready).count()
             };
-            if ready(after) < ready(before).min(schedule.policy.keep as usize) {
-                return Err(format!("schedule {name} of volume {id} has deleted too many snapshots (C38)"));
+            if ready(after) < ready(before).min(policy.retention.last as usize) {
+                return Err(format!("policy {name} of volume {id} has deleted too many snapshots (C38)"));
             }
         }
     }

@@ -10,6 +10,7 @@ use crate::fixture::{SEGMENT_BYTES, id, new_volume, start, view};
 use crate::ids::{DiskId, IdGenerator, MemberId, NodeId, PoolId, ReplicaId, SegmentId, SnapshotId, VolumeId};
 use crate::operator::{self, NewClone, NewVolume, PlanError, Request};
 use crate::reconcile::failover::Failover;
+use crate::reconcile::policies::Policies;
 use crate::reconcile::rebalance::ReplicaBalancer;
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Reconciler;
@@ -39,6 +40,7 @@ pub(super) struct Model {
     rebuild: Rebuild,
     balancer: ReplicaBalancer,
     snapshots: Snapshots,
+    pub(super) policies: Policies,
 }
 
 impl Drop for Model {
@@ -63,6 +65,7 @@ impl Model {
             rebuild: Rebuild::new(Some(Duration::from_secs(30))),
             balancer: ReplicaBalancer::default(),
             snapshots: Snapshots::default(),
+            policies: Policies::default(),
         };
         for (node, segments) in (1..).zip(capacities) {
             model.set_capacity(node, *segments);
@@ -297,6 +300,7 @@ impl Model {
         self.balancer = self.plan(|model| std::mem::take(&mut model.balancer));
         let before = self.state.clone();
         self.snapshots = self.plan(|model| std::mem::take(&mut model.snapshots));
+        self.policies = self.plan(|model| std::mem::take(&mut model.policies));
         if let Err(violation) = check_retention(&before, &self.state) {
             self.violation.get_or_insert(violation);
         }

@@ -360,7 +360,7 @@ fn start(seed: u64) -> Run {
 fn random_operations_keep_the_rules_and_converge() {
     let only = variable("ASHLAR_SEED");
     let mut seen = BTreeSet::new();
-    for seed in only.map_or(0..variable("ASHLAR_SEEDS").unwrap_or(30), |seed| seed..seed + 1) {
+    for seed in only.map_or(0..variable("ASHLAR_SEEDS").unwrap_or(36), |seed| seed..seed + 1) {
         let mut run = start(seed);
         assert_eq!(run.operate_with_faults(), Ok(()), "seed {seed}");
         for volume in run.model.state.volumes.values() {

@@ -1,22 +1,23 @@
 //! Tests of individual rules for snapshots and clones, through requests and the reconcilers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::PrimaryEpoch;
 
 use super::model::{HELD_BYTES, Model};
 use super::*;
+use crate::apply::SnapshotError;
 use crate::command::PrimaryChange;
 use crate::fixture::{SEGMENT_BYTES, apply_ok, id, new_volume, view};
 use crate::health::{self, Kind, adoption_condition};
-use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId};
+use crate::ids::{DeviceId, DiskId, MemberId, NodeId, PoolId, SegmentId, SnapshotId};
 use crate::operator::{NewVolume, PlanError, Request, VolumeUpdate};
 use crate::revision::HistoryRevision;
 use crate::state::{
     ANCESTORS_MAX, Access, Adoption, ClusterChange, ControlMember, FailureDomain, PrimaryChangeCause,
     SNAPSHOTS_MAX, SchedulePolicy, SnapshotRef, SnapshotUsage, TEMPORARY_PREFIX, VolumeRecord,
 };
-use crate::{Entry, apply};
+use crate::{Entry, Rejection, apply};
 
 /// The space for the head of one segment in packs.
 pub(super) const PACKED_BYTES: u64 = SEGMENT_BYTES + (8 << 20);
@@ -501,7 +502,7 @@ fn schedule_keeps_its_newest_snapshots_across_a_revert() {
     assert_eq!(times(&mut model, 12), [0, 180, 240].into(), "nothing expires without a successor");
     assert!(model.blocked[&volume].starts_with("schedule often cannot take a snapshot: volume"));
     model.set_capacity(1, 20);
-    assert_eq!(times(&mut model, 4), [0, 240, 390].into());
+    assert_eq!(times(&mut model, 4), [0, 240, 380].into());
     assert_eq!(model.blocked.len(), 0);
 }
 

@@ -14,6 +14,7 @@ mod lookups;
 mod objects;
 mod paths;
 mod pki;
+mod policies;
 mod population;
 mod rebalance;
 mod snapshots;

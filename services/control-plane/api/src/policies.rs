@@ -1,0 +1,195 @@
+//! `PolicyService` handlers, and schedules in API form.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+
+use ashlar_control::calendar::Calendar;
+use ashlar_control::command::PolicyChange;
+use ashlar_control::health::policy_condition;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, Retention, State, Timing, Volume};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1;
+use ashlar_proto::v1::policy_service_server::PolicyService;
+use ashlar_workflows::Client as _;
+use ashlar_workflows::lookup::resource_id;
+use prost_types::Timestamp;
+use tonic::{Request, Response, Status};
+
+use crate::context::Api;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+fn time(ms: u64) -> Option<Timestamp> {
+    UNIX_EPOCH.checked_add(Duration::from_millis(ms)).map(Into::into)
+}
+
+fn interval_s(policy: &Policy) -> u32 {
+    match policy.timing {
+        Timing::Interval(seconds) => seconds,
+        Timing::Cron(_) => 0,
+    }
+}
+
+fn schedule_to_proto(policy: &Policy) -> v1::SnapshotSchedule {
+    v1::SnapshotSchedule {
+        display_name: policy.name.clone(),
+        interval_seconds: interval_s(policy),
+        keep: policy.retention.last,
+    }
+}
+
+pub(crate) fn snapshot_schedules(state: &State, id: VolumeId, volume: &Volume) -> Vec<v1::SnapshotSchedule> {
+    let all = state.schedules_of(id, volume);
+    all.iter()
+        .filter(|item| item.policy.target.is_none())
+        .map(|item| schedule_to_proto(&item.policy))
+        .collect()
+}
+
+pub(crate) fn backup_schedules(state: &State) -> Vec<v1::BackupSchedule> {
+    let mut all = Vec::new();
+    for (id, volume) in state.known_volumes() {
+        for Assignment { policy, last_ms, .. } in state.schedules_of(id, volume) {
+            let Some(target) = &policy.target else { continue };
+            all.push(v1::BackupSchedule {
+                volume: format!("volumes/{}", volume.name),
+                target: format!("backupTargets/{target}"),
+                policy: Some(schedule_to_proto(&policy)),
+                next_time: Calendar::new(last_ms).next_ms(&policy).ok().and_then(time),
+            });
+        }
+    }
+    all
+}
+
+/// Converts policies as of one state and time.
+struct Converter<'a> {
+    state: &'a State,
+    calendar: Calendar<'a>,
+}
+
+impl<'a> Converter<'a> {
+    fn volume(&mut self, id: VolumeId, volume: &Volume, assignment: &'a Assignment) -> v1::PolicyVolume {
+        let policy = assignment.policy.as_ref();
+        let skipped = volume.history.population.is_some();
+        let next_ms = match self.calendar.runs(policy, id, volume) {
+            Ok(runs) if !skipped && assignment.last_ms < runs.latest_ms => Some(runs.latest_ms),
+            Ok(runs) if !skipped => Some(runs.next_ms),
+            _ => None,
+        };
+        let condition = policy_condition(self.state, &mut self.calendar, id, volume, assignment);
+        v1::PolicyVolume {
+            volume: volume.name.clone(),
+            group: policy.group_of(&volume.labels).unwrap_or_default().to_owned(),
+            newest_time: self.state.protected_ms(id, assignment, self.calendar.now_ms()).and_then(time),
+            next_time: next_ms.and_then(time),
+            skipped,
+            condition: condition.map(|condition| crate::health::to_proto(self.state, &condition)),
+        }
+    }
+
+    fn policy(&mut self, policy: &'a Policy, covered: &[v1::PolicyVolume]) -> v1::Policy {
+        let Retention { last, daily, weekly, monthly } = policy.retention;
+        let mut converted = v1::Policy {
+            display_name: policy.name.clone(),
+            target: policy.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
+            interval_seconds: interval_s(policy),
+            time_zone: policy.time_zone.clone(),
+            window_seconds: Some(policy.window_s),
+            keep: Some(v1::Retention { last, daily, weekly, monthly }),
+            group_by: policy.group_by.clone().unwrap_or_default(),
+            volume_count: covered.len() as u32,
+            behind_count: covered.iter().filter(|volume| volume.condition.is_some()).count() as u32,
+            next_time: self.calendar.next_ms(policy).ok().and_then(time),
+            ..v1::Policy::default()
+        };
+        if let Timing::Cron(expression) = &policy.timing {
+            converted.cron.clone_from(expression);
+        }
+        match &policy.scope {
+            PolicyScope::Own => {
+                converted.schedule = true;
+                converted.volumes.extend(covered.iter().map(|covered| covered.volume.clone()));
+            }
+            PolicyScope::Volumes(names) => converted.volumes.extend(names.iter().cloned()),
+            PolicyScope::Labels(labels) => converted.labels.extend(labels.clone()),
+            PolicyScope::Default => converted.cluster_default = true,
+        }
+        converted
+    }
+}
+
+fn list(state: &State, now_ms: u64) -> v1::ListPoliciesResponse {
+    let mut converter = Converter { state, calendar: Calendar::new(now_ms) };
+    let mut response = v1::ListPoliciesResponse::default();
+    let mut covered = BTreeMap::<&str, Vec<_>>::new();
+    let mut schedules = Vec::new();
+    for (&id, volume) in &state.volumes {
+        let policies = &volume.history.policies;
+        if volume.history.access == Access::ReadWrite
+            && policies.iter().all(|item| item.policy.target.is_none())
+        {
+            response.volumes_without_backups += 1;
+        }
+        for assignment in policies {
+            let converted = converter.volume(id, volume, assignment);
+            if assignment.policy.scope == PolicyScope::Own {
+                schedules.push(converter.policy(&assignment.policy, &[converted]));
+            } else {
+                covered.entry(&assignment.policy.name).or_default().push(converted);
+            }
+        }
+    }
+    for (name, policy) in &state.policies {
+        response.policies.push(converter.policy(policy, &covered.remove(name.as_str()).unwrap_or_default()));
+    }
+    schedules.sort_by(|a, b| a.volumes.cmp(&b.volumes));
+    response.policies.extend(schedules);
+    response
+}
+
+fn get(state: &State, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, Status> {
+    let policy = state.policies.get(name).ok_or_else(|| {
+        Reason::NoSuchResource.status(format!("policy {name} not found; see `ashlar policy list`"))
+    })?;
+    let mut converter = Converter { state, calendar: Calendar::new(now_ms) };
+    let mut volumes = Vec::new();
+    for (&id, volume) in &state.volumes {
+        let assignment = volume.history.policies.iter().find(|assignment| assignment.policy == *policy);
+        volumes.extend(assignment.map(|assignment| converter.volume(id, volume, assignment)));
+    }
+    volumes.sort_by(|a, b| a.volume.cmp(&b.volume));
+    Ok(v1::GetPolicyResponse { policy: Some(converter.policy(policy, &volumes)), volumes })
+}
+
+#[tonic::async_trait]
+impl PolicyService for Api {
+    async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Reply<v1::SetPolicyResponse> {
+        let policy = request.into_inner().policy.unwrap_or_default();
+        let name = policy.display_name.clone();
+        self.workflows().set_policy(policy).await?;
+        let state = self.plane.read(State::clone).await?;
+        let v1::GetPolicyResponse { policy, volumes } = get(&state, &name, self.now_ms())?;
+        Ok(Response::new(v1::SetPolicyResponse { policy, volumes }))
+    }
+
+    async fn list_policies(&self, _: Request<v1::ListPoliciesRequest>) -> Reply<v1::ListPoliciesResponse> {
+        let state = self.plane.read(State::clone).await?;
+        Ok(Response::new(list(&state, self.now_ms())))
+    }
+
+    async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Reply<v1::GetPolicyResponse> {
+        let state = self.plane.read(State::clone).await?;
+        get(&state, resource_id("policies", &request.get_ref().name)?, self.now_ms()).map(Response::new)
+    }
+
+    async fn delete_policy(
+        &self,
+        request: Request<v1::DeletePolicyRequest>,
+    ) -> Reply<v1::DeletePolicyResponse> {
+        let name = resource_id("policies", &request.get_ref().name)?.to_owned();
+        self.workflows().change_policies(PolicyChange::Delete { name }).await?;
+        Ok(Response::new(v1::DeletePolicyResponse {}))
+    }
+}

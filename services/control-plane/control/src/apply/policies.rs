@@ -1,0 +1,309 @@
+//! Sets policies, and keeps the copies in the records of volumes up to date (BACKUP B19).
+//!
+//! Nothing here evaluates a cron expression or a time zone, because versions may differ in their zone databases.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::records::invalid;
+use super::{Rejection, backups, records, snapshots};
+use crate::command::{PolicyChange, SeriesChange};
+use crate::ids::{SeriesId, VolumeId};
+use crate::state::{
+    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, SNAPSHOTS_MAX, SchedulePolicy, SeriesKey, State,
+    Timing, Volume,
+};
+
+/// Maximum length of a policy name in bytes. It is part of the names of its snapshots and backups.
+pub(super) const NAME_MAX: usize = 32;
+
+/// Maximum number of shared policies. Each change of a volume is compared with all of them.
+const POLICIES_MAX: usize = 64;
+
+/// Maximum number of volumes that a policy names. The record of each has the whole list.
+const NAMED_VOLUMES_MAX: usize = 64;
+
+/// Maximum number of schedules of a volume for its snapshots, and for each target: enough for hourly to yearly ones.
+const SCHEDULES_MAX: usize = 8;
+
+/// Minimum interval. Each snapshot pauses writes and rewrites the volume's record on its nodes.
+const INTERVAL_S_MIN: u32 = 60;
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn apply(state: &mut State, change: &PolicyChange) -> Result<(), Rejection> {
+    if !state.feature_level.allows_io() {
+        return invalid("cannot change policies before `ashlar cluster finalize-upgrade`".to_owned());
+    }
+    match change {
+        PolicyChange::Set { policy } => set(state, policy),
+        PolicyChange::Delete { name } => {
+            state.policies.remove(name).ok_or_else(|| Rejection::NotFound(format!("policy {name}")))?;
+            assign_all(state);
+            Ok(())
+        }
+        PolicyChange::Expire { key, id, number } => expire(state, key, *id, *number),
+        PolicyChange::Recover { volume, policy } => recover(state, *volume, policy),
+    }
+}
+
+/// Checks the limits of a policy. `others` are the schedules with which it shares the limits of a volume and target.
+pub(super) fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Rejection> {
+    let noun = if policy.scope == PolicyScope::Own { "schedule" } else { "policy" };
+    snapshots::check_name(noun, &policy.name, NAME_MAX)?;
+    let kind = if policy.target.is_some() { "backup" } else { "snapshot" };
+    // The oldest one is deleted only after the next one is ready.
+    let needed: u64 = others.iter().chain([&policy]).map(|policy| policy.retention.total() + 1).sum();
+    let problem = if matches!(policy.timing, Timing::Interval(seconds) if seconds < INTERVAL_S_MIN) {
+        format!("the interval must be at least {INTERVAL_S_MIN} seconds")
+    } else if policy.retention.total() == 0 {
+        format!("it must keep at least one {kind}")
+    } else if others.len() >= SCHEDULES_MAX {
+        format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one")
+    } else if needed > SNAPSHOTS_MAX as u64 {
+        format!("the volume would need {needed} {kind}s, more than {SNAPSHOTS_MAX}; keep fewer")
+    } else if matches!(&policy.scope, PolicyScope::Volumes(names) if names.len() > NAMED_VOLUMES_MAX) {
+        format!("it can name at most {NAMED_VOLUMES_MAX} volumes; select them by a label")
+    } else {
+        return Ok(());
+    };
+    invalid(format!("invalid {}: {problem}", policy.title()))
+}
+
+fn set(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
+    check_limits(policy, &[])?;
+    if policy.scope == PolicyScope::Own {
+        return invalid(format!("invalid policy {}: it must select volumes", policy.name));
+    }
+    if let Some(target) = &policy.target {
+        backups::check_writable(state, target)?;
+    }
+    if state.policies.len() >= POLICIES_MAX && !state.policies.contains_key(&policy.name) {
+        return invalid(format!("a cluster can have at most {POLICIES_MAX} policies; delete one"));
+    }
+    store(state, policy.clone());
+    assign_all(state);
+    Ok(())
+}
+
+fn store(state: &mut State, mut policy: Policy) {
+    let old = state.policies.get(&policy.name);
+    policy.updated_ms = old.map_or(0, |old| old.updated_ms);
+    if old.is_none_or(|old| **old != policy) {
+        policy.updated_ms = state.now_ms.max(policy.updated_ms.saturating_add(1));
+        state.policies.insert(policy.name.clone(), Arc::new(policy));
+    }
+}
+
+fn recover(state: &mut State, id: VolumeId, policy: &Policy) -> Result<(), Rejection> {
+    let assigned = &records::visible(state, id)?.history.policies;
+    let is_same = |item: &Assignment| item.policy.is(&policy.name, policy.target.as_deref());
+    match policy.scope {
+        PolicyScope::Own if assigned.iter().any(is_same) => Ok(()),
+        PolicyScope::Own => add_schedule(state, id, policy.clone()),
+        _ if state.policies.contains_key(&policy.name) => Ok(()),
+        _ => set(state, policy),
+    }
+}
+
+/// Sets a schedule of a volume, or with `None` deletes it.
+pub(super) fn set_schedule(
+    state: &mut State,
+    id: VolumeId,
+    name: &str,
+    target: Option<&str>,
+    settings: Option<SchedulePolicy>,
+) -> Result<(), Rejection> {
+    let volume = records::writable(state, id)?;
+    if let Some(settings) = settings {
+        if let Some(target) = target {
+            backups::check_writable(state, target)?;
+            state.check_backup_encryption(volume, target)?;
+            volume.check_complete()?;
+        }
+        return add_schedule(state, id, Policy::schedule(name, target, settings));
+    }
+    let is_selected =
+        |item: &Assignment| item.policy.scope == PolicyScope::Own && item.policy.is(name, target);
+    if !volume.history.policies.iter().any(is_selected) {
+        return Err(Rejection::NotFound(format!("schedule {name} of volume {}", volume.name)));
+    }
+    records::find(state, id)?.history.policies.retain(|item| !is_selected(item));
+    Ok(())
+}
+
+fn add_schedule(state: &mut State, id: VolumeId, policy: Policy) -> Result<(), Rejection> {
+    let volume = records::writable(state, id)?;
+    let mut others = schedules(volume);
+    others.retain(|other| !other.is(&policy.name, policy.target.as_deref()));
+    let rivals = others.iter().map(Arc::as_ref).filter(|other| other.target == policy.target);
+    check_limits(&policy, &Vec::from_iter(rivals))?;
+    others.push(Arc::new(policy));
+    assign_with(state, id, others);
+    Ok(())
+}
+
+fn schedules(volume: &Volume) -> Vec<Arc<Policy>> {
+    let all = volume.history.policies.iter().map(|assignment| &assignment.policy);
+    all.filter(|policy| policy.scope == PolicyScope::Own).cloned().collect()
+}
+
+/// Returns the policies that cover a volume with these `schedules`, ordered by name and target.
+fn covering(state: &State, volume: &Volume, schedules: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
+    if volume.history.access != Access::ReadWrite {
+        return Vec::new();
+    }
+    let has_label = |key: &str, value: &str| volume.labels.get(key).is_some_and(|own| own == value);
+    let [key, value] = OPT_OUT_LABEL;
+    let has_opted_out = has_label(key, value);
+    let mut found = schedules;
+    let mut defaults = Vec::new();
+    for policy in state.policies.values() {
+        let is_selected = match &policy.scope {
+            PolicyScope::Volumes(names) => names.contains(&volume.name),
+            _ if has_opted_out => false,
+            PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(key, value)),
+            PolicyScope::Default => {
+                defaults.push(Arc::clone(policy));
+                false
+            }
+            PolicyScope::Own => false,
+        };
+        if is_selected && !found.iter().any(|other| other.is(&policy.name, policy.target.as_deref())) {
+            found.push(Arc::clone(policy));
+        }
+    }
+    defaults.retain(|policy| found.iter().all(|other| other.target != policy.target));
+    found.extend(defaults);
+    found.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.target.cmp(&b.target)));
+    found
+}
+
+fn assign_with(state: &mut State, id: VolumeId, schedules: Vec<Arc<Policy>>) {
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let current = &volume.history.policies;
+    let assign = |policy: Arc<Policy>| match current
+        .iter()
+        .find(|old| old.policy.is(&policy.name, policy.target.as_deref()))
+    {
+        Some(old) => Assignment { policy, since_ms: old.since_ms, last_ms: old.last_ms },
+        None => Assignment { policy, since_ms: state.now_ms, last_ms: state.now_ms },
+    };
+    let wanted = Vec::from_iter(covering(state, volume, schedules).into_iter().map(assign));
+    if wanted != *current
+        && let Some(volume) = state.volumes.get_mut(&id)
+    {
+        volume.history.policies = wanted;
+    }
+}
+
+/// Gives volumes the policies that cover them now.
+pub(super) fn assign(state: &mut State, volumes: impl IntoIterator<Item = VolumeId>) {
+    for id in volumes {
+        if let Some(schedules) = state.volumes.get(&id).map(schedules) {
+            assign_with(state, id, schedules);
+        }
+    }
+}
+
+/// Follows every command, because a new or changed volume may match other policies.
+pub(super) fn update(before: &State, state: &mut State) {
+    if !state.policies.is_empty() {
+        let changed = state.changed_volumes(before);
+        assign(state, changed);
+    }
+}
+
+fn assign_all(state: &mut State) {
+    let all = Vec::from_iter(state.volumes.keys().copied());
+    assign(state, all);
+}
+
+/// Notes that a policy has taken a volume's snapshot, or has started its backup.
+pub(super) fn record_run(state: &mut State, id: VolumeId, name: &str, target: Option<&str>) {
+    let now_ms = state.now_ms;
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    if let Some(assignment) = volume.history.policies.iter_mut().find(|item| item.policy.is(name, target)) {
+        assignment.last_ms = now_ms;
+    }
+}
+
+fn expire(state: &mut State, key: &SeriesKey, id: SeriesId, number: u64) -> Result<(), Rejection> {
+    // Damage may have been found since the leader chose the backup.
+    let is_good =
+        |number: u64| state.backups.series.get(key).is_some_and(|own| !own.damaged.contains(&number));
+    let is_successor = |other: u64| other > number && (is_good(other) || !is_good(number));
+    if !state.backups.of(id).any(|(other, _)| is_successor(other)) {
+        return Err(Rejection::InUse(format!("no newer backup can take the place of number {number}")));
+    }
+    backups::update_series(state, key, id, &SeriesChange::Delete { number })
+}
+
+/// Makes the policies that name a volume follow its rename.
+pub(super) fn on_rename(state: &mut State, old: &str, new: &str) {
+    let mut renamed = BTreeSet::new();
+    for mut policy in Vec::from_iter(state.policies.values().map(|policy| Policy::clone(policy))) {
+        if let PolicyScope::Volumes(names) = &mut policy.scope
+            && names.remove(old)
+        {
+            names.insert(new.to_owned());
+            renamed.extend(names.iter().filter_map(|name| state.volume(name)).map(|(id, _)| id));
+            store(state, policy);
+        }
+    }
+    assign(state, renamed);
+}
+
+/// Deletes the policies and schedules for a target that is being removed, which needs `force`.
+pub(super) fn remove_for_target(state: &mut State, target: &str, force: bool) -> Result<(), Rejection> {
+    let uses_target = |policy: &Policy| policy.target.as_deref() == Some(target);
+    let users = state.volumes.iter().filter_map(|(id, volume)| {
+        let assignment = volume.history.policies.iter().find(|item| uses_target(&item.policy))?;
+        Some((*id, format!("{} of volume {}", assignment.policy.title(), volume.name)))
+    });
+    let users = Vec::from_iter(users);
+    let shared = state.policies.values().find(|policy| uses_target(policy)).map(|policy| policy.title());
+    if !force && let Some(user) = shared.or_else(|| users.first().map(|(_, title)| title.clone())) {
+        return Err(Rejection::InUse(format!(
+            "{user} uses backup target {target}; delete that first, or use --force to delete all its policies and \
+             schedules"
+        )));
+    }
+    state.policies.retain(|_, policy| !uses_target(policy));
+    for (id, _) in users {
+        records::find(state, id)?.history.policies.retain(|item| !uses_target(&item.policy));
+    }
+    Ok(())
+}
+
+/// Takes the policies in the record of a volume that has just been adopted, unless the state has newer versions.
+pub(super) fn adopt(state: &mut State, id: VolumeId) {
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    let mut has_changed = false;
+    for Assignment { policy, since_ms, last_ms } in &mut volume.history.policies {
+        // A recovered control plane has forgotten the backups, which does not make them overdue (BACKUP B5).
+        if policy.target.is_some() {
+            *since_ms = *last_ms;
+        }
+        let is_newer = state.policies.get(&policy.name).is_none_or(|own| own.updated_ms < policy.updated_ms);
+        if policy.scope != PolicyScope::Own && is_newer {
+            state.policies.insert(policy.name.clone(), Arc::clone(policy));
+            has_changed = true;
+        }
+    }
+    if has_changed {
+        assign_all(state);
+    }
+}
+
+/// Moves the times that are after `to_ms` back, because they would delay the next run.
+pub(super) fn rewind(state: &mut State, to_ms: u64) {
+    let is_ahead = |assignment: &Assignment| assignment.last_ms > to_ms;
+    let ahead = state.volumes.iter().filter(|(_, volume)| volume.history.policies.iter().any(is_ahead));
+    for id in Vec::from_iter(ahead.map(|(id, _)| *id)) {
+        let Some(volume) = state.volumes.get_mut(&id) else { continue };
+        for assignment in volume.history.policies.iter_mut().filter(|assignment| is_ahead(assignment)) {
+            assignment.since_ms = to_ms;
+            assignment.last_ms = to_ms;
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Volumes whose policies are behind or cannot run (BACKUP B19).
+
+use super::backups::describe_age;
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::calendar::Calendar;
+use crate::ids::VolumeId;
+use crate::reconcile::policies::Policies;
+use crate::reconcile::runner::Reconciler;
+use crate::state::{Assignment, State, Volume};
+
+const RETRY_REMEDY: &str = "remove the cause; the run is retried automatically";
+
+/// Returns what is wrong with one policy of a volume.
+pub fn policy_condition<'a>(
+    state: &State,
+    calendar: &mut Calendar<'a>,
+    id: VolumeId,
+    volume: &Volume,
+    assignment: &'a Assignment,
+) -> Option<Condition> {
+    if volume.history.population.is_some() {
+        return None;
+    }
+    let now_ms = calendar.now_ms();
+    let policy = assignment.policy.as_ref();
+    let object = Object::Volume(id);
+    if let Some(obstacle) = policy.target.as_ref().and_then(|target| state.backup_obstacle(volume, target)) {
+        let cause = format!("{} cannot back it up: {obstacle}", policy.title());
+        return Some(Kind::BackupFailing.on(object, cause, "remove the cause, or change the policy"));
+    }
+    let kind = if policy.target.is_some() { Kind::BackupOverdue } else { Kind::SnapshotOverdue };
+    let runs = match calendar.runs(policy, id, volume) {
+        Ok(runs) => runs,
+        Err(error) => {
+            return Some(kind.on(
+                object,
+                format!("{} cannot run: {error}", policy.title()),
+                "set the policy again",
+            ));
+        }
+    };
+    let protected_ms = state.protected_ms(id, assignment, now_ms);
+    let failure = state.failures.get(&Policies::failure_key(Some(id)));
+    let failure = failure.filter(|text| text.starts_with(&format!("{} ", policy.title())));
+    if protected_ms.unwrap_or(0).max(assignment.since_ms) >= runs.expected_ms(now_ms) {
+        return failure.map(|text| Kind::ReconcileFailing.on(object, text, RETRY_REMEDY));
+    }
+    let item = match &policy.target {
+        Some(target) => format!("backup in target {target}"),
+        None => "snapshot".to_owned(),
+    };
+    let age = |ms: u64| describe_age(now_ms.saturating_sub(ms) / 1000);
+    let mut cause = match protected_ms {
+        Some(ms) => format!("{} is behind: the newest {item} is {} old", policy.title(), age(ms)),
+        None => {
+            format!("{} is behind: there is no {item} after {}", policy.title(), age(assignment.since_ms))
+        }
+    };
+    let remedy = match failure {
+        Some(failure) => {
+            cause += &format!("; {failure}");
+            RETRY_REMEDY
+        }
+        None if policy.target.is_some() => {
+            "check the volume and `ashlar operation list`; if uploads are too slow, run the policy less often"
+        }
+        None => "check the volume with `ashlar volume show`",
+    };
+    Some(kind.on(object, cause, remedy))
+}
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let mut calendar = Calendar::new(view.now_ms);
+    for (&id, volume) in &view.state.volumes {
+        for assignment in &volume.history.policies {
+            let condition = policy_condition(view.state, &mut calendar, id, volume, assignment);
+            // The volume's own conditions include its failing tasks.
+            found.extend(condition.filter(|condition| condition.kind != Kind::ReconcileFailing));
+        }
+    }
+}

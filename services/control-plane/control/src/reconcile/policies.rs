@@ -1,0 +1,233 @@
+//! Runs the policies that are due (BACKUP B19).
+//!
+//! A group is due while its last run is older than the latest of its times, so any number of missed times lead to one
+//! run. The leader requests a snapshot of the group. For a backup, it starts the uploads once that is ready. The
+//! snapshot is marked with the policy's name, so another leader can take the second step.
+
+mod groups;
+mod retention;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use self::groups::{Group, Member};
+use self::retention::Expiry;
+use super::runner::{Plan, Reconciler};
+use crate::apply::{SnapshotError, execute};
+use crate::calendar::{Calendar, compact_utc};
+use crate::command::{BackupChange, SnapshotChange};
+use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
+use crate::state::{
+    BACKUP_PREFIX, Policy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, State,
+};
+use crate::{ClusterView, Command, Rejection};
+
+/// Time before the second attempt of a run. It doubles with each further one, because an attempt may pause writes.
+const RETRY_AFTER_MIN: Duration = Duration::from_secs(2);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+
+/// Maximum number of snapshots that are requested per pass. A thick one reserves its worst case until its seal.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Identifies a group from one pass to the next.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    first: VolumeId,
+    name: String,
+    target: Option<String>,
+}
+
+/// The attempts of a run that is still due.
+#[derive(Debug, Default)]
+struct Attempts {
+    retry_at: Duration,
+    backoff: Duration,
+    /// The snapshot of the last one that was not refused.
+    snapshot: Option<SnapshotId>,
+    /// Why the last one that has ended has failed.
+    failure: Option<String>,
+}
+
+/// The reconciler for policies.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    attempts: BTreeMap<GroupKey, Attempts>,
+    expiry: Expiry,
+}
+
+impl Reconciler for Policies {
+    const TASK: &str = "policy";
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    fn plan(&mut self, view: ClusterView<'_>, elapsed: Duration, ids: &mut IdGenerator) -> Plan {
+        let groups = groups::all(view.state);
+        let commands = self.expiry.plan(view.state, &groups);
+        let mut pass = Pass {
+            view,
+            elapsed,
+            ids,
+            calendar: Calendar::new(view.now_ms),
+            next: view.state.clone(),
+            attempts_left: ATTEMPTS_MAX,
+            plan: Plan { commands, is_waiting: !groups.is_empty(), ..Plan::default() },
+        };
+        let mut before = std::mem::take(&mut self.attempts);
+        let mut due = Vec::new();
+        for group in &groups {
+            let Group { policy, .. } = *group;
+            let first = group.first();
+            let runs = pass.calendar.runs(policy, first.id, first.volume);
+            if runs.is_ok_and(|runs| group.last_ms() < runs.latest_ms) {
+                let key =
+                    GroupKey { first: first.id, name: policy.name.clone(), target: policy.target.clone() };
+                due.push((group, before.remove(&key).unwrap_or_default(), key));
+            }
+        }
+        // Neither groups that keep failing nor policies that are always due can starve the others.
+        due.sort_by_key(|(group, attempts, _)| (attempts.retry_at, group.last_ms()));
+        for (group, mut attempts, key) in due {
+            if let Err(cause) = pass.advance(group, &mut attempts) {
+                pass.report(group, &cause);
+            }
+            self.attempts.insert(key, attempts);
+        }
+        pass.plan
+    }
+}
+
+/// One pass over the groups that are due.
+struct Pass<'a> {
+    view: ClusterView<'a>,
+    elapsed: Duration,
+    ids: &'a mut IdGenerator,
+    calendar: Calendar<'a>,
+    /// The state after the planned commands, which compete for capacity.
+    next: State,
+    attempts_left: usize,
+    plan: Plan,
+}
+
+impl<'a> Pass<'a> {
+    fn propose(&mut self, command: Command) -> Result<(), Rejection> {
+        execute(&mut self.next, &command)?;
+        self.plan.commands.push(command);
+        Ok(())
+    }
+
+    fn report(&mut self, group: &Group<'_>, cause: &str) {
+        let action = if group.policy.target.is_some() { "start a backup" } else { "take a snapshot" };
+        let object = match group.policy.group_of(&group.first().volume.labels) {
+            Some(value) => format!(" of group {value}"),
+            None => String::new(),
+        };
+        for member in &group.members {
+            let text = format!("{} cannot {action}{object}: {cause}", group.policy.title());
+            self.plan.blocked.insert(member.id, text);
+        }
+    }
+
+    /// Returns why a member can have no part in a run.
+    fn obstacle(&self, policy: &Policy, Member { volume, .. }: Member<'_>) -> Option<String> {
+        if volume.primary.is_none_or(|primary| !self.view.is_live(primary.node)) {
+            return Some(format!(
+                "volume {} is unavailable; bring it back, or remove its label so that the others run without it",
+                volume.name
+            ));
+        }
+        self.view.state.backup_obstacle(volume, policy.target.as_ref()?)
+    }
+
+    /// Takes the next step of a run, if it can. Returns why the run is failing.
+    fn advance(&mut self, group: &Group<'a>, attempts: &mut Attempts) -> Result<(), String> {
+        let state = self.view.state;
+        let policy = group.policy;
+        if let Some(target) = &policy.target
+            && let Some(snapshot) =
+                group.members.iter().find_map(|member| unused_snapshot(state, policy, *member))
+        {
+            return self.start_backups(&policy.name, target, snapshot).map_err(|error| error.to_string());
+        }
+        if let Some(obstacle) = group.members.iter().find_map(|member| self.obstacle(policy, *member)) {
+            // A single volume has a health condition for the obstacle itself.
+            return if group.members.len() > 1 { Err(obstacle) } else { Ok(()) };
+        }
+        if let Some((removed, cause)) = group.first().volume.history.last_removal
+            && attempts.snapshot.take_if(|snapshot| *snapshot == removed).is_some()
+        {
+            attempts.failure = Some(format!("the last attempt {}", SnapshotEvent::Aborted(cause)));
+        }
+        let is_busy = |member: &Member<'_>| {
+            self.next.volumes.get(&member.id).is_some_and(|volume| volume.history.cut.is_some())
+                || state.series_for(member.id, policy).is_some_and(|series| !series.pending.is_empty())
+        };
+        if self.attempts_left > 0 && self.elapsed >= attempts.retry_at && !group.members.iter().any(is_busy) {
+            self.attempts_left -= 1;
+            let awaits_seal =
+                |next: &State| group.members.iter().any(|member| next.awaits_seal(member.volume));
+            match self.request_snapshot(group) {
+                Ok(snapshot) => attempts.snapshot = Some(snapshot),
+                Err(Rejection::Snapshot(SnapshotError::NoSpace { .. })) if awaits_seal(&self.next) => {
+                    return Ok(());
+                }
+                Err(error) => attempts.failure = Some(error.to_string()),
+            }
+            attempts.backoff = (attempts.backoff * 2).clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX);
+            attempts.retry_at = self.elapsed + attempts.backoff;
+        }
+        attempts.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn request_snapshot(&mut self, group: &Group<'_>) -> Result<SnapshotId, Rejection> {
+        for member in &group.members {
+            self.view.check_headroom(member.id)?;
+            if group.policy.target.is_some() {
+                self.view.check_backup_space(member.id)?;
+            }
+        }
+        let Policy { name: policy, target, .. } = group.policy;
+        let snapshot = SnapshotId(self.ids.generate());
+        let name = match target {
+            Some(target) => format!("{BACKUP_PREFIX}{target}:{:08x}", snapshot.0.as_fields().0),
+            // The last part of a UUID has 48 random bits. Among 10,000 volumes, a collision has a probability of 2e-7.
+            None => {
+                let volume = group.first().id.0.as_u128() & 0xffff_ffff_ffff;
+                format!("{policy}-{volume:012x}-{}", self.view.now_ms / 1000)
+            }
+        };
+        let volumes = group.members.iter().map(|member| member.id).collect();
+        let change = SnapshotChange::Create { snapshot, name, volumes, schedule: Some(policy.clone()) };
+        self.propose(Command::ChangeSnapshots { change })?;
+        Ok(snapshot)
+    }
+
+    fn start_backups(&mut self, policy: &str, target: &str, snapshot: &Snapshot) -> Result<(), Rejection> {
+        let state = self.view.state;
+        let volumes = Vec::from_iter(state.find_snapshots(SnapshotKey::Id(snapshot.id)).map(|(id, ..)| id));
+        let member = |volume: &VolumeId| {
+            (SnapshotRef { volume: *volume, snapshot: snapshot.id }, SeriesId(self.ids.generate()))
+        };
+        let members = volumes.iter().map(member).collect();
+        let change = BackupChange::Start {
+            target: target.to_owned(),
+            name: format!("{policy}-{}", compact_utc(snapshot.created_ms)),
+            members,
+            schedule: Some(policy.to_owned()),
+            intervals_s: self.calendar.backup_intervals_s(state, volumes, target),
+        };
+        self.propose(Command::ChangeBackups { change: Box::new(change) })
+    }
+}
+
+/// Returns the snapshot that a backup policy has taken for its current run, once that is ready.
+fn unused_snapshot<'a>(state: &State, policy: &Policy, member: Member<'a>) -> Option<&'a Snapshot> {
+    let prefix = format!("{BACKUP_PREFIX}{}:", policy.target.as_ref()?);
+    member.volume.history.listed().map(|(_, snapshot)| snapshot).find(|snapshot| {
+        let reference = SnapshotRef { volume: member.id, snapshot: snapshot.id };
+        snapshot.state == SnapshotState::Ready
+            && snapshot.created_ms > member.last_ms
+            && snapshot.schedule.as_ref() == Some(&policy.name)
+            && snapshot.name.starts_with(&prefix)
+            && !state.is_snapshot_in_use(reference)
+            && !state.is_backup_base(reference)
+    })
+}

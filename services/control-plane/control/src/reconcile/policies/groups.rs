@@ -1,0 +1,53 @@
+//! The sets of volumes that a policy treats as one.
+
+use std::collections::BTreeMap;
+
+use crate::ids::VolumeId;
+use crate::state::{Policy, State, Volume};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Member<'a> {
+    pub(super) id: VolumeId,
+    pub(super) volume: &'a Volume,
+    /// The time of its last run, in milliseconds since the Unix epoch.
+    pub(super) last_ms: u64,
+}
+
+/// The volumes that share the value of a policy's label, or a single volume. Never empty.
+#[derive(Debug)]
+pub(super) struct Group<'a> {
+    pub(super) policy: &'a Policy,
+    pub(super) members: Vec<Member<'a>>,
+}
+
+impl<'a> Group<'a> {
+    pub(super) fn first(&self) -> Member<'a> {
+        self.members[0]
+    }
+
+    /// Returns the time of the last run that included all members.
+    pub(super) fn last_ms(&self) -> u64 {
+        self.members.iter().map(|member| member.last_ms).min().unwrap_or(0)
+    }
+}
+
+/// Returns the groups of all policies, without the volumes that are incomplete or standbys.
+pub(super) fn all(state: &State) -> Vec<Group<'_>> {
+    let mut groups = Vec::<Group<'_>>::new();
+    let mut positions = BTreeMap::new();
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.history.population.is_none()) {
+        for assignment in &volume.history.policies {
+            let policy = assignment.policy.as_ref();
+            let member = Member { id, volume, last_ms: assignment.last_ms };
+            let position = match policy.group_of(&volume.labels) {
+                Some(value) => *positions.entry([policy.name.as_str(), value]).or_insert(groups.len()),
+                None => groups.len(),
+            };
+            match groups.get_mut(position) {
+                Some(group) => group.members.push(member),
+                None => groups.push(Group { policy, members: vec![member] }),
+            }
+        }
+    }
+    groups
+}

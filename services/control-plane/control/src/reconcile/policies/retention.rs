@@ -1,0 +1,210 @@
+//! Deletes the snapshots and backups that their policy no longer keeps.
+//!
+//! A *run* is what a policy has made at one time, for all members of a group. The rules are applied to three lists of
+//! each member, and a run is deleted, for all members, only if none of these keeps it:
+//!
+//! - the member's runs, so that a damaged backup stays for as long as a good one would;
+//! - those that are not damaged, so that a damaged backup displaces no good one;
+//! - those that are good for every member, so that a group can always be restored to one moment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::Bug;
+use imbl::ordmap::DiffItem;
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+
+use super::groups::{Group, Member};
+use crate::command::{PolicyChange, SnapshotChange};
+use crate::ids::{SnapshotId, VolumeId};
+use crate::state::{BACKUP_PREFIX, Policy, Retention, SeriesKey, SnapshotState, State};
+use crate::{Command, calendar};
+
+/// The number of deletions after which a pass takes no further group, so that other proposals are not delayed.
+const DELETIONS_MAX: usize = 64;
+
+/// One member's part of a run.
+#[derive(Debug)]
+struct Item {
+    run: SnapshotId,
+    /// The date in the policy's time zone.
+    date: Date,
+    group_size: u32,
+    is_good: bool,
+    /// The number of a backup.
+    number: Option<u64>,
+}
+
+/// Finds what has expired. It looks only at the volumes that have changed, or that still had something to delete.
+#[derive(Debug, Default)]
+pub(super) struct Expiry {
+    /// The state of the previous pass.
+    seen: Option<State>,
+    unfinished: BTreeSet<VolumeId>,
+}
+
+impl Expiry {
+    pub(super) fn plan(&mut self, state: &State, groups: &[Group<'_>]) -> Vec<Command> {
+        let mut changed = std::mem::take(&mut self.unfinished);
+        match self.seen.replace(state.clone()) {
+            None => changed.extend(state.volumes.keys()),
+            Some(seen) => {
+                changed.extend(state.changed_volumes(&seen));
+                changed.extend(seen.backups.series.diff(&state.backups.series).map(|item| match item {
+                    DiffItem::Add(key, _) | DiffItem::Remove(key, _) => key.volume,
+                    DiffItem::Update { new: (key, _), .. } => key.volume,
+                }));
+            }
+        }
+        let mut commands = Vec::new();
+        for group in groups {
+            if group.members.iter().all(|member| !changed.contains(&member.id)) {
+                continue;
+            }
+            if commands.len() >= DELETIONS_MAX {
+                self.unfinished.insert(group.first().id);
+                continue;
+            }
+            let runs = expired(state, group);
+            if !runs.is_empty() {
+                self.unfinished.insert(group.first().id);
+            }
+            for parts in runs.values() {
+                if commands.len() < DELETIONS_MAX {
+                    commands.extend(delete_run(state, group.policy, parts).into_iter().flatten());
+                }
+            }
+        }
+        commands
+    }
+}
+
+/// Returns what a policy has made of a volume, oldest first. That is not the order of the dates if a clock was wrong.
+fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) -> Vec<Item> {
+    let is_own = |schedule: &Option<String>| schedule.as_ref() == Some(&policy.name);
+    if policy.target.is_none() {
+        let counts_pending = state.has_bug(Bug::ExpireBeforeSuccessorIsReady);
+        let own = member.volume.history.listed().map(|(_, snapshot)| snapshot).filter(|snapshot| {
+            is_own(&snapshot.schedule)
+                && !snapshot.name.starts_with(BACKUP_PREFIX)
+                && (snapshot.state == SnapshotState::Ready || counts_pending)
+        });
+        return Vec::from_iter(own.map(|snapshot| Item {
+            run: snapshot.id,
+            date: calendar::local_date(zone, snapshot.created_ms),
+            group_size: snapshot.group_size,
+            is_good: true,
+            number: None,
+        }));
+    }
+    let Some(series) = state.series_for(member.id, policy) else { return Vec::new() };
+    let own = state.backups.of(series.id).filter(|(_, backup)| is_own(&backup.schedule));
+    Vec::from_iter(own.map(|(number, backup)| Item {
+        run: backup.snapshot.snapshot,
+        date: calendar::local_date(zone, backup.created_ms),
+        group_size: backup.group_size,
+        is_good: !series.damaged.contains(&number) || state.has_bug(Bug::RetainDamagedAsGood),
+        number: Some(number),
+    }))
+}
+
+/// Returns the runs that the rules keep of `items`, which are ordered from the newest.
+fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone) -> Vec<SnapshotId> {
+    let last_of_each = |count: u32, period: fn(Date) -> [i16; 2]| {
+        let mut previous = None;
+        let lasts =
+            items.clone().filter(move |item| previous.replace(period(item.date)) != Some(period(item.date)));
+        lasts.take(count as usize)
+    };
+    let all = items
+        .clone()
+        .take(retention.last as usize)
+        .chain(last_of_each(retention.daily, |date| [date.year(), date.day_of_year()]))
+        .chain(last_of_each(retention.weekly, |date| {
+            [date.iso_week_date().year(), date.iso_week_date().week().into()]
+        }))
+        .chain(last_of_each(retention.monthly, |date| [date.year(), date.month().into()]));
+    all.map(|item| item.run).collect()
+}
+
+/// Returns the parts of each run that a group no longer keeps.
+fn expired(state: &State, group: &Group<'_>) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item)>> {
+    let mut runs = BTreeMap::<_, Vec<_>>::new();
+    // Health reports a zone that this version does not know.
+    let Ok(zone) = calendar::zone(&group.policy.time_zone) else { return runs };
+    let lists = Vec::from_iter(group.members.iter().map(|member| items(state, group.policy, &zone, *member)));
+    let mut good_counts = BTreeMap::<SnapshotId, u32>::new();
+    for item in lists.iter().flatten().filter(|item| item.is_good) {
+        *good_counts.entry(item.run).or_default() += 1;
+    }
+    let is_whole = |item: &&Item| {
+        good_counts.get(&item.run) == Some(&item.group_size) || state.has_bug(Bug::RetainPartialGroupAsWhole)
+    };
+    let retention = group.policy.retention;
+    let mut keep = BTreeSet::new();
+    for list in &lists {
+        keep.extend(kept(retention, list.iter().rev()));
+        keep.extend(kept(retention, list.iter().rev().filter(|item| item.is_good)));
+        keep.extend(kept(retention, list.iter().rev().filter(is_whole)));
+    }
+    for (member, list) in group.members.iter().zip(lists) {
+        for item in list.into_iter().filter(|item| !keep.contains(&item.run)) {
+            runs.entry(item.run).or_default().push((member.id, item));
+        }
+    }
+    runs
+}
+
+/// Returns the commands that delete a run, or `None` while a restore reads any part of it.
+fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Option<Vec<Command>> {
+    let mut commands = Vec::new();
+    for (volume, item) in parts {
+        let Some(number) = item.number else {
+            let change = SnapshotChange::Delete { snapshot: item.run, volume: Some(*volume) };
+            commands.push(Command::ChangeSnapshots { change });
+            continue;
+        };
+        let key = SeriesKey { volume: *volume, target: policy.target.clone()? };
+        let id = state.backups.series.get(&key)?.id;
+        if state.is_backup_in_use(id, number) {
+            return None;
+        }
+        commands.push(Command::ChangePolicies { change: Box::new(PolicyChange::Expire { key, id, number }) });
+    }
+    Some(commands)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::id;
+
+    #[test]
+    fn rules_keep_the_last_run_of_each_period_that_has_one() {
+        let dates = [
+            "2027-01-11",
+            "2027-01-11",
+            "2027-01-10",
+            "2027-01-04",
+            "2027-01-03",
+            "2026-12-31",
+            "2026-12-27",
+            "2026-06-01",
+            "2025-06-01",
+        ];
+        let items = Vec::from_iter((0..).zip(dates).map(|(run, date)| Item {
+            run: SnapshotId(id(run)),
+            date: date.parse().expect("valid date"),
+            group_size: 1,
+            is_good: true,
+            number: None,
+        }));
+        let keeps =
+            |retention| Vec::from_iter(kept(retention, items.iter()).iter().map(|run| run.0.as_u128()));
+        let none = Retention::default();
+        assert_eq!(keeps(Retention { last: 2, ..none }), [0, 1]);
+        assert_eq!(keeps(Retention { daily: 3, ..none }), [0, 2, 3]);
+        assert_eq!(keeps(Retention { weekly: 4, ..none }), [0, 2, 4, 6], "a week spans the new year");
+        assert_eq!(keeps(Retention { monthly: 9, ..none }), [0, 5, 7, 8]);
+    }
+}

@@ -1,0 +1,356 @@
+//! Tests of policies, with the real state machine and reconcilers (BACKUP B19).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_io::Bugs;
+
+use super::model::Model;
+use crate::command::{BackupChange, PolicyChange, SeriesChange, SnapshotChange};
+use crate::fixture::id;
+use crate::health::{Condition, Kind, policy_condition};
+use crate::ids::{NodeId, SeriesId, VolumeId};
+use crate::operator::Request;
+use crate::state::{
+    BackupTarget, Chain, Policy, PolicyScope, Population, Restore, RestoreGoal, Retention, RunLink,
+    SchedulePolicy, SeriesKey, Timing, Upload,
+};
+use crate::{Command, FeatureLevel, Rejection, State, calendar};
+
+const TARGET: &str = "offsite";
+const DAY: Duration = Duration::from_secs(86_400);
+const MINUTELY: SchedulePolicy = SchedulePolicy { interval_s: 60, keep: 1 };
+
+fn minutely(name: &str, target: Option<&str>, scope: PolicyScope) -> Policy {
+    Policy { scope, group_by: Some("app".to_owned()), ..Policy::schedule(name, target, MINUTELY) }
+}
+
+fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+}
+
+fn key(volume: VolumeId) -> SeriesKey {
+    SeriesKey { volume, target: TARGET.to_owned() }
+}
+
+/// Returns a cluster of two nodes with a backup target, and volumes with one replica.
+fn cluster<const N: usize>() -> (Model, [VolumeId; N]) {
+    let mut model = Model::thin(&[100, 100]);
+    model.state.bugs =
+        std::env::var("ASHLAR_BUGS").map_or(Bugs::NONE, |text| text.parse().expect("known bugs"));
+    let volumes = [(); N].map(|()| model.create(1, 1).expect("create volume"));
+    model.fail_over();
+    let target: BackupTarget =
+        serde_json::from_value(serde_json::json!({ "url": "/b", "is_read_only": false }))
+            .expect("valid target");
+    model.change_backups(BackupChange::SetTarget { name: TARGET.to_owned(), target }).expect("add target");
+    (model, volumes)
+}
+
+impl Model {
+    fn change_backups(&mut self, change: BackupChange) -> Result<(), Rejection> {
+        self.apply(Command::ChangeBackups { change: Box::new(change) })
+    }
+
+    fn change_policies(&mut self, change: PolicyChange) -> Result<(), Rejection> {
+        self.apply(Command::ChangePolicies { change: Box::new(change) })
+    }
+
+    fn set_policy(&mut self, policy: Policy) {
+        self.change_policies(PolicyChange::Set { policy }).expect("set policy");
+    }
+
+    fn schedule_backups(&mut self, volume: VolumeId, name: &str) {
+        let change = BackupChange::SetSchedule {
+            key: key(volume),
+            new_series: SeriesId(volume.0),
+            name: name.to_owned(),
+            policy: Some(MINUTELY),
+        };
+        self.change_backups(change).expect("set schedule");
+    }
+
+    fn schedule_snapshots(&mut self, volume: VolumeId, name: &str) {
+        let change = SnapshotChange::SetSchedule { volume, name: name.to_owned(), policy: Some(MINUTELY) };
+        self.change(change).expect("set schedule");
+    }
+
+    fn label(&mut self, volume: VolumeId, pairs: &[(&str, &str)]) {
+        self.apply(Command::SetLabels { volume, labels: labels(pairs) }).expect("set labels");
+    }
+
+    fn change_series(&mut self, volume: VolumeId, change: SeriesChange) {
+        let id = self.state.backups.series[&key(volume)].id;
+        self.change_backups(BackupChange::Series { key: key(volume), id, change }).expect("change series");
+    }
+
+    /// Completes the volume's pending backup, if it has one, as a full backup.
+    fn upload(&mut self, volume: VolumeId) {
+        let Some(series) = self.state.backups.series.get(&key(volume)) else { return };
+        let Some(pending) = series.pending.first() else { return };
+        let attempt = series.next_attempt;
+        let head = RunLink { chain: attempt, position: 0, attempt, digest: String::new() };
+        let chain = Chain { head, stored_bytes: 0, cost_bytes: 0, live_bytes: 0 };
+        let upload = Upload { base: None, offset: pending.backup.bytes, stored_bytes: 0, chain };
+        self.change_series(volume, SeriesChange::Claim { attempt });
+        self.change_series(volume, SeriesChange::Advance { attempt, previous: None, upload });
+        self.change_series(volume, SeriesChange::Complete { attempt });
+    }
+
+    /// Takes steps of 10 s, in which the backups of the `uploading` volumes complete.
+    fn run(&mut self, steps: u32, uploading: &[VolumeId]) {
+        for _ in 0..steps {
+            self.step();
+            for volume in uploading {
+                self.upload(*volume);
+            }
+        }
+    }
+
+    fn policies_of(&self, volume: VolumeId) -> Vec<String> {
+        self.state.volumes[&volume].history.policies.iter().map(|item| item.policy.title()).collect()
+    }
+
+    fn backups(&self, volume: VolumeId) -> Vec<u64> {
+        let series = self.state.backups.series.get(&key(volume));
+        series.iter().flat_map(|series| self.state.backups.of(series.id)).map(|(number, _)| number).collect()
+    }
+
+    fn condition(&self, id: VolumeId) -> Option<Condition> {
+        let mut calendar = calendar::Calendar::new(self.elapsed.as_secs() * 1000);
+        let volume = &self.state.volumes[&id];
+        let mut policies = volume.history.policies.iter();
+        policies.find_map(|assignment| policy_condition(&self.state, &mut calendar, id, volume, assignment))
+    }
+}
+
+#[test]
+fn default_yields_to_other_policies_for_the_same_target_and_covers_future_volumes() {
+    let (mut model, [plain, gold, named, scratch]) = cluster();
+    model.label(gold, &[("tier", "gold")]);
+    model.label(scratch, &[("tier", "gold"), ("policies", "none")]);
+    let names = [named, scratch].map(|volume| model.state.volume_name(volume));
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.set_policy(minutely("gold", Some(TARGET), PolicyScope::Labels(labels(&[("tier", "gold")]))));
+    model.set_policy(minutely("named", None, PolicyScope::Volumes(names.into())));
+    let future = model.create(1, 1).expect("create volume");
+    model.apply(Command::RenameVolume { volume: named, name: "new".to_owned() }).expect("rename volume");
+    assert_eq!(model.policies_of(plain), ["policy all"]);
+    assert_eq!(model.policies_of(future), ["policy all"]);
+    assert_eq!(model.policies_of(gold), ["policy gold"]);
+    assert_eq!(model.policies_of(named), ["policy all", "policy named"]);
+    assert_eq!(model.policies_of(scratch), ["policy named"]);
+    model.schedule_backups(gold, "gold");
+    model.label(plain, &[("tier", "gold")]);
+    assert_eq!(model.policies_of(gold), ["schedule gold"]);
+    assert_eq!(model.policies_of(plain), ["policy gold"]);
+    let remove = |force| BackupChange::RemoveTarget { name: TARGET.to_owned(), force };
+    assert!(matches!(model.change_backups(remove(false)), Err(Rejection::InUse(_))));
+    model.change_backups(remove(true)).expect("remove target");
+    assert_eq!(Vec::from_iter(model.state.policies.keys()), ["named"]);
+    assert!(model.policies_of(gold).is_empty() && model.policies_of(plain).is_empty());
+}
+
+#[test]
+fn backups_outlive_their_policy_and_missed_runs_expire_nothing() {
+    let (mut model, [volume]) = cluster();
+    let nightly = Policy {
+        timing: Timing::Cron("30 2 * * *".to_owned()),
+        retention: Retention { daily: 3, ..Retention::default() },
+        ..minutely("nightly", Some(TARGET), PolicyScope::Default)
+    };
+    model.set_policy(nightly);
+    for _ in 0..4 {
+        model.elapsed += DAY;
+        model.run(3, &[volume]);
+    }
+    assert_eq!(model.backups(volume), [2, 3, 4]);
+    model.elapsed += 400 * DAY;
+    assert_eq!(model.condition(volume).map(|condition| condition.kind), Some(Kind::BackupOverdue));
+    model.run(20, &[volume]);
+    assert_eq!(model.backups(volume), [3, 4, 5]);
+    assert_eq!(model.condition(volume), None);
+    model.change_policies(PolicyChange::Delete { name: "nightly".to_owned() }).expect("delete policy");
+    model.elapsed += DAY;
+    model.run(3, &[volume]);
+    assert_eq!(model.backups(volume), [3, 4, 5]);
+}
+
+#[test]
+fn backups_continue_after_the_clock_has_been_far_ahead() {
+    let (mut model, [volume]) = cluster();
+    model.schedule_backups(volume, "often");
+    model.elapsed += 400 * DAY;
+    model.run(3, &[volume]);
+    assert_eq!(model.backups(volume), [1]);
+    model.apply(Command::RewindTime { to_ms: 0 }).expect("rewind time");
+    model.elapsed = Duration::ZERO;
+    model.policies = Default::default();
+    model.run(8, &[volume]);
+    assert_eq!(model.backups(volume), [2], "the backup with a future date is not the newest");
+}
+
+#[test]
+fn new_leader_starts_the_backup_of_a_snapshot_that_is_ready() {
+    let (mut model, [volume]) = cluster();
+    model.schedule_backups(volume, "often");
+    model.run(6, &[]);
+    let (.., snapshot) = model.state.snapshots().next().expect("a snapshot has been taken");
+    let taken = snapshot.id;
+    model.policies = Default::default();
+    model.run(1, &[]);
+    let pending = &model.state.backups.series[&key(volume)].pending[0];
+    assert_eq!(pending.backup.snapshot.snapshot, taken);
+    assert_eq!(pending.backup.name, "often-19700101T000100Z");
+    assert_eq!(pending.interval_s, Some(60));
+    model.run(6, &[]);
+    assert_eq!(model.state.snapshots().count(), 1, "no run starts during an upload");
+    let cause = model.condition(volume).expect("the first backup is overdue").cause;
+    assert!(cause.starts_with("schedule often is behind: there is no backup in target offsite"), "{cause}");
+}
+
+#[test]
+fn damaged_backup_displaces_no_good_one() {
+    let (mut model, [volume]) = cluster();
+    model.schedule_backups(volume, "often");
+    model.run(13, &[volume]);
+    model.change_series(volume, SeriesChange::MarkDamaged { number: 2, position: None });
+    let id = model.state.backups.series[&key(volume)].id;
+    let late = model.change_policies(PolicyChange::Expire { key: key(volume), id, number: 1 });
+    assert!(matches!(late, Err(Rejection::InUse(_))), "{late:?}");
+    let retention = Retention { last: 2, ..Retention::default() };
+    model.set_policy(Policy { retention, ..minutely("often", Some(TARGET), PolicyScope::Default) });
+    let change = BackupChange::SetSchedule {
+        key: key(volume),
+        new_series: id,
+        name: "often".to_owned(),
+        policy: None,
+    };
+    model.change_backups(change).expect("hand the backups over to the policy");
+    model.run(7, &[volume]);
+    assert_eq!(model.backups(volume), [1, 2, 3]);
+    model.run(6, &[volume]);
+    assert_eq!(model.backups(volume), [3, 4]);
+}
+
+#[test]
+fn group_keeps_a_run_that_is_complete_for_all_members() {
+    let (mut model, [data, log, other]) = cluster();
+    model.label(data, &[("app", "shop")]);
+    model.label(log, &[("app", "shop")]);
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(8, &[data, log, other]);
+    let sizes = [data, log, other].map(|volume| {
+        let series = model.state.backups.series[&key(volume)].id;
+        model.state.backups.complete[&(series, 1)].group_size
+    });
+    assert_eq!(sizes, [2, 2, 1]);
+    model.run(6, &[data, other]);
+    assert_eq!([data, log, other].map(|volume| model.backups(volume)), [vec![1, 2], vec![1], vec![2]]);
+    model.change_series(log, SeriesChange::Delete { number: 2 });
+    model.run(6, &[log]);
+    assert_eq!([data, log].map(|volume| model.backups(volume)), [[1, 2], [1, 3]]);
+    model.run(2, &[data]);
+    assert_eq!([data, log].map(|volume| model.backups(volume)), [[3], [3]]);
+}
+
+#[test]
+fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
+    let (mut model, [data, log, copy]) = cluster();
+    for volume in [data, log, copy] {
+        model.label(volume, &[("app", "shop")]);
+    }
+    let head = RunLink { chain: 1, position: 0, attempt: 1, digest: String::new() };
+    let goal = RestoreGoal {
+        number: 1,
+        name: "first".to_owned(),
+        head,
+        chain_bytes: 0,
+        bytes: 0,
+        created_ms: 0,
+        interval_s: None,
+        filesystem: None,
+    };
+    let restore_from = |model: &mut Model, series: SeriesId| {
+        let restore = serde_json::json!({
+            "target": TARGET, "source": "data", "series": series, "goal": goal, "applied_bytes": 0, "is_blank": true,
+        });
+        let restore: Restore = serde_json::from_value(restore).expect("valid restore");
+        let history = &mut model.state.volumes.get_mut(&copy).expect("volume exists").history;
+        history.population = Some(Population::Restore(Box::new(restore)));
+    };
+    restore_from(&mut model, SeriesId(id(1)));
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(8, &[data, log]);
+    let series = model.state.backups.series[&key(data)].id;
+    restore_from(&mut model, series);
+    model.run(12, &[data, log]);
+    assert_eq!([data, log, copy].map(|volume| model.backups(volume)), [vec![1, 3], vec![1, 3], vec![]]);
+    assert_eq!(model.condition(copy), None);
+    model.execute(&Request::DeleteVolume { volume: copy }).expect("delete volume");
+    model.run(1, &[]);
+    assert_eq!([data, log].map(|volume| model.backups(volume)), [[3], [3]]);
+}
+
+#[test]
+fn unavailable_member_holds_back_its_group_and_is_named() {
+    let (mut model, [data, log]) = cluster();
+    model.label(data, &[("app", "shop")]);
+    model.label(log, &[("app", "shop")]);
+    model.set_policy(minutely("all", None, PolicyScope::Default));
+    let pools = model.pools(log);
+    assert!(pools.is_disjoint(&model.pools(data)));
+    model.live_nodes.retain(|node| !pools.contains(&node.0.as_u128()));
+    model.run(12, &[]);
+    assert_eq!(model.state.snapshots().count(), 0);
+    let text = format!("policy all cannot take a snapshot of group shop: volume {log} is unavailable");
+    assert!(model.blocked[&data].starts_with(&text), "{:?}", model.blocked);
+    assert_eq!(model.condition(data).map(|condition| condition.kind), Some(Kind::SnapshotOverdue));
+    model.live_nodes.extend(pools.iter().map(|number| NodeId(id(*number))));
+    model.run(4, &[]);
+    assert_eq!(BTreeSet::from_iter(model.state.snapshots().map(|(.., item)| item.group_size)), [2].into());
+    assert_eq!(model.condition(data), None);
+}
+
+#[test]
+fn policies_come_back_from_the_records_of_volumes() {
+    let (mut model, [volume]) = cluster();
+    let mut empty = State::new(id(0));
+    empty.pools = model.state.pools.clone();
+    model.set_policy(minutely("all", None, PolicyScope::Labels(BTreeMap::new())));
+    let older = model.state.clone();
+    let retention = Retention { monthly: 12, ..Retention::default() };
+    model.set_policy(Policy { retention, ..minutely("all", None, PolicyScope::Labels(BTreeMap::new())) });
+    model.schedule_backups(volume, "mine");
+    model.schedule_snapshots(volume, "often");
+    for backup in [older, empty] {
+        let records = model.state.clone();
+        model.restore(&backup, |_| records.clone());
+        assert_eq!(model.policies_of(volume), ["policy all", "schedule mine", "schedule often"]);
+        assert_eq!(model.state.policies["all"].retention, retention);
+    }
+    let condition = model.condition(volume).expect("the target is unknown");
+    assert!(condition.cause.contains("backup target offsite does not exist"), "{condition:?}");
+}
+
+#[test]
+fn schedules_of_version_0_4_become_policies() {
+    let (mut model, [volume]) = cluster();
+    model.state.feature_level = FeatureLevel::OLDEST;
+    model.schedule_snapshots(volume, "often");
+    let records = model.state.clone();
+    model.schedule_backups(volume, "often");
+    let before = model.state.schedules_of(volume, &model.state.volumes[&volume]);
+    assert!(before.len() == 2 && model.policies_of(volume).is_empty());
+    let early =
+        model.change_policies(PolicyChange::Set { policy: minutely("all", None, PolicyScope::Default) });
+    assert!(matches!(early, Err(Rejection::Invalid(_))), "{early:?}");
+    model.apply(Command::SetFeatureLevel { level: FeatureLevel::NEWEST }).expect("finalize upgrade");
+    assert_eq!(model.state.volumes[&volume].history.policies, before);
+    assert_eq!(model.state.schedules_of(volume, &model.state.volumes[&volume]), before);
+
+    let mut empty = State::new(id(0));
+    empty.pools = model.state.pools.clone();
+    model.restore(&empty, |_| records.clone());
+    assert_eq!(model.state.volumes[&volume].history.policies, before[..1], "from a record of version 0.4");
+}

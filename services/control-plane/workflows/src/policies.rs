@@ -1,0 +1,93 @@
+//! Validates and sets policies (BACKUP B19).
+
+use std::collections::BTreeSet;
+
+use ashlar_control::command::PolicyChange;
+use ashlar_control::state::{Policy, PolicyScope, Retention, State, Timing};
+use ashlar_control::{Command, calendar};
+use ashlar_proto::names::{check_label, check_snapshot_name};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1;
+use tonic::Status;
+
+use crate::backup::select_writable;
+use crate::client::{Client, Workflows};
+use crate::lookup::resolve_in;
+use crate::volume_spec::{LABEL_KEY_BYTES_MAX, parse_labels};
+
+/// Long enough for the leader to request the snapshots of several thousand volumes without a queue.
+const DEFAULT_WINDOW_S: u32 = 600;
+
+/// Maximum length of a cron expression. The record of each covered volume has a copy.
+const CRON_BYTES_MAX: usize = 128;
+
+fn invalid(text: impl ToString) -> Status {
+    Reason::InvalidField.status(text.to_string())
+}
+
+fn parse_scope(state: &State, policy: &v1::Policy) -> Result<PolicyScope, Status> {
+    match (!policy.volumes.is_empty(), !policy.labels.is_empty(), policy.cluster_default) {
+        (true, false, false) => {
+            let mut names = BTreeSet::new();
+            for name in &policy.volumes {
+                names.insert(state.volume_name(resolve_in(state, name)?));
+            }
+            Ok(PolicyScope::Volumes(names))
+        }
+        (false, true, false) => Ok(PolicyScope::Labels(parse_labels(policy.labels.clone())?)),
+        (false, false, true) => Ok(PolicyScope::Default),
+        _ => Err(invalid("specify exactly one of volumes, labels and cluster_default")),
+    }
+}
+
+fn parse_policy(state: &State, policy: v1::Policy, now_ms: u64) -> Result<Policy, Status> {
+    check_snapshot_name(&policy.display_name).map_err(invalid)?;
+    let scope = parse_scope(state, &policy)?;
+    let timing = match (policy.interval_seconds, policy.cron.len()) {
+        (seconds, 0) => Timing::Interval(seconds),
+        (0, 1..=CRON_BYTES_MAX) => Timing::Cron(policy.cron),
+        (0, _) => return Err(invalid(format!("cron: must have at most {CRON_BYTES_MAX} bytes"))),
+        _ => return Err(invalid("specify only one of interval_seconds and cron")),
+    };
+    let target = match policy.target.as_str() {
+        "" => None,
+        name => Some(select_writable(state, name)?),
+    };
+    let group_by = Some(policy.group_by).filter(|key| !key.is_empty());
+    if let Some(key) = &group_by {
+        check_label(key, LABEL_KEY_BYTES_MAX).map_err(|error| invalid(format!("group_by: {error}")))?;
+    }
+    let v1::Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
+    let parsed = Policy {
+        name: policy.display_name,
+        scope,
+        target,
+        timing,
+        time_zone: if policy.time_zone.is_empty() { "UTC".to_owned() } else { policy.time_zone },
+        window_s: policy.window_seconds.unwrap_or(DEFAULT_WINDOW_S),
+        retention: Retention { last, daily, weekly, monthly },
+        group_by,
+        updated_ms: 0,
+    };
+    calendar::check(&parsed, now_ms).map_err(invalid)?;
+    Ok(parsed)
+}
+
+impl<C: Client> Workflows<'_, C> {
+    /// Commits a change that needs no planning.
+    ///
+    /// # Errors
+    /// Fails if the change is rejected or there is no quorum.
+    pub async fn change_policies(&self, change: PolicyChange) -> Result<(), Status> {
+        self.submit(Command::ChangePolicies { change: Box::new(change) }).await
+    }
+
+    /// Creates or replaces a shared policy.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, or the target or a named volume does not exist.
+    pub async fn set_policy(&self, policy: v1::Policy) -> Result<(), Status> {
+        let policy = parse_policy(&self.0.read().await?, policy, self.0.now_ms())?;
+        self.change_policies(PolicyChange::Set { policy }).await
+    }
+}
