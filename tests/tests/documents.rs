@@ -109,6 +109,17 @@ fn image_and_backup_guides_run_on_the_tutorial_cluster() {
 }
 
 #[test]
+fn policy_guide_runs_on_the_tutorial_cluster() {
+    let (stdout, _) =
+        run_script(&Vec::from_iter(tutorial_setup().chain(shell_blocks("how-to/policies.md"))).join("\n"));
+    for expected in
+        ["runs: 30 2 * * * (Europe/Berlin)", "labels [policies=none]", "hourly set: covers 2 volumes"]
+    {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn encryption_guide_runs_on_the_tutorial_cluster() {
     let setup = tutorial_setup();
     let (stdout, _) =
