@@ -64,8 +64,7 @@ impl<B: Bucket> Repository<B> {
         live: &LiveObjects,
         chains: impl RangeBounds<u64>,
     ) -> Result<(), BackupError> {
-        let entries = self.bucket.list(&series.runs()).await?;
-        let mut garbage = BTreeSet::from_iter(entries.iter().filter_map(|entry| RunId::parse(entry)));
+        let mut garbage = self.runs(series).await?;
         for head in &live.heads {
             let is_in_chain = |run: &RunId| run.chain == head.run.chain && run.position <= head.run.position;
             let runs = Vec::from_iter(garbage.extract_if(.., is_in_chain));

@@ -16,6 +16,8 @@
 //! | `repository` | reading and writing the objects of a target |
 //! | `merge` | the newest contents of each block among several backups |
 //! | `replay` | reading a chain in passes of bounded size |
+//! | `damage` | finding lost objects through listings |
+//! | `salvage`, `lost_ranges` | restoring what is intact, and listing what is not |
 //! | `collection` | deleting what no backup needs |
 
 mod bucket;
@@ -25,6 +27,8 @@ mod directory;
 mod error;
 mod key;
 mod lookup;
+mod damage;
+mod lost_ranges;
 mod merge;
 mod metadata;
 mod names;
@@ -33,13 +37,16 @@ mod pacer;
 mod replay;
 mod repository;
 mod s3;
+mod salvage;
 
 pub use bucket::{Bucket, StoredObject};
 pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
 pub use collection::LiveObjects;
+pub use damage::{ChainMark, Damage};
 pub use error::BackupError;
 pub use key::{Digest, Key};
 pub use lookup::{LocalLookups, Lookup, Lookups};
+pub use lost_ranges::{LOST_RANGES_MAX, LostRanges};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};
 pub use object_bucket::{Addressing, Location, OBJECT_BYTES_MAX, ObjectBucket};

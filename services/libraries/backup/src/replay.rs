@@ -11,9 +11,10 @@ use tokio::sync::Semaphore;
 
 use crate::bucket::Bucket;
 use crate::chunk::Chunk;
+use crate::damage::Damage;
 use crate::error::BackupError;
-use crate::merge::Merge;
-use crate::metadata::{ChunkEntry, Link};
+use crate::merge::{Merge, Merged};
+use crate::metadata::{ChunkEntry, Index, Link};
 use crate::names::{ChunkId, SeriesName};
 use crate::repository::Repository;
 
@@ -30,12 +31,21 @@ const DOWNLOADS_MAX: usize = 16;
 const DOWNLOAD_BYTES_MAX: u32 = 34 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Run {
-    link: Link,
+pub(crate) struct Run {
+    pub(crate) link: Link,
     /// The part of the volume that the run covers.
-    range: Range<u64>,
+    pub(crate) range: Range<u64>,
     /// The size of its largest chunk before compression.
-    chunk_bytes_max: u64,
+    pub(crate) chunk_bytes_max: u64,
+    /// Set if its index is damaged. The range is then the most that it can cover.
+    pub(crate) damage: Option<Damage>,
+}
+
+impl Run {
+    pub(crate) fn new(link: Link, index: &Index) -> Self {
+        let chunk_bytes_max = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
+        Self { link, range: index.range(), chunk_bytes_max, damage: None }
+    }
 }
 
 /// Consecutive backups of a chain that are merged.
@@ -49,6 +59,8 @@ pub struct Pass {
     pub is_full: bool,
     /// The size of the largest snapshot. The pass has no range beyond it.
     pub end: u64,
+    /// Whether a replay reports damaged chunks instead of failing.
+    pub(crate) skips_damage: bool,
 }
 
 impl Pass {
@@ -69,8 +81,9 @@ pub enum Destination {
 
 /// A chunk that has been downloaded and verified.
 struct Download {
-    source: Source,
-    chunk: Chunk,
+    backup: usize,
+    covered: Range<u64>,
+    chunk: Result<Chunk, Damage>,
     /// The size of its object.
     stored_bytes: u64,
 }
@@ -89,6 +102,10 @@ pub struct VerifiedRun {
 pub struct ReplayStep {
     /// The ranges to write. They are above those of the previous step.
     pub chunk: Chunk,
+    /// The ranges whose contents are unknown, for a pass of [`Repository::salvage_passes`]. The caller zeroes them.
+    pub lost: Vec<Range<u64>>,
+    /// The oldest damaged run that starts in this step, even if later backups have overwritten all of it.
+    pub damage: Option<Damage>,
     /// The offset up to which the pass is then complete.
     pub end: u64,
     /// The size of the objects that start in this step.
@@ -99,14 +116,53 @@ pub struct ReplayStep {
 struct Source {
     /// The position of its backup in the pass.
     backup: usize,
-    id: ChunkId,
-    entry: ChunkEntry,
+    covered: Range<u64>,
+    /// Its entry, or the damage of the index that has it.
+    chunk: Result<(ChunkId, ChunkEntry), Damage>,
+}
+
+impl Source {
+    fn new(backup: usize, id: ChunkId, entry: ChunkEntry) -> Self {
+        Self { backup, covered: entry.start..entry.end, chunk: Ok((id, entry)) }
+    }
 }
 
 /// The part of a backup that has not been requested yet.
 struct Cursor<'a> {
     runs: std::slice::Iter<'a, Run>,
-    chunks: VecDeque<(ChunkId, ChunkEntry)>,
+    chunks: VecDeque<Source>,
+}
+
+/// Divides runs, oldest first, into passes. Each holds at most `merge_bytes` of chunks, unless it has only one backup.
+pub(crate) fn group_passes(runs: &[Run], merge_bytes: u64) -> Vec<Pass> {
+    let mut passes = Vec::<Pass>::new();
+    let mut held_bytes = 0;
+    // A run that starts where the previous one ends belongs to the same backup.
+    for backup in runs.chunk_by(|before, after| before.range.end == after.range.start) {
+        let (Some(first), Some(last)) = (backup.first(), backup.last()) else { continue };
+        // The minimum limits the number of backups in a pass.
+        let bytes =
+            backup.iter().map(|run| run.chunk_bytes_max).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
+        held_bytes += bytes;
+        match passes.last_mut() {
+            Some(pass) if held_bytes <= merge_bytes => {
+                pass.backups.push(backup.to_vec());
+                pass.head = last.link.clone();
+                pass.end = pass.end.max(last.range.end);
+            }
+            _ => {
+                passes.push(Pass {
+                    backups: vec![backup.to_vec()],
+                    head: last.link.clone(),
+                    is_full: first.link.run.position == 0,
+                    end: last.range.end,
+                    skips_damage: false,
+                });
+                held_bytes = bytes;
+            }
+        }
+    }
+    passes
 }
 
 impl<B: Bucket> Repository<B> {
@@ -125,38 +181,11 @@ impl<B: Bucket> Repository<B> {
             && Some(&link) != applied
         {
             let index = self.index(series, &link).await?;
-            let chunk_bytes_max = index.chunks.iter().map(|entry| u64::from(entry.bytes)).max().unwrap_or(0);
-            runs.push(Run { link, range: index.range(), chunk_bytes_max });
+            runs.push(Run::new(link, &index));
             next = index.previous;
         }
         runs.reverse();
-        let mut passes = Vec::<Pass>::new();
-        let mut held_bytes = 0;
-        // A run that starts where the previous one ends belongs to the same backup.
-        for backup in runs.chunk_by(|before, after| before.range.end == after.range.start) {
-            let (Some(first), Some(last)) = (backup.first(), backup.last()) else { continue };
-            // The minimum limits the number of backups in a pass.
-            let bytes =
-                backup.iter().map(|run| run.chunk_bytes_max).fold(merge_bytes / PASS_BACKUPS_MAX, u64::max);
-            held_bytes += bytes;
-            match passes.last_mut() {
-                Some(pass) if held_bytes <= merge_bytes => {
-                    pass.backups.push(backup.to_vec());
-                    pass.head = last.link.clone();
-                    pass.end = pass.end.max(last.range.end);
-                }
-                _ => {
-                    passes.push(Pass {
-                        backups: vec![backup.to_vec()],
-                        head: last.link.clone(),
-                        is_full: first.link.run.position == 0,
-                        end: last.range.end,
-                    });
-                    held_bytes = bytes;
-                }
-            }
-        }
-        Ok(passes)
+        Ok(group_passes(&runs, merge_bytes))
     }
 
     /// Lists the chunks of a pass that end after `start`, ordered by their starts.
@@ -174,40 +203,59 @@ impl<B: Bucket> Repository<B> {
         // By the offset below which the backup has no further chunk.
         stream::try_unfold(BTreeMap::from_iter(cursors), move |mut cursors| async move {
             while let Some(((offset, backup), mut cursor)) = cursors.pop_first() {
-                let Some((id, entry)) = cursor.chunks.pop_front() else {
-                    let Some(Run { link, .. }) = cursor.runs.find(|run| run.range.end > start) else {
-                        continue;
-                    };
-                    let chunks = self.index(series, link).await?.chunks.into_iter().enumerate();
-                    let chunks = chunks.filter(|(_, entry)| entry.end > start);
-                    cursor
-                        .chunks
-                        .extend(chunks.map(|(number, entry)| (ChunkId { run: link.run, number }, entry)));
-                    let next = cursor.chunks.front().map_or(offset, |(_, entry)| entry.start);
+                let Some(source) = cursor.chunks.pop_front() else {
+                    let Some(run) = cursor.runs.find(|run| run.range.end > start) else { continue };
+                    let sources = self.run_sources(series, backup, run).await?;
+                    cursor.chunks.extend(sources.into_iter().filter(|source| source.covered.end > start));
+                    let next = cursor.chunks.front().map_or(offset, |source| source.covered.start);
                     cursors.insert((next, backup), cursor);
                     continue;
                 };
-                cursors.insert((entry.end, backup), cursor);
-                return Ok(Some((Source { backup, id, entry }, cursors)));
+                cursors.insert((source.covered.end, backup), cursor);
+                return Ok(Some((source, cursors)));
             }
             Ok(None)
         })
     }
 
-    /// Downloads chunks concurrently, and returns them in order.
+    async fn run_sources(
+        &self,
+        series: &SeriesName,
+        backup: usize,
+        run: &Run,
+    ) -> Result<Vec<Source>, BackupError> {
+        if let Some(damage) = &run.damage {
+            return Ok(vec![Source { backup, covered: run.range.clone(), chunk: Err(damage.clone()) }]);
+        }
+        let chunks = self.index(series, &run.link).await?.chunks.into_iter().enumerate();
+        let id = |number| ChunkId { run: run.link.run, number };
+        Ok(chunks.map(|(number, entry)| Source::new(backup, id(number), entry)).collect())
+    }
+
+    /// Downloads chunks concurrently, and returns them in order. A damaged one is an error unless `skips_damage`.
     fn download(
         &self,
         series: &SeriesName,
         sources: impl Stream<Item = Result<Source, BackupError>>,
+        skips_damage: bool,
     ) -> impl Stream<Item = Result<Download, BackupError>> {
         let budget = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX as usize));
         let admitted = sources.and_then(move |source| {
-            let permit = Arc::clone(&budget).acquire_many_owned(source.entry.bytes);
+            let bytes = source.chunk.as_ref().map_or(0, |(_, entry)| entry.bytes);
+            let permit = Arc::clone(&budget).acquire_many_owned(bytes);
             async move { Ok((source, permit.await)) }
         });
         let downloads = admitted.map_ok(move |(source, permit)| async move {
-            let (chunk, stored_bytes) = self.chunk(series, source.id, source.entry.clone()).await?;
-            Ok((Download { source, chunk, stored_bytes }, permit))
+            let Source { backup, covered, chunk } = source;
+            let (chunk, stored_bytes) = match chunk {
+                Ok((id, entry)) => match self.chunk(series, id, entry).await {
+                    Ok((chunk, stored_bytes)) => (Ok(chunk), stored_bytes),
+                    Err(error) if skips_damage => (Err(Damage::from_error(&error).ok_or(error)?), 0),
+                    Err(error) => return Err(error),
+                },
+                Err(damage) => (Err(damage), 0),
+            };
+            Ok((Download { backup, covered, chunk, stored_bytes }, permit))
         });
         downloads.try_buffered(DOWNLOADS_MAX).map_ok(|(download, _)| download)
     }
@@ -220,32 +268,41 @@ impl<B: Bucket> Repository<B> {
         start: u64,
         destination: Destination,
     ) -> impl Stream<Item = Result<ReplayStep, BackupError>> {
-        let downloads = Box::pin(self.download(series, self.sources(series, pass, start)));
-        let state = (downloads, None, Merge::new(pass.backups.len(), start));
+        let downloads = Box::pin(self.download(series, self.sources(series, pass, start), pass.skips_damage));
+        let state = (downloads, None::<Download>, Merge::new(pass.backups.len(), start));
         stream::try_unfold(state, move |(mut downloads, mut next, mut merge)| async move {
             let mut stored_bytes = 0;
+            let mut damage = None::<Damage>;
             let offset = merge.offset();
             if offset >= pass.end {
                 return Ok(None);
             }
             let complete = loop {
                 let download = if next.is_some() { next.take() } else { downloads.try_next().await? };
-                let Some(Download { source, chunk, stored_bytes: bytes }) = download else { break pass.end };
-                if source.entry.start > offset {
-                    let start = source.entry.start;
-                    next = Some(Download { source, chunk, stored_bytes: bytes });
-                    break start;
+                let Some(download) = download else { break pass.end };
+                let first = download.covered.start;
+                if first > offset {
+                    next = Some(download);
+                    break first;
                 }
-                if source.entry.start >= start {
-                    stored_bytes += bytes;
+                if first >= start {
+                    stored_bytes += download.stored_bytes;
                 }
-                let keeps_zeroes = !(destination == Destination::Blank && pass.is_full && source.backup == 0);
-                merge.load(
-                    source.backup,
-                    chunk.into_ranges().filter(|(_, data)| keeps_zeroes || !data.is_empty()),
-                );
+                let Download { backup, covered, chunk, .. } = download;
+                let keeps_zeroes = !(destination == Destination::Blank && pass.is_full && backup == 0);
+                match chunk {
+                    Ok(chunk) => merge.load(
+                        backup,
+                        chunk.into_ranges().filter(|(_, data)| keeps_zeroes || !data.is_empty()),
+                    ),
+                    Err(found) => {
+                        merge.load_lost(backup, covered);
+                        damage = damage.into_iter().chain([found]).min();
+                    }
+                }
             };
-            let step = ReplayStep { chunk: merge.advance(complete), end: merge.offset(), stored_bytes };
+            let Merged { chunk, lost } = merge.advance(complete);
+            let step = ReplayStep { chunk, lost, damage, end: merge.offset(), stored_bytes };
             Ok(Some((step, (downloads, next, merge))))
         })
     }
@@ -254,9 +311,9 @@ impl<B: Bucket> Repository<B> {
     pub async fn verify_run(&self, series: &SeriesName, link: &Link) -> Result<VerifiedRun, BackupError> {
         let index = self.index(series, link).await?;
         let sources = index.chunks.into_iter().enumerate();
-        let sources = sources
-            .map(|(number, entry)| Ok(Source { backup: 0, id: ChunkId { run: link.run, number }, entry }));
-        let downloads = self.download(series, stream::iter(sources));
+        let sources =
+            sources.map(|(number, entry)| Ok(Source::new(0, ChunkId { run: link.run, number }, entry)));
+        let downloads = self.download(series, stream::iter(sources), false);
         let stored_bytes = downloads
             .try_fold(0, async |total, download: Download| Ok(total + download.stored_bytes))
             .await?;

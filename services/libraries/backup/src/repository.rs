@@ -28,7 +28,7 @@ fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupErro
 #[derive(Debug)]
 pub struct Repository<B> {
     pub(crate) bucket: B,
-    key: Option<Key>,
+    pub(crate) key: Option<Key>,
 }
 
 /// The result of [`Repository::put_chunk`].
@@ -88,6 +88,30 @@ impl<B: Bucket> Repository<B> {
         Err(BackupError::Invalid(format!(
             "the location has neither {MARKER} nor backups; check it, and that a directory is mounted on all nodes"
         )))
+    }
+
+    /// Runs `read`, and reports damage only if a second read finds it too, and the target is in place after both. A
+    /// directory that is unmounted meanwhile, or a bit that flips in transit, is thus no damage (BACKUP B18).
+    pub(crate) async fn confirmed<T, F: Future<Output = Result<T, BackupError>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, BackupError> {
+        let mut is_repeated = false;
+        loop {
+            let damage = match read().await {
+                Err(error) if error.is_damage() => error,
+                result => return result,
+            };
+            match self.check().await {
+                // This is the marker, which no backup needs.
+                Err(error) if error.is_damage() => return Err(BackupError::Invalid(error.to_string())),
+                result => result?,
+            }
+            if is_repeated {
+                return Err(damage);
+            }
+            is_repeated = true;
+        }
     }
 
     /// Lists the series in order. Their new names are not verified.
@@ -173,6 +197,10 @@ impl<B: Bucket> Repository<B> {
 
     /// Returns the description of a backup.
     pub async fn manifest(&self, backup: &BackupName) -> Result<Manifest, BackupError> {
+        self.confirmed(|| self.read_manifest(backup)).await
+    }
+
+    async fn read_manifest(&self, backup: &BackupName) -> Result<Manifest, BackupError> {
         let name = backup.manifest();
         let key = self.key.as_ref();
         let bytes = self.bucket.get(&name).await?;
@@ -202,6 +230,10 @@ impl<B: Bucket> Repository<B> {
 
     /// Returns the index of a run. Following the previous runs always ends at position 0.
     pub async fn index(&self, series: &SeriesName, link: &Link) -> Result<Index, BackupError> {
+        self.confirmed(|| self.read_index(series, link)).await
+    }
+
+    async fn read_index(&self, series: &SeriesName, link: &Link) -> Result<Index, BackupError> {
         let name = format!("{}/index", series.run(link.run));
         let bytes = self.bucket.get(&name).await?;
         let index: Index = decode(&name, &bytes)?;
@@ -243,6 +275,15 @@ impl<B: Bucket> Repository<B> {
 
     /// Returns a chunk and the size of its object.
     pub(crate) async fn chunk(
+        &self,
+        series: &SeriesName,
+        id: ChunkId,
+        entry: ChunkEntry,
+    ) -> Result<(Chunk, u64), BackupError> {
+        self.confirmed(|| self.read_chunk(series, id, entry.clone())).await
+    }
+
+    async fn read_chunk(
         &self,
         series: &SeriesName,
         id: ChunkId,

@@ -3,6 +3,8 @@
 //! `golden` holds a plain and an encrypted target. `ASHLAR_WRITE_GOLDEN=1` regenerates them; use it only for a format
 //! version that has not been released.
 
+mod damage;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
