@@ -182,6 +182,16 @@ groups:
           summary: 'The backups or the restore of {{ $labels.object }} are failing or late'
           runbook_url: docs/runbooks/AshlarBackupBehind.md
 
+      - alert: AshlarBackupDamaged
+        expr: >-
+          max by (cluster, object)
+          (object:ashlar_condition:present{kind=~"BackupDamaged|BackupUnverified|RestoreIncomplete"})
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: 'Backups of {{ $labels.object }} are damaged or unverified, or its restore has skipped damage'
+          runbook_url: docs/runbooks/AshlarBackupDamaged.md
+
   - name: ashlar-control
     rules:
       - alert: AshlarNoLeader
@@ -233,6 +243,7 @@ groups:
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
           kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)",
+          kind!~"Backup(Damaged|Unverified)|RestoreIncomplete",
           kind!~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"} > 0
         for: 15m
         labels: { severity: ticket }

@@ -386,6 +386,24 @@ tests:
               summary: 'pool b/fast is running out of space for snapshots'
               runbook_url: docs/runbooks/AshlarSnapshotSpaceLow.md
 
+  - name: AshlarBackupDamaged
+    interval: 1m
+    input_series:
+      - series: 'ashlar_health_condition{cluster="main", instance="a", kind="BackupDamaged", object="volume db"}'
+        values: '_x11 1x30'
+      - series: 'ashlar_health_conditions{cluster="main", instance="a", kind="BackupDamaged", severity="warning"}'
+        values: '0x10 1x30'
+    alert_rule_test:
+      - { alertname: AshlarBackupDamaged, eval_time: 25m }
+      - { alertname: AshlarHealthWarning, eval_time: 30m }
+      - alertname: AshlarBackupDamaged
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { cluster: main, object: 'volume db', severity: ticket }
+            exp_annotations:
+              summary: 'Backups of volume db are damaged or unverified, or its restore has skipped damage'
+              runbook_url: docs/runbooks/AshlarBackupDamaged.md
+
   - name: AshlarBackupBehind
     interval: 1m
     input_series:

@@ -157,6 +157,22 @@ export default board(
         span: 12,
       }),
       graphPanel({
+        title: 'Damaged backups',
+        description: 'Backups that need a missing or altered object. They cannot be restored in full.',
+        unit: 'short',
+        queries: { '{{target}}': 'max by (target) (ashlar_volume_damaged_backups)' },
+        span: 12,
+      }),
+      graphPanel({
+        title: 'Time since the last verification',
+        description: 'Empty until the first scheduled verification. It should stay below two of its intervals.',
+        unit: 's',
+        queries: {
+          '{{target}}': 'time() - max by (target) (ashlar_volume_last_backup_verification_timestamp_seconds > 0)',
+        },
+        span: 12,
+      }),
+      graphPanel({
         title: 'Standby lag',
         description: 'Age of the contents that a promotion of this standby would give.',
         unit: 's',

@@ -475,6 +475,12 @@ bugs! {
     DeleteBackupInUse = "B4",
     /// A volume's record does not say that it is backed up.
     ForgetBackupTargets = "B5",
+    /// A backup extends a chain without checking that its objects exist.
+    ExtendUncheckedChain = "B18",
+    /// A scheduled verification ends at the start of the newest chain.
+    VerifyOnlyNewestChain = "B18",
+    /// A restore that skips a damaged chunk leaves the data of earlier backups in its range.
+    KeepOlderDataInLostRange = "B18",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// A resize does not add the new space to the provisioned bytes of its pools.

@@ -275,6 +275,9 @@ impl Run {
                 if random.one_in(4) {
                     cluster.disturb_bucket(random);
                 }
+                if random.one_in(8) {
+                    operator.act_on_damage(random);
+                }
                 operator.act_on_backups(random);
                 let head_start_ms = *random.pick(&[20, 400, 800]);
                 cluster.world.sleep(Duration::from_millis(random.below(head_start_ms))).await;

@@ -125,7 +125,7 @@ fn standby_in_another_cluster_follows_encrypted_backups_in_s3() {
 }
 
 #[test]
-fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
+fn damaged_backup_is_restored_only_on_request_and_the_next_one_is_full() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut random = Random::new(1);
     let site = Site::start(directory.path());
@@ -149,7 +149,7 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     fs::write(&chunk, &bytes).expect("write chunk");
     expect_error(&mut export(directory.path(), "db out.raw --from target"), 1, "altered");
     assert!(!directory.path().join("out.raw").exists());
-    site.run("backup restore db@second broken --allow-any-host --no-wait");
+    expect_error(&mut site.command("backup restore db@second broken --allow-any-host"), 1, "--skip-damaged");
     site.wait_for_output("cluster check", "RestoreFailing");
     expect_error(&mut site.command("volume export broken out.raw"), 5, "is being restored");
     site.run("volume delete broken --yes");
@@ -157,12 +157,33 @@ fn damaged_backup_is_never_restored_and_the_next_one_is_full() {
     assert_eq!(site.run("backup list").matches("damaged").count(), 2);
     site.wait_for_output("cluster check", "db@first in target local is damaged");
 
+    // The only chunk of the full backup covers all but the block that the second one has.
+    let mut intact = vec![0; 8 * MIB];
+    intact[4 * MIB..][..4096].fill(1);
+    expect_error(
+        &mut export(directory.path(), "db part.raw --from target --skip-damaged"),
+        7,
+        "all the rest",
+    );
+    assert!(fs::read(directory.path().join("part.raw")).expect("read image") == intact);
+    expect_error(
+        &mut site.command("backup restore db part --allow-any-host --skip-damaged"),
+        7,
+        "all the rest",
+    );
+    assert!(site.cluster.read("part") == intact);
+    assert!(site.run("volume show part").contains(&(4 * MIB + 4096).to_string()));
+    site.wait_for_output("cluster check", "RestoreIncomplete");
+    site.run("volume acknowledge-damage part");
+    assert!(!site.run("volume show part").contains("zeroed"));
+
     assert!(site.run("backup create third db").contains("full"));
     site.run("backup restore db copy --allow-any-host");
     assert!(site.cluster.read("copy") == contents);
     bytes[1000] ^= 1;
     fs::write(&chunk, bytes).expect("repair chunk");
     site.run("backup verify db@first");
+    assert!(site.run("backup show db@first").contains(" s ago"));
     assert_eq!(site.run("backup list").matches("damaged").count(), 1);
     for name in ["second", "third", "first"] {
         site.run(&format!("backup delete db@{name} --yes"));

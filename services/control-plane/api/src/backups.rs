@@ -140,6 +140,15 @@ impl BackupService for Api {
         Ok(Response::new(v1::DismissStoppedBackupsResponse {}))
     }
 
+    async fn acknowledge_restore_damage(
+        &self,
+        request: Request<v1::AcknowledgeRestoreDamageRequest>,
+    ) -> Reply<v1::AcknowledgeRestoreDamageResponse> {
+        let name = request.into_inner().name;
+        self.transfers.call(async move |workflows| workflows.acknowledge_unrestored(&name).await).await?;
+        Ok(Response::new(v1::AcknowledgeRestoreDamageResponse {}))
+    }
+
     async fn promote_standby(
         &self,
         request: Request<v1::PromoteStandbyRequest>,

@@ -186,6 +186,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         thick_snapshots: volume.history.next_provisioning() == state::Provisioning::Thick,
         reverting_to: revert_target.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
         population: ashlar_workflows::backup::catalog::population(volume),
+        unrestored: volume.history.unrestored.as_ref().map(ashlar_workflows::backup::catalog::unrestored),
         encrypted: volume.encryption.is_some(),
         master_key_id: volume
             .encryption

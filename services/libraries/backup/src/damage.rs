@@ -124,7 +124,11 @@ impl<B: Bucket> Repository<B> {
             first_position = head.run.position + 1;
             earlier_bytes = *chain_bytes;
         }
-        Ok(None)
+        // The next index will have the digest of this one.
+        match self.index(series, &last.head).await {
+            Ok(_) => Ok(None),
+            Err(error) => Damage::from_error(&error).map(Some).ok_or(error),
+        }
     }
 
     /// Returns the runs that a series has objects of.

@@ -23,11 +23,11 @@
 mod bucket;
 mod chunk;
 mod collection;
+mod damage;
 mod directory;
 mod error;
 mod key;
 mod lookup;
-mod damage;
 mod lost_ranges;
 mod merge;
 mod metadata;

@@ -82,11 +82,12 @@ impl<B: Bucket> Repository<B> {
         self.check().await?;
         let earlier =
             runs.range(RunId { chain, position: 0, attempt: 0 }..RunId { chain, position, attempt: 0 });
+        let is_continued = earlier.clone().any(|run| run.attempt == attempt);
         // Of the runs at one position, that of the latest attempt was committed.
         for &run in earlier.rev().filter(|run| run.attempt <= attempt) {
             let is_same_backup = run.attempt == attempt;
-            if !is_same_backup && (run.position + 1 < position || runs.contains(&RunId { attempt, ..run })) {
-                break;
+            if !is_same_backup && (is_continued || run.position + 1 < position) {
+                continue;
             }
             match self.unreferenced_index(series, run).await {
                 Ok((link, index)) if is_same_backup => {

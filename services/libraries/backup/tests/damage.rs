@@ -12,7 +12,8 @@ use futures_util::TryStreamExt as _;
 
 use super::{KEY, Target, backup, files, open, put_run, put_sample, series, write};
 
-/// The runs of three backups of 8 blocks: the attempt, the first block, and the blocks of each chunk. A dot is unchanged.
+/// The runs of three backups of 8 blocks: the attempt, the first block, and the blocks of each chunk.
+/// A dot is a block that has not changed.
 const RUNS: [(u64, u64, &[&str]); 7] = [
     (1, 0, &["aa"]),
     (1, 2, &["aa", "aa"]),

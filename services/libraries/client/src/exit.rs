@@ -19,6 +19,8 @@ pub enum Exit {
     Precondition = 5,
     /// The server is unreachable or timed out.
     Unavailable = 6,
+    /// The operation has finished, but has left out data that it could not read.
+    Partial = 7,
 }
 
 /// A command error: the action that failed, the cause, and an optional hint.

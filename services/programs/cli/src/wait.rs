@@ -9,6 +9,7 @@ use ashlar_client::units::parse_duration;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::readiness::Readiness;
 use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::Operation;
 use clap::Args;
 use tonic::Status;
 
@@ -92,11 +93,22 @@ impl WaitArgs {
 
     /// Shows the progress of the operation with a resource name until it ends. Only an explicit timeout limits that.
     pub(crate) fn for_operation(&self, action: &str, label: &'static str, name: &str) -> Outcome {
+        self.for_operation_unless(action, label, name, |_| false)
+    }
+
+    /// Like [`Self::for_operation`], but also returns once the operation `is_stuck`.
+    pub(crate) fn for_operation_unless(
+        &self,
+        action: &str,
+        label: &'static str,
+        name: &str,
+        is_stuck: impl Fn(&Operation) -> bool,
+    ) -> Outcome {
         let start = Instant::now();
         let is_late = Cell::new(false);
         let node = ApiArgs { timeout: self.timeout().max(CALL_TIMEOUT_MIN), ..self.per_request() };
         operation::wait(&node, action, label, |operation| {
-            if operation.name != name {
+            if operation.name != name || is_stuck(operation) {
                 return false;
             }
             // Reporting no match ends the wait.

@@ -37,7 +37,7 @@ impl Cluster {
     fn change_object(&self, name: &str, bytes: Option<Vec<u8>>) {
         self.simulation.note(format!("bucket: {} {name}", if bytes.is_some() { "put" } else { "delete" }));
         let mut objects = self.backups.store.objects.borrow_mut();
-        if objects.get(name) != bytes.as_ref()
+        if self.backups.store.originals.borrow().get(name).or(objects.get(name)) != bytes.as_ref()
             && let Some(backup) = self.backups.model.borrow().user_of(name)
         {
             self.simulation
@@ -53,7 +53,7 @@ impl Cluster {
 /// A connection to the store.
 pub(crate) struct SimBucket {
     pub(super) cluster: Rc<Cluster>,
-    /// Set for a checker, whose requests neither wait nor fail. Receives the names of the objects that it reads.
+    /// Set for a checker, whose requests neither wait, fail nor see damage. Receives the names that it reads.
     pub(super) reads: Option<Rc<RefCell<BTreeSet<String>>>>,
 }
 
@@ -119,6 +119,9 @@ impl Bucket for SimBucket {
         let name = name.to_owned();
         if let Some(reads) = &self.reads {
             reads.borrow_mut().insert(name.clone());
+            if let Some(original) = self.cluster.backups.store.originals.borrow().get(&name) {
+                return Ok(original.clone());
+            }
         }
         let get = move |cluster: &Cluster| {
             cluster.backups.store.objects.borrow().get(&name).cloned().ok_or(BackupError::Missing(name))

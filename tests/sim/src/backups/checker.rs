@@ -66,7 +66,8 @@ impl Cluster {
                 let Some(contents) = model.populating.remove(&id) else { return };
                 let is_import = matches!(contents, Contents::Image(_));
                 self.simulation.cover(if is_import { "imports" } else { "restores" });
-                return set_contents(&contents, &snapshots, head);
+                set_contents(&contents, &snapshots, head);
+                return self.observe_unrestored(volume, head);
             }
         };
         if history.before_restore().is_some() {
@@ -137,6 +138,7 @@ impl Cluster {
             }
             backup.is_deleted = is_deleted;
         }
+        self.observe_damage(&versioned.state, &mut model);
     }
 
     /// Restores a backup and compares it with its snapshot. Returns the objects that it needs, and its contents.

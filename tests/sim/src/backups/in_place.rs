@@ -28,6 +28,7 @@ impl Operator {
         let request = RestoreBackupInPlaceRequest {
             source: format!("backupTargets/{TARGET}/backups/{backup}"),
             volume: format!("volumes/{volume}"),
+            skip_damaged: false,
         };
         let started = self.on_node(async move |workflows| workflows.restore_in_place(&request).await).await;
         let world = &self.cluster.world;

@@ -8,12 +8,14 @@
 //! | `policies` | policies and their groups |
 //! | `operations` | random requests, and the final check for leaked objects |
 //! | `remedies` | forced recoveries, and the check that backups equal their volumes after all remedies |
+//! | `damage` | lost and altered objects, which must be found, and never be made up |
 //! | `in_place` | restores into existing volumes |
 //! | `steps` | backups in scripts |
 
 mod bucket;
 mod checker;
 mod client;
+mod damage;
 mod in_place;
 mod model;
 mod operations;
@@ -28,6 +30,7 @@ use ashlar_backup::Key;
 use ashlar_workflows::backup::BackupLimits;
 
 pub(crate) use self::client::run_jobs;
+pub(crate) use self::damage::Harm;
 
 /// The name of the only target.
 const TARGET: &str = "bucket";

@@ -52,6 +52,8 @@ pub(super) struct BackupModel {
     pub(super) completed: BTreeMap<BackupName, Completed>,
     /// The UIDs of the backups that the operator has asked to delete. Only a policy may delete others.
     pub(super) unwanted: BTreeSet<String>,
+    /// The objects that were lost or truncated when each backup was requested, by series and number.
+    pub(super) lost_before: BTreeMap<(Uuid, u64), BTreeSet<String>>,
     /// The image of each import, by volume name.
     pub(super) imports: BTreeMap<String, Image>,
     pub(super) populating: BTreeMap<VolumeId, Contents>,

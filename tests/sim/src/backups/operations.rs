@@ -129,7 +129,7 @@ impl Operator {
                 let source = resource_name(&random.pick(&existing).uid());
                 let volume = Some(new_volume(random));
                 let poll_seconds = u32::from(!random.one_in(3));
-                let request = RestoreBackupRequest { source, volume, poll_seconds };
+                let request = RestoreBackupRequest { source, volume, poll_seconds, skip_damaged: false };
                 self.spawn_on_node(format!("restore {}", request.source), async |workflows| {
                     workflows.restore_backup(request).await
                 });
@@ -267,7 +267,7 @@ impl Operator {
         for (key, series) in &state.backups.series {
             let complete = if deletes_all { state.backups.of(series.id).next() } else { None };
             let failed = series.failed.as_ref().map(|(number, ..)| *number);
-            let unwanted = complete.map(|(number, _)| number).or(failed);
+            let unwanted = complete.map(|(number, _)| number).or(failed).or(series.damaged.first().copied());
             let key = key.clone();
             let id = series.id;
             let problem = Some(format!("{series:?}"));
@@ -290,7 +290,7 @@ impl Operator {
         None
     }
 
-    /// Promotes a standby, and deletes a volume whose client or backup is gone.
+    /// Promotes a standby, and deletes a volume whose client is gone, or whose backup is gone or damaged.
     async fn end_population(&self, volume: VolumeId, population: &Population) {
         let Population::Restore(restore) = population else {
             self.delete_volume(volume).await;
@@ -298,6 +298,7 @@ impl Operator {
         };
         let is_goal = |name: &BackupName| {
             SeriesId(name.series.id) == restore.series
+                && !self.cluster.is_damaged(name)
                 && restore.goal.as_ref().is_some_and(|goal| goal.number == name.number)
         };
         if restore.reached.is_some() {
@@ -312,7 +313,7 @@ impl Operator {
 }
 
 impl Harness {
-    async fn end_jobs(&self, deletes_all: bool) -> Result<(), String> {
+    pub(super) async fn end_jobs(&self, deletes_all: bool) -> Result<(), String> {
         let cluster = &self.cluster;
         let mut last = String::new();
         let ended = async {
@@ -335,6 +336,7 @@ impl Harness {
         self.resume_backups().await?;
         self.compare_backups_with_volumes().await?;
         self.end_jobs(false).await?;
+        self.finish_damage().await?;
         self.end_jobs(random.one_in(4)).await?;
         let own = BTreeSet::from_iter(cluster.state().backups.series.values().map(|series| series.id.0));
         let has_disowned = cluster.versioned_state().revision.incarnation > 1
@@ -379,7 +381,12 @@ impl Harness {
         );
         objects
             .keys()
-            .find(|name| name.contains('/') && model.user_of(name).is_none() && !kept.contains(name))
+            .find(|name| {
+                name.contains('/')
+                    && model.user_of(name).is_none()
+                    && !kept.contains(name)
+                    && !self.cluster.may_be_uncollectable(name)
+            })
             .cloned()
     }
 }

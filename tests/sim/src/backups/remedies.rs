@@ -76,8 +76,12 @@ impl Operator {
     pub(crate) async fn restore(&self, backup: &BackupName, poll_seconds: u32) -> Option<VolumeId> {
         let volume =
             CreateVolumeRequest { replica_count: 2, ..new_volume(&mut self.cluster.simulation.random()) };
-        let request =
-            RestoreBackupRequest { source: resource_name(&backup.uid()), volume: Some(volume), poll_seconds };
+        let request = RestoreBackupRequest {
+            source: resource_name(&backup.uid()),
+            volume: Some(volume),
+            poll_seconds,
+            skip_damaged: false,
+        };
         self.on_node(async |workflows| workflows.restore_backup(request).await).await
     }
 

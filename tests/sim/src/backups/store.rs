@@ -18,6 +18,8 @@ pub(super) enum Fault {
 #[derive(Default)]
 pub(super) struct Store {
     pub(super) objects: RefCell<BTreeMap<String, Vec<u8>>>,
+    /// The contents with which the objects were written that have since been lost or altered.
+    pub(super) originals: RefCell<BTreeMap<String, Vec<u8>>>,
     /// The current fault and its end.
     pub(super) fault: Cell<Option<(Fault, Instant)>>,
     pub(super) requests: Cell<u64>,

@@ -1,6 +1,7 @@
 //! Scripted runs. A script drives a cluster with one volume into a specific situation, whatever the seed, which only
 //! varies the timing. Afterwards all faults are cleared, and the final checks of a random run apply.
 
+mod backup_damage;
 mod backups;
 mod capacity;
 mod clone_spread;
@@ -226,6 +227,9 @@ scripts! {
     recovery::mark_node_lost: BUSY_PAIR,
     recovery::forced_promotion: PAIR,
     recovery::recover_from_drives: BUSY_PAIR,
+    backup_damage::lost_object_starts_a_new_chain: FAMILY,
+    backup_damage::verification_finds_an_altered_object: FAMILY,
+    backup_damage::restore_skips_a_damaged_chunk: FAMILY,
     backups::backup_writes_fail: Setup { slabs: FAMILY.slabs, ..MIRROR },
     backups::unreadable_catalog_is_rewritten: Setup { slabs: FAMILY.slabs, ..MIRROR },
     backups::state_outgrows_backup: Setup { slabs: FAMILY.slabs, ..MIRROR },

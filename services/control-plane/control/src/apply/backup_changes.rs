@@ -1,7 +1,10 @@
 //! Dispatches the commands on backups, restores and imports.
 
 use super::backups::{BackupRequest, find_target, remove_target, set_target, start, update_series};
-use super::{Rejection, backup_notes, backup_space, old_schedules, policies, population, restore_in_place};
+use super::{
+    Rejection, backup_damage, backup_notes, backup_space, old_schedules, policies, population,
+    restore_in_place,
+};
 use crate::command::BackupChange;
 use crate::state::{BackupTarget, State};
 
@@ -13,6 +16,12 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             let limited =
                 BackupTarget { bandwidth_limit: *bytes_per_second, ..find_target(state, target)?.clone() };
             state.backups.targets.insert(target.clone(), limited);
+            Ok(())
+        }
+        BackupChange::SetVerifyInterval { target, interval_s } => {
+            let changed =
+                BackupTarget { verify_interval_s: Some(*interval_s), ..find_target(state, target)?.clone() };
+            state.backups.targets.insert(target.clone(), changed);
             Ok(())
         }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
@@ -34,6 +43,9 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
         BackupChange::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
         BackupChange::UpdateRestore { volume, epoch, old, new } => {
             population::update(state, *volume, *epoch, old, new)
+        }
+        BackupChange::AcknowledgeUnrestored { volume } => {
+            backup_damage::acknowledge_unrestored(state, *volume)
         }
         BackupChange::FinishPopulation { volume, epoch } => population::finish(state, *volume, *epoch),
         BackupChange::DismissStopped { volume } => backup_notes::dismiss(state, *volume),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::records::invalid;
-use super::{Rejection, encryption, old_schedules, policies, snapshots};
+use super::{Rejection, backup_damage, encryption, old_schedules, policies, snapshots};
 use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
@@ -170,6 +170,7 @@ pub(super) fn start(
             group_size,
             schedule: schedule.cloned(),
             upload: None,
+            verified_ms: None,
         },
         is_claimed: false,
         block_size: volume.block_size,
@@ -255,7 +256,7 @@ fn abandon_attempt(series: &mut Series) {
     }
 }
 
-fn remove_pending(series: &mut Series, number: u64) -> Option<VolumeBackup> {
+pub(super) fn remove_pending(series: &mut Series, number: u64) -> Option<VolumeBackup> {
     let position = series.pending.iter().position(|pending| pending.number == number)?;
     if position == 0 {
         abandon_attempt(series);
@@ -264,7 +265,7 @@ fn remove_pending(series: &mut Series, number: u64) -> Option<VolumeBackup> {
     Some(series.pending.remove(position).backup)
 }
 
-fn abandon_chain(series: &mut Series, chain: u64) {
+pub(super) fn abandon_chain(series: &mut Series, chain: u64) {
     series.parent.take_if(|parent| parent.chain.head.chain == chain);
     if series.pending.first().and_then(|first| first.backup.head()).is_some_and(|head| head.chain == chain) {
         abandon_attempt(series);
@@ -324,13 +325,20 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
             }
             series.garbage_revision.advance();
         }
+        SeriesChange::RecordDamage { number, part, cause } => {
+            backup_damage::record(state, series, *number, *part, cause)
+        }
+        SeriesChange::RecordVerified { numbers, time_ms } => {
+            backup_damage::record_verified(state, series, numbers, *time_ms)
+        }
+        SeriesChange::SetVerification { verification } => series.verification = Some(verification.clone()),
         SeriesChange::MarkDamaged { number, position } => {
             let head = state.backups.complete.get(&(series.id, *number)).and_then(VolumeBackup::head);
             let chain = head.ok_or_else(|| not_found(number))?.chain;
-            let needs_run =
-                |head: &RunLink| head.chain == chain && position.is_some_and(|at| head.position >= at);
-            let others = state.backups.of(series.id).filter(|(_, other)| other.head().is_some_and(needs_run));
-            series.damaged.extend(others.map(|(other, _)| other).chain([*number]));
+            if let Some(position) = position {
+                backup_damage::mark_dependents(state, series, chain, *position);
+            }
+            series.damaged.insert(*number);
             abandon_chain(series, chain);
         }
         SeriesChange::MarkIntact { number } => {
@@ -357,6 +365,9 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
         }
     }
     series.damaged.retain(|number| state.backups.complete.contains_key(&(series.id, *number)));
+    if series.damaged.is_empty() {
+        series.damage_cause = None;
+    }
     // A chain is not worth extending once all its backups are deleted.
     let has_backup_in = |chain: u64| {
         state.backups.all_of(series).any(|(_, backup)| backup.head().is_some_and(|head| head.chain == chain))

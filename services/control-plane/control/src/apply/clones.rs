@@ -263,6 +263,7 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         volume.history.reverting = None;
         volume.history.next_placement = None;
         volume.history.population = None;
+        volume.history.unrestored = None;
         volume.history.schedules.clear();
         volume.history.policies.clear();
         volume.hosts.clear();

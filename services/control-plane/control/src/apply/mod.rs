@@ -3,6 +3,7 @@
 mod adoption;
 mod alterations;
 mod backup_changes;
+mod backup_damage;
 mod backup_notes;
 mod backup_space;
 mod backups;

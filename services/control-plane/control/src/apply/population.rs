@@ -123,6 +123,7 @@ pub(super) fn finish(state: &mut State, id: VolumeId, epoch: PrimaryEpoch) -> Re
 pub(super) fn admit_hosts(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let Some(Population::Restore(restore)) = volume.history.population.take() else { return };
+    volume.history.unrestored = restore.unrestored.filter(|unrestored| !unrestored.ranges.is_empty());
     let (reached, snapshot) = restore.reached.unzip();
     let filesystem = reached.or(restore.goal).and_then(|goal| goal.filesystem);
     volume.format = filesystem.map(|filesystem| Format { filesystem, is_done: true });

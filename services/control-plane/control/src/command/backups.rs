@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{PoolId, SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    BackupTarget, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob, SeriesKey,
-    SnapshotRef, Upload,
+    BackupTarget, DamagedPart, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob,
+    SeriesKey, SnapshotRef, Upload, Verification,
 };
 
 /// A change to backups or their targets, or to a volume that is being populated.
@@ -29,6 +29,13 @@ pub enum BackupChange {
         target: String,
         /// `None` removes the limit.
         bytes_per_second: Option<NonZeroU64>,
+    },
+    /// Changes how often the backups in a target are verified, and leaves its secrets alone.
+    SetVerifyInterval {
+        /// The name of the target.
+        target: String,
+        /// 0 turns the verification off.
+        interval_s: u32,
     },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
@@ -94,6 +101,8 @@ pub enum BackupChange {
         /// The new state.
         new: Box<Restore>,
     },
+    /// Forgets the ranges that the restore of a volume has left out.
+    AcknowledgeUnrestored { volume: VolumeId },
     /// Ends an import or restore whose data is durable, and admits hosts.
     FinishPopulation {
         volume: VolumeId,
@@ -120,6 +129,7 @@ impl BackupChange {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
             Self::DismissStopped { .. } | Self::LimitBandwidth { .. } => true,
+            Self::SetVerifyInterval { .. } | Self::AcknowledgeUnrestored { .. } => true,
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
             Self::Start { schedule, .. } => schedule.is_some(),
             Self::RemoveTarget { .. }
@@ -167,7 +177,23 @@ pub enum SeriesChange {
         /// The backup.
         number: u64,
     },
-    /// Records that a complete backup is damaged. The next one is full if it would extend that chain.
+    /// Marks the backups that need a missing or altered object. No further backup will depend on it.
+    RecordDamage {
+        /// The complete or pending backup that was being read. If it is gone, the object may have been garbage.
+        number: u64,
+        part: DamagedPart,
+        /// Names the object.
+        cause: String,
+    },
+    /// Records that all objects of some complete backups were intact.
+    RecordVerified {
+        numbers: Vec<u64>,
+        /// In milliseconds since the Unix epoch.
+        time_ms: u64,
+    },
+    /// Records the progress of the scheduled verification. That of any node is valid, however late it arrives.
+    SetVerification { verification: Verification },
+    /// The form of [`Self::RecordDamage`] in logs of version 0.4.
     MarkDamaged {
         /// The backup.
         number: u64,

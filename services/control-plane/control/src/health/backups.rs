@@ -42,14 +42,6 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
             cause,
             "remove the cause, and make another backup or delete this one",
         ));
-    } else if let Some(backup) =
-        series.damaged.first().and_then(|number| view.state.backups.complete.get(&(series.id, *number)))
-    {
-        found.push(Kind::BackupFailing.on(
-            object(),
-            format!("backup {volume}@{} in target {target} is damaged", backup.name),
-            "make another backup, and delete those that `ashlar backup list` shows as damaged",
-        ));
     }
 }
 

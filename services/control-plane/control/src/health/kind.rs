@@ -141,8 +141,14 @@ kinds! {
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones are refused.
     CloneCountHigh: Warning,
-    /// A backup cannot be started or uploaded, has failed, or is damaged. Or deleted ones cannot be removed.
+    /// A backup cannot be started or uploaded, or has failed. Or deleted ones cannot be removed.
     BackupFailing: Warning,
+    /// An object that a backup needs is missing or altered. Clears when all such backups are deleted or verify again.
+    BackupDamaged: Warning,
+    /// The scheduled verification of a volume's backups is failing, or has not finished for two intervals.
+    BackupUnverified: Warning,
+    /// A restore has skipped damaged objects, so parts of the volume are zero. Clears when that is acknowledged.
+    RestoreIncomplete: Warning,
     /// A backup that a policy or schedule owes a volume is not complete when the next one is due, or after a day.
     BackupOverdue: Warning,
     /// A volume was backed up before the control plane was recovered, which has lost its target.
@@ -207,6 +213,9 @@ impl Kind {
             | Self::SnapshotSpaceLow
             | Self::SnapshotIndexLarge
             | Self::BackupFailing
+            | Self::BackupDamaged
+            | Self::BackupUnverified
+            | Self::RestoreIncomplete
             | Self::BackupOverdue
             | Self::BackupsStopped
             | Self::SnapshotOverdue

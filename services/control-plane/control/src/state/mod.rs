@@ -3,6 +3,7 @@
 mod admission;
 mod adoption;
 mod background;
+mod backup_damage;
 mod backup_job;
 mod cache;
 mod condition;
@@ -55,6 +56,7 @@ use crate::revision::StateRevision;
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
 pub use background::BackgroundPriority;
+pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
 pub use backup_job::{JobFailure, RunLink};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
@@ -191,7 +193,7 @@ pub struct State {
 impl State {
     /// See [`is_injected`].
     #[inline(always)]
-    pub(crate) fn has_bug(&self, bug: Bug) -> bool {
+    pub fn has_bug(&self, bug: Bug) -> bool {
         is_injected(self.bugs, bug)
     }
 

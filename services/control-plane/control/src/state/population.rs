@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{JobFailure, RunLink};
+use super::{JobFailure, RunLink, Unrestored};
 use crate::ids::{SeriesId, SnapshotId};
 
 /// Why a volume admits no host yet.
@@ -44,6 +44,9 @@ pub struct Restore {
     /// For a restore in place, the snapshot that has the volume's previous contents (BACKUP B17).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<SnapshotId>,
+    /// Set if the restore skips damaged objects. It then has what they have cost so far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unrestored: Option<Unrestored>,
     /// The error of the last attempt.
     pub failure: Option<JobFailure>,
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Format, PlacementSettings, Population, Schedule};
+use super::{Assignment, Format, PlacementSettings, Population, Schedule, Unrestored};
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 
@@ -76,6 +76,9 @@ pub struct History {
     /// Set until the volume has its initial contents, and during a restore in place.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub population: Option<Population>,
+    /// What the last restore has left out, until an operator acknowledges it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unrestored: Option<Unrestored>,
     /// The snapshot schedules of version 0.4 by name, until the upgrade is finalized.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub schedules: BTreeMap<String, Schedule>,

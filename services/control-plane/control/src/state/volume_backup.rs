@@ -8,7 +8,10 @@ use std::num::NonZeroU64;
 use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
 
-use super::{BlockSize, JobFailure, RunLink, Schedule, Secret, SnapshotRef, Table};
+use super::{
+    BlockSize, JobFailure, RunLink, Schedule, Secret, SnapshotRef, Table, VERIFY_INTERVAL_DEFAULT_S,
+    Verification,
+};
 use crate::ids::{SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
 
@@ -46,6 +49,9 @@ pub struct BackupTarget {
     pub ca_certificates: Option<String>,
     /// Whether the cluster may only restore from it.
     pub is_read_only: bool,
+    /// The seconds between two verifications of each object, or 0 for none. `None` selects the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verify_interval_s: Option<u32>,
     /// The fingerprint of the encryption key, if there is one.
     pub key_id: Option<String>,
     /// `None` if they are wrapped, and after a restore of the control plane, whose backups omit secrets.
@@ -113,9 +119,15 @@ pub struct Series {
     pub parent: Option<Parent>,
     /// The number of the newest backup that has failed for good, and that backup, until a later one completes.
     pub failed: Option<(u64, VolumeBackup, JobFailure)>,
-    /// The numbers of the complete backups in which a verification has found damage.
+    /// The numbers of the complete backups that need a missing or altered object.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged: BTreeSet<u64>,
+    /// What was found last, while any backup is damaged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage_cause: Option<String>,
+    /// `None` until a node has noticed the first complete backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<Verification>,
     /// The schedules of version 0.4 by name, until the upgrade is finalized.
     pub schedules: BTreeMap<String, Schedule>,
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
@@ -188,6 +200,9 @@ pub struct VolumeBackup {
     pub schedule: Option<String>,
     /// `None` until the first run is committed.
     pub upload: Option<Upload>,
+    /// When all that it needs was last found intact, in milliseconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_ms: Option<u64>,
 }
 
 /// A backup that is not complete, with everything else that its manifest will have (BACKUP B2).
@@ -245,6 +260,8 @@ impl Series {
             parent: None,
             failed: None,
             damaged: BTreeSet::new(),
+            damage_cause: None,
+            verification: None,
             schedules: BTreeMap::new(),
             covered_ms: now_ms,
             garbage_revision: GarbageRevision::ZERO,
@@ -264,6 +281,21 @@ impl Backups {
     /// Returns the complete backups of a series with their numbers, oldest first.
     pub fn of(&self, series: SeriesId) -> impl DoubleEndedIterator<Item = (u64, &VolumeBackup)> {
         self.complete.range((series, 0)..=(series, u64::MAX)).map(|((_, number), backup)| (*number, backup))
+    }
+
+    /// Like [`Self::of`], without those that are known to be damaged.
+    pub fn intact_of<'a>(
+        &'a self,
+        series: &'a Series,
+    ) -> impl DoubleEndedIterator<Item = (u64, &'a VolumeBackup)> {
+        self.of(series.id).filter(|(number, _)| !series.damaged.contains(number))
+    }
+
+    /// Returns the time between two verifications of a series, unless they are off or it has nothing to verify.
+    pub fn verify_interval_ms(&self, key: &SeriesKey, series: &Series) -> Option<u64> {
+        let interval_s =
+            self.targets.get(&key.target)?.verify_interval_s.unwrap_or(VERIFY_INTERVAL_DEFAULT_S);
+        (interval_s > 0 && self.intact_of(series).next().is_some()).then(|| u64::from(interval_s) * 1000)
     }
 
     /// Returns the complete backups of a series, and then the pending ones.

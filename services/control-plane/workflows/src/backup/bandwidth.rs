@@ -6,9 +6,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use ashlar_backup::Repository;
+use ashlar_control::ids::NodeId;
 use ashlar_control::state::State;
 use ashlar_volume::task::until;
 
+use super::verification::verifying_nodes;
 use crate::client::{DataClient, Workflows};
 
 /// Time between two updates of the share of a running job.
@@ -18,9 +20,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 const BURSTS_PER_SECOND: u64 = 4;
 const BURST_BYTES_MIN: u64 = 1 << 20;
 
-/// Returns the bytes per second for each node that has an upload or a restore in the target.
-pub(super) fn node_share(state: &State, target: &str) -> Option<NonZeroU64> {
-    let limit = state.backups.targets.get(target)?.bandwidth_limit?;
+/// Returns the nodes that have an upload or a restore in the target.
+pub(super) fn transferring_nodes(state: &State, target: &str) -> BTreeSet<NodeId> {
     let series = state.backups.series.iter();
     let uploading = series.filter(|(key, series)| key.target == target && !series.pending.is_empty());
     let uploading = uploading.filter_map(|(key, _)| state.volumes.get(&key.volume));
@@ -28,7 +29,16 @@ pub(super) fn node_share(state: &State, target: &str) -> Option<NonZeroU64> {
         volume.history.restore().is_some_and(|restore| restore.target == target && restore.goal.is_some())
     });
     let primaries = uploading.chain(restoring).filter_map(|volume| volume.primary);
-    let nodes = BTreeSet::from_iter(primaries.map(|primary| primary.node));
+    primaries.map(|primary| primary.node).collect()
+}
+
+/// Returns the bytes per second for each node that uses the target. Verifications yield to all transfers in it.
+pub(super) fn node_share(state: &State, target: &str) -> Option<NonZeroU64> {
+    let limit = state.backups.targets.get(target)?.bandwidth_limit?;
+    let mut nodes = transferring_nodes(state, target);
+    if nodes.is_empty() {
+        nodes = verifying_nodes(state, target);
+    }
     NonZeroU64::new(limit.get().div_ceil(nodes.len().max(1) as u64))
 }
 

@@ -8,7 +8,7 @@ use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{
     BackupTarget, BucketAddressing, JobFailure, Population, RestoreGoal, Series, SeriesJob, SeriesKey, State,
-    Volume, VolumeBackup,
+    Unrestored, VERIFY_INTERVAL_DEFAULT_S, Volume, VolumeBackup,
 };
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
@@ -16,6 +16,7 @@ use futures_util::{StreamExt as _, stream};
 use tonic::Status;
 use uuid::Uuid;
 
+use super::damage::own_series;
 use super::targets::select;
 use super::{SeriesRef, job_failure, series_name, target_status};
 use crate::client::{DataClient, Workflows};
@@ -49,6 +50,7 @@ pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
         }
         .into(),
         bandwidth_limit_bytes_per_second: target.bandwidth_limit.map_or(0, |limit| limit.get()),
+        verify_interval_seconds: Some(target.verify_interval_s.unwrap_or(VERIFY_INTERVAL_DEFAULT_S)),
         read_only: target.is_read_only,
         key_id: target.key_id.clone().unwrap_or_default(),
         secrets_lost: target.secrets.is_none() && target.wrapped_secrets.is_none(),
@@ -79,6 +81,17 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
         error_reason: reason,
         previous_snapshot: previous.map(|(_, snapshot)| snapshot.name.clone()).unwrap_or_default(),
     })
+}
+
+/// Converts what a restore has left out.
+pub fn unrestored(unrestored: &Unrestored) -> v1::UnrestoredRanges {
+    let ranges = unrestored.ranges.iter();
+    let ranges = ranges.map(|range| v1::ByteRange { offset: range.start, length: range.end - range.start });
+    v1::UnrestoredRanges {
+        backup: unrestored.backup.clone(),
+        ranges: ranges.collect(),
+        widened: unrestored.is_widened,
+    }
 }
 
 /// Returns the fields that own and foreign backups have in common.
@@ -143,6 +156,7 @@ impl<'a> OwnBackup<'a> {
             snapshot_uid: backup.snapshot.snapshot.to_string(),
             group_size: backup.group_size,
             schedule: backup.schedule.clone().unwrap_or_default(),
+            verify_time: backup.verified_ms.map(|time_ms| time(time_ms).into()),
             ..identify(&self.key.target, &self.name, self.failure)
         }
     }
@@ -315,7 +329,13 @@ impl<C: DataClient> Workflows<'_, C> {
             }
         };
         let repository = self.open_target(state, &target).await?;
-        let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;
+        let manifest = repository.manifest(&name).await;
+        if let Err(error) = &manifest
+            && let Some(series) = own_series(state, &target, SeriesId(name.series.id))
+        {
+            self.record_manifest_error(&series, name.number, error).await?;
+        }
+        let manifest = manifest.map_err(target_status(&target))?;
         Ok(StoredBackup { target, repository, name, manifest })
     }
 

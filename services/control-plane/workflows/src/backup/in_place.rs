@@ -12,6 +12,7 @@ use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use tonic::Status;
 
 use super::catalog::StoredBackup;
+use super::damage::admit_restore;
 use super::restore::restore_goal;
 use crate::client::{DataClient, Workflows};
 use crate::execution::rejection_status;
@@ -58,6 +59,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let volume = check_adopted(&state, id)?;
         state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
         check_fit(volume, &name, &manifest)?;
+        let unrestored = admit_restore(&state, &target, &name, request.skip_damaged)?;
         let previous = match volume.history.before_restore() {
             Some(kept) => kept,
             None => self.take_previous(id).await?,
@@ -73,6 +75,7 @@ impl<C: DataClient> Workflows<'_, C> {
             partial: None,
             applied_bytes: 0,
             is_blank: false,
+            unrestored,
             previous: Some(previous),
             failure: None,
         });

@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::permits::Permits;
+use super::verification::due_verifications;
 use super::{SeriesRef, job_failure, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 
@@ -36,6 +37,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
+/// The same limit for a verification, each attempt of which may pay for the download of a run.
+const VERIFY_BACKOFF_MAX: Duration = Duration::from_secs(900);
+
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
     /// Uploads the first pending backup.
@@ -44,6 +48,8 @@ enum Job {
     Collect { series: SeriesRef, abandoned_attempt: Option<u64> },
     /// Populates a volume in a primary epoch. A goal that a promotion sets makes it a new job, which starts at once.
     Restore { volume: VolumeId, epoch: PrimaryEpoch, has_goal: bool },
+    /// Takes the next step of a scheduled verification.
+    Verify { series: SeriesRef },
 }
 
 /// A job that is due on this node.
@@ -67,6 +73,20 @@ fn live_objects(state: &State, series: &Series) -> LiveObjects {
         heads: heads.into_iter().map(stored_link).collect(),
         open_attempt: if is_uploading { series.next_attempt - 1 } else { series.next_attempt },
         name_revision: series.garbage_revision.0,
+    }
+}
+
+/// Returns whether a job is moving data, or waiting for its turn to do so.
+fn is_transferring(state: &State, job: &Job) -> bool {
+    match job {
+        Job::Upload { series, .. } => {
+            series.find(state).is_ok_and(|series| !series.failures.contains_key(&SeriesJob::Upload))
+        }
+        Job::Restore { volume, .. } => {
+            let restore = state.volumes.get(volume).and_then(|volume| volume.history.restore());
+            restore.is_some_and(|restore| restore.goal.is_some() && restore.failure.is_none())
+        }
+        _ => false,
     }
 }
 
@@ -94,8 +114,11 @@ impl<C: DataClient> Workflows<'_, C> {
                     self.0.sleep(BACKOFF_MIN * 2).await;
                     continue;
                 };
-                let due = self.due_jobs(&state, node);
-                let mut delay = IDLE_INTERVAL;
+                let mut due = self.due_jobs(&state, node);
+                let is_busy = due.iter().any(|job| is_transferring(&state, job));
+                let verifications = due_verifications(&state, node, self.0.now_ms(), is_busy);
+                due.extend(verifications.series.into_iter().map(|series| Job::Verify { series }));
+                let mut delay = IDLE_INTERVAL.min(verifications.delay);
                 let now = self.0.now();
                 let mut before = std::mem::take(&mut slots);
                 for job in due {
@@ -195,13 +218,16 @@ impl<C: DataClient> Workflows<'_, C> {
             // The next attempt records it if this fails.
             let _ = self.record_failure(job, &status).await;
         }
-        slot.backoff.update(|backoff| (backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX));
+        let limit = if matches!(job, Job::Verify { .. }) { VERIFY_BACKOFF_MAX } else { BACKOFF_MAX };
+        slot.backoff.update(|backoff| (backoff * 2).clamp(BACKOFF_MIN, limit));
         slot.backoff.get()
     }
 
     async fn run_job(&self, job: &Job, permits: &Permits) -> Result<Duration, Status> {
         let target = match job {
-            Job::Upload { series, .. } | Job::Collect { series, .. } => series.key.target.clone(),
+            Job::Upload { series, .. } | Job::Collect { series, .. } | Job::Verify { series } => {
+                series.key.target.clone()
+            }
             Job::Restore { volume: id, .. } => {
                 let state = self.0.read_local().await?;
                 let restore = state.volumes.get(id).and_then(|volume| volume.history.restore());
@@ -222,6 +248,14 @@ impl<C: DataClient> Workflows<'_, C> {
                 let _permit = permits.transfer(&target, bugs).await;
                 let upload = Box::pin(self.upload(series, *number, &repository));
                 self.within_share(&target, &repository, upload).await?;
+            }
+            Job::Verify { series } => {
+                if let Some(repository) = Box::pin(self.begin_verification(series)).await? {
+                    drop(permit);
+                    let _permit = permits.verification().await;
+                    let step = Box::pin(self.continue_verification(series, &repository));
+                    self.within_share(&target, &repository, step).await?;
+                }
             }
             Job::Collect { series, abandoned_attempt } => {
                 Box::pin(self.collect(series, *abandoned_attempt)).await?
@@ -245,6 +279,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let (series, job) = match job {
             Job::Upload { series, .. } => (series, SeriesJob::Upload),
             Job::Collect { series, .. } => (series, SeriesJob::Collect),
+            Job::Verify { series } => return self.record_verification_failure(series, status).await,
             Job::Restore { volume, epoch, .. } => {
                 return self.record_restore_failure(*volume, *epoch, status).await;
             }

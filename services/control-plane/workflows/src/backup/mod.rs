@@ -13,10 +13,13 @@
 //! | `permits`, `bandwidth` | the share of a node and of a link that each target gets |
 //! | `upload`, `window` | the job that stores a backup, and the size of its chunks |
 //! | `promotion` | promoting a standby once it has the newest backup |
+//! | `damage` | checking chains before backups depend on them, and recording damage |
+//! | `verification` | downloading and verifying backups, on request and on a schedule |
 //! | `restore` | the job that populates a volume or standby |
 
 mod bandwidth;
 pub mod catalog;
+mod damage;
 mod in_place;
 mod jobs;
 mod permits;
@@ -25,6 +28,7 @@ mod requests;
 mod restore;
 mod targets;
 mod upload;
+mod verification;
 mod window;
 
 use std::time::Duration;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::{BackupError, Digest, Link, RunId};
 use ashlar_control::calendar::Calendar;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
@@ -12,15 +11,13 @@ use ashlar_control::state::{
 };
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{
-    BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest, VerifyBackupRequest,
-    VerifyBackupResponse,
-};
+use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::catalog::{StoredBackup, find_own, is_own, own_backups, parse_name, stored_to_proto};
+use super::catalog::{StoredBackup, find_own, is_own, own_backups, parse_name};
+use super::damage::admit_restore;
 use super::restore::restore_goal;
 use super::target_status;
 use super::targets::select_writable;
@@ -33,16 +30,6 @@ use crate::volume_spec::validate_create;
 
 fn check_name(name: &str) -> Result<(), Status> {
     check_snapshot_name(name).map_err(|error| Reason::InvalidField.status(error.to_string()))
-}
-
-fn parse_token(token: &str) -> Option<Link> {
-    let [chain, position, attempt, digest] = Vec::from_iter(token.splitn(4, '-'))[..] else { return None };
-    let run = RunId {
-        chain: chain.parse().ok()?,
-        position: position.parse().ok()?,
-        attempt: attempt.parse().ok()?,
-    };
-    Some(Link { run, digest: Digest(digest.to_owned()) })
 }
 
 /// Fails if a volume of this cluster is restoring a backup of a series, or follows it as a standby.
@@ -185,57 +172,6 @@ impl<C: DataClient> Workflows<'_, C> {
         repository.delete_series(&series).await.map_err(target_status(&target))
     }
 
-    /// Verifies the next runs of a backup, from the newest to the oldest.
-    ///
-    /// # Errors
-    /// Fails if there is no such backup, it is damaged, or the target fails.
-    pub async fn verify_backup(&self, request: &VerifyBackupRequest) -> Result<VerifyBackupResponse, Status> {
-        let state = self.0.read().await?;
-        let found = self.find_stored(&state, &request.name).await;
-        if found.as_ref().is_err_and(|status| Reason::from_status(status) == Some(Reason::BackupDamaged))
-            && let Some(own) = find_own(&state, &request.name)?
-        {
-            let change = SeriesChange::MarkDamaged { number: own.name.number, position: None };
-            self.change_series(&own.series(), change).await?;
-        }
-        let StoredBackup { target, repository, name, manifest } = found?;
-        let mut next = match request.page_token.as_str() {
-            "" => Some(manifest.head.clone()),
-            token => {
-                Some(parse_token(token).ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?)
-            }
-        };
-        let deadline = self.0.now() + self.0.backup_limits().commit_interval;
-        let mut verified_bytes = 0;
-        let verification = async {
-            while let Some(link) = next.clone() {
-                let run = repository.verify_run(&name.series, &link).await?;
-                verified_bytes += run.stored_bytes;
-                next = run.previous;
-                if self.0.now() >= deadline {
-                    break;
-                }
-            }
-            Ok::<_, BackupError>(())
-        };
-        let result = verification.await;
-        let backup = stored_to_proto(&state, &target, &name, Ok(&manifest));
-        if let Some(own) = find_own(&state, &backup.name)? {
-            let number = name.number;
-            let position = next.as_ref().map(|link| link.run.position);
-            if result.as_ref().is_err_and(BackupError::is_damage) {
-                self.change_series(&own.series(), SeriesChange::MarkDamaged { number, position }).await?;
-            } else if next.is_none() && own.state == BackupState::Damaged {
-                self.change_series(&own.series(), SeriesChange::MarkIntact { number }).await?;
-            }
-        }
-        result.map_err(target_status(&target))?;
-        let token =
-            |Link { run, digest }| format!("{}-{}-{}-{}", run.chain, run.position, run.attempt, digest.0);
-        let next_page_token = next.map(token).unwrap_or_default();
-        Ok(VerifyBackupResponse { backup: Some(backup), verified_bytes, next_page_token })
-    }
-
     /// Creates a volume that its primary will populate from a backup.
     ///
     /// # Errors
@@ -244,6 +180,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let mut settings = request.volume.unwrap_or_default();
         let StoredBackup { target, name, manifest, .. } = self.find_stored(&state, &request.source).await?;
+        if request.skip_damaged && request.poll_seconds > 0 {
+            return Err(Reason::InvalidField
+                .status("a standby cannot skip damaged objects; restore a volume instead"));
+        }
+        let unrestored = admit_restore(&state, &target, &name, request.skip_damaged)?;
         let bytes = manifest.size_bytes;
         let block_size = manifest.block_size;
         // A setting of 0 selects the backup's value.
@@ -278,6 +219,7 @@ impl<C: DataClient> Workflows<'_, C> {
             partial: None,
             applied_bytes: 0,
             is_blank: true,
+            unrestored,
             previous: None,
             failure: None,
         };

@@ -6,24 +6,31 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::pin::pin;
 use std::task::Poll;
 
 use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
-use ashlar_backup::{BackupName, Destination, Manifest, Pass, Repository, SeriesName};
+use ashlar_backup::{
+    BackupError, BackupName, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
+};
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{Restore, RestoreGoal, State};
-use ashlar_io::{BLOCK_BYTES, PrimaryEpoch};
+use ashlar_io::{BLOCK_BYTES, Bug, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
+use super::damage::own_series;
 use super::{explain_deletion, job_failure, recorded_link, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
+
+/// Number of lost ranges after which a restore that skips damage commits its progress.
+const LOST_BATCH_MAX: usize = 4096;
 
 pub(super) fn restore_goal(name: &BackupName, manifest: Manifest) -> RestoreGoal {
     RestoreGoal {
@@ -44,11 +51,32 @@ pub(super) struct Attempt {
     epoch: PrimaryEpoch,
     state: RefCell<State>,
     volume_bytes: u64,
+    /// The oldest damaged run that it has come across.
+    damage: RefCell<Option<Damage>>,
     /// What is committed.
     pub(super) restore: Restore,
 }
 
 impl Attempt {
+    fn note_damage(&self, found: Option<Damage>) {
+        self.damage.replace_with(|known| known.take().into_iter().chain(found).min());
+    }
+
+    /// Converts an error of a read of the backup, and notes it if it is damage.
+    fn read_failure(&self, error: BackupError) -> Status {
+        let damage = Damage::from_error(&error);
+        let can_be_skipped =
+            damage.is_some() && self.restore.poll_s.is_none() && self.restore.unrestored.is_none();
+        self.note_damage(damage);
+        let status = target_status(&self.restore.target)(error);
+        if !can_be_skipped {
+            return status;
+        }
+        let message = status.message();
+        Reason::BackupDamaged
+            .status(format!("{message}, or start over with --skip-damaged to restore what is intact"))
+    }
+
     pub(super) fn series(&self) -> SeriesName {
         SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0, renamed_to: None }
     }
@@ -64,7 +92,14 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let volume_bytes = volume.bytes;
         let restore = volume.history.restore().ok_or_else(ended)?.clone();
-        Ok(Attempt { id, epoch, state: RefCell::new(state), volume_bytes, restore })
+        Ok(Attempt {
+            id,
+            epoch,
+            state: RefCell::new(state),
+            volume_bytes,
+            damage: RefCell::new(None),
+            restore,
+        })
     }
 
     async fn update_restore(
@@ -151,7 +186,7 @@ impl<C: DataClient> Workflows<'_, C> {
             self.execute(Request::UpdateVolume { volume, update }).await?;
             job.volume_bytes = goal.bytes;
         }
-        if let Err(status) = self.replay(job, repository, &goal).await {
+        if let Err(status) = self.replay_and_report(job, repository, &goal).await {
             let backup = BackupName { series: job.series(), number: goal.number, name: goal.name };
             return Err(explain_deletion(repository, &backup, status).await);
         }
@@ -168,6 +203,25 @@ impl<C: DataClient> Workflows<'_, C> {
         .await
     }
 
+    /// Applies a goal, and records any damage if the backup is one of this cluster.
+    async fn replay_and_report(
+        &self,
+        job: &mut Attempt,
+        repository: &Repository<C::Bucket>,
+        goal: &RestoreGoal,
+    ) -> Result<(), Status> {
+        let result = self.replay(job, repository, goal).await;
+        if let Some(damage) = job.damage.take() {
+            let state = self.0.read().await?;
+            if let Some(series) = own_series(&state, &job.restore.target, job.restore.series)
+                && !series.find(&state)?.damaged.contains(&goal.number)
+            {
+                self.record_damage(&series, goal.number, &damage).await?;
+            }
+        }
+        result
+    }
+
     async fn replay(
         &self,
         job: &mut Attempt,
@@ -177,9 +231,13 @@ impl<C: DataClient> Workflows<'_, C> {
         let series = job.series();
         let head = stored_link(&goal.head);
         let applied = job.restore.applied.as_ref().map(stored_link);
-        let passes =
-            repository.passes_after(&series, applied.as_ref(), &head, self.0.backup_limits().merge_bytes);
-        let passes = passes.await.map_err(target_status(&job.restore.target))?;
+        let merge_bytes = self.0.backup_limits().merge_bytes;
+        let passes = if job.restore.unrestored.is_some() {
+            repository.salvage_passes(&series, applied.as_ref(), &head, goal.bytes, merge_bytes).await
+        } else {
+            repository.passes_after(&series, applied.as_ref(), &head, merge_bytes).await
+        };
+        let passes = passes.map_err(|error| job.read_failure(error))?;
         if passes.iter().any(|pass| pass.end > goal.bytes) {
             return Err(Reason::BackupDamaged.status("the backup has data beyond the end of its volume"));
         }
@@ -199,7 +257,6 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<(), Status> {
         let head = recorded_link(pass.head.clone());
         let series = job.series();
-        let target = job.restore.target.clone();
         let partial = job.restore.partial.as_ref().filter(|(link, _)| *link == head);
         let mut offset = partial.map_or(0, |(_, offset)| *offset);
         let mut done_bytes = if pass.is_full && offset == 0 { 0 } else { job.restore.applied_bytes };
@@ -211,22 +268,29 @@ impl<C: DataClient> Workflows<'_, C> {
             self.write_ranges(job, stream::iter([Ok(std::iter::once(tail))]), false).await?;
         }
         let destination = if job.restore.is_blank { Destination::Blank } else { Destination::Written };
-        let steps = repository.replay(&series, pass, offset, destination);
-        let mut steps = pin!(steps.map_err(target_status(&target)));
+        let mut steps = pin!(repository.replay(&series, pass, offset, destination));
+        let mut listed = job.restore.unrestored.clone().map_or_else(LostRanges::default, |unrestored| {
+            LostRanges { ranges: unrestored.ranges, is_widened: unrestored.is_widened }
+        });
         while offset < pass.end {
             let start = offset;
             let due = self.0.now() + self.0.backup_limits().commit_interval;
+            let mut lost = Vec::new();
             let until_due = stream::poll_fn(|context| {
-                if offset > start && self.0.now() >= due {
+                if offset > start && (self.0.now() >= due || lost.len() >= LOST_BATCH_MAX) {
                     return Poll::Ready(None);
                 }
-                steps.poll_next_unpin(context).map_ok(|step| {
+                steps.poll_next_unpin(context).map_err(|error| job.read_failure(error)).map_ok(|step| {
+                    listed.apply(&step);
+                    lost.extend(step.lost);
+                    job.note_damage(step.damage);
                     offset = step.end;
                     done_bytes += step.stored_bytes;
                     step.chunk.into_ranges().map(|(range, data)| DataRange { range, data })
                 })
             });
             self.write_ranges(job, until_due, skips_equal).await?;
+            self.zero_lost(job, &listed, lost).await?;
             self.execute_in_epoch(job, DataRequest::Flush(job.epoch)).await?;
             let record = |restore: &mut Restore| {
                 restore.applied_bytes = done_bytes;
@@ -240,6 +304,30 @@ impl<C: DataClient> Workflows<'_, C> {
             self.update_restore(job, record).await?;
         }
         Ok(())
+    }
+
+    /// Commits the list of a restore that skips damage, and zeroes the ranges that are new in it. The list goes first,
+    /// because the next attempt may find the objects repaired, and would then write only the blocks that they have.
+    async fn zero_lost(
+        &self,
+        job: &mut Attempt,
+        listed: &LostRanges,
+        lost: Vec<Range<u64>>,
+    ) -> Result<(), Status> {
+        if job.restore.unrestored.is_none() {
+            return Ok(());
+        }
+        let record = |restore: &mut Restore| {
+            if let Some(unrestored) = &mut restore.unrestored {
+                unrestored.ranges.clone_from(&listed.ranges);
+                unrestored.is_widened = listed.is_widened;
+            }
+        };
+        self.update_restore(job, record).await?;
+        if job.state.borrow().has_bug(Bug::KeepOlderDataInLostRange) {
+            return Ok(());
+        }
+        self.write_ranges(job, stream::iter([Ok(lost.into_iter().map(DataRange::blank))]), false).await
     }
 
     async fn execute_in_epoch(&self, job: &Attempt, request: DataRequest) -> Result<Vec<DataRange>, Status> {

@@ -110,6 +110,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         Err(error) => return Err(invalid(format!("addressing: {error}"))),
     };
     let bandwidth_limit = parse_limit(target.bandwidth_limit_bytes_per_second)?;
+    let verify_interval_s = target.verify_interval_seconds;
     let v1::BackupTarget { display_name, url, endpoint, region, ca_certificates, read_only, .. } = target;
     Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
     check_size(&[&url, &endpoint, &region, &ca_certificates])?;
@@ -129,6 +130,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         bandwidth_limit,
         ca_certificates: optional(ca_certificates),
         is_read_only: read_only,
+        verify_interval_s,
         key_id: parsed.map(|key| key.id().to_owned()),
         secrets: Some(secrets),
         wrapped_secrets: None,
@@ -213,7 +215,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let name = target.display_name.clone();
         let target = parse(target, request.secrets.unwrap_or_default())?;
         let has_token = target.secrets.as_ref().is_some_and(|secrets| secrets.session_token.is_some());
-        if has_token || target.addressing.is_some() || target.bandwidth_limit.is_some() {
+        if has_token
+            || target.addressing.is_some()
+            || target.bandwidth_limit.is_some()
+            || target.verify_interval_s.is_some()
+        {
             check_upgraded(&state)?;
         }
         if !request.replace && state.backups.targets.contains_key(&name) {
@@ -243,7 +249,7 @@ impl<C: DataClient> Workflows<'_, C> {
         Ok(response)
     }
 
-    /// Changes the bandwidth limit or the credentials of a target.
+    /// Changes the bandwidth limit, the verification or the credentials of a target.
     ///
     /// # Errors
     /// Fails if there is no such target, the request is invalid, or this node cannot use the new credentials.
@@ -258,14 +264,29 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut target = state.backups.targets.get(name).ok_or_else(missing)?.clone();
         if let Some(limit) = request.bandwidth_limit_bytes_per_second {
             target.bandwidth_limit = parse_limit(limit)?;
-        } else if request.credentials.is_none() {
-            return Err(Reason::InvalidField.status("specify a bandwidth limit or credentials"));
+        } else if request.credentials.is_none() && request.verify_interval_seconds.is_none() {
+            return Err(Reason::InvalidField
+                .status("specify a bandwidth limit, a verification interval or credentials"));
         }
-        let change = match request.credentials {
-            None => BackupChange::LimitBandwidth {
-                target: name.to_owned(),
-                bytes_per_second: target.bandwidth_limit,
-            },
+        target.verify_interval_s = request.verify_interval_seconds.or(target.verify_interval_s);
+        match request.credentials {
+            None => {
+                if request.bandwidth_limit_bytes_per_second.is_some() {
+                    let bytes_per_second = target.bandwidth_limit;
+                    self.change_backups(BackupChange::LimitBandwidth {
+                        target: name.to_owned(),
+                        bytes_per_second,
+                    })
+                    .await?;
+                }
+                if let Some(interval_s) = request.verify_interval_seconds {
+                    self.change_backups(BackupChange::SetVerifyInterval {
+                        target: name.to_owned(),
+                        interval_s,
+                    })
+                    .await?;
+                }
+            }
             Some(credentials) => {
                 let new = parse_secrets(credentials)?;
                 if new.key.is_some() || !target.url.starts_with("s3://") {
@@ -281,13 +302,10 @@ impl<C: DataClient> Workflows<'_, C> {
                 if !target.is_read_only {
                     repository.initialize().await.map_err(target_status(name))?;
                 }
-                BackupChange::SetTarget {
-                    name: name.to_owned(),
-                    target: self.wrap_secrets(&state, target.clone())?,
-                }
+                let target = self.wrap_secrets(&state, target.clone())?;
+                self.change_backups(BackupChange::SetTarget { name: name.to_owned(), target }).await?;
             }
-        };
-        self.change_backups(change).await?;
+        }
         Ok(target_to_proto(name, &target))
     }
 }

@@ -3,12 +3,14 @@
 //! An attempt reads the changed ranges in address order, and uploads them as chunks. After each run of them, it stores
 //! an index and commits the offset that it has reached. Any error ends the attempt; the next one continues from there.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::pin::pin;
 
 use ashlar_backup::{BackupName, Chunk, ChunkEntry, ChunkId, Index, Manifest, Repository, RunId, SeriesName};
 use ashlar_control::command::SeriesChange;
 use ashlar_control::state::{Chain, Parent, PendingBackup, SnapshotRef, State, Upload, VolumeBackup};
+use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
 use bytes::Bytes;
@@ -34,6 +36,10 @@ struct Attempt<'a, B> {
     number: u64,
     repository: &'a Repository<B>,
     backup: &'a VolumeBackup,
+    /// The position of the backup in its series.
+    backup_number: u64,
+    /// When this attempt found the chain that it extends to be complete.
+    checked: Cell<Option<Instant>>,
 }
 
 /// The data for one chunk.
@@ -143,10 +149,22 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let name = series_name(current);
         let backup = &pending.backup;
-        let job = Attempt { series, name, number: attempt, repository, backup };
+        let job = Attempt {
+            series,
+            name,
+            number: attempt,
+            repository,
+            backup,
+            backup_number: number,
+            checked: Cell::new(None),
+        };
         let stored = async {
+            self.check_manifests(&state, series, repository).await?;
             let start = match &backup.upload {
-                Some(upload) if upload.offset == backup.bytes => return Ok(upload.clone()),
+                Some(upload) if upload.offset == backup.bytes => {
+                    self.check_before_completion(&state, &job, &upload.chain).await?;
+                    return Ok(upload.clone());
+                }
                 // An incremental backup whose base is gone starts over as a full one.
                 Some(Upload { base: Some(base), .. }) if snapshot_bytes(&state, *base).is_none() => None,
                 Some(upload) => Some(upload.clone()),
@@ -187,10 +205,10 @@ impl<C: DataClient> Workflows<'_, C> {
         if state.is_snapshot_altered(base) {
             return full("a remedy for lost data has changed the volume since the previous backup");
         }
-        match job.repository.index(&job.name, &stored_link(&chain.head)).await {
-            Err(error) if error.is_damage() => return full("the previous backup is damaged"),
-            result => result.map_err(target_status(&job.series.key.target))?,
-        };
+        if self.check_chain(state, job.series, job.repository, job.backup_number, &chain).await?.is_some() {
+            return full("the previous backup is damaged");
+        }
+        job.checked.set(Some(self.0.now()));
         let limits = self.0.backup_limits();
         let is_too_long = |chain: &Chain| {
             chain.cost_bytes >= limits.chain_cost_bytes_min.max(CHAIN_COST_FACTOR * chain.live_bytes)
@@ -264,7 +282,7 @@ impl<C: DataClient> Workflows<'_, C> {
             run.data_bytes += stored.data_bytes;
             run.stored_bytes += stored.stored_bytes;
             if let Some((id, end)) = completed {
-                upload = Some(self.commit_run(job, upload, id, std::mem::take(&mut run), end).await?);
+                upload = Some(self.commit_run(state, job, upload, id, std::mem::take(&mut run), end).await?);
             }
         }
         upload.ok_or_else(|| Status::internal("the snapshot is empty"))
@@ -273,6 +291,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Stores the index of a run that follows `upload` and ends at `offset`. Commits and returns the new progress.
     async fn commit_run(
         &self,
+        state: &State,
         job: &Attempt<'_, C::Bucket>,
         upload: Option<Upload>,
         id: RunId,
@@ -296,11 +315,35 @@ impl<C: DataClient> Workflows<'_, C> {
                 _ => cost_bytes,
             },
         };
+        // Until its last run is committed, a backup can start over.
+        if offset == job.backup.bytes {
+            self.check_before_completion(state, job, &chain).await?;
+        }
         let own_bytes = upload.map_or(0, |upload| upload.stored_bytes) + stored_bytes;
         let new = Upload { base, offset, stored_bytes: own_bytes, chain };
         let change = SeriesChange::Advance { attempt: job.number, previous, upload: new.clone() };
         self.change_series(job.series, change).await?;
         Ok(new)
+    }
+
+    /// Fails if objects have been lost during the upload, unless that took no longer than a run (BACKUP B18).
+    async fn check_before_completion(
+        &self,
+        state: &State,
+        job: &Attempt<'_, C::Bucket>,
+        chain: &Chain,
+    ) -> Result<(), Status> {
+        let limit = self.0.backup_limits().commit_interval;
+        if job.checked.get().is_some_and(|checked| self.0.now().since(checked) < limit) {
+            return Ok(());
+        }
+        match self.check_chain(state, job.series, job.repository, job.backup_number, chain).await? {
+            Some(damage) => Err(Reason::BackupDamaged.status(format!(
+                "target {} has lost data during the upload: {}",
+                job.series.key.target, damage.cause
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Stores the manifest. It depends only on the committed state, so a fenced attempt can write nothing else.

@@ -3,11 +3,11 @@
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
-use ashlar_client::requests::fetch_volume;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::event_service_client::EventServiceClient;
 use ashlar_proto::v1::{EventType, ListEventsRequest, RestoreBackupInPlaceRequest, Volume};
 
+use super::damage;
 use crate::wait::WaitArgs;
 
 /// Number of recent events that are searched for the end of the restore.
@@ -46,11 +46,11 @@ pub(super) fn restore(
     let Some(wait) = wait else {
         return output::print_updated(&started, &format!("restore into volume {name} started; {way_back}"));
     };
-    wait.for_operation(action, "restoring", &format!("operations/restore-{uid}"))?;
-    let volume = node.call(action, async |channel| fetch_volume(channel, &uid).await)?;
+    let volume = damage::wait_for_restore(wait, action, &uid)?;
     if was_canceled(action, node, &volume)? {
         return Err(Failure::new(Exit::Precondition, action, "a revert has canceled the restore"));
     }
+    damage::check_complete(action, &volume)?;
     output::print_updated(
         &volume,
         &format!(

@@ -12,7 +12,7 @@ use tonic::Status;
 use super::names::full_name;
 use super::offline;
 use super::target::AccessArgs;
-use crate::display::{format_time, percent};
+use crate::display::{age, format_time, percent};
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar backup list`.
@@ -122,6 +122,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("restore downloads", complete(format_bytes(backup.restore_bytes))),
         ("group", if backup.group_size > 1 { group } else { String::new() }),
         ("schedule", backup.schedule.clone()),
+        ("last verified", if backup.foreign { String::new() } else { complete(age(backup.verify_time)) }),
     ];
     let mut text = render(std::slice::from_ref(backup));
     for (name, value) in fields {

@@ -1,5 +1,6 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
+pub(crate) mod damage;
 mod dismiss;
 mod in_place;
 mod list;

@@ -5,16 +5,18 @@ use std::pin::pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{
-    Addressing, BackupError, BackupName, Destination, Key, Location, MERGE_BYTES, ObjectBucket, Repository,
+    Addressing, BackupError, BackupName, Damage, Destination, Key, Location, LostRanges, MERGE_BYTES,
+    ObjectBucket, Repository,
 };
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::progress::Progress;
 use ashlar_client::units::format_bytes;
-use ashlar_proto::v1::{Backup, BackupState, BucketAddressing};
+use ashlar_proto::v1::{Backup, BackupState, BucketAddressing, ByteRange, UnrestoredRanges};
 use clap::Args;
 use tokio_stream::StreamExt as _;
 
+use super::damage;
 use super::target::AccessArgs;
 use crate::image::{Sink, SinkArgs};
 
@@ -28,6 +30,9 @@ pub(crate) struct ExportArgs {
     /// The directory or s3://BUCKET/PREFIX. S3 credentials or a role are taken from the environment, as for `target add`
     #[arg(long, value_name = "URL")]
     from: String,
+    /// If objects are missing or altered, write the rest, and zero and list what they had. Exits with code 7 then
+    #[arg(long)]
+    skip_damaged: bool,
     #[command(flatten)]
     access: AccessArgs,
 }
@@ -79,6 +84,9 @@ fn with_target<T>(
     result.map_err(|error| match &error {
         Error::File(error) => Failure::file(action, error),
         Error::Target(BackupError::Unreachable(_)) => Failure::new(Exit::Unavailable, action, error),
+        Error::Target(cause) if Damage::from_error(cause).is_some() => {
+            Failure::new(Exit::Failed, action, error).hint("to write what is intact, use --skip-damaged")
+        }
         Error::Target(cause) if cause.is_damage() => Failure::new(Exit::Failed, action, error),
         Error::Target(_) => Failure::new(Exit::Precondition, action, error),
     })
@@ -130,19 +138,32 @@ pub(super) fn list(
     })
 }
 
-/// Writes a backup, and returns the size of its volume.
+/// An image that has been written.
+struct Image {
+    bytes: u64,
+    lost: LostRanges,
+}
+
 async fn write_image(
     repository: &Repository<ObjectBucket>,
     name: &BackupName,
     mut sink: Sink,
-) -> Result<u64, Error> {
+    skips_damage: bool,
+) -> Result<Image, Error> {
     let manifest = repository.manifest(name).await?;
-    let passes = repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await?;
+    let passes = if skips_damage {
+        repository
+            .salvage_passes(&name.series, None, &manifest.head, manifest.size_bytes, MERGE_BYTES)
+            .await?
+    } else {
+        repository.passes_after(&name.series, None, &manifest.head, MERGE_BYTES).await?
+    };
     if passes.iter().any(|pass| pass.end > manifest.size_bytes) {
         return Err(BackupError::Altered(name.to_string()).into());
     }
     let progress = Progress::new("exporting", Some(manifest.chain_bytes));
     let mut done = 0;
+    let mut lost = LostRanges::default();
     sink.set_size(manifest.size_bytes)?;
     sink.write(0..manifest.size_bytes, &[])?;
     for pass in &passes {
@@ -150,6 +171,10 @@ async fn write_image(
         sink.verify()?;
         let mut steps = pin!(repository.replay(&name.series, pass, 0, Destination::Blank));
         while let Some(step) = steps.try_next().await? {
+            lost.apply(&step);
+            for range in step.lost {
+                sink.write(range, &[])?;
+            }
             for (range, data) in step.chunk.into_ranges() {
                 sink.write(range, &data)?;
             }
@@ -158,12 +183,12 @@ async fn write_image(
         }
     }
     sink.finish()?;
-    Ok(manifest.size_bytes)
+    Ok(Image { bytes: manifest.size_bytes, lost })
 }
 
 /// The result of an export that did not fail on the target or the file.
 enum Export {
-    Written { name: BackupName, bytes: u64 },
+    Written { name: BackupName, image: Image },
     NotFound,
     Ambiguous(Vec<BackupName>),
 }
@@ -181,17 +206,33 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         match found.as_slice() {
             [] => Ok(Export::NotFound),
             [name] => {
-                let bytes = write_image(repository, name, sink).await?;
-                Ok(Export::Written { name: name.clone(), bytes })
+                let image = write_image(repository, name, sink, args.skip_damaged).await?;
+                Ok(Export::Written { name: name.clone(), image })
             }
             names => Ok(Export::Ambiguous(names.to_vec())),
         }
     })?;
     match exported {
-        Export::Written { name, bytes } => output::print_success(&format!(
+        Export::Written { name, image } if image.lost.ranges.is_empty() => output::print_success(&format!(
             "backup {name} exported to {path}: {}, verified",
-            format_bytes(bytes)
+            format_bytes(image.bytes)
         )),
+        Export::Written { name, image: Image { lost, .. } } => {
+            let ranges = lost
+                .ranges
+                .iter()
+                .map(|range| ByteRange { offset: range.start, length: range.end - range.start });
+            let unrestored = UnrestoredRanges {
+                backup: name.to_string(),
+                ranges: ranges.collect(),
+                widened: lost.is_widened,
+            };
+            output::print_updated(
+                &unrestored,
+                format!("{path}: {}", damage::render(&unrestored)).trim_end(),
+            )?;
+            Err(damage::partial(&action, &unrestored))
+        }
         Export::NotFound => Err(Failure::new(Exit::NotFound, &action, "backup not found")
             .hint("run `ashlar backup list --from URL`")),
         Export::Ambiguous(names) => {

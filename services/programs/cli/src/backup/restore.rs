@@ -12,8 +12,8 @@ use ashlar_proto::v1::{
 };
 use clap::Args;
 
-use super::in_place;
 use super::names::TargetArg;
+use super::{damage, in_place};
 use crate::display::{describe_population, format_interval, parse_interval};
 use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::wait::WaitArgs;
@@ -51,6 +51,9 @@ pub(crate) struct RestoreArgs {
     /// Replace the contents of the existing volume NAME, after taking a snapshot. No host may have access to it
     #[arg(long, conflicts_with_all = NEW_VOLUME_OPTIONS)]
     in_place: bool,
+    /// If objects are missing or altered, restore the rest, and zero and list what they had. Exits with code 7 then
+    #[arg(long, conflicts_with = "standby")]
+    skip_damaged: bool,
     /// Keep applying newer backups until `ashlar volume promote`
     #[arg(long)]
     standby: bool,
@@ -83,6 +86,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
         let request = RestoreBackupInPlaceRequest {
             source: args.target.backup_name(&args.backup),
             volume: format!("volumes/{name}"),
+            skip_damaged: args.skip_damaged,
         };
         let action = format!("restoring backup {} into volume {name}", args.backup);
         let wait = if args.no_wait { None } else { Some(&args.wait) };
@@ -96,8 +100,12 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
         ..args.placement.apply(args.new.request()?)
     });
     let poll_seconds = if args.standby { args.poll.max(1) } else { 0 };
-    let request =
-        RestoreBackupRequest { source: args.target.backup_name(&args.backup), volume, poll_seconds };
+    let request = RestoreBackupRequest {
+        source: args.target.backup_name(&args.backup),
+        volume,
+        poll_seconds,
+        skip_damaged: args.skip_damaged,
+    };
     let started =
         node.call(&action, async |channel| BackupServiceClient::new(channel).restore_backup(request).await)?;
     let mut volume = started.into_inner().volume.unwrap_or_default();
@@ -109,9 +117,9 @@ pub(super) fn restore(args: &RestoreArgs) -> Outcome {
         );
     }
     while volume.population.as_ref().is_some_and(|restore| restore.applied_backup.is_empty()) {
-        args.wait.for_operation(&action, "restoring", &format!("operations/restore-{}", volume.uid))?;
-        volume = node.call(&action, async |channel| fetch_volume(channel, &volume.uid).await)?;
+        volume = damage::wait_for_restore(&args.wait, &action, &volume.uid)?;
     }
+    damage::check_complete(&action, &volume)?;
     if args.standby {
         let every = format_interval(poll_seconds);
         return output::print_updated(

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::units::{format_bytes, parse_size};
+use ashlar_client::units::{InvalidValue, format_bytes, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, BucketAddressing, DeleteBackupTargetRequest, ListBackupTargetsRequest,
@@ -14,6 +14,7 @@ use ashlar_proto::v1::{
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
+use crate::display::{format_interval, parse_interval};
 use crate::wait::WaitArgs;
 
 /// Manage the directories and buckets that store backups
@@ -24,7 +25,7 @@ pub(crate) enum TargetCommand {
     /// Add a target. S3 credentials are taken from $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and
     /// $AWS_SESSION_TOKEN. Without them, each node uses its role
     Add(AddArgs),
-    /// Change the bandwidth limit or the S3 credentials of a target
+    /// Change the bandwidth limit, the verification or the S3 credentials of a target
     Update(UpdateArgs),
     /// Remove a target from the cluster. Nothing in it is deleted
     Remove(RemoveArgs),
@@ -72,6 +73,9 @@ pub(crate) struct AddArgs {
     /// Maximum bytes per second of all nodes together, such as 10M, uploads and downloads combined. At least 64K
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     bandwidth_limit: Option<u64>,
+    /// Download and verify each object this often, or never with `off` [default: 30d]
+    #[arg(long, value_name = "TIME", value_parser = parse_verify_interval)]
+    verify_every: Option<u32>,
     /// Only restore from the target
     #[arg(long)]
     read_only: bool,
@@ -91,6 +95,9 @@ pub(crate) struct UpdateArgs {
     /// Maximum bytes per second of all nodes together, such as 10M. At least 64K, or 0 for unlimited
     #[arg(long, value_name = "SIZE", value_parser = parse_size, group = "change")]
     bandwidth_limit: Option<u64>,
+    /// Download and verify each object this often, or never with `off`
+    #[arg(long, value_name = "TIME", value_parser = parse_verify_interval, group = "change")]
+    verify_every: Option<u32>,
     /// Take new S3 credentials from the environment, as `add` does. The key of the backups is kept
     #[arg(long, group = "change")]
     credentials: bool,
@@ -108,6 +115,17 @@ pub(crate) struct RemoveArgs {
     force: bool,
     #[command(flatten)]
     node: ApiArgs,
+}
+
+/// Returns the seconds between two verifications, or 0 for `off`.
+fn parse_verify_interval(text: &str) -> Result<u32, InvalidValue> {
+    if text == "off" {
+        return Ok(0);
+    }
+    match parse_interval(text)? {
+        0 => Err(InvalidValue::new("interval", text, "at least 1s, or off")),
+        seconds => Ok(seconds),
+    }
 }
 
 /// Reads a file that must not be empty, which would turn encryption off.
@@ -182,13 +200,16 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
     }
 }
 
-fn add(AddArgs { name, url, access, bandwidth_limit, read_only, replace, wait }: &AddArgs) -> Outcome {
+fn add(
+    AddArgs { name, url, access, bandwidth_limit, verify_every, read_only, replace, wait }: &AddArgs,
+) -> Outcome {
     let (target, secrets) = access.load(url)?;
     let expiry = expiry_note(&secrets);
     let target = Some(BackupTarget {
         display_name: name.clone(),
         read_only: *read_only,
         bandwidth_limit_bytes_per_second: bandwidth_limit.unwrap_or(0),
+        verify_interval_seconds: *verify_every,
         ..target
     });
     let request = SetBackupTargetRequest { target, secrets: Some(secrets), replace: *replace };
@@ -217,6 +238,7 @@ fn update(args: &UpdateArgs) -> Outcome {
     let request = UpdateBackupTargetRequest {
         name: format!("backupTargets/{name}"),
         bandwidth_limit_bytes_per_second: args.bandwidth_limit,
+        verify_interval_seconds: args.verify_every,
         credentials,
     };
     let response =
@@ -233,6 +255,7 @@ fn render(all: &ListBackupTargetsResponse) -> String {
         Column::Text("location"),
         Column::Text("access"),
         Column::Text("limit"),
+        Column::Text("verify"),
         Column::Text("key"),
     ]);
     for target in &all.targets {
@@ -249,7 +272,18 @@ fn render(all: &ListBackupTargetsResponse) -> String {
             0 => "none".to_owned(),
             bytes => format!("{}/s", format_bytes(bytes)),
         };
-        rows.add_row([target.display_name.as_str(), location.trim_end(), access, limit.as_str(), key]);
+        let verify = match target.verify_interval_seconds() {
+            seconds if seconds == 0 || target.read_only => "off".to_owned(),
+            seconds => format_interval(seconds),
+        };
+        rows.add_row([
+            target.display_name.as_str(),
+            location.trim_end(),
+            access,
+            limit.as_str(),
+            verify.as_str(),
+            key,
+        ]);
     }
     render_table(&rows)
 }

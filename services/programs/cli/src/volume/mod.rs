@@ -67,6 +67,8 @@ pub(crate) enum VolumeCommand {
     Scrub(integrity::ScrubArgs),
     /// Make blocks without a valid replica readable as they are. Reads may return wrong data
     AcceptLostBlocks(integrity::AcceptArgs),
+    /// Clear the list and the warning that `ashlar backup restore --skip-damaged` has left. The data stays as it is
+    AcknowledgeDamage(backup::damage::AcknowledgeArgs),
     /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
     ClearReservation(reservation::ClearArgs),
     /// Permanently delete a volume and its data, but not its snapshots and clones
@@ -111,6 +113,7 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Recover(args) => update::recover(args),
         VolumeCommand::Scrub(args) => integrity::scrub(args),
         VolumeCommand::AcceptLostBlocks(args) => integrity::accept(args),
+        VolumeCommand::AcknowledgeDamage(args) => backup::damage::acknowledge(args),
         VolumeCommand::ClearReservation(args) => reservation::clear(args),
         VolumeCommand::Delete(args) => delete(args),
     }

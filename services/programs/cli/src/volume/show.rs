@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::{clone, details, integrity, limits, reservation, security};
+use crate::backup::damage;
 use crate::display::{age, describe_population, health_name, percent};
 use crate::health::render_conditions;
 use crate::watch::WatchArgs;
@@ -95,7 +96,10 @@ fn tables(all: &[Volume], details: &str) -> String {
     let scrubs = render_table(&scrubs);
     let registrants = reservation::render(all);
     let lost = integrity::render_lost_ranges(all);
-    format!("{volumes}{notes}{details}{lost}{registrants}\n{replicas}\n{scrubs}")
+    let unrestored = String::from_iter(all.iter().filter_map(|volume| {
+        Some(format!("\n{}: {}", volume.display_name, damage::render(volume.unrestored.as_ref()?)))
+    }));
+    format!("{volumes}{notes}{details}{lost}{unrestored}{registrants}\n{replicas}\n{scrubs}")
 }
 
 /// Renders the lines below the volume table, grouped by topic.

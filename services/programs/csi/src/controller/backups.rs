@@ -80,7 +80,8 @@ impl Controller {
         existing: Option<Volume>,
     ) -> Result<Volume, Status> {
         let name = request.display_name.clone();
-        let request = RestoreBackupRequest { source: id.to_owned(), volume: Some(request), poll_seconds: 0 };
+        let request =
+            RestoreBackupRequest { source: id.to_owned(), volume: Some(request), ..Default::default() };
         let mut volume = match existing {
             Some(existing) => existing,
             None => self.cluster.restore(request).await?,

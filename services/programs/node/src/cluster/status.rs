@@ -23,8 +23,8 @@ pub struct ClusterStatus {
     pub hidden_volumes: BTreeMap<String, VolumeHealth>,
     /// The snapshots of each volume that has any and whose primary is this node.
     pub snapshots: BTreeMap<String, SnapshotSummary>,
-    /// The Unix time of the newest complete backup, or 0, by target, of each volume whose primary is this node.
-    pub backups: BTreeMap<(String, String), u64>,
+    /// The backups of each volume whose primary is this node, by volume and target.
+    pub backups: BTreeMap<(String, String), BackupSummary>,
     /// The Unix time of the backup that each standby whose primary is this node has applied, or 0.
     pub standbys: BTreeMap<String, u64>,
     /// The Kubernetes claim of each volume whose primary is this node.
@@ -48,6 +48,17 @@ pub struct SnapshotSummary {
     pub held_bytes: u64,
     /// Time at which the newest ready snapshot was requested, as a Unix timestamp in seconds, or 0.
     pub newest_s: u64,
+}
+
+/// The backups of one volume in one target. Times are Unix timestamps in seconds, or 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BackupSummary {
+    /// Time of the snapshot of the newest complete backup that is not known to be damaged.
+    pub newest_s: u64,
+    /// Number of backups that are known to be damaged.
+    pub damaged: u64,
+    /// Start of the last scheduled verification that has finished.
+    pub verified_s: u64,
 }
 
 /// Node counts by state. Each node is in exactly one state.
@@ -138,14 +149,20 @@ fn snapshots(state: &State, local: NodeId) -> BTreeMap<String, SnapshotSummary> 
     summaries
 }
 
-fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), u64> {
+fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), BackupSummary> {
     let all = state.backups.series.iter().filter_map(|(key, series)| {
         let volume = state.volumes.get(&key.volume)?;
         if volume.is_hidden() || volume.primary?.node != local {
             return None;
         }
-        let newest_ms = state.backups.of(series.id).map(|(_, backup)| backup.created_ms).max();
-        Some(((key.volume.to_string(), key.target.clone()), newest_ms.unwrap_or(0) / 1000))
+        let newest_ms = state.backups.intact_of(series).map(|(_, backup)| backup.created_ms).max();
+        let verified_ms = series.verification.as_ref().and_then(|verification| verification.verified_ms);
+        let summary = BackupSummary {
+            newest_s: newest_ms.unwrap_or(0) / 1000,
+            damaged: series.damaged.len() as u64,
+            verified_s: verified_ms.unwrap_or(0) / 1000,
+        };
+        Some(((key.volume.to_string(), key.target.clone()), summary))
     });
     let mut all = BTreeMap::from_iter(all);
     // A series begins only with a policy's first backup.

@@ -6,7 +6,7 @@ use ashlar_control::health::VolumeHealth;
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::encoding::{Descriptor, Labels, counter, gauge, gauges, infos};
-use crate::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
+use crate::cluster::status::{BackupSummary, ClusterStatus, NodeCount, SnapshotSummary};
 
 const NODE: Descriptor = Descriptor::count("node", "ID and name of this node.");
 const NODES: Descriptor = Descriptor::count("cluster_nodes", "Number of cluster nodes, by state.");
@@ -30,7 +30,13 @@ const LAST_SNAPSHOT: Descriptor = Descriptor::seconds(
 );
 const LAST_BACKUP: Descriptor = Descriptor::seconds(
     "volume_last_backup_timestamp",
-    "Unix time of the newest complete backup in a target, or 0 if there is none.",
+    "Unix time of the newest intact backup in a target, or 0 if there is none.",
+);
+const DAMAGED_BACKUPS: Descriptor =
+    Descriptor::count("volume_damaged_backups", "Backups in a target that need a missing or altered object.");
+const LAST_VERIFICATION: Descriptor = Descriptor::seconds(
+    "volume_last_backup_verification_timestamp",
+    "Unix time of the last scheduled verification of the backups in a target, or 0 if there was none.",
 );
 const STANDBY: Descriptor = Descriptor::seconds(
     "volume_standby_timestamp",
@@ -62,10 +68,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
     infos(encoder, &CLAIM, claims)?;
     counter(encoder, &FAILOVERS, status.failovers)?;
     encode_snapshots(encoder, status)?;
-    let backups = status.backups.iter();
-    let backups = backups
-        .map(|((id, target), time_s)| (Labels([("volume", id.as_str()), ("target", target)]), *time_s));
-    gauges(encoder, &LAST_BACKUP, backups)?;
+    encode_backups(encoder, status)?;
     let standbys = status.standbys.iter().map(|(id, time_s)| (Labels([("volume", id.as_str())]), *time_s));
     gauges(encoder, &STANDBY, standbys)?;
     let expiries = status
@@ -79,6 +82,17 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
             .map(|(state, bytes)| (Labels([("pool", id.as_str()), ("state", state)]), bytes))
     });
     gauges(encoder, &POOL, space)
+}
+
+fn encode_backups(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
+    let by_series = |value: fn(&BackupSummary) -> u64| {
+        status.backups.iter().map(move |((id, target), summary)| {
+            (Labels([("volume", id.as_str()), ("target", target.as_str())]), value(summary))
+        })
+    };
+    gauges(encoder, &LAST_BACKUP, by_series(|summary| summary.newest_s))?;
+    gauges(encoder, &DAMAGED_BACKUPS, by_series(|summary| summary.damaged))?;
+    gauges(encoder, &LAST_VERIFICATION, by_series(|summary| summary.verified_s))
 }
 
 fn encode_snapshots(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {

@@ -114,6 +114,8 @@ fn volume_metrics_are_exported_only_by_the_primary() {
         ("ashlar_volume_snapshot_held_bytes", vec![], 536_870_912.0),
         ("ashlar_volume_last_snapshot_timestamp_seconds", vec![], 1_750_000_000.0),
         ("ashlar_volume_last_backup_timestamp_seconds", vec![("target", "s3")], 1_740_000_000.0),
+        ("ashlar_volume_damaged_backups", vec![("target", "s3")], 2.0),
+        ("ashlar_volume_last_backup_verification_timestamp_seconds", vec![("target", "s3")], 1_739_000_000.0),
         ("ashlar_volume_standby_timestamp_seconds", vec![], 1_730_000_000.0),
         ("ashlar_volume_health", vec![("health", "resyncing")], 1.0),
         ("ashlar_volume_replicas", vec![("state", "in_sync")], 1.0),

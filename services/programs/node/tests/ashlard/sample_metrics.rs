@@ -11,7 +11,7 @@ use ashlar_control::raft::SnapshotCounts;
 use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::{DiskOperation, PrimaryEpoch};
-use ashlar_node::cluster::status::{ClusterStatus, NodeCount, SnapshotSummary};
+use ashlar_node::cluster::status::{BackupSummary, ClusterStatus, NodeCount, SnapshotSummary};
 use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
@@ -176,7 +176,11 @@ pub(crate) fn cluster() -> ClusterStatus {
             .into(),
         hidden_volumes: [("hidden".to_owned(), VolumeHealth::Unavailable)].into(),
         snapshots: [(VOLUME.to_string(), SNAPSHOTS)].into(),
-        backups: [((VOLUME.to_string(), "s3".to_owned()), 1_740_000_000)].into(),
+        backups: [(
+            (VOLUME.to_string(), "s3".to_owned()),
+            BackupSummary { newest_s: 1_740_000_000, damaged: 2, verified_s: 1_739_000_000 },
+        )]
+        .into(),
         standbys: [(VOLUME.to_string(), 1_730_000_000)].into(),
         failovers: 3,
         snapshot_aborts: 2,

@@ -28,6 +28,7 @@ fn cluster_with_target() -> (Model, VolumeId) {
         region: None,
         ca_certificates: None,
         is_read_only: false,
+        verify_interval_s: None,
         key_id: None,
         secrets: Some(TargetSecrets::default()),
         wrapped_secrets: None,
@@ -94,6 +95,7 @@ fn restore() -> Restore {
         partial: None,
         applied_bytes: 0,
         is_blank: false,
+        unrestored: None,
         previous: None,
         failure: None,
     }

@@ -1,0 +1,163 @@
+//! Checks a chain before a backup depends on it, and records the damage that any job or request finds (BACKUP B18).
+
+use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Repository};
+use ashlar_control::command::{BackupChange, SeriesChange};
+use ashlar_control::ids::SeriesId;
+use ashlar_control::state::{Chain, DamagedPart, Series, State, Unrestored};
+use ashlar_io::Bug;
+use ashlar_proto::reason::Reason;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tonic::Status;
+
+use super::{SeriesRef, series_name, stored_link, target_status};
+use crate::client::{DataClient, Workflows};
+use crate::lookup::{resolve_in, resource_id};
+
+/// Number of manifests that are read at a time.
+const READS_MAX: usize = 16;
+
+/// Returns a series of this control plane in a target. Other targets may hold copies of it.
+pub(super) fn own_series(state: &State, target: &str, id: SeriesId) -> Option<SeriesRef> {
+    let (key, _) =
+        state.backups.series.iter().find(|(key, series)| series.id == id && key.target == target)?;
+    Some(SeriesRef { key: key.clone(), id })
+}
+
+/// Returns the names of the complete backups that are not known to be damaged, oldest first.
+pub(super) fn intact_backups(state: &State, series: &Series) -> Vec<BackupName> {
+    let intact = state.backups.intact_of(series);
+    intact
+        .map(|(number, backup)| BackupName { series: series_name(series), number, name: backup.name.clone() })
+        .collect()
+}
+
+/// Returns the empty list with which a restore that skips damage starts. Fails if another one is certain to fail.
+pub(super) fn admit_restore(
+    state: &State,
+    target: &str,
+    name: &BackupName,
+    skips_damage: bool,
+) -> Result<Option<Unrestored>, Status> {
+    if skips_damage {
+        return Ok(Some(Unrestored { backup: name.to_string(), ranges: Vec::new(), is_widened: false }));
+    }
+    if let Some(series) = own_series(state, target, SeriesId(name.series.id))
+        && series.find(state)?.damaged.contains(&name.number)
+    {
+        return Err(Reason::BackupDamaged.status(format!(
+            "backup {name} is damaged; use another, repair it and run `ashlar backup verify`, or restore what is \
+             intact with --skip-damaged"
+        )));
+    }
+    Ok(None)
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Records damage that was found in the complete or pending backup with this number.
+    pub(super) async fn record_damage(
+        &self,
+        series: &SeriesRef,
+        number: u64,
+        damage: &Damage,
+    ) -> Result<(), Status> {
+        let part = DamagedPart::Run { chain: damage.run.chain, position: damage.run.position };
+        self.record_part(series, number, part, damage.cause.clone()).await
+    }
+
+    /// Records the error of a read of a manifest, if it shows damage.
+    pub(super) async fn record_manifest_error(
+        &self,
+        series: &SeriesRef,
+        number: u64,
+        error: &BackupError,
+    ) -> Result<(), Status> {
+        if !error.is_damage() {
+            return Ok(());
+        }
+        self.record_part(series, number, DamagedPart::Manifest, error.to_string()).await
+    }
+
+    async fn record_part(
+        &self,
+        series: &SeriesRef,
+        number: u64,
+        part: DamagedPart,
+        cause: String,
+    ) -> Result<(), Status> {
+        tracing::warn!(target = series.key.target, series = %series.id, number, cause, "found a damaged backup");
+        // Version 0.4 could not apply the command.
+        if !self.0.read_local().await?.feature_level.allows_io() {
+            return Ok(());
+        }
+        self.change_series(series, SeriesChange::RecordDamage { number, part, cause }).await
+    }
+
+    /// Reads the manifests of complete backups, and records those that are damaged.
+    pub(super) async fn verify_manifests(
+        &self,
+        series: &SeriesRef,
+        repository: &Repository<C::Bucket>,
+        backups: Vec<BackupName>,
+    ) -> Result<(), Status> {
+        let reads = stream::iter(backups).map(|name| async move {
+            let error = match repository.manifest(&name).await {
+                Ok(_) => return Ok(()),
+                // This cluster has written it with the key of the target.
+                Err(BackupError::WrongKey(_)) => BackupError::Altered(format!("{name} (manifest)")),
+                Err(error) if error.is_damage() => error,
+                Err(error) => return Err(target_status(&series.key.target)(error)),
+            };
+            self.record_manifest_error(series, name.number, &error).await
+        });
+        reads.buffer_unordered(READS_MAX).try_collect().await
+    }
+
+    /// Records the complete backups whose manifests are lost.
+    pub(super) async fn check_manifests(
+        &self,
+        state: &State,
+        series: &SeriesRef,
+        repository: &Repository<C::Bucket>,
+    ) -> Result<(), Status> {
+        let current = series.find(state)?;
+        let name = series_name(current);
+        let unlisted = repository.unlisted_manifests(&name, intact_backups(state, current)).await;
+        self.verify_manifests(series, repository, unlisted.map_err(target_status(&series.key.target))?).await
+    }
+
+    /// Checks that the target has all objects of a chain on which the pending backup `number` is about to depend.
+    /// Records and returns any damage.
+    pub(super) async fn check_chain(
+        &self,
+        state: &State,
+        series: &SeriesRef,
+        repository: &Repository<C::Bucket>,
+        number: u64,
+        chain: &Chain,
+    ) -> Result<Option<Damage>, Status> {
+        if state.has_bug(Bug::ExtendUncheckedChain) {
+            return Ok(None);
+        }
+        let uploads = state.backups.of(series.id).filter_map(|(_, backup)| backup.upload.as_ref());
+        let earlier =
+            uploads.map(|upload| &upload.chain).filter(|other| other.head.chain == chain.head.chain);
+        let mark =
+            |chain: &Chain| ChainMark { head: stored_link(&chain.head), chain_bytes: chain.stored_bytes };
+        let marks = Vec::from_iter(earlier.chain([chain]).map(mark));
+        let name = series_name(series.find(state)?);
+        let found = repository.find_loss(&name, &marks).await.map_err(target_status(&series.key.target))?;
+        if let Some(damage) = &found {
+            self.record_damage(series, number, damage).await?;
+        }
+        Ok(found)
+    }
+
+    /// Forgets what the restore of the volume with a resource name has left out.
+    ///
+    /// # Errors
+    /// Fails if there is no such volume.
+    pub async fn acknowledge_unrestored(&self, name: &str) -> Result<(), Status> {
+        let volume = resolve_in(&self.0.read().await?, resource_id("volumes", name)?)?;
+        self.change_backups(BackupChange::AcknowledgeUnrestored { volume }).await
+    }
+}

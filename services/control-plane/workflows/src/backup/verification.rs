@@ -1,0 +1,289 @@
+//! Downloads backups and checks their digests, on request and on a schedule (BACKUP B18).
+//!
+//! Both follow the indexes from a newer run to older ones. A scheduled pass starts at the newest backup of each chain,
+//! so it reads each run once, however many backups need it. Its position does not depend on any one backup, so
+//! retention cannot set it back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_backup::{Damage, Digest, Link, Repository, RunId, SeriesName};
+use ashlar_control::command::SeriesChange;
+use ashlar_control::ids::{NodeId, SeriesId};
+use ashlar_control::state::{RunLink, Series, SeriesKey, State, Verification, VerificationPass};
+use ashlar_io::Bug;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{VerifyBackupRequest, VerifyBackupResponse};
+use tonic::Status;
+
+use super::bandwidth::transferring_nodes;
+use super::catalog::{StoredBackup, stored_to_proto};
+use super::damage::{intact_backups, own_series};
+use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
+use crate::client::{DataClient, Workflows};
+
+/// A verification that is due yields to transfers for half of its interval, and for at least this long. A node that
+/// is never idle must verify too.
+const YIELD_MS_MIN: u64 = 86_400_000;
+
+/// The result of one call of `verify_runs`.
+struct VerifiedRuns {
+    /// The size of the chunks of the intact runs.
+    bytes: u64,
+    /// The first run that has not been found intact, or `None` after the start of the chain.
+    next: Option<Link>,
+    /// Set if that run is damaged.
+    damage: Option<Damage>,
+}
+
+/// The run with which a pass continues.
+struct Resumption {
+    run: RunLink,
+    /// The number of a backup that needs it.
+    number: u64,
+}
+
+/// The verifications of one node.
+pub(super) struct DueVerifications {
+    pub(super) series: Vec<SeriesRef>,
+    /// The time until another becomes due.
+    pub(super) delay: Duration,
+}
+
+/// Returns the primary of the volume of a series, or if there is none, the first node that is up.
+fn verifier(state: &State, key: &SeriesKey) -> Option<NodeId> {
+    match state.volumes.get(&key.volume).and_then(|volume| volume.primary) {
+        Some(primary) => Some(primary.node),
+        None => state.nodes.iter().find(|(_, node)| !node.is_down).map(|(id, _)| *id),
+    }
+}
+
+/// Returns the nodes that are in the middle of a pass in a target.
+pub(super) fn verifying_nodes(state: &State, target: &str) -> BTreeSet<NodeId> {
+    let verifying = state.backups.series.iter().filter(|(key, series)| {
+        key.target == target && series.verification.as_ref().is_some_and(|current| current.pass.is_some())
+    });
+    verifying.filter_map(|(key, _)| verifier(state, key)).collect()
+}
+
+/// Returns the series that `node` should verify now: in each target one at a time, and those that wait for a retry.
+/// `is_busy` means that the node is uploading or restoring.
+pub(super) fn due_verifications(state: &State, node: NodeId, now_ms: u64, is_busy: bool) -> DueVerifications {
+    let mut due = DueVerifications { series: Vec::new(), delay: Duration::MAX };
+    // Version 0.4 could not apply the commands.
+    if !state.feature_level.allows_io() {
+        return due;
+    }
+    let limited = state.backups.targets.iter().filter(|(_, target)| target.bandwidth_limit.is_some());
+    let busy_targets =
+        limited.map(|(name, _)| name).filter(|name| !transferring_nodes(state, name).is_empty());
+    let busy_targets = BTreeSet::from_iter(busy_targets);
+    let mut first_by_target = BTreeMap::new();
+    for (key, series) in &state.backups.series {
+        if verifier(state, key) != Some(node) {
+            continue;
+        }
+        let Some(interval_ms) = state.backups.verify_interval_ms(key, series) else { continue };
+        let own = || SeriesRef { key: key.clone(), id: series.id };
+        let Some(verification) = &series.verification else {
+            due.series.push(own());
+            continue;
+        };
+        let yields = is_busy || busy_targets.contains(&key.target);
+        let yield_ms = if yields { YIELD_MS_MIN.max(interval_ms / 2) } else { 0 };
+        let due_ms = verification.since_ms().saturating_add(interval_ms + yield_ms);
+        if due_ms > now_ms {
+            due.delay = due.delay.min(Duration::from_millis(due_ms - now_ms));
+        } else if verification.failure.is_some() {
+            due.series.push(own());
+        } else {
+            // A pass that has begun goes first.
+            let candidate = (verification.pass.is_none(), due_ms, own());
+            let first = first_by_target.entry(&key.target).or_insert_with(|| candidate.clone());
+            if candidate < *first {
+                *first = candidate;
+            }
+        }
+    }
+    due.series.extend(first_by_target.into_values().map(|(_, _, series)| series));
+    due
+}
+
+/// Returns the heads of the backups that are not known to be damaged, newest first.
+fn heads<'a>(state: &'a State, series: &'a Series) -> impl Iterator<Item = Resumption> {
+    let intact = state.backups.intact_of(series).rev();
+    intact.filter_map(|(number, backup)| Some(Resumption { run: backup.head()?.clone(), number }))
+}
+
+/// Returns `next` if an intact backup needs it, and otherwise the newest run before it that one needs.
+fn resume_at(state: &State, series: &Series, next: &RunLink) -> Option<Resumption> {
+    let head = heads(state, series).find(|head| head.run.chain <= next.chain)?;
+    if head.run.chain == next.chain && head.run.position >= next.position {
+        return Some(Resumption { run: next.clone(), ..head });
+    }
+    Some(head)
+}
+
+fn parse_token(token: &str) -> Option<Link> {
+    let [chain, position, attempt, digest] = Vec::from_iter(token.splitn(4, '-'))[..] else { return None };
+    let run = RunId {
+        chain: chain.parse().ok()?,
+        position: position.parse().ok()?,
+        attempt: attempt.parse().ok()?,
+    };
+    Some(Link { run, digest: Digest(digest.to_owned()) })
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Verifies `first` and the runs before it, up to the start of the chain, the first damage or the commit interval.
+    async fn verify_runs(
+        &self,
+        target: &str,
+        repository: &Repository<C::Bucket>,
+        series: &SeriesName,
+        first: Link,
+    ) -> Result<VerifiedRuns, Status> {
+        let deadline = self.0.now() + self.0.backup_limits().commit_interval;
+        let mut verified = VerifiedRuns { bytes: 0, next: Some(first), damage: None };
+        while let Some(link) = verified.next.clone() {
+            match repository.verify_run(series, &link).await {
+                Ok(run) => {
+                    verified.bytes += run.stored_bytes;
+                    verified.next = run.previous;
+                }
+                Err(error) => {
+                    verified.damage =
+                        Some(Damage::from_error(&error).ok_or_else(|| target_status(target)(error))?);
+                }
+            }
+            if verified.damage.is_some() || self.0.now() >= deadline {
+                break;
+            }
+        }
+        Ok(verified)
+    }
+
+    /// Verifies the next runs of a backup, from the newest to the oldest.
+    ///
+    /// # Errors
+    /// Fails if there is no such backup, it is damaged, or the target fails.
+    pub async fn verify_backup(&self, request: &VerifyBackupRequest) -> Result<VerifyBackupResponse, Status> {
+        let state = self.0.read().await?;
+        let StoredBackup { target, repository, name, manifest } =
+            self.find_stored(&state, &request.name).await?;
+        let first = match request.page_token.as_str() {
+            "" => manifest.head.clone(),
+            token => parse_token(token).ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?,
+        };
+        let VerifiedRuns { bytes, next, damage } =
+            self.verify_runs(&target, &repository, &name.series, first).await?;
+        let number = name.number;
+        if let Some(series) = own_series(&state, &target, SeriesId(name.series.id)) {
+            if let Some(damage) = &damage {
+                self.record_damage(&series, number, damage).await?;
+            } else if next.is_none() {
+                if series.find(&state)?.damaged.contains(&number) {
+                    self.change_series(&series, SeriesChange::MarkIntact { number }).await?;
+                }
+                let change = SeriesChange::RecordVerified { numbers: vec![number], time_ms: self.0.now_ms() };
+                // Version 0.4 could not apply it.
+                if state.feature_level.allows_io() {
+                    self.change_series(&series, change).await?;
+                }
+            }
+        }
+        if let Some(Damage { cause, .. }) = damage {
+            return Err(Reason::BackupDamaged.status(format!("target {target}: {cause}")));
+        }
+        let token =
+            |Link { run, digest }| format!("{}-{}-{}-{}", run.chain, run.position, run.attempt, digest.0);
+        Ok(VerifyBackupResponse {
+            backup: Some(stored_to_proto(&state, &target, &name, Ok(&manifest))),
+            verified_bytes: bytes,
+            next_page_token: next.map(token).unwrap_or_default(),
+        })
+    }
+
+    async fn set_verification(&self, series: &SeriesRef, verification: Verification) -> Result<(), Status> {
+        self.change_series(series, SeriesChange::SetVerification { verification }).await
+    }
+
+    /// Starts the schedule of a series if it has none. Returns the repository if a pass is due.
+    pub(super) async fn begin_verification(
+        &self,
+        series: &SeriesRef,
+    ) -> Result<Option<Repository<C::Bucket>>, Status> {
+        let state = self.0.read().await?;
+        let current = series.find(&state)?;
+        let now_ms = self.0.now_ms();
+        let Some(verification) = &current.verification else {
+            let first = Verification { first_ms: now_ms, verified_ms: None, pass: None, failure: None };
+            self.set_verification(series, first).await?;
+            return Ok(None);
+        };
+        let interval_ms = state.backups.verify_interval_ms(&series.key, current);
+        if interval_ms.is_none_or(|interval_ms| now_ms.saturating_sub(verification.since_ms()) < interval_ms)
+        {
+            return Ok(None);
+        }
+        self.open_target(&state, &series.key.target).await.map(Some)
+    }
+
+    /// Verifies the manifests or the next runs of a series, and commits that.
+    pub(super) async fn continue_verification(
+        &self,
+        series: &SeriesRef,
+        repository: &Repository<C::Bucket>,
+    ) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let current = series.find(&state)?;
+        let Some(old) = &current.verification else { return Ok(()) };
+        let mut new = Verification { pass: None, failure: None, ..*old };
+        let Some(pass) = &old.pass else {
+            let started_ms = self.0.now_ms();
+            self.verify_manifests(series, repository, intact_backups(&state, current)).await?;
+            let newest = heads(&state, current).next();
+            new.pass =
+                newest.map(|head| VerificationPass { started_ms, newest: head.number, next: head.run });
+            return self.set_verification(series, new).await;
+        };
+        if let Some(Resumption { run, number }) = resume_at(&state, current, &pass.next) {
+            let name = series_name(current);
+            let verified = self.verify_runs(&series.key.target, repository, &name, stored_link(&run)).await?;
+            // The next step finds that no intact backup needs this run any more.
+            if let Some(damage) = &verified.damage {
+                self.record_damage(series, number, damage).await?;
+            }
+            let mut older_chains =
+                heads(&state, current).map(|head| head.run).filter(|head| head.chain < run.chain);
+            let mut next = verified.next.map(recorded_link);
+            if !state.has_bug(Bug::VerifyOnlyNewestChain) {
+                next = next.or_else(|| older_chains.next());
+            }
+            new.pass = next.map(|next| VerificationPass { next, ..*pass });
+        }
+        if new.pass.is_none() {
+            let intact = state.backups.intact_of(current).map(|(number, _)| number);
+            let numbers = intact.filter(|number| *number <= pass.newest).collect();
+            self.change_series(series, SeriesChange::RecordVerified { numbers, time_ms: pass.started_ms })
+                .await?;
+            new.verified_ms = Some(pass.started_ms);
+        }
+        self.set_verification(series, new).await
+    }
+
+    pub(super) async fn record_verification_failure(
+        &self,
+        series: &SeriesRef,
+        status: &Status,
+    ) -> Result<(), Status> {
+        let state = self.0.read().await?;
+        let Some(old) = &series.find(&state)?.verification else { return Ok(()) };
+        let failure = job_failure(status);
+        // Messages differ between attempts.
+        if old.failure.as_ref().is_some_and(|old| old.reason == failure.reason) {
+            return Ok(());
+        }
+        self.set_verification(series, Verification { failure: Some(failure), ..old.clone() }).await
+    }
+}

@@ -1,0 +1,66 @@
+//! Backups whose objects are lost or altered (BACKUP B18).
+
+use ashlar_control::state::Series;
+
+use crate::backups::Harm;
+use crate::harness::Harness;
+
+fn series(h: &Harness) -> Series {
+    h.cluster.state().backups.series.values().next().expect("the volume has a backup").clone()
+}
+
+async fn change_and_back_up(h: &Harness) -> String {
+    h.overwrite().await;
+    h.back_up(h.volume_id()).await
+}
+
+async fn finish(h: &Harness) {
+    if let Err(error) = h.finish_damage().await {
+        h.ensure(false, &error).await;
+    }
+}
+
+/// The next backup notices a lost or truncated chunk, and marks only the backups that need it.
+pub(super) async fn lost_object_starts_a_new_chain(h: &Harness) {
+    h.start_backups().await;
+    let first = change_and_back_up(h).await;
+    h.harm_backup(&first, Harm::Lose);
+    let second = change_and_back_up(h).await;
+    h.ensure(series(h).damaged == [1].into(), "the first backup is not marked (B18)").await;
+    h.harm_backup(&second, Harm::Truncate);
+    change_and_back_up(h).await;
+    h.ensure(series(h).damaged == [1, 2].into(), "the second backup is not marked (B18)").await;
+    finish(h).await;
+}
+
+/// A verification also reaches a chain that no new backup depends on.
+pub(super) async fn verification_finds_an_altered_object(h: &Harness) {
+    h.start_backups().await;
+    let first = change_and_back_up(h).await;
+    h.delete_snapshot(series(h).parent.expect("the backup has kept its snapshot").snapshot).await;
+    change_and_back_up(h).await;
+    h.harm_backup(&first, Harm::FlipBit);
+    finish(h).await;
+}
+
+/// The range of a damaged chunk is zero, although an earlier pass has written it. The restore marks the backup.
+pub(super) async fn restore_skips_a_damaged_chunk(h: &Harness) {
+    h.start_backups().await;
+    h.disable_merging();
+    change_and_back_up(h).await;
+    let second = change_and_back_up(h).await;
+    h.harm_backup(&second, Harm::FlipBit);
+    h.select(h.retry("start the restore", async || h.operator.salvage(&second).await).await);
+    h.wait("the list of the restore (B18)", || {
+        h.cluster
+            .state()
+            .volumes
+            .get(&h.volume_id())
+            .is_some_and(|volume| volume.history.unrestored.is_some())
+    })
+    .await;
+    h.ensure(series(h).damaged == [2].into(), "the restore has not marked its backup (B18)").await;
+    h.settle().await;
+    h.verify().await;
+    finish(h).await;
+}
