@@ -29,6 +29,8 @@ storage:
   # Secret that holds the master keys of encrypted volumes under the key `keyring`. It need not exist, and the chart
   # never creates it.
   keyringSecret: ashlar-keyring
+  # Annotations of the service account, such as the role for backups in S3: { eks.amazonaws.com/role-arn: ARN }.
+  serviceAccountAnnotations: {}
   # Additional options for ashlard, such as [--accept-missing-devices].
   extraArgs: []
   # Resources for ashlard. The CPU request defaults to `cores`. Do not set a CPU limit: a throttled data core disconnects

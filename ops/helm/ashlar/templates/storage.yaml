@@ -192,6 +192,9 @@ kind: ServiceAccount
 metadata:
   name: ashlar-storage
   namespace: {{ .Release.Namespace }}
+  {{- with .Values.storage.serviceAccountAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
   labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

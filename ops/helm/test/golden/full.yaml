@@ -48,6 +48,8 @@ kind: ServiceAccount
 metadata:
   name: ashlar-storage
   namespace: ashlar
+  annotations:
+    eks.amazonaws.com/role-arn: arn:aws:iam::1:role/backup
   labels:
     app.kubernetes.io/name: ashlar
     app.kubernetes.io/component: storage-node

@@ -11,6 +11,7 @@ storage:
   cores: 4
   stateDirectory: /srv/ashlar
   keyringSecret: master-keys
+  serviceAccountAnnotations: { eks.amazonaws.com/role-arn: 'arn:aws:iam::1:role/backup' }
   extraArgs: [--accept-missing-devices]
   resources: { limits: { memory: 4Gi } }
 controller:
