@@ -14,6 +14,7 @@ pub mod nvmet;
 pub mod ports;
 pub mod relay;
 pub mod replicas;
+pub mod seaweedfs;
 pub mod statistics;
 pub mod testbed;
 pub mod tidy;

@@ -3,6 +3,7 @@
 mod addresses;
 mod administration;
 mod backups;
+mod buckets;
 mod ca_rotation;
 mod capacity;
 mod cli_checks;

@@ -4,6 +4,8 @@
 //! version that has not been released.
 
 mod damage;
+mod s3;
+mod server;
 
 use std::fs;
 use std::path::{Path, PathBuf};
