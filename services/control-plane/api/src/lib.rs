@@ -13,7 +13,7 @@
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `snapshots`, `policies`, `keys` | the snapshot, policy and key services |
-//! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and the thread that runs them |
+//! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and their thread |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `integrity` | requested scrubs and lost blocks |

@@ -27,7 +27,7 @@ pub(crate) struct ExportArgs {
     backup: String,
     #[command(flatten)]
     sink: SinkArgs,
-    /// The directory or s3://BUCKET/PREFIX. S3 credentials or a role are taken from the environment, as for `target add`
+    /// The directory or s3://BUCKET/PREFIX. S3 credentials or a role are taken from the environment
     #[arg(long, value_name = "URL")]
     from: String,
     /// If objects are missing or altered, write the rest, and zero and list what they had. Exits with code 7 then
