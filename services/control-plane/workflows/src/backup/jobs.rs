@@ -252,7 +252,7 @@ impl<C: DataClient> Workflows<'_, C> {
             Job::Verify { series } => {
                 if let Some(repository) = Box::pin(self.begin_verification(series)).await? {
                     drop(permit);
-                    let _permit = permits.verification().await;
+                    let _permit = permits.verification(&target).await;
                     let step = Box::pin(self.continue_verification(series, &repository));
                     self.within_share(&target, &repository, step).await?;
                 }

@@ -18,8 +18,8 @@ const SHARED_TRANSFERS: usize = 3;
 /// Number of other jobs for each target, which thus do not wait for transfers.
 const SHORT_JOBS_MAX: usize = 16;
 
-/// Number of scheduled verifications, for all targets together. Each takes about 70 MiB.
-const VERIFICATIONS_MAX: usize = 2;
+/// Number of scheduled verifications for each target. Each takes about 70 MiB.
+const VERIFICATIONS_MAX: usize = 1;
 
 /// A semaphore for each target, while that has jobs.
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub(super) struct Permits {
     own_transfers: ByTarget,
     shared_transfers: Arc<Semaphore>,
     short_jobs: ByTarget,
-    verifications: Arc<Semaphore>,
+    verifications: ByTarget,
 }
 
 impl Permits {
@@ -50,7 +50,7 @@ impl Permits {
             own_transfers: ByTarget::default(),
             shared_transfers: Arc::new(Semaphore::new(SHARED_TRANSFERS)),
             short_jobs: ByTarget::default(),
-            verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
+            verifications: ByTarget::default(),
         }
     }
 
@@ -58,8 +58,8 @@ impl Permits {
         acquire(self.short_jobs.get(target, SHORT_JOBS_MAX)).await
     }
 
-    pub(super) async fn verification(&self) -> OwnedSemaphorePermit {
-        acquire(Arc::clone(&self.verifications)).await
+    pub(super) async fn verification(&self, target: &str) -> OwnedSemaphorePermit {
+        acquire(self.verifications.get(target, VERIFICATIONS_MAX)).await
     }
 
     pub(super) async fn transfer(&self, target: &str, bugs: Bugs) -> OwnedSemaphorePermit {
