@@ -57,6 +57,16 @@ pub const PVC_NAME_LABEL: &str = "pvc-name";
 /// The volume label that holds the namespace of that claim.
 pub const PVC_NAMESPACE_LABEL: &str = "pvc-namespace";
 
+/// The volume label that holds the `volumeMode` of that claim.
+pub const PVC_VOLUME_MODE_LABEL: &str = "pvc-volume-mode";
+
+/// The volume label that holds its `accessModes`, separated by dots.
+pub const PVC_ACCESS_MODES_LABEL: &str = "pvc-access-modes";
+
+/// All labels that describe a claim. A copy of a volume does not inherit them.
+pub const PVC_LABELS: [&str; 4] =
+    [PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, PVC_VOLUME_MODE_LABEL, PVC_ACCESS_MODES_LABEL];
+
 /// The volume label that holds the UID of the backup with which a restore began.
 pub const RESTORED_FROM_LABEL: &str = "restored-from";
 

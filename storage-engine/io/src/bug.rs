@@ -481,6 +481,12 @@ bugs! {
     VerifyOnlyNewestChain = "B18",
     /// A restore that skips a damaged chunk leaves the data of earlier backups in its range.
     KeepOlderDataInLostRange = "B18",
+    /// An adopted series uses numbers and attempts that its former owner uses too.
+    AdoptWithoutGap = "B5",
+    /// A target keeps a grant that has been revoked since the last backup.
+    KeepOldDescription = "B20",
+    /// A recovered volume admits a host without the keys that it had.
+    RecoverGrantWithoutKeys = "B20",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// A resize does not add the new space to the provisioned bytes of its pools.

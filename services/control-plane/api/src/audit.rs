@@ -47,6 +47,9 @@ const FIELDS: &[&str] = &[
     "target",
     "offset_bytes",
     "length_bytes",
+    "series",
+    "backup_name",
+    "adopts_series",
 ];
 
 /// Fields that are recorded in redacted form, because a full host NQN can give access to a volume.

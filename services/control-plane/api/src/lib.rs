@@ -33,6 +33,7 @@
 
 mod audit;
 mod authorization;
+mod backup_recovery;
 mod backups;
 mod call_slots;
 mod cluster;

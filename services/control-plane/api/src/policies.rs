@@ -7,12 +7,13 @@ use ashlar_control::calendar::Calendar;
 use ashlar_control::command::PolicyChange;
 use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, Retention, State, Timing, Volume};
+use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, State, Timing, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::policy_service_server::PolicyService;
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::policies::policy_to_proto;
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
@@ -90,31 +91,14 @@ impl<'a> Converter<'a> {
     }
 
     fn policy(&mut self, policy: &'a Policy, covered: &[v1::PolicyVolume]) -> v1::Policy {
-        let Retention { last, daily, weekly, monthly } = policy.retention;
         let mut converted = v1::Policy {
-            display_name: policy.name.clone(),
-            target: policy.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
-            interval_seconds: interval_s(policy),
-            time_zone: policy.time_zone.clone(),
-            window_seconds: Some(policy.window_s),
-            keep: Some(v1::Retention { last, daily, weekly, monthly }),
-            group_by: policy.group_by.clone().unwrap_or_default(),
             volume_count: covered.len() as u32,
             behind_count: covered.iter().filter(|volume| volume.condition.is_some()).count() as u32,
             next_time: self.calendar.next_ms(policy).ok().and_then(time),
-            ..v1::Policy::default()
+            ..policy_to_proto(policy)
         };
-        if let Timing::Cron(expression) = &policy.timing {
-            converted.cron.clone_from(expression);
-        }
-        match &policy.scope {
-            PolicyScope::Own => {
-                converted.schedule = true;
-                converted.volumes.extend(covered.iter().map(|covered| covered.volume.clone()));
-            }
-            PolicyScope::Volumes(names) => converted.volumes.extend(names.iter().cloned()),
-            PolicyScope::Labels(labels) => converted.labels.extend(labels.clone()),
-            PolicyScope::Default => converted.cluster_default = true,
+        if converted.schedule {
+            converted.volumes.extend(covered.iter().map(|covered| covered.volume.clone()));
         }
         converted
     }

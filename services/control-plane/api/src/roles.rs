@@ -11,6 +11,9 @@ const PACKAGE: &str = "/ashlar.v1.";
 /// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and
 /// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
+    ("BackupRecoveryService/ApplyRecovery", &[Admin]),
+    // A plan lists the NQNs of hosts.
+    ("BackupRecoveryService/PlanRecovery", &[Admin]),
     ("BackupService/AcknowledgeRestoreDamage", &[Admin]),
     ("BackupService/CreateBackup", &[Admin, CsiController]),
     ("BackupService/DeleteBackup", &[Admin, CsiController]),

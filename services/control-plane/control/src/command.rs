@@ -27,7 +27,7 @@ use crate::state::{
     WriteCache,
 };
 
-pub use self::backups::{BackupChange, SeriesChange};
+pub use self::backups::{AdoptedSeries, BackupChange, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;

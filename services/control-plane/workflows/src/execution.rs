@@ -84,6 +84,17 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
     reason.status(rejection.to_string())
 }
 
+/// Inserts commands after the first of a plan, which creates the volume.
+fn extend(plan: Command, more: &[Command]) -> Command {
+    if more.is_empty() {
+        return plan;
+    }
+    let mut commands = if let Command::Batch { commands } = plan { commands } else { vec![plan] };
+    let rest = commands.split_off(1);
+    commands.extend(more.iter().cloned().chain(rest));
+    Command::Batch { commands }
+}
+
 impl<C: Client> Workflows<'_, C> {
     async fn plan(
         &self,
@@ -102,6 +113,11 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
     pub async fn execute(&self, request: Request) -> Result<(), Status> {
+        self.execute_with(request, &[]).await
+    }
+
+    /// Like [`Self::execute`], but atomically applies `more` commands to the volume that the request creates.
+    pub(crate) async fn execute_with(&self, request: Request, more: &[Command]) -> Result<(), Status> {
         let mut attempt = 0;
         let started = self.0.now();
         loop {
@@ -109,7 +125,7 @@ impl<C: Client> Workflows<'_, C> {
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
             let state = self.0.read().await?;
             let command = match self.plan(&state, &live_nodes, &request).await {
-                Ok(command) => self.add_data_key(&state, &request, command)?,
+                Ok(command) => self.add_data_key(&state, &request, extend(command, more))?,
                 Err(error) if self.0.now().since(started) < retry_timeout(&error) => {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
@@ -143,10 +159,25 @@ impl<C: Client> Workflows<'_, C> {
     /// Same as [`Self::execute`].
     pub async fn dry_run(&self, request: Request) -> Result<State, Status> {
         let mut state = self.0.read().await?;
-        let command = self.plan(&state, &BTreeSet::new(), &request).await.map_err(plan_status)?;
-        let command = self.add_data_key(&state, &request, command)?;
-        let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
-        apply(&mut state, &entry).map_err(|rejection| rejection_status(&rejection))?;
+        self.simulate(&mut state, &request, &[]).await?;
         Ok(state)
+    }
+
+    /// Applies to a copy of the state what [`Self::execute_with`] would commit.
+    pub(crate) async fn simulate(
+        &self,
+        state: &mut State,
+        request: &Request,
+        more: &[Command],
+    ) -> Result<(), Status> {
+        let command = self.plan(state, &BTreeSet::new(), request).await.map_err(plan_status)?;
+        let command = self.add_data_key(state, request, extend(command, more))?;
+        self.simulate_command(state, command)
+    }
+
+    /// Applies a command to a copy of the state.
+    pub(crate) fn simulate_command(&self, state: &mut State, command: Command) -> Result<(), Status> {
+        let entry = Entry { now_ms: self.0.now_ms(), request: None, command };
+        apply(state, &entry).map(drop).map_err(|rejection| rejection_status(&rejection))
     }
 }

@@ -13,7 +13,7 @@
 //! | [`transfer`] | reading and writing the data of volumes |
 //! | `images` | imports and exports |
 //! | [`backup`] | backups, restores and standbys, and the jobs that carry them out |
-//! | `policies` | validation and defaults of policies |
+//! | [`policies`] | validation, defaults and the API form of policies |
 //! | `encryption` | master keys, and the keys of new volumes |
 //! | `switchover` | moving a primary once its hosts can follow |
 //! | [`lookup`], [`snapshot_catalog`] | finding volumes and snapshots by name |
@@ -27,7 +27,7 @@ mod encryption;
 mod execution;
 mod images;
 pub mod lookup;
-mod policies;
+pub mod policies;
 pub mod snapshot_catalog;
 mod snapshot_creation;
 mod switchover;

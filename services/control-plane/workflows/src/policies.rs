@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ashlar_control::command::PolicyChange;
 use ashlar_control::state::{Policy, PolicyScope, Retention, State, Timing};
 use ashlar_control::{Command, calendar};
-use ashlar_proto::names::{check_label, check_snapshot_name};
+use ashlar_proto::names::{Name, check_label, check_snapshot_name};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use tonic::Status;
@@ -25,12 +25,15 @@ fn invalid(text: impl ToString) -> Status {
     Reason::InvalidField.status(text.to_string())
 }
 
-fn parse_scope(state: &State, policy: &v1::Policy) -> Result<PolicyScope, Status> {
+fn parse_scope(
+    policy: &v1::Policy,
+    resolve: impl Fn(&str) -> Result<String, Status>,
+) -> Result<PolicyScope, Status> {
     match (!policy.volumes.is_empty(), !policy.labels.is_empty(), policy.cluster_default) {
         (true, false, false) => {
             let mut names = BTreeSet::new();
             for name in &policy.volumes {
-                names.insert(state.volume_name(resolve_in(state, name)?));
+                names.insert(resolve(name)?);
             }
             Ok(PolicyScope::Volumes(names))
         }
@@ -41,17 +44,41 @@ fn parse_scope(state: &State, policy: &v1::Policy) -> Result<PolicyScope, Status
 }
 
 fn parse_policy(state: &State, policy: v1::Policy, now_ms: u64) -> Result<Policy, Status> {
+    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, name)?)))?;
+    let target = match policy.target.as_str() {
+        "" => None,
+        name => Some(select_writable(state, name)?),
+    };
+    parse_settings(policy, scope, target, now_ms)
+}
+
+/// Validates a policy or schedule that is recovered from `target`. The volumes that it names need not exist yet.
+pub(crate) fn parse_recovered(policy: v1::Policy, target: &str, now_ms: u64) -> Result<Policy, Status> {
+    let scope = if policy.schedule {
+        PolicyScope::Own
+    } else {
+        parse_scope(&policy, |name| Ok(Name::parse(name).map_err(invalid)?.to_string()))?
+    };
+    let target = match policy.target.strip_prefix("backupTargets/") {
+        None if policy.target.is_empty() => None,
+        Some(name) if name == target => Some(name.to_owned()),
+        _ => return Err(invalid(format!("a recovered policy must take snapshots or use target {target}"))),
+    };
+    parse_settings(policy, scope, target, now_ms)
+}
+
+fn parse_settings(
+    policy: v1::Policy,
+    scope: PolicyScope,
+    target: Option<String>,
+    now_ms: u64,
+) -> Result<Policy, Status> {
     check_snapshot_name(&policy.display_name).map_err(invalid)?;
-    let scope = parse_scope(state, &policy)?;
     let timing = match (policy.interval_seconds, policy.cron.len()) {
         (seconds, 0) => Timing::Interval(seconds),
         (0, 1..=CRON_BYTES_MAX) => Timing::Cron(policy.cron),
         (0, _) => return Err(invalid(format!("cron: must have at most {CRON_BYTES_MAX} bytes"))),
         _ => return Err(invalid("specify only one of interval_seconds and cron")),
-    };
-    let target = match policy.target.as_str() {
-        "" => None,
-        name => Some(select_writable(state, name)?),
     };
     let group_by = Some(policy.group_by).filter(|key| !key.is_empty());
     if let Some(key) = &group_by {
@@ -71,6 +98,31 @@ fn parse_policy(state: &State, policy: v1::Policy, now_ms: u64) -> Result<Policy
     };
     calendar::check(&parsed, now_ms).map_err(invalid)?;
     Ok(parsed)
+}
+
+/// Converts the settings of a policy. A schedule does not name its volume.
+pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
+    let Retention { last, daily, weekly, monthly } = policy.retention;
+    let mut converted = v1::Policy {
+        display_name: policy.name.clone(),
+        target: policy.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
+        time_zone: policy.time_zone.clone(),
+        window_seconds: Some(policy.window_s),
+        keep: Some(v1::Retention { last, daily, weekly, monthly }),
+        group_by: policy.group_by.clone().unwrap_or_default(),
+        ..v1::Policy::default()
+    };
+    match &policy.timing {
+        Timing::Interval(seconds) => converted.interval_seconds = *seconds,
+        Timing::Cron(expression) => converted.cron.clone_from(expression),
+    }
+    match &policy.scope {
+        PolicyScope::Own => converted.schedule = true,
+        PolicyScope::Volumes(names) => converted.volumes.extend(names.iter().cloned()),
+        PolicyScope::Labels(labels) => converted.labels.extend(labels.clone()),
+        PolicyScope::Default => converted.cluster_default = true,
+    }
+    converted
 }
 
 impl<C: Client> Workflows<'_, C> {

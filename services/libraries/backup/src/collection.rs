@@ -28,6 +28,8 @@ pub struct LiveObjects {
     pub heads: Vec<Link>,
     /// The lowest attempt that can still commit a run.
     pub open_attempt: u64,
+    /// The runs of lower attempts are spared, because a backup with a damaged manifest may need any of them.
+    pub first_attempt: u64,
     /// The revision for [`Repository::put_name`]. It must also increase when the last backup is deleted.
     pub name_revision: u64,
 }
@@ -70,7 +72,9 @@ impl<B: Bucket> Repository<B> {
             let runs = Vec::from_iter(garbage.extract_if(.., is_in_chain));
             garbage.extend(self.uncommitted_runs(series, head, &runs).await?);
         }
-        garbage.retain(|run| run.attempt < live.open_attempt && chains.contains(&run.chain));
+        garbage.retain(|run| {
+            (live.first_attempt..live.open_attempt).contains(&run.attempt) && chains.contains(&run.chain)
+        });
         let deletions = stream::iter(garbage)
             .map(|run| async move { self.bucket.delete_directory(&series.run(run)).await });
         deletions.buffered(DELETIONS_MAX).try_collect().await

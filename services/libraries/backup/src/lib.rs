@@ -19,6 +19,8 @@
 //! | `damage` | finding lost objects through listings |
 //! | `salvage`, `lost_ranges` | restoring what is intact, and listing what is not |
 //! | `collection` | deleting what no backup needs |
+//! | `settings` | the settings of a volume, for its recovery |
+//! | `ownership` | adopting a series, and noticing that another cluster has |
 
 mod bucket;
 mod chunk;
@@ -33,11 +35,13 @@ mod merge;
 mod metadata;
 mod names;
 mod object_bucket;
+mod ownership;
 mod pacer;
 mod replay;
 mod repository;
 mod s3;
 mod salvage;
+mod settings;
 
 pub use bucket::{Bucket, StoredObject};
 pub use chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX, Chunk, split_zeroes};
@@ -50,5 +54,7 @@ pub use lost_ranges::{LOST_RANGES_MAX, LostRanges};
 pub use metadata::{ChunkEntry, Index, Link, Manifest};
 pub use names::{BackupName, ChunkId, RunId, SeriesName};
 pub use object_bucket::{Addressing, Location, OBJECT_BYTES_MAX, ObjectBucket};
+pub use ownership::{Owner, Survey};
 pub use replay::{Destination, MERGE_BYTES, Pass, ReplayStep, VerifiedRun};
 pub use repository::{Repository, StoredChunk};
+pub use settings::StoredSettings;

@@ -10,12 +10,16 @@ use crate::chunk::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use crate::error::BackupError;
 use crate::key::{Digest, Key, check_key};
 use crate::names::RunId;
+use crate::settings::StoredSettings;
 
 /// The format version. Increment it for any change that older releases would misread.
 const VERSION: u32 = 1;
 
 /// Maximum length of the texts of a manifest, other than labels. Some of them enter the cluster state.
 const TEXT_BYTES_MAX: usize = 256;
+
+/// Maximum size of all labels: several times what a volume can have.
+const LABEL_BYTES_MAX: usize = 32 << 10;
 
 /// The end of the year 9999, and of Protobuf's timestamps.
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
@@ -132,13 +136,20 @@ pub struct Manifest {
     pub stored_bytes: u64,
     /// Size of all chunks that a restore reads.
     pub chain_bytes: u64,
+    /// The volume's other settings when the backup began. Version 0.4 neither writes nor reads them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<StoredSettings>,
 }
 
 impl Manifest {
     /// Returns whether the fields are within their limits. Without a key, a manifest can be forged.
     pub(crate) fn is_valid(&self) -> bool {
         let mut texts = self.filesystem.iter().chain(&self.schedule).chain([&self.head.digest.0]);
-        self.created_ms <= TIME_MS_MAX && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
+        let label_bytes: usize = self.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+        self.created_ms <= TIME_MS_MAX
+            && texts.all(|text| text.len() <= TEXT_BYTES_MAX)
+            && label_bytes <= LABEL_BYTES_MAX
+            && self.settings.as_ref().is_none_or(StoredSettings::is_valid)
     }
 }
 

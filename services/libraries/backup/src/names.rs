@@ -4,6 +4,8 @@
 //! ashlar.json
 //! names/6f1c….4.shop
 //! volumes/db.6f1c…/manifests/0000000007.monday.json
+//! volumes/db.6f1c…/owners/2000000.91ab…
+//! volumes/db.6f1c…/settings/5
 //! volumes/db.6f1c…/runs/3-0-3/index
 //! volumes/db.6f1c…/runs/3-0-3/0
 //! ```
@@ -33,7 +35,7 @@ fn is_plain(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-/// The backups that one control plane has made of one volume.
+/// The backups of one volume, to which one control plane at a time adds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesName {
     /// The volume's name when the series began, under which it is stored.
@@ -45,7 +47,8 @@ pub struct SeriesName {
 }
 
 impl SeriesName {
-    pub(crate) fn parse(entry: &str) -> Option<Self> {
+    /// Parses `VOLUME.ID`, the name of the directory of a series.
+    pub fn parse(entry: &str) -> Option<Self> {
         let (volume, id) = entry.rsplit_once('.')?;
         if !is_plain(volume) {
             return None;
@@ -69,6 +72,18 @@ impl SeriesName {
 
     pub(crate) fn manifests(&self) -> String {
         format!("{}/manifests", self.directory())
+    }
+
+    pub(crate) fn owner_records(&self) -> String {
+        format!("{}/owners", self.directory())
+    }
+
+    pub(crate) fn settings_records(&self) -> String {
+        format!("{}/settings", self.directory())
+    }
+
+    pub(crate) fn settings_record(&self, revision: u64) -> String {
+        format!("{}/{revision}", self.settings_records())
     }
 
     pub(crate) fn runs(&self) -> String {

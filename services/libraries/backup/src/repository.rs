@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::ops::Range;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use uuid::Uuid;
 
 use crate::bucket::Bucket;
 use crate::chunk::Chunk;
@@ -14,13 +16,16 @@ use crate::key::{Digest, Key};
 use crate::metadata::{ChunkEntry, Header, Index, Link, Manifest, StoredManifest};
 use crate::names::{BackupName, ChunkId, MARKER, NAMES, NameRecord, RunId, SeriesName, VOLUMES};
 
-fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
+/// Number of name records that are read at a time.
+const NAME_CHECKS_MAX: usize = 16;
+
+pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>, BackupError> {
     let mut line = serde_json::to_vec(value).map_err(|error| BackupError::Invalid(error.to_string()))?;
     line.push(b'\n');
     Ok(line)
 }
 
-fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
+pub(crate) fn decode<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, BackupError> {
     serde_json::from_slice(bytes).map_err(|_| BackupError::Altered(name.to_owned()))
 }
 
@@ -153,6 +158,19 @@ impl<B: Bucket> Repository<B> {
         } else {
             Err(BackupError::Altered(name))
         }
+    }
+
+    /// Returns the IDs of the series whose new name fails its verification.
+    pub async fn misnamed_series(&self) -> Result<BTreeSet<Uuid>, BackupError> {
+        let records = self.named_series().await?.into_iter().filter_map(|(_, record)| record);
+        let checks = stream::iter(records).map(|record| async move {
+            match self.verify_name(&record).await {
+                Err(error) if error.is_damage() => Ok(Some(record.series)),
+                result => result.map(|()| None),
+            }
+        });
+        let checked: Vec<Option<Uuid>> = checks.buffered(NAME_CHECKS_MAX).try_collect().await?;
+        Ok(checked.into_iter().flatten().collect())
     }
 
     /// Lists the backups of a series, oldest first.

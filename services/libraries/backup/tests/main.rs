@@ -4,6 +4,7 @@
 //! version that has not been released.
 
 mod damage;
+mod recovery;
 mod s3;
 mod server;
 
@@ -84,6 +85,7 @@ fn manifest(head: &Link) -> Manifest {
         full: head.run.position == 0,
         stored_bytes: 100,
         chain_bytes: 200,
+        settings: None,
     }
 }
 
@@ -284,6 +286,7 @@ async fn collection_keeps_what_later_backups_and_open_attempts_need() {
         heads: vec![next],
         open_attempt: 6,
         name_revision: 0,
+        first_attempt: 0,
     };
     target.collect(&series(), &live).await.expect("collect garbage");
     assert_eq!(runs(), ["1-0-1", "1-1-3", "1-2-6"]);

@@ -98,7 +98,7 @@ impl Cluster {
                 let series =
                     SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: None };
                 let name = BackupName { series, number, name: backup.name.clone() };
-                model.completed.entry(name.clone()).or_insert_with(|| {
+                let completed = model.completed.entry(name.clone()).or_insert_with(|| {
                     let (objects, image) =
                         self.check_backup(&name, backup.snapshot).unwrap_or_else(|error| {
                             self.simulation.fail(format!("backup {name}: {error}"));
@@ -111,6 +111,8 @@ impl Cluster {
                     }
                     Completed { objects, image, incarnation, is_deleted: false }
                 });
+                // A later control plane may have adopted it.
+                completed.incarnation = incarnation;
                 current.insert(name);
             }
         }

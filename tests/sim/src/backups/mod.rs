@@ -10,6 +10,7 @@
 //! | `remedies` | forced recoveries, and the check that backups equal their volumes after all remedies |
 //! | `damage` | lost and altered objects, which must be found, and never be made up |
 //! | `in_place` | restores into existing volumes |
+//! | `recovery` | adopting the series of an earlier control plane |
 //! | `steps` | backups in scripts |
 
 mod bucket;
@@ -20,6 +21,7 @@ mod in_place;
 mod model;
 mod operations;
 mod policies;
+mod recovery;
 mod remedies;
 mod steps;
 mod store;

@@ -25,6 +25,7 @@ use tonic::Status;
 use super::TARGET;
 use super::client::NodeClient;
 use super::model::Image;
+use super::recovery::is_record;
 use crate::cluster::Cluster;
 use crate::harness::Harness;
 use crate::operator::Operator;
@@ -283,7 +284,10 @@ impl Operator {
             }
             let is_collected =
                 series.garbage_revision == series.collected_revision && series.abandoned_attempt.is_none();
-            if !series.pending.is_empty() || !is_collected {
+            if !series.pending.is_empty()
+                || !is_collected
+                || state.changed_description(&key, series).is_some()
+            {
                 return problem;
             }
         }
@@ -334,6 +338,9 @@ impl Harness {
         let backups = &self.cluster.backups;
         cluster.heal_bucket().await;
         self.resume_backups().await?;
+        if random.coin() {
+            self.adopt_series().await;
+        }
         self.compare_backups_with_volumes().await?;
         self.end_jobs(false).await?;
         self.finish_damage().await?;
@@ -358,6 +365,7 @@ impl Harness {
         if backups.store.requests.get() != requests {
             return Err("an idle cluster has contacted its backup target".to_owned());
         }
+        self.check_descriptions()?;
         match self.find_leak() {
             Some(object) => Err(format!("leaked {object} (B4)")),
             None => Ok(()),
@@ -386,6 +394,7 @@ impl Harness {
                     && model.user_of(name).is_none()
                     && !kept.contains(name)
                     && !self.cluster.may_be_uncollectable(name)
+                    && !is_record(name)
             })
             .cloned()
     }

@@ -2,8 +2,8 @@
 
 use super::backups::{BackupRequest, find_target, remove_target, set_target, start, update_series};
 use super::{
-    Rejection, backup_damage, backup_notes, backup_space, old_schedules, policies, population,
-    restore_in_place,
+    Rejection, backup_damage, backup_notes, backup_recovery, backup_space, old_schedules, policies,
+    population, restore_in_place,
 };
 use crate::command::BackupChange;
 use crate::state::{BackupTarget, State};
@@ -39,6 +39,8 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
         }
         BackupChange::Series { key, id, change } => update_series(state, key, *id, change),
         BackupChange::ReleaseSnapshot { snapshot, pool } => backup_space::release(state, *snapshot, *pool),
+        BackupChange::Adopt { key, series } => backup_recovery::adopt(state, key, series),
+        BackupChange::RecoverGrants { volume, grants } => backup_recovery::grant(state, *volume, grants),
         BackupChange::Populate { volume, population } => population::start(state, *volume, population),
         BackupChange::RestoreInPlace { volume, restore } => restore_in_place::start(state, *volume, restore),
         BackupChange::UpdateRestore { volume, epoch, old, new } => {

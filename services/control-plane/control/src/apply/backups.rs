@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::records::invalid;
-use super::{Rejection, backup_damage, encryption, old_schedules, policies, snapshots};
+use super::{Rejection, backup_damage, backup_recovery, encryption, old_schedules, policies, snapshots};
 use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
@@ -15,7 +15,7 @@ use crate::state::{
 const TARGETS_MAX: usize = 64;
 
 /// Maximum number of complete backups in a series. All of them are in the cluster state.
-const BACKUPS_MAX: usize = 1024;
+pub(crate) const BACKUPS_MAX: usize = 1024;
 
 /// Maximum number of pending backups in a series. Each holds a snapshot.
 const PENDING_MAX: usize = 8;
@@ -160,6 +160,10 @@ pub(super) fn start(
     let created_ms = source.created_ms;
     let bytes = source.bytes;
     let name = name.clone();
+    if state.backups.all_of(&series).next().is_none() {
+        // A collection may have deleted its record, or be about to.
+        series.description = None;
+    }
     series.pending.push(PendingBackup {
         number: series.next_number,
         backup: VolumeBackup {
@@ -183,7 +187,10 @@ pub(super) fn start(
             .filter(|format| format.is_done)
             .map(|format| format.filesystem.clone()),
         interval_s: intervals_s.get(&snapshot.volume).copied().or(old_schedules::interval_s(&series)),
+        description: None,
     });
+    backup_recovery::describe(state, &key, &mut series);
+    series.pending.last_mut().expect("a backup was just added").description = series.description.clone();
     series.next_number += 1;
     if let Some(schedule) = schedule {
         old_schedules::on_backup_started(&mut series, schedule, state.now_ms);
@@ -224,7 +231,7 @@ pub(super) fn restart_uploads(state: &mut State, volume: VolumeId) {
     }
 }
 
-fn held_snapshots(series: &Series) -> Vec<SnapshotRef> {
+pub(super) fn held_snapshots(series: &Series) -> Vec<SnapshotRef> {
     let pending = series.pending.iter().map(|pending| pending.backup.snapshot);
     pending.chain(series.parent.as_ref().map(|parent| parent.snapshot)).collect()
 }
@@ -285,7 +292,7 @@ pub(super) fn update_series(
     let series = state.backups.series.get(key).filter(|series| series.id == id);
     let mut series = series.ok_or_else(|| Rejection::NotFound(format!("backup series {id}")))?.clone();
     let held = held_snapshots(&series);
-    change_series(state, &mut series, change)?;
+    change_series(state, key, &mut series, change)?;
     store(state, key, series);
     for snapshot in held {
         release(state, snapshot);
@@ -293,7 +300,12 @@ pub(super) fn update_series(
     Ok(())
 }
 
-fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) -> Result<(), Rejection> {
+fn change_series(
+    state: &mut State,
+    key: &SeriesKey,
+    series: &mut Series,
+    change: &SeriesChange,
+) -> Result<(), Rejection> {
     let not_found = |number| Rejection::NotFound(format!("backup number {number}"));
     match change {
         SeriesChange::Claim { attempt } => {
@@ -343,6 +355,10 @@ fn change_series(state: &mut State, series: &mut Series, change: &SeriesChange) 
         }
         SeriesChange::MarkIntact { number } => {
             series.damaged.remove(number);
+        }
+        SeriesChange::Describe => backup_recovery::describe(state, key, series),
+        SeriesChange::SetBase { epoch, snapshot } => {
+            backup_recovery::set_base(state, key, series, *epoch, *snapshot)?
         }
         SeriesChange::Collected { revision, abandoned_attempt } => {
             series.collected_revision = series.collected_revision.max(*revision).min(series.garbage_revision);

@@ -5,6 +5,7 @@ mod alterations;
 mod backup_changes;
 mod backup_damage;
 mod backup_notes;
+mod backup_recovery;
 mod backup_space;
 mod backups;
 mod batches;
@@ -51,6 +52,7 @@ use crate::command::{Command, Entry};
 use crate::invariants::{self, Violation};
 use crate::state::State;
 
+pub(crate) use self::backups::BACKUPS_MAX;
 pub use self::host_registry::HOST_RENEWAL_MS;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
 pub use records::REPLICAS_MAX;

@@ -1,16 +1,16 @@
 //! The commands for backups, restores and imports (`docs/design/backup.md`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
 use ashlar_io::PrimaryEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{PoolId, SeriesId, VolumeId};
+use crate::ids::{PoolId, SeriesId, SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    BackupTarget, DamagedPart, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob,
-    SeriesKey, SnapshotRef, Upload, Verification,
+    BackupTarget, DamagedPart, Grant, JobFailure, Population, Restore, RunLink, SchedulePolicy, SeriesJob,
+    SeriesKey, SnapshotRef, Upload, Verification, VolumeBackup,
 };
 
 /// A change to backups or their targets, or to a volume that is being populated.
@@ -79,6 +79,10 @@ pub enum BackupChange {
         /// The pool that is running out of space.
         pool: PoolId,
     },
+    /// Continues a series whose owner record names this cluster (BACKUP B5).
+    Adopt { key: SeriesKey, series: AdoptedSeries },
+    /// Gives a recovered volume its grants, by host NQN. Valid only in the batch that creates it.
+    RecoverGrants { volume: VolumeId, grants: BTreeMap<String, Grant> },
     /// Keeps hosts from a volume. Valid only in the batch that creates it.
     Populate {
         volume: VolumeId,
@@ -135,11 +139,32 @@ impl BackupChange {
             Self::RemoveTarget { .. }
             | Self::SetSchedule { .. }
             | Self::ReleaseSnapshot { .. }
+            | Self::Adopt { .. }
+            | Self::RecoverGrants { .. }
             | Self::Populate { .. }
             | Self::RestoreInPlace { .. }
             | Self::Promote { .. } => false,
         }
     }
+}
+
+/// A series as its target describes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptedSeries {
+    pub id: SeriesId,
+    /// The volume name under which it is stored.
+    pub volume_name: String,
+    /// Whether the target gives it another name.
+    pub was_renamed: bool,
+    /// The term of the owner record.
+    pub term: u64,
+    /// The backups by number. One whose manifest is damaged has no upload.
+    pub backups: BTreeMap<u64, VolumeBackup>,
+    /// The numbers of those that are known to lack an object.
+    pub damaged: BTreeSet<u64>,
+    /// See [`Series::restored_number`](crate::state::Series::restored_number).
+    pub restored_number: Option<u64>,
 }
 
 /// A change to one series.
@@ -204,6 +229,15 @@ pub enum SeriesChange {
     MarkIntact {
         /// The backup.
         number: u64,
+    },
+    /// Records the volume's description if it has changed, so that the next collection stores it.
+    Describe,
+    /// Makes the next backup relative to the one that a recovered volume has been restored from.
+    SetBase {
+        /// The primary epoch in which the restore was flushed.
+        epoch: PrimaryEpoch,
+        /// The snapshot that was taken then. Without one, the next backup is full.
+        snapshot: Option<SnapshotId>,
     },
     /// Reports that garbage has been deleted.
     Collected {

@@ -26,7 +26,7 @@ fn check_series(view: ClusterView<'_>, key: &SeriesKey, series: &Series, found: 
         let action = match job {
             SeriesJob::Upload => "upload a backup",
             SeriesJob::Schedule => "start a scheduled backup",
-            SeriesJob::Collect => "remove the deleted backups",
+            SeriesJob::Collect => "update the settings or remove the deleted backups",
         };
         let cause = format!("cannot {action} of {volume} in target {target}: {}", failure.message);
         found.push(Kind::BackupFailing.on(

@@ -27,8 +27,8 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                 Object::Volume(id),
                 format!("its backups have stopped: a recovery of the control plane has lost target {lost}"),
                 format!(
-                    "run `ashlar backup target add` with the previous name and settings, or `ashlar backup dismiss \
-                     {}` if it needs no backups",
+                    "run `ashlar backup target add` with the previous name and settings and then `ashlar backup \
+                     recover`, or `ashlar backup dismiss {}` if it needs no backups",
                     volume.name
                 ),
             ));

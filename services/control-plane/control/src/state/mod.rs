@@ -39,6 +39,7 @@ mod table;
 mod units;
 mod volume;
 mod volume_backup;
+mod volume_description;
 mod volume_index;
 mod volume_settings;
 mod voter_spread;
@@ -108,6 +109,7 @@ pub use volume_backup::{
     BACKUP_PREFIX, BackupTarget, Backups, BucketAddressing, Chain, Parent, PendingBackup, Series, SeriesJob,
     SeriesKey, TargetSecrets, Upload, VolumeBackup,
 };
+pub use volume_description::{Grant, HostProtection, RecordedDescription, VolumeDescription};
 pub(crate) use volume_index::VolumeKey;
 pub use volume_index::{SnapshotKey, VolumeIndex};
 pub use volume_settings::{BlockSize, FailureDomain, PlacementSettings, WriteCache};

@@ -51,6 +51,27 @@ pub struct Restore {
     pub failure: Option<JobFailure>,
 }
 
+impl Restore {
+    /// Returns a restore of one whole backup into a blank volume.
+    pub fn new(target: String, source: String, series: SeriesId, goal: RestoreGoal) -> Self {
+        Self {
+            target,
+            source,
+            series,
+            poll_s: None,
+            goal: Some(goal),
+            reached: None,
+            applied: None,
+            partial: None,
+            applied_bytes: 0,
+            is_blank: true,
+            previous: None,
+            unrestored: None,
+            failure: None,
+        }
+    }
+}
+
 /// What a restore needs of a backup's manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

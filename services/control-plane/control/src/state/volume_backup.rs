@@ -9,8 +9,8 @@ use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BlockSize, JobFailure, RunLink, Schedule, Secret, SnapshotRef, Table, VERIFY_INTERVAL_DEFAULT_S,
-    Verification,
+    BlockSize, JobFailure, RecordedDescription, RunLink, Schedule, Secret, SnapshotRef, Table,
+    VERIFY_INTERVAL_DEFAULT_S, Verification,
 };
 use crate::ids::{SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
@@ -132,7 +132,7 @@ pub struct Series {
     pub schedules: BTreeMap<String, Schedule>,
     /// The time of the newest complete backup, or of the creation of the series if it has never had one.
     pub covered_ms: u64,
-    /// Incremented whenever objects become garbage, or the volume is renamed.
+    /// Incremented whenever objects become garbage, or the volume is renamed or gets a new description.
     pub garbage_revision: GarbageRevision,
     /// The revision of the last collection.
     pub collected_revision: GarbageRevision,
@@ -140,6 +140,15 @@ pub struct Series {
     pub abandoned_attempt: Option<u64>,
     /// The errors of the jobs that are being retried.
     pub failures: BTreeMap<SeriesJob, JobFailure>,
+    /// 0 unless the series was adopted. An owner record with a higher term stops its jobs (BACKUP B5).
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    pub term: u64,
+    /// The adopted backup that the volume is being recovered from, if the next one may extend it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_number: Option<u64>,
+    /// What the target has, or is about to get, about the volume (BACKUP B20).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<RecordedDescription>,
 }
 
 /// The kinds of work on a series.
@@ -225,6 +234,9 @@ pub struct PendingBackup {
     pub filesystem: Option<String>,
     /// The seconds between the backups of the series, if it has a policy.
     pub interval_s: Option<u32>,
+    /// `None` if version 0.4 began the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<RecordedDescription>,
 }
 
 /// The newest complete backup, which stays in the target even if it is deleted.
@@ -268,6 +280,9 @@ impl Series {
             collected_revision: GarbageRevision::ZERO,
             abandoned_attempt: None,
             failures: BTreeMap::new(),
+            term: 0,
+            restored_number: None,
+            description: None,
         }
     }
 

@@ -23,8 +23,9 @@ use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::permits::Permits;
+use super::recovery::continuation::{check_owner, describe_and_collect};
 use super::verification::due_verifications;
-use super::{SeriesRef, job_failure, series_name, stored_link, target_status};
+use super::{SeriesRef, job_failure, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 
 /// Minimum time between two looks at the state, and between two runs of a job.
@@ -44,7 +45,8 @@ const VERIFY_BACKOFF_MAX: Duration = Duration::from_secs(900);
 enum Job {
     /// Uploads the first pending backup.
     Upload { series: SeriesRef, number: u64 },
-    /// Publishes a rename and deletes garbage. With an abandoned attempt, first waits until that can add no object.
+    /// Publishes a rename or a description, and deletes garbage. With an abandoned attempt, first waits until that can
+    /// add no object.
     Collect { series: SeriesRef, abandoned_attempt: Option<u64> },
     /// Populates a volume in a primary epoch. A goal that a promotion sets makes it a new job, which starts at once.
     Restore { volume: VolumeId, epoch: PrimaryEpoch, has_goal: bool },
@@ -67,7 +69,9 @@ fn live_objects(state: &State, series: &Series) -> LiveObjects {
     heads.sort_by_key(|head| (head.chain, Reverse(head.position)));
     heads.dedup_by_key(|head| head.chain);
     let is_uploading = series.pending.first().is_some_and(|first| first.is_claimed);
+    let has_unknown_head = state.backups.of(series.id).any(|(_, backup)| backup.head().is_none());
     LiveObjects {
+        first_attempt: if has_unknown_head { series.term } else { 0 },
         backups: state.backups.all_of(series).map(|(number, _)| number).collect(),
         next_number: series.next_number,
         heads: heads.into_iter().map(stored_link).collect(),
@@ -159,18 +163,15 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut due = BTreeSet::new();
         let fallback = state.nodes.iter().find(|(_, node)| !node.is_down).map(|(id, _)| *id);
         for (key, series) in &state.backups.series {
-            let is_dirty = series.garbage_revision != series.collected_revision;
-            let has_garbage = is_dirty || series.abandoned_attempt.is_some();
-            if series.pending.is_empty() && !has_garbage {
-                continue;
-            }
             // The volume may be hidden. Once it is gone, the first node that is up runs its jobs.
             let volume = state.volumes.get(&key.volume);
             let primary = volume.and_then(|volume| volume.primary).map(|primary| primary.node);
             let own = || SeriesRef { key: key.clone(), id: series.id };
             // Garbage collection needs no primary.
             if primary.or(fallback) == Some(node) {
-                if is_dirty {
+                if series.garbage_revision != series.collected_revision
+                    || state.changed_description(key, series).is_some()
+                {
                     due.insert(Job::Collect { series: own(), abandoned_attempt: None });
                 }
                 if series.abandoned_attempt.is_some() {
@@ -295,7 +296,7 @@ impl<C: DataClient> Workflows<'_, C> {
 
     /// Deletes the garbage of a series, including what the `abandoned` attempt has left.
     async fn collect(&self, series: &SeriesRef, abandoned: Option<u64>) -> Result<(), Status> {
-        let state = self.0.read().await?;
+        let state = self.update_description(series).await?;
         let target = &series.key.target;
         let current = series.find(&state)?;
         let abandoned_attempt = if abandoned == current.abandoned_attempt { abandoned } else { None };
@@ -303,8 +304,8 @@ impl<C: DataClient> Workflows<'_, C> {
             return Ok(());
         }
         let repository = self.open_target(&state, target).await?;
-        repository
-            .collect(&series_name(current), &live_objects(&state, current))
+        check_owner(&repository, target, current).await?;
+        describe_and_collect(&repository, current, &live_objects(&state, current))
             .await
             .map_err(target_status(target))?;
         self.change_series(

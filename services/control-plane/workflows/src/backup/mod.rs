@@ -10,6 +10,7 @@
 //! | `requests` | creating, deleting, verifying and restoring backups; schedules |
 //! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; garbage collection |
+//! | `recovery` | recovering the volumes of a lost cluster, and adopting their series |
 //! | `permits`, `bandwidth` | the share of a node and of a link that each target gets |
 //! | `upload`, `window` | the job that stores a backup, and the size of its chunks |
 //! | `promotion` | promoting a standby once it has the newest backup |
@@ -24,6 +25,7 @@ mod in_place;
 mod jobs;
 mod permits;
 mod promotion;
+mod recovery;
 mod requests;
 mod restore;
 mod targets;

@@ -12,7 +12,7 @@ use ashlar_control::state::{
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
-use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL};
+use ashlar_proto::{PVC_LABELS, RESTORED_FROM_LABEL};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -204,24 +204,19 @@ impl<C: DataClient> Workflows<'_, C> {
             settings.encrypted = Some(true);
         }
         let mut labels = manifest.labels.clone();
-        for key in [PVC_NAME_LABEL, PVC_NAMESPACE_LABEL, RESTORED_FROM_LABEL] {
+        for key in PVC_LABELS.into_iter().chain([RESTORED_FROM_LABEL]) {
             labels.remove(key);
         }
         settings.labels = labels.into_iter().chain(settings.labels).collect();
         let restore = Restore {
-            target,
-            source: name.series.volume.clone(),
-            series: SeriesId(name.series.id),
             poll_s: (request.poll_seconds > 0).then_some(request.poll_seconds),
-            goal: Some(restore_goal(&name, manifest)),
-            reached: None,
-            applied: None,
-            partial: None,
-            applied_bytes: 0,
-            is_blank: true,
             unrestored,
-            previous: None,
-            failure: None,
+            ..Restore::new(
+                target,
+                name.series.volume.clone(),
+                SeriesId(name.series.id),
+                restore_goal(&name, manifest),
+            )
         };
         let population = Some(Population::Restore(Box::new(restore)));
         let volume = VolumeId(self.0.new_id());

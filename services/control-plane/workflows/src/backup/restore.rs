@@ -191,6 +191,7 @@ impl<C: DataClient> Workflows<'_, C> {
             return Err(explain_deletion(repository, &backup, status).await);
         }
         if job.restore.poll_s.is_none() {
+            self.keep_recovered_base(&target, volume, epoch).await?;
             return self.change_backups(BackupChange::FinishPopulation { volume, epoch }).await;
         }
         let taken = self.take_backup_snapshot(&target, &BTreeSet::from([volume])).await?;

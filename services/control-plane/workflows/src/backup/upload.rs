@@ -18,6 +18,7 @@ use futures_util::{Stream, TryStreamExt as _, future, stream};
 use tonic::Status;
 
 use super::bandwidth::burst_bytes;
+use super::recovery::continuation::{check_owner, seal};
 use super::window::{Admission, UPLOADS_MAX, Window};
 use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
@@ -137,6 +138,14 @@ impl<C: DataClient> Workflows<'_, C> {
             let failure =
                 job_failure(&Reason::NoSuchResource.status("its snapshot was deleted during the upload"));
             return self.change_series(series, SeriesChange::Fail { number, failure }).await;
+        }
+        match check_owner(repository, &series.key.target, series.find(&state)?).await {
+            Err(status) if Reason::from_status(&status) == Some(Reason::TargetInUse) => {
+                return self
+                    .change_series(series, SeriesChange::Fail { number, failure: job_failure(&status) })
+                    .await;
+            }
+            result => result?,
         }
         let attempt = series.find(&state)?.next_attempt;
         self.change_series(series, SeriesChange::Claim { attempt }).await?;
@@ -363,8 +372,11 @@ impl<C: DataClient> Workflows<'_, C> {
             labels,
             filesystem,
             interval_s,
+            description,
             ..
         } = pending.clone();
+        let target = &job.series.key.target;
+        let settings = description.map(|recorded| seal(job.repository, &job.name, &recorded));
         let manifest = Manifest {
             head: stored_link(&upload.chain.head),
             cluster: state.cluster,
@@ -383,10 +395,12 @@ impl<C: DataClient> Workflows<'_, C> {
             full: upload.base.is_none(),
             stored_bytes: upload.stored_bytes,
             chain_bytes: upload.chain.stored_bytes,
+            settings: settings.transpose().map_err(target_status(target))?,
         };
         let name = BackupName { series: job.name.clone(), number, name: backup.name };
-        let target = &job.series.key.target;
-        let revision = job.series.find(state)?.garbage_revision;
+        let series = job.series.find(state)?;
+        check_owner(job.repository, target, series).await?;
+        let revision = series.garbage_revision;
         job.repository.put_name(&job.name, revision.0).await.map_err(target_status(target))?;
         job.repository.put_manifest(&name, manifest).await.map_err(target_status(target))?;
         self.change_series(job.series, SeriesChange::Complete { attempt: job.number }).await?;

@@ -1,0 +1,147 @@
+//! Descriptions of volumes, the grants of recovered ones, and the adoption of series (BACKUP B5, B20).
+
+use std::collections::BTreeMap;
+
+use ashlar_io::{Bug, PrimaryEpoch};
+
+use super::records::invalid;
+use super::{Rejection, backups, host_registry, hosts, records, snapshots};
+use crate::command::AdoptedSeries;
+use crate::ids::{SnapshotId, VolumeId};
+use crate::revision::GarbageRevision;
+use crate::state::{
+    Grant, Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, Registration, Series,
+    SeriesKey, SnapshotRef, State,
+};
+
+/// Records the description of the volume if it has changed, and makes the next collection store it.
+pub(super) fn describe(state: &State, key: &SeriesKey, series: &mut Series) {
+    if state.has_bug(Bug::KeepOldDescription) && series.description.is_some() {
+        return;
+    }
+    if let Some(description) = state.changed_description(key, series) {
+        series.garbage_revision.advance();
+        series.description = Some(RecordedDescription { revision: series.garbage_revision, description });
+    }
+}
+
+/// Gives a new volume its grants. A host that had keys and has none here is registered as having lost them.
+pub(super) fn grant(
+    state: &mut State,
+    id: VolumeId,
+    grants: &BTreeMap<String, Grant>,
+) -> Result<(), Rejection> {
+    let volume = records::visible(state, id)?;
+    if volume.primary_epoch > PrimaryEpoch::ZERO {
+        return invalid(format!("volume {} is not new", volume.name));
+    }
+    hosts::check_count(grants.len())?;
+    for (nqn, grant) in grants {
+        if let Err(reason) = state.check_recovered_grant(nqn, *grant) {
+            return invalid(format!("a grant of volume {} is refused: {reason}", state.volume_name(id)));
+        }
+        let lacks_keys = grant.keys != HostProtection::None && state.host(nqn).is_none();
+        if lacks_keys && !state.has_bug(Bug::RecoverGrantWithoutKeys) {
+            let uses_tls = grant.keys == HostProtection::Tls;
+            let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral: false, uses_tls };
+            host_registry::insert(state, nqn, Registration::Keyed(Host { version, keys: Keys::Lost }))?;
+        }
+        let volume = records::find(state, id)?;
+        volume.hosts.insert(nqn.clone());
+        if grant.is_read_only {
+            volume.read_only_hosts.insert(nqn.clone());
+        }
+    }
+    hosts::update_volume(state, id);
+    Ok(())
+}
+
+/// Forgets an earlier term of the series, or what it has replaced. Nothing in the target is deleted.
+fn forget(state: &mut State, key: &SeriesKey) {
+    let Some(series) = state.backups.series.remove(key) else { return };
+    state.backups.complete.retain(|(id, _), _| *id != series.id);
+    for snapshot in backups::held_snapshots(&series) {
+        backups::release(state, snapshot);
+    }
+}
+
+pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries) -> Result<(), Rejection> {
+    let AdoptedSeries { id, term, .. } = *adopted;
+    let name = records::visible(state, key.volume)?.name.clone();
+    state.check_adoption(key, id, adopted.backups.len())?;
+    let is_earlier = |attempt: u64| attempt < term;
+    let attempts = adopted.backups.values().filter_map(|backup| Some(backup.head()?.attempt));
+    if !attempts.chain(adopted.backups.keys().copied()).all(is_earlier) {
+        return invalid(format!("backup series {id} has a backup that is newer than its objects"));
+    }
+    for backup in adopted.backups.values() {
+        snapshots::check_name("backup", &backup.name, snapshots::NAME_MAX)?;
+    }
+    let earlier = state.backups.series.iter().find(|(_, series)| series.id == id);
+    if let Some((earlier_key, earlier)) = earlier {
+        if earlier.term >= term {
+            return Err(Rejection::StaleEpoch { epoch: earlier.term });
+        }
+        let earlier_key = earlier_key.clone();
+        forget(state, &earlier_key);
+    }
+    forget(state, key);
+
+    let newest_ms = adopted.backups.values().map(|backup| backup.created_ms).max().unwrap_or(0);
+    let mut series = Series::new(id, adopted.volume_name.clone(), newest_ms.min(state.now_ms));
+    series.term = term;
+    series.restored_number = adopted.restored_number;
+    if adopted.was_renamed || name != adopted.volume_name {
+        series.renamed_to = Some(name);
+    }
+    if !state.has_bug(Bug::AdoptWithoutGap) {
+        series.next_number = term;
+        series.next_attempt = term;
+    }
+    series.garbage_revision = GarbageRevision(term);
+    // The former owner may have been uploading.
+    series.abandoned_attempt = Some(series.next_attempt - 1);
+    for (number, backup) in &adopted.backups {
+        if backup.upload.is_none() || adopted.damaged.contains(number) {
+            series.damaged.insert(*number);
+            series.damage_cause =
+                Some("an object was missing or altered when the series was adopted".to_owned());
+        }
+        state.backups.complete.insert((id, *number), backup.clone());
+    }
+    state.backups.series.insert(key.clone(), series);
+    Ok(())
+}
+
+/// Lets the next backup extend the one that a recovered volume has just been restored from.
+pub(super) fn set_base(
+    state: &State,
+    key: &SeriesKey,
+    series: &mut Series,
+    epoch: PrimaryEpoch,
+    snapshot: Option<SnapshotId>,
+) -> Result<(), Rejection> {
+    let volume = records::visible(state, key.volume)?;
+    if volume.primary_epoch != epoch {
+        return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
+    }
+    let Some(number) = series.restored_number.take() else { return Ok(()) };
+    let Some(snapshot) = snapshot else { return Ok(()) };
+    let snapshot = SnapshotRef { volume: key.volume, snapshot };
+    let (_, _, taken) = snapshots::find_ready(state, snapshot)?;
+    let Some(restore) = volume.history.restore() else { return Ok(()) };
+    // A chain can be extended only at its end.
+    let Some((newest, backup)) = state.backups.of(series.id).next_back() else { return Ok(()) };
+    let is_sound = newest == number
+        && restore.series == series.id
+        && restore.applied.as_ref() == backup.head()
+        && taken.bytes == backup.bytes
+        && !series.damaged.contains(&number);
+    if is_sound && let Some(upload) = &backup.upload {
+        series.parent = Some(Parent { snapshot, chain: upload.chain.clone() });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

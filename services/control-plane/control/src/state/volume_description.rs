@@ -1,0 +1,190 @@
+//! What a target learns about a volume besides its data, so that another cluster can recover it (BACKUP B20).
+//!
+//! The JSON of these types is part of the backup format. It has no keys, and readers ignore unknown fields.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ANY_HOST, FailureDomain, Host, IoLimits, Mechanism, Policy, Provisioning, Rejection, Series, SeriesKey,
+    State, Volume, WriteCache,
+};
+use crate::apply::BACKUPS_MAX;
+use crate::ids::{SeriesId, VolumeId};
+use crate::revision::GarbageRevision;
+
+/// Starts the NQN of a Kubernetes attachment. Its grant ends with its pod, and the CSI plugin makes a new one.
+const ATTACHMENT_PREFIX: &str = "nqn.2026-01.io.ashlar:csi.";
+
+/// The settings of a volume that can change, and those that a manifest has no field for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeDescription {
+    /// Its UUID, from which its NQN derives. `None` if it was deleted before it had a description.
+    pub volume: Option<VolumeId>,
+    /// The other fields of a deleted volume are as they were last, or have their defaults.
+    pub is_deleted: bool,
+    pub labels: BTreeMap<String, String>,
+    pub replica_count: u32,
+    pub domain: Option<FailureDomain>,
+    pub class: Option<String>,
+    pub preferred_topology: BTreeMap<String, String>,
+    pub write_cache: WriteCache,
+    pub has_thick_snapshots: bool,
+    pub io_limits: IoLimits,
+    /// In bytes per second.
+    pub resync_limit: Option<NonZeroU64>,
+    pub required_security: BTreeSet<Mechanism>,
+    /// A recovery only reports this.
+    pub allows_any_host: bool,
+    /// By host NQN.
+    pub grants: BTreeMap<String, Grant>,
+    /// The policies and schedules that cover it.
+    pub policies: Vec<Policy>,
+    /// The name by which they refer to the target that has this description.
+    pub target: String,
+}
+
+/// A host's access to a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    pub is_read_only: bool,
+    /// What the host had to prove, whether or not the volume required it.
+    pub keys: HostProtection,
+}
+
+/// The keys of a host, from the weakest to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HostProtection {
+    /// Its NQN is enough.
+    None,
+    /// It has keys, but none for TLS.
+    Authentication,
+    /// It has a TLS key.
+    Tls,
+}
+
+/// A description with its position among those of a series.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecordedDescription {
+    /// The garbage revision whose collection stores it first.
+    pub revision: GarbageRevision,
+    pub description: VolumeDescription,
+}
+
+impl HostProtection {
+    fn of(host: Option<&Host>) -> Self {
+        match host {
+            None => Self::None,
+            Some(host) if host.version.uses_tls => Self::Tls,
+            Some(_) => Self::Authentication,
+        }
+    }
+}
+
+impl State {
+    fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
+        let placement = volume.requested_placement();
+        let hosts = volume.hosts.iter().filter(|nqn| *nqn != ANY_HOST && !nqn.starts_with(ATTACHMENT_PREFIX));
+        let grant = |nqn: &String| Grant {
+            is_read_only: volume.read_only_hosts.contains(nqn),
+            keys: HostProtection::of(self.host(nqn)),
+        };
+        VolumeDescription {
+            volume: Some(key.volume),
+            is_deleted: false,
+            labels: volume.labels.clone(),
+            replica_count: placement.replica_count,
+            domain: Some(placement.domain),
+            class: placement.class,
+            preferred_topology: volume.preferred_topology.clone(),
+            write_cache: volume.write_cache,
+            has_thick_snapshots: volume.history.provisioning == Some(Provisioning::Thick),
+            io_limits: volume.io_limits,
+            resync_limit: volume.resync_limit,
+            required_security: volume.required_security.clone(),
+            allows_any_host: volume.hosts.contains(ANY_HOST),
+            grants: hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect(),
+            policies: volume.history.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
+            target: key.target.clone(),
+        }
+    }
+
+    /// Returns the description of the volume of a series with backups, if it differs from the recorded one.
+    pub fn changed_description(&self, key: &SeriesKey, series: &Series) -> Option<VolumeDescription> {
+        // Version 0.4 applied its log without descriptions.
+        if !self.feature_level.allows_io() || self.backups.all_of(series).next().is_none() {
+            return None;
+        }
+        let recorded = series.description.as_ref().map(|recorded| &recorded.description);
+        let current = match self.visible_volume(key.volume) {
+            Some(volume) => self.describe_volume(key, volume),
+            None => VolumeDescription { is_deleted: true, ..recorded.cloned().unwrap_or_default() },
+        };
+        if recorded == Some(&current) { None } else { Some(current) }
+    }
+
+    /// Checks that the series `id` of a target can become that of a volume, which need not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the target is read-only, the series is too long or in use, or the volume has several backups in
+    /// another one.
+    pub fn check_adoption(
+        &self,
+        key: &SeriesKey,
+        id: SeriesId,
+        backup_count: usize,
+    ) -> Result<(), Rejection> {
+        if backup_count > BACKUPS_MAX {
+            return Err(Rejection::Invalid(format!("the series has more than {BACKUPS_MAX} backups")));
+        }
+        let name = &key.target;
+        let target = self.backups.targets.get(name);
+        if target.ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))?.is_read_only {
+            return Err(Rejection::Invalid(format!("backup target {name} is read-only")));
+        }
+        if let Some((used, _)) = self.backups.series.iter().find(|(_, series)| series.id == id) {
+            if used.target != *name {
+                return Err(Rejection::InUse(format!(
+                    "this cluster continues the series in target {0}; to move it, first run `ashlar backup target \
+                     remove {0} --force`",
+                    used.target
+                )));
+            }
+            if used.volume != key.volume && self.visible_volume(used.volume).is_some() {
+                let volume = self.volume_name(used.volume);
+                return Err(Rejection::InUse(format!("volume {volume} continues the series")));
+            }
+        }
+        match self.backups.series.get(key) {
+            // A policy that is behind makes a backup as soon as its target is back, before anybody can adopt.
+            Some(other) if other.id != id && self.backups.all_of(other).count() > 1 => {
+                Err(Rejection::InUse(format!("the volume has begun another series in target {name}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a recovered grant would protect a volume no less than the original did, and close no other volume.
+    ///
+    /// # Errors
+    /// Returns the reason why it must be left out.
+    pub fn check_recovered_grant(&self, nqn: &str, grant: Grant) -> Result<(), &'static str> {
+        if nqn == ANY_HOST || nqn.starts_with(ATTACHMENT_PREFIX) {
+            return Err("it does not name a permanent host");
+        }
+        match self.host(nqn) {
+            Some(host) if HostProtection::of(Some(host)) < grant.keys => {
+                Err("the host had a TLS key, and has none in this cluster")
+            }
+            None if grant.keys != HostProtection::None && self.volume_listing(nqn).is_some() => {
+                Err("the host had keys, and uses another volume of this cluster without any")
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The policies that a recovery brings back. Each description has copies of those that covered its volume.
+
+use std::collections::BTreeMap;
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{Policy, PolicyScope, State, VolumeDescription};
+
+use super::selection::Selected;
+
+/// What the descriptions of all selected volumes say about shared policies.
+pub(super) struct PolicyCatalog {
+    /// The name of the target in this cluster.
+    target: String,
+    /// The newest copy of each. A description is outdated if its cluster was lost before it could store the next.
+    newest: BTreeMap<String, Policy>,
+    /// The names that volumes get in this cluster, by those that they had.
+    names: BTreeMap<String, String>,
+}
+
+impl PolicyCatalog {
+    pub(super) fn new(target: &str, all: &[Selected<'_>]) -> Self {
+        let mut newest = BTreeMap::<String, Policy>::new();
+        let described = all.iter().filter_map(|selected| selected.source.settings());
+        for policy in described.flat_map(|description| &description.policies) {
+            let is_newer = newest.get(&policy.name).is_none_or(|known| known.updated_ms < policy.updated_ms);
+            if policy.scope != PolicyScope::Own && is_newer {
+                newest.insert(policy.name.clone(), policy.clone());
+            }
+        }
+        let names = all.iter().map(|one| (one.source.series.display_name().to_owned(), one.name.clone()));
+        Self { target: target.to_owned(), newest, names: names.collect() }
+    }
+
+    /// Returns a policy of a description as it would be in this cluster, or `None` if it is for another target.
+    pub(super) fn translate(&self, description: &VolumeDescription, policy: &Policy) -> Option<Policy> {
+        let shared = if policy.scope == PolicyScope::Own { None } else { self.newest.get(&policy.name) };
+        let mut policy = shared.unwrap_or(policy).clone();
+        if let Some(target) = &mut policy.target {
+            if *target != description.target {
+                return None;
+            }
+            target.clone_from(&self.target);
+        }
+        if let PolicyScope::Volumes(names) = &mut policy.scope {
+            *names = names.iter().map(|name| self.names.get(name).unwrap_or(name).clone()).collect();
+        }
+        Some(policy)
+    }
+}
+
+/// Returns whether a policy with this name and target covers a volume.
+pub(super) fn covers(state: &State, volume: VolumeId, policy: &Policy) -> bool {
+    let mut assigned = state.volumes.get(&volume).into_iter().flat_map(|volume| &volume.history.policies);
+    assigned.any(|assignment| assignment.policy.is(&policy.name, policy.target.as_deref()))
+}
+
+/// Returns whether a recovery would create the policy.
+pub(super) fn is_missing(state: &State, volume: VolumeId, policy: &Policy) -> bool {
+    match policy.scope {
+        PolicyScope::Own => !covers(state, volume, policy),
+        _ => !state.policies.contains_key(&policy.name),
+    }
+}

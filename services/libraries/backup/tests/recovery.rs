@@ -1,0 +1,51 @@
+//! Settings records, and the adoption of a series.
+
+use std::fs;
+
+use ashlar_backup::{LiveObjects, Owner};
+use uuid::Uuid;
+
+use super::{KEY, SAMPLE, backup, files, manifest, open, put_run, put_sample, restore, series};
+
+#[tokio::test]
+async fn settings_are_secret_authentic_and_replaced_only_by_newer_ones() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), Some(KEY)).await;
+    put_sample(&target).await;
+    for revision in [3, 5, 4] {
+        let stored = target.seal_settings(&series(), revision, format!("\"host-{revision}\""));
+        target.put_settings(&series(), &stored.expect("seal settings")).await.expect("store settings");
+    }
+    target.delete_settings(&series(), 5).await.expect("delete settings");
+    let mut records = files(directory.path());
+    records.retain(|path| path.parent().is_some_and(|parent| parent.ends_with("settings")));
+    let [record] = &records[..] else { panic!("expected one record: {records:?}") };
+    assert!(!fs::read_to_string(record).expect("read record").contains("host-"));
+    let mut stored = target.settings(&series(), 5).await.expect("read settings");
+    assert_eq!(target.open_settings(&series(), &stored), Ok(b"\"host-5\"".to_vec()));
+    stored.revision = 6;
+    assert!(target.open_settings(&series(), &stored).is_err(), "an old record passes for a new one");
+}
+
+#[tokio::test]
+async fn former_owner_that_ignores_the_adoption_spares_the_new_chain() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    put_sample(&target).await;
+    let cluster = Uuid::from_u128(9);
+    let before = target.survey(&series()).await.expect("survey series");
+    let term = target.take_over(&series(), &before, cluster).await.expect("adopt series");
+    assert_eq!(target.owner(&series()).await, Ok(Some(Owner { term, cluster })));
+    let rival = Uuid::from_u128(8);
+    let after = target.survey(&series()).await.expect("survey series");
+    assert_eq!(after.version(cluster), before.version(cluster));
+    assert_ne!(after.version(rival), before.version(rival));
+    assert!(target.take_over(&series(), &before, rival).await.is_err(), "two clusters share a term");
+
+    let head = put_run(&target, term, None, &[(0, b'a'), (1, b'b'), (7, b'c')]).await;
+    target.put_manifest(&backup(term), manifest(&head)).await.expect("store manifest");
+    let nothing = LiveObjects { next_number: 100_000, open_attempt: 100_000, ..LiveObjects::default() };
+    target.collect(&series(), &nothing).await.expect("collect series");
+    assert!(restore(&target, 1).await.is_err());
+    assert_eq!(restore(&target, term).await, Ok(SAMPLE[0]));
+}
