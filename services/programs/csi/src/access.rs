@@ -1,5 +1,8 @@
 //! Validation of volume capabilities: access modes and file system types.
 
+use std::collections::BTreeSet;
+
+use ashlar_proto::{PVC_ACCESS_MODES_LABEL, PVC_VOLUME_MODE_LABEL};
 use tonic::Status;
 
 use ashlar_csi::v1::VolumeCapability;
@@ -76,6 +79,24 @@ pub(crate) fn is_read_only(capability: &VolumeCapability) -> bool {
 pub(crate) fn is_shared_filesystem(capability: &VolumeCapability) -> bool {
     matches!(capability.access_type, Some(AccessType::Mount(_)))
         && sharing(capability).is_ok_and(|sharing| sharing == Sharing::Shared)
+}
+
+/// Returns the labels with the modes of the claim that has these capabilities, from which a recovery rebuilds it.
+pub(crate) fn claim_labels(capabilities: &[VolumeCapability]) -> [(String, String); 2] {
+    let is_block =
+        |capability: &VolumeCapability| matches!(capability.access_type, Some(AccessType::Block(_)));
+    let volume_mode = if capabilities.iter().any(is_block) { "Block" } else { "Filesystem" };
+    let access_mode = |capability: &VolumeCapability| match capability.access_mode.map(|mode| mode.mode()) {
+        Some(Mode::MultiNodeMultiWriter) => "ReadWriteMany",
+        Some(Mode::MultiNodeReaderOnly) => "ReadOnlyMany",
+        Some(Mode::SingleNodeSingleWriter) => "ReadWriteOncePod",
+        _ => "ReadWriteOnce",
+    };
+    let access_modes = Vec::from_iter(BTreeSet::from_iter(capabilities.iter().map(access_mode)));
+    [
+        (PVC_VOLUME_MODE_LABEL.to_owned(), volume_mode.to_owned()),
+        (PVC_ACCESS_MODES_LABEL.to_owned(), access_modes.join(".")),
+    ]
 }
 
 /// Validates all capabilities and returns the minimum volume size that they require, in bytes.

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use ashlar_proto::PVC_NAME_LABEL;
 use ashlar_proto::v1::{self, Volume};
 use tonic::Status;
 
@@ -78,6 +79,10 @@ impl Controller {
         }
         let _guard = self.locks.try_acquire(name)?;
         let display_name = volume_name(name);
+        let mut labels = parameters::labels(&request.parameters);
+        if labels.contains_key(PVC_NAME_LABEL) {
+            labels.extend(access::claim_labels(&request.volume_capabilities));
+        }
         let create_request = v1::CreateVolumeRequest {
             display_name: display_name.clone(),
             size_bytes,
@@ -92,7 +97,7 @@ impl Controller {
             write_through: settings.write_through,
             thick_snapshots: settings.thick_snapshots,
             io_limits: Some(settings.io_limits),
-            labels: parameters::labels(&request.parameters),
+            labels,
             preferred_topology: topology::preferred(request.accessibility_requirements),
         };
         let (volume, is_compatible) = if let Some(source) = source {
