@@ -232,6 +232,46 @@ fn rolling_upgrade_and_rollback_do_not_interrupt_io() {
 
 #[test]
 #[ignore = "make test-long: builds the previous release"]
+fn backups_of_the_previous_release_are_restored_and_recovered() {
+    let shared = tempfile::tempdir().expect("create temp directory");
+    let target = shared.path().join("backups");
+    let key = shared.path().join("key");
+    fs::create_dir(&target).expect("create directory");
+    fs::write(&key, "3c".repeat(32)).expect("write key");
+    let add = format!("backup target add local {} --key-file {}", target.display(), key.display());
+    let old = form(&Version::previous(), 1, shared.path());
+    run(&old, &add);
+    run(&old, "volume create db --size 16m --replicas 1 --label team=shop --allow-any-host");
+    let first = overwrite(&old, VOLUME, "--length 5m");
+    run(&old, "backup create first db");
+    let second = overwrite(&old, VOLUME, "--offset 4m --length 2m");
+    run(&old, "backup create second db");
+
+    let new = form(&Version::current(), 1, shared.path());
+    run(&new, &add);
+    let report = run(&new, "backup recover --label team=shop --yes --old-cluster-gone");
+    assert!(report.contains("db: backups of version 0.4 lack grants"), "{report}");
+    run(&new, "volume grant db --allow-any-host");
+    assert!(read_available(&new, VOLUME) == second, "the recovered volume differs");
+    run(&new, "backup restore db@first earlier --allow-any-host");
+    assert!(read_available(&new, "earlier") == first, "the restored volume differs");
+
+    // The previous release does not notice the adoption, but it can read the new backups, and does not harm them.
+    assert!(run(&new, "backup create third db").contains("full"));
+    run(&old, "backup create unaware db");
+    for name in ["first", "second", "unaware"] {
+        run(&old, &format!("backup delete db@{name} --yes"));
+    }
+    let list = format!("backup list --from {} --key-file {}", target.display(), key.display());
+    wait_until("the old cluster has deleted its backups", || {
+        let listed = succeed(Command::new(Version::previous().cli).args(list.split(' ')));
+        listed.contains("db@third") && listed.matches("db@").count() == 1
+    });
+    run(&new, "backup verify db@third");
+}
+
+#[test]
+#[ignore = "make test-long: builds the previous release"]
 fn cluster_of_the_previous_release_starts_with_its_data() {
     let shared = tempfile::tempdir().expect("create temp directory");
     let previous = Version::previous();

@@ -13,35 +13,35 @@ use ashlar_tests::testbed::json;
 use super::images::{MIB, command_in, expect_error, random_bytes};
 
 /// A one-node cluster, whose commands run in a directory that outlives it.
-struct Site<'a> {
-    cluster: Cluster,
+pub(super) struct Site<'a> {
+    pub(super) cluster: Cluster,
     directory: &'a Path,
 }
 
 impl<'a> Site<'a> {
-    fn start(directory: &'a Path) -> Self {
+    pub(super) fn start(directory: &'a Path) -> Self {
         Self { cluster: Cluster::start(1), directory }
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub(super) fn command(&self, line: &str) -> Command {
         let mut command = command_in(&self.cluster, 0, self.directory, line);
         command.envs(CREDENTIALS);
         command
     }
 
-    fn run(&self, line: &str) -> String {
+    pub(super) fn run(&self, line: &str) -> String {
         succeed(&mut self.command(line))
     }
 
     /// Writes to `db`, and to a copy of its contents.
-    fn write(&self, contents: &mut [u8], offset: usize, data: &[u8]) {
+    pub(super) fn write(&self, contents: &mut [u8], offset: usize, data: &[u8]) {
         fs::write(self.directory.join("input"), data).expect("write file");
         self.cluster.wait_until_healthy("db");
         self.run(&format!("io write --yes --volume db --from input --offset {offset}"));
         contents[offset..][..data.len()].copy_from_slice(data);
     }
 
-    fn wait_for_output(&self, line: &str, text: &str) {
+    pub(super) fn wait_for_output(&self, line: &str, text: &str) {
         wait_until(&format!("`{line}` prints {text}"), || {
             String::from_utf8_lossy(&self.command(line).output().expect("run command").stdout).contains(text)
         });
@@ -55,7 +55,7 @@ fn export(directory: &Path, options: &str) -> Command {
 }
 
 /// Lists the files below `directory`, skipping whatever cannot be read.
-fn files(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn files(directory: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     let paths = entries.flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()

@@ -236,6 +236,21 @@ fn describe_retention(policy: &Policy) -> String {
     Vec::from_iter(used.map(|(count, rule)| format!("{count} {rule}"))).join(", ")
 }
 
+/// Describes all settings of a policy in one line. A schedule need not name its volume.
+pub(crate) fn summarize(policy: &Policy) -> String {
+    let mut parts = vec![describe_action(policy), describe_timing(policy)];
+    parts.push(format!("keeps {}", describe_retention(policy)));
+    parts.push(if policy.schedule {
+        "a schedule".to_owned()
+    } else {
+        format!("selects {}", describe_scope(policy))
+    });
+    if !policy.group_by.is_empty() {
+        parts.push(format!("groups by {}", policy.group_by));
+    }
+    format!("{}: {}", policy.display_name, parts.join("; "))
+}
+
 fn render_list(all: &ListPoliciesResponse) -> String {
     let mut rows = table(&[
         Column::Text("policy"),

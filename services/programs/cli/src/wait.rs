@@ -45,6 +45,11 @@ impl WaitArgs {
         self.timeout.unwrap_or(TIMEOUT_DEFAULT)
     }
 
+    /// Returns whether an explicit timeout has expired, for a wait that has no other limit.
+    pub(crate) fn has_expired(&self, start: Instant) -> bool {
+        self.timeout.is_some_and(|limit| start.elapsed() >= limit)
+    }
+
     /// Starts the timeout.
     pub(crate) fn start(&self) -> Waiter<'_> {
         Waiter { args: self, start: Instant::now() }
@@ -112,7 +117,7 @@ impl WaitArgs {
                 return false;
             }
             // Reporting no match ends the wait.
-            is_late.set(self.timeout.is_some_and(|limit| start.elapsed() >= limit));
+            is_late.set(self.has_expired(start));
             !is_late.get()
         })?;
         if !is_late.get() {

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use self::layout::fit_table;
 pub use self::layout::wrap;
-use self::yaml::yaml;
+pub use self::yaml::yaml;
 use crate::exit::{Exit, Failure, Outcome};
 
 /// Table width when stdout is not a terminal.

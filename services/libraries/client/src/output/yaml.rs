@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 /// Formats a value as a YAML document.
-pub(super) fn yaml(value: &Value) -> String {
+pub fn yaml(value: &Value) -> String {
     // JSON is valid YAML, so it serves as the fallback.
     serde_saphyr::to_string(value).unwrap_or_else(|_| format!("{value}\n"))
 }

@@ -1,11 +1,14 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
+mod claims;
 pub(crate) mod damage;
 mod dismiss;
 mod in_place;
 mod list;
 mod names;
 mod offline;
+mod recover;
+mod recovery_plan;
 pub(crate) mod restore;
 mod schedule;
 mod target;
@@ -46,6 +49,8 @@ pub(crate) enum BackupCommand {
     Verify(NamedArgs),
     /// Create a volume or a standby from a backup, or restore one into an existing volume
     Restore(Box<restore::RestoreArgs>),
+    /// Recover the volumes of a lost cluster with their settings, and continue their backups
+    Recover(Box<recover::RecoverArgs>),
     /// Write a backup to an image file or a block device. Needs no cluster
     Export(offline::ExportArgs),
     /// Permanently delete a backup, or cancel one that is pending. Other backups are not affected
@@ -129,6 +134,7 @@ pub(crate) fn run(command: &BackupCommand, format: Format) -> Outcome {
         BackupCommand::Schedule(command) => schedule::run(command, format),
         BackupCommand::Verify(args) => verify(args),
         BackupCommand::Restore(args) => restore::restore(args),
+        BackupCommand::Recover(args) => recover::recover(args, format),
         BackupCommand::Export(args) => offline::export(args),
         BackupCommand::Delete(args) => delete(args),
         BackupCommand::DeleteSeries(args) => delete_series(args),
