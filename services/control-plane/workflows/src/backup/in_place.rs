@@ -64,20 +64,12 @@ impl<C: DataClient> Workflows<'_, C> {
             Some(kept) => kept,
             None => self.take_previous(id).await?,
         };
+        let goal = restore_goal(&name, manifest);
         let restore = Box::new(Restore {
-            target,
-            source: name.series.volume.clone(),
-            series: SeriesId(name.series.id),
-            poll_s: None,
-            goal: Some(restore_goal(&name, manifest)),
-            reached: None,
-            applied: None,
-            partial: None,
-            applied_bytes: 0,
             is_blank: false,
             unrestored,
             previous: Some(previous),
-            failure: None,
+            ..Restore::new(target, name.series.volume.clone(), SeriesId(name.series.id), goal)
         });
         let state = self.0.read().await?;
         let found = state.volumes.get(&id).and_then(|volume| volume.history.find(previous));

@@ -26,6 +26,8 @@ fn cluster_with_target() -> (Model, VolumeId) {
         url: "/backups".to_owned(),
         endpoint: None,
         region: None,
+        addressing: None,
+        bandwidth_limit: None,
         ca_certificates: None,
         is_read_only: false,
         verify_interval_s: None,
