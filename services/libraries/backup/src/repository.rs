@@ -181,6 +181,14 @@ impl<B: Bucket> Repository<B> {
         Ok(backups)
     }
 
+    /// Returns whether the target responds, and no longer lists a backup. Manifests are deleted first, so this tells a
+    /// deletion from damage.
+    pub async fn is_known_deleted(&self, backup: &BackupName) -> bool {
+        self.backups(&backup.series)
+            .await
+            .is_ok_and(|all| all.iter().all(|other| other.number != backup.number))
+    }
+
     /// Returns the newest backup with a UID, a `VOLUME@NAME` or a volume name in each series that `is_wanted`.
     pub async fn find(
         &self,

@@ -100,23 +100,15 @@ fn target_status(target: &str) -> impl Fn(BackupError) -> Status + Copy {
     }
 }
 
-/// Replaces the error about a missing object if the whole backup has been deleted while it was being read. Nothing
-/// keeps another cluster from doing so.
-async fn explain_deletion<B: Bucket>(
-    repository: &Repository<B>,
-    backup: &BackupName,
-    status: Status,
-) -> Status {
-    if Reason::from_status(&status) == Some(Reason::BackupDamaged)
-        && let Ok(all) = repository.backups(&backup.series).await
-        && all.iter().all(|other| other.number != backup.number)
-    {
-        return Reason::BackupDamaged.status(format!(
-            "backup {backup} has been deleted, by a command or by retention in the cluster that made it; use a \
-             newer one"
-        ));
+/// Call when a backup seems damaged. Fails if it has been deleted while it was being read, which only a restore in its
+/// own cluster prevents.
+async fn check_not_deleted<B: Bucket>(repository: &Repository<B>, backup: &BackupName) -> Result<(), Status> {
+    if !repository.is_known_deleted(backup).await {
+        return Ok(());
     }
-    status
+    Err(Reason::BackupDamaged.status(format!(
+        "backup {backup} has been deleted, by a command or by retention in the cluster that made it; use a newer one"
+    )))
 }
 
 fn job_failure(status: &Status) -> JobFailure {

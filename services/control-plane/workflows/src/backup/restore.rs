@@ -25,7 +25,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::damage::own_series;
-use super::{explain_deletion, job_failure, recorded_link, stored_link, target_status};
+use super::{check_not_deleted, job_failure, recorded_link, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
 
@@ -187,8 +187,11 @@ impl<C: DataClient> Workflows<'_, C> {
             job.volume_bytes = goal.bytes;
         }
         if let Err(status) = self.replay_and_report(job, repository, &goal).await {
-            let backup = BackupName { series: job.series(), number: goal.number, name: goal.name };
-            return Err(explain_deletion(repository, &backup, status).await);
+            if Reason::from_status(&status) == Some(Reason::BackupDamaged) {
+                let backup = BackupName { series: job.series(), number: goal.number, name: goal.name };
+                check_not_deleted(repository, &backup).await?;
+            }
+            return Err(status);
         }
         if job.restore.poll_s.is_none() {
             self.keep_recovered_base(&target, volume, epoch).await?;

@@ -19,7 +19,9 @@ use tonic::Status;
 use super::bandwidth::transferring_nodes;
 use super::catalog::{StoredBackup, stored_to_proto};
 use super::damage::{intact_backups, own_series};
-use super::{SeriesRef, job_failure, recorded_link, series_name, stored_link, target_status};
+use super::{
+    SeriesRef, check_not_deleted, job_failure, recorded_link, series_name, stored_link, target_status,
+};
 use crate::client::{DataClient, Workflows};
 
 /// A verification that is due yields to transfers for half of its interval, and for at least this long. A node that
@@ -177,6 +179,9 @@ impl<C: DataClient> Workflows<'_, C> {
         };
         let VerifiedRuns { bytes, next, damage } =
             self.verify_runs(&target, &repository, &name.series, first).await?;
+        if damage.is_some() {
+            check_not_deleted(&repository, &name).await?;
+        }
         let number = name.number;
         if let Some(series) = own_series(&state, &target, SeriesId(name.series.id)) {
             if let Some(damage) = &damage {

@@ -188,8 +188,13 @@ async fn write_image(
 
 /// The result of an export that did not fail on the target or the file.
 enum Export {
-    Written { name: BackupName, image: Image },
+    Written {
+        name: BackupName,
+        image: Image,
+    },
     NotFound,
+    /// The backup was deleted while it was being read.
+    Deleted,
     Ambiguous(Vec<BackupName>),
 }
 
@@ -206,8 +211,11 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         match found.as_slice() {
             [] => Ok(Export::NotFound),
             [name] => {
-                let image = write_image(repository, name, sink, args.skip_damaged).await?;
-                Ok(Export::Written { name: name.clone(), image })
+                let written = write_image(repository, name, sink, args.skip_damaged).await;
+                if written.is_err() && repository.is_known_deleted(name).await {
+                    return Ok(Export::Deleted);
+                }
+                Ok(Export::Written { name: name.clone(), image: written? })
             }
             names => Ok(Export::Ambiguous(names.to_vec())),
         }
@@ -235,6 +243,10 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         }
         Export::NotFound => Err(Failure::new(Exit::NotFound, &action, "backup not found")
             .hint("run `ashlar backup list --from URL`")),
+        Export::Deleted => {
+            Err(Failure::new(Exit::NotFound, &action, "the backup was deleted during the export")
+                .hint("export a newer one, or let its policy keep more"))
+        }
         Export::Ambiguous(names) => {
             let names = Vec::from_iter(names.iter().map(|name| format!("{} ({name})", name.uid())));
             Err(Failure::usage(&action, "it matches several series")
