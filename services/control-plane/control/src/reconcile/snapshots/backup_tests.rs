@@ -1,11 +1,11 @@
-//! Tests of how backups meet full pools and existing volumes (BACKUP B16, B17).
+//! Tests of how backups meet remedies, full pools and existing volumes (BACKUP B15–B17).
 
 use super::model::Model;
 use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
-use crate::command::{BackupChange, SeriesChange, SnapshotChange};
+use crate::command::{BackupChange, IntegrityChange, SeriesChange, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, view};
-use crate::ids::{SeriesId, SnapshotId, VolumeId};
+use crate::ids::{Layer, SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
 use crate::state::{
     BackupTarget, Chain, JobFailure, Population, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
@@ -212,4 +212,49 @@ fn restore_in_place_needs_a_detached_volume_and_keeps_the_way_back() {
     assert!(model.settle());
     assert_eq!(model.state.volumes[&volume].format, None);
     set_hosts(&mut model, &["host"]).expect("grant access");
+}
+
+/// Loses a block in the oldest layer, and requests its acceptance.
+fn accept_lost_block(model: &mut Model, volume: VolumeId) {
+    let proposer = model.proposer(volume).expect("the volume has a primary");
+    let lost = IntegrityChange::RecordLost { proposer, ranges: vec![(Layer(0), 0, 1, 1).into()] };
+    for change in [lost, IntegrityChange::AcceptLost { volume, blocks: 0..1, sources: [].into() }] {
+        model.apply(Command::ChangeIntegrity { change }).expect("accept lost block");
+    }
+}
+
+#[test]
+fn acceptance_restarts_an_upload_unless_only_its_manifest_is_missing() {
+    for (segments, is_restarted) in [(5, true), (10, false)] {
+        let (mut model, volume) = cluster_with_target();
+        let snapshot = take_backup_snapshot(&mut model, volume, 1).expect("take snapshot");
+        start_backup(&mut model, snapshot);
+        let chain = Chain { head: run(), stored_bytes: 0, cost_bytes: 0, live_bytes: 0 };
+        let upload = Upload { base: None, offset: segments * SEGMENT_BYTES, stored_bytes: 0, chain };
+        change_series(&mut model, SeriesChange::Claim { attempt: 1 });
+        change_series(&mut model, SeriesChange::Advance { attempt: 1, previous: None, upload });
+        accept_lost_block(&mut model, volume);
+        let (_, series) = series(&model);
+        assert_eq!(series.pending[0].backup.upload.is_none(), is_restarted);
+        assert_eq!(series.pending[0].is_claimed, !is_restarted);
+        assert!(model.state.is_snapshot_altered(snapshot));
+        let later = model.snapshot(volume);
+        assert!(!model.state.is_snapshot_altered(later));
+    }
+}
+
+#[test]
+fn acceptance_keeps_a_restore_or_import_from_finishing() {
+    let applied = Restore { applied: Some(run()), ..restore() };
+    for population in [Population::Import, Population::Restore(Box::new(applied))] {
+        let (mut model, volume) = cluster_with_target();
+        let record = model.state.volumes.get_mut(&volume).expect("the volume exists");
+        record.history.population = Some(population);
+        let epoch = record.primary_epoch;
+        accept_lost_block(&mut model, volume);
+        assert!(change(&mut model, BackupChange::FinishPopulation { volume, epoch }).is_err());
+        assert!(
+            model.state.volumes[&volume].history.restore().is_none_or(|restore| restore.applied.is_none())
+        );
+    }
 }
