@@ -242,7 +242,7 @@ groups:
         expr: >-
           cluster:ashlar_conditions:count{severity="warning",
           kind!~"QuorumAtRisk|CredentialExpiring|Node(Down|Cordoned)|Device(Missing|Damaged|Slow)",
-          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge)",
+          kind!~"Volume(Degraded|NoRedundancy|Resyncing)|Snapshot(SpaceLow|IndexLarge|Overdue)",
           kind!~"Backup(Damaged|Unverified)|RestoreIncomplete",
           kind!~"Backup(Failing|Overdue)|BackupsStopped|RestoreFailing|StandbyLagging"} > 0
         for: 15m

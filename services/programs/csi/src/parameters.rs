@@ -382,6 +382,16 @@ mod tests {
     }
 
     #[test]
+    fn class_labels_its_volumes_but_cannot_rename_their_claim() {
+        let class = [("labels", "tier=gold, pvc-name=other"), ("csi.storage.k8s.io/pvc/name", "db")];
+        let to_owned = |(key, value): (&str, &str)| (key.to_owned(), value.to_owned());
+        assert_eq!(parse(&class), Ok(VolumeParameters::default()));
+        let expected = [("tier", "gold"), (PVC_NAME_LABEL, "db")];
+        assert_eq!(labels(&class.map(to_owned).into()), expected.map(to_owned).into());
+        assert!(parse(&[("labels", "gold")]).is_err());
+    }
+
+    #[test]
     fn parameters_are_validated() {
         assert_eq!(parse(&[]), Ok(VolumeParameters::default()));
         assert_eq!(parse(&[("csi.storage.k8s.io/pvc/name", "db")]), Ok(VolumeParameters::default()));
