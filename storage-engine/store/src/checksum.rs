@@ -73,7 +73,8 @@ impl Contents<'_> {
 
     /// Like [`Self::matches`], but also accepts a checksum that marks exactly this data as withheld.
     pub(crate) fn is_described_by(self, stored: Checksum) -> bool {
-        self.matches(stored) || self.is_withheld_by(stored)
+        let is_stored = |checksum: Checksum| stored == checksum || stored == checksum.withheld();
+        is_stored(self.checksum) || stored.has_data() && is_stored(self.legacy_checksum())
     }
 }
 
