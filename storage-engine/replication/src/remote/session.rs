@@ -335,15 +335,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.stalls.update(|stalls| stalls.saturating_add(1));
     }
 
-    /// Closes a dead connection on which calls are waiting. Without peers, there are no renewals that would notice it,
-    /// and the takeover that begins a resync would wait for the timeout of TCP.
-    async fn check_link(&self, link: &D::Link) {
-        if !self.calls.has_calls(self.calls.next_sequence()) {
-            return;
-        }
-        let ping = self.call(Recipient::AnyInstance, Request::Ping, None);
-        if let Either::Right(_) = select(ping, pin!(self.world.sleep(RENEW_TIMEOUT))).await {
-            link.close();
+    /// Closes `link` unless `call` finishes within [`RENEW_TIMEOUT`]. Returns whether it has closed it.
+    async fn close_on_timeout(&self, link: &D::Link, call: impl Future) -> bool {
+        match select(pin!(call), pin!(self.world.sleep(RENEW_TIMEOUT))).await {
+            Either::Left(_) => false,
+            Either::Right(_) => {
+                link.close();
+                true
+            }
         }
     }
 
@@ -360,14 +359,17 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             }
             let Some(link) = self.link.borrow().clone() else { continue };
             if self.peers.get() == 0 {
-                self.check_link(&link).await;
+                // No renewal would notice a dead connection, so the takeover that begins a resync would wait for the
+                // timeout of TCP.
+                if self.calls.has_calls(self.calls.next_sequence()) {
+                    let ping = self.call(Recipient::AnyInstance, Request::Ping, None);
+                    self.close_on_timeout(&link, ping).await;
+                }
                 continue;
             }
             let stalled_at = self.world.now() + STALL_TIME;
-            if let Either::Right(_) = select(pin!(self.renew()), pin!(self.world.sleep(RENEW_TIMEOUT))).await
-            {
+            if self.close_on_timeout(&link, self.renew()).await {
                 self.has_timed_out.set(true);
-                link.close();
             }
             if self.world.now() >= stalled_at {
                 self.record_stall();
