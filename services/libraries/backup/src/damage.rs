@@ -56,6 +56,14 @@ struct Span<'a> {
     bytes: u64,
 }
 
+/// Where the size of a chunk comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sizes {
+    /// Only chunks that are not listed, or are listed as empty, are downloaded.
+    Listed,
+    Downloaded,
+}
+
 /// What a listing has of one run.
 #[derive(Default)]
 struct ListedRun {
@@ -107,19 +115,11 @@ impl<B: Bucket> Repository<B> {
         let mut earlier_bytes = 0;
         for ChainMark { head, chain_bytes } in marks {
             let span = Span { first_position, head, bytes: chain_bytes.saturating_sub(earlier_bytes) };
-            if first_position <= head.run.position && !span.matches(&listing) {
-                match self.measure(series, &span).await {
-                    Ok(bytes) if bytes == span.bytes => {}
-                    Ok(bytes) => {
-                        let cause = format!(
-                            "the chunks of positions {first_position} up to {} have {bytes} bytes instead of {}",
-                            series.run(head.run),
-                            span.bytes
-                        );
-                        return Ok(Some(Damage { run: head.run, cause }));
-                    }
-                    Err(error) => return Damage::from_error(&error).map(Some).ok_or(error),
-                }
+            if first_position <= head.run.position
+                && !span.matches(&listing)
+                && let Err(error) = self.confirm(series, &span).await
+            {
+                return Damage::from_error(&error).map(Some).ok_or(error);
             }
             first_position = head.run.position + 1;
             earlier_bytes = *chain_bytes;
@@ -165,9 +165,16 @@ impl<B: Bucket> Repository<B> {
         listings.buffer_unordered(LISTINGS_MAX).try_collect().await
     }
 
-    /// Returns the size of the chunks that the indexes of a span refer to. Downloads those that are not listed, or are
-    /// listed as empty.
-    async fn measure(&self, series: &SeriesName, span: &Span<'_>) -> Result<u64, BackupError> {
+    /// Fails for a damaged object of a span. If all are listed, one may be truncated, or the server lists wrong sizes.
+    async fn confirm(&self, series: &SeriesName, span: &Span<'_>) -> Result<(), BackupError> {
+        if self.measure(series, span, Sizes::Listed).await? != span.bytes {
+            self.measure(series, span, Sizes::Downloaded).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of the chunks that the indexes of a span refer to.
+    async fn measure(&self, series: &SeriesName, span: &Span<'_>, source: Sizes) -> Result<u64, BackupError> {
         let mut total = 0_u64;
         let mut next = Some(span.head.clone());
         while let Some(link) = next
@@ -178,7 +185,7 @@ impl<B: Bucket> Repository<B> {
             let sizes = BTreeMap::from_iter(objects.into_iter().map(|object| (object.name, object.bytes)));
             for (number, entry) in index.chunks.into_iter().enumerate() {
                 let bytes = match sizes.get(&number.to_string()) {
-                    Some(&bytes) if bytes > 0 => bytes,
+                    Some(&bytes) if bytes > 0 && source == Sizes::Listed => bytes,
                     _ => self.chunk(series, ChunkId { run: link.run, number }, entry).await?.1,
                 };
                 total = total.saturating_add(bytes);

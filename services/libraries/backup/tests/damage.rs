@@ -92,6 +92,15 @@ async fn listings_reveal_each_lost_or_truncated_object_and_its_oldest_backup() {
 }
 
 #[tokio::test]
+async fn sizes_that_differ_from_the_listing_are_no_damage_if_all_chunks_are_intact() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let mut marks = put_chain(&target).await;
+    marks[0].chain_bytes += 1;
+    assert_eq!(target.find_loss(&series(), &marks).await, Ok(None));
+}
+
+#[tokio::test]
 async fn unmounted_directory_and_stray_objects_are_no_damage() {
     let directory = tempfile::tempdir().expect("create directory");
     let target = open(directory.path(), None).await;
