@@ -17,6 +17,9 @@ const HEADROOM_EXTENTS: u64 = 4096;
 /// Added to what each lane's index needs, so that it can grow before the next division.
 const HEADROOM_INDEX_BYTES: u64 = 4 << 20;
 
+/// The headroom of all lanes is at most this fraction of the index's memory, so that empty ones starve no other.
+const HEADROOM_INDEX_DIVISOR: u64 = 4;
+
 /// Divides `total` in proportion to each lane's `demand` plus `headroom`.
 fn divide(total: u64, demand: &BTreeMap<LaneId, u64>, headroom: u64) -> BTreeMap<LaneId, usize> {
     let weight = |demand: &u64| u128::from(demand + headroom);
@@ -36,7 +39,8 @@ pub(super) fn divide_cache(bytes: u64, used: &BTreeMap<LaneId, u64>) -> BTreeMap
 
 /// Divides `bytes` in proportion to what each lane's index would take without a limit. Returns each lane's bytes.
 pub(super) fn divide_index(bytes: u64, needed: &BTreeMap<LaneId, u64>) -> BTreeMap<LaneId, usize> {
-    divide(bytes, needed, HEADROOM_INDEX_BYTES)
+    let headroom = bytes / HEADROOM_INDEX_DIVISOR / needed.len().max(1) as u64;
+    divide(bytes, needed, headroom.clamp(1, HEADROOM_INDEX_BYTES))
 }
 
 /// Returns the default configuration with equal shares of memory, for a lane whose usage is not known yet.
@@ -65,5 +69,16 @@ mod tests {
         assert!((65_536 - 32..=65_536).contains(&pages.iter().sum::<usize>()), "{pages:?}");
         assert!(pages[0] > 15_000 && pages[31] > 100, "{pages:?}");
         assert!(divide_cache(0, &used).into_values().all(|pages| pages as u64 == CACHE_PAGES_MIN));
+    }
+
+    #[test]
+    fn empty_lanes_leave_a_scarce_index_to_the_lane_that_needs_it() {
+        let limit = 8 << 20;
+        let lane = |number| LaneId::new(DeviceId(Uuid::nil()), number);
+        let mut needed = BTreeMap::from_iter((1..32).map(|number| (lane(number), 0)));
+        needed.insert(lane(0), 4 * limit);
+        let shares = divide_index(limit, &needed);
+        assert!(shares[&lane(0)] as u64 > limit * 9 / 10, "{shares:?}");
+        assert!(shares.values().all(|bytes| *bytes > 0), "{shares:?}");
     }
 }
