@@ -20,6 +20,9 @@ const LISTED_RUNS_MAX: usize = 1024;
 /// Number of runs that are listed at a time.
 const LISTINGS_MAX: usize = 16;
 
+/// The size of a span up to which all of it is downloaded to find a truncated chunk. A backup waits for that.
+const SEARCHED_BYTES_MAX: u64 = 256 << 20;
+
 /// The least that a chunk entry or a link adds to the size of an index.
 const REFERENCE_BYTES_MIN: u64 = 100;
 
@@ -115,11 +118,12 @@ impl<B: Bucket> Repository<B> {
         let mut earlier_bytes = 0;
         for ChainMark { head, chain_bytes } in marks {
             let span = Span { first_position, head, bytes: chain_bytes.saturating_sub(earlier_bytes) };
-            if first_position <= head.run.position
-                && !span.matches(&listing)
-                && let Err(error) = self.confirm(series, &span).await
-            {
-                return Damage::from_error(&error).map(Some).ok_or(error);
+            if first_position <= head.run.position && !span.matches(&listing) {
+                match self.confirm(series, &span).await {
+                    Ok(None) => {}
+                    Ok(damage) => return Ok(damage),
+                    Err(error) => return Damage::from_error(&error).map(Some).ok_or(error),
+                }
             }
             first_position = head.run.position + 1;
             earlier_bytes = *chain_bytes;
@@ -166,11 +170,29 @@ impl<B: Bucket> Repository<B> {
     }
 
     /// Fails for a damaged object of a span. If all are listed, one may be truncated, or the server lists wrong sizes.
-    async fn confirm(&self, series: &SeriesName, span: &Span<'_>) -> Result<(), BackupError> {
-        if self.measure(series, span, Sizes::Listed).await? != span.bytes {
-            self.measure(series, span, Sizes::Downloaded).await?;
+    /// In a large span, the last run tells which, and damage is returned without naming the object.
+    async fn confirm(&self, series: &SeriesName, span: &Span<'_>) -> Result<Option<Damage>, BackupError> {
+        let listed = self.measure(series, span, Sizes::Listed).await?;
+        if listed == span.bytes {
+            return Ok(None);
         }
-        Ok(())
+        if span.bytes <= SEARCHED_BYTES_MAX {
+            self.measure(series, span, Sizes::Downloaded).await?;
+            return Ok(None);
+        }
+        let run = span.head.run;
+        let sample = Span { first_position: run.position, ..*span };
+        let actual = self.verify_run(series, span.head).await?.stored_bytes;
+        if self.measure(series, &sample, Sizes::Listed).await? != actual {
+            return Ok(None);
+        }
+        let cause = format!(
+            "the chunks from position {} up to {} have {listed} bytes instead of {}",
+            span.first_position,
+            series.run(run),
+            span.bytes
+        );
+        Ok(Some(Damage { run, cause }))
     }
 
     /// Returns the size of the chunks that the indexes of a span refer to.

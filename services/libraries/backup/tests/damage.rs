@@ -101,6 +101,16 @@ async fn sizes_that_differ_from_the_listing_are_no_damage_if_all_chunks_are_inta
 }
 
 #[tokio::test]
+async fn large_span_is_damaged_if_a_listing_with_true_sizes_has_too_little() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    let mut marks = put_chain(&target).await;
+    marks[0].chain_bytes += 1 << 30;
+    let damage = target.find_loss(&series(), &marks).await.expect("check chain");
+    assert_eq!(damage.map(|damage| damage.run), Some(marks[0].head.run));
+}
+
+#[tokio::test]
 async fn unmounted_directory_and_stray_objects_are_no_damage() {
     let directory = tempfile::tempdir().expect("create directory");
     let target = open(directory.path(), None).await;
