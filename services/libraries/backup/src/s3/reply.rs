@@ -1,5 +1,6 @@
 //! Reads the replies of a server that is not trusted, and tells why a request has failed.
 
+use std::error::Error as _;
 use std::time::Duration;
 
 use reqwest::{Response, StatusCode};
@@ -27,13 +28,24 @@ pub(super) enum Failure {
     /// The server reports a success, but not in the way that S3 does.
     Unexpected(&'static str),
     Refused(Refusal),
-    /// The request could not be prepared.
+    /// The request could not be sent, and a retry would not help.
     Local(BackupError),
 }
 
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
         let host = error.url().map(|url| format!("{}: ", url.authority())).unwrap_or_default();
+        // OpenSSL puts the reason last, after a long list of the places where it has looked for the issuer.
+        let causes = std::iter::successors(error.source(), |cause| (*cause).source());
+        let untrusted =
+            causes.map(ToString::to_string).find(|text| text.contains("certificate verify failed"));
+        if let Some(text) = untrusted {
+            let reason = text.rsplit_once(" (").map_or("", |(_, reason)| reason.trim_end_matches(')'));
+            return Self::Local(BackupError::Invalid(format!(
+                "{host}its certificate is not trusted ({}); check --endpoint, or give its CA with --ca-file",
+                sanitize(reason)
+            )));
+        }
         Self::Transport(format!("{host}{}", describe(&error.without_url())))
     }
 }
