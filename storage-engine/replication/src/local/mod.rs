@@ -256,7 +256,12 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             };
             match &mut permit {
                 Some(permit) => permit.complete(self.world.now()),
-                None => self.record_background(started),
+                None => {
+                    self.record_background(started);
+                    if update.origin == Origin::Transfer {
+                        self.lane.throttle().record_transfer(self.world.now());
+                    }
+                }
             }
             if let Some(traced) = traced {
                 traced.end(&self.world, Stage::Store);

@@ -286,6 +286,7 @@ pub struct BackgroundThrottle {
     share: AtomicU8,
     hosts_active_until_ns: AtomicU64,
     short_queue_until_ns: AtomicU64,
+    transfers_active_until_ns: AtomicU64,
     hosts: SharedTraffic,
     /// Its bytes are those that were granted.
     background: SharedTraffic,
@@ -328,6 +329,11 @@ impl BackgroundThrottle {
     /// Records a background request that has completed.
     pub fn record_background(&self, latency: Duration) {
         self.background.add(Traffic { requests: 1, bytes: 0, latency_ns: latency.as_nanos() as u64 });
+    }
+
+    /// Records that a restore or import is writing to the device.
+    pub fn record_transfer(&self, now: Instant) {
+        self.transfers_active_until_ns.store(now.as_ns() + ACTIVE_NS, Relaxed);
     }
 
     /// Waits until the device has time for `bytes` of background I/O. The caller must hold no lock that hosts need.
@@ -516,7 +522,11 @@ impl BackgroundThrottle {
         let by_latency = (slot.hosts.mean_ns() / self.baseline.host_latency_ns.get()).max(1.0);
         let of_hosts = if !slot.is_deep() {
             // A change of only one of them is a change of the workload.
-            by_latency.min(by_throughput)
+            let measured = by_latency.min(by_throughput);
+            // Restores delay the journal writes of hosts even during a probe, and on all replicas at once. The slowdown
+            // counts twice, so that hosts still keep half of their IOPS.
+            let has_transfers = slot.end_ns < self.transfers_active_until_ns.load(Relaxed);
+            if has_transfers { measured * measured } else { measured }
         } else if by_latency < CONSTANT_LATENCY {
             // Fair queues may be holding requests back to keep the latency constant.
             by_throughput

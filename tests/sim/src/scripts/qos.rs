@@ -293,5 +293,5 @@ pub(super) async fn restore_beside_busy_volume(h: &Harness) {
     }
     let during = loads[0].borrow().len() as f64 / elapsed.as_secs_f64();
     let result = format!("{alone} IOPS alone, {during:.0} beside a restore of {elapsed:?} (Q3)");
-    check(h, during >= alone / 2.0 && elapsed <= 3 * 3 * idle, result).await;
+    check(h, during >= alone / 2.0 && elapsed <= 3 * 6 * idle, result).await;
 }
