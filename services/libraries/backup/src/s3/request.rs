@@ -77,6 +77,11 @@ impl S3 {
 
     /// Returns the body of the reply.
     pub(super) async fn execute(&self, request: &Request<'_>) -> Result<Vec<u8>, Failure> {
+        // Retries keep the turn. Otherwise every waiting chunk would time out before an outage is reported.
+        let _turn = match self.link(request) {
+            Some(link) => Some(link.enter().await),
+            None => None,
+        };
         let mut dialect = self.dialect.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut delays = RETRY_DELAYS.into_iter();
         let mut corrections = 0;
@@ -84,7 +89,7 @@ impl S3 {
         let mut received = Vec::new();
         let mut furthest = 0;
         loop {
-            let result = self.attempt_in_turn(request, &dialect, has_stalled, &mut received).await;
+            let result = self.timed_attempt(request, &dialect, has_stalled, &mut received).await;
             if corrections > 0 && result.as_ref().err().is_none_or(Failure::is_missing) {
                 *self.dialect.lock().unwrap_or_else(PoisonError::into_inner) = dialect.clone();
             }
@@ -119,7 +124,8 @@ impl S3 {
         }
     }
 
-    async fn attempt_in_turn(
+    /// Chooses the timeout of an attempt, and tells the link how that went.
+    async fn timed_attempt(
         &self,
         request: &Request<'_>,
         dialect: &Dialect,
@@ -127,10 +133,6 @@ impl S3 {
         received: &mut Vec<u8>,
     ) -> Result<(), Failure> {
         let link = self.link(request);
-        let _turn = match link {
-            Some(link) => Some(link.enter().await),
-            None => None,
-        };
         let mut patience = match request {
             Request::Put { body, .. } => self.stall_timeout + self.uplink.drain_time(body.len()),
             // A server may have to skip many deleted versions.
