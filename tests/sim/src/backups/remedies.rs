@@ -27,7 +27,7 @@ use crate::cluster::Machine;
 use crate::harness::Harness;
 use crate::host;
 use crate::operator::Operator;
-use crate::rpc::{timeout, wait_until};
+use crate::rpc::{run_in, timeout, wait_until};
 use crate::snapshot_operations::RECORDS_MAX;
 
 /// How long a step may take. It includes a failover and the longest backoff of a job.
@@ -166,10 +166,14 @@ impl Harness {
             let deadline = cluster.world.now() + DEGRADED_TIMEOUT;
             for first in (0..extents).map(|extent| extent * u64::from(EXTENT_BLOCKS) + block) {
                 while cluster.world.now() < deadline {
-                    if let Some(path) = host::path_to(cluster, volume)
-                        && path.write(first..first + 1, Value::new(random)).await.is_ok()
-                    {
-                        break;
+                    if let Some(path) = host::path_to(cluster, volume) {
+                        // A write can wait until the node returns, so it runs as a task of its own.
+                        let value = Value::new(random);
+                        let write =
+                            run_in(&cluster.world, async move { path.write(first..first + 1, value).await });
+                        if let Some(Some(Ok(()))) = timeout(&cluster.world, DEGRADED_TIMEOUT, write).await {
+                            break;
+                        }
                     }
                     self.operator.pause().await;
                 }
