@@ -5,7 +5,7 @@ use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
 use crate::command::{BackupChange, IntegrityChange, SeriesChange, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, view};
-use crate::ids::{Layer, SeriesId, SnapshotId, VolumeId};
+use crate::ids::{Layer, PoolId, SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
 use crate::state::{
     BackupTarget, Chain, JobFailure, Population, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
@@ -212,6 +212,26 @@ fn restore_in_place_needs_a_detached_volume_and_keeps_the_way_back() {
     assert!(model.settle());
     assert_eq!(model.state.volumes[&volume].format, None);
     set_hosts(&mut model, &["host"]).expect("grant access");
+}
+
+#[test]
+fn recovery_from_a_rollback_keeps_the_snapshots_before_a_restore_in_place() {
+    let (mut model, volume) = cluster_with_target();
+    model.snapshot(volume);
+    let previous = model.snapshot(volume);
+    restore_in_place(&mut model, previous, 10).expect("start restore");
+    let proposer = model.proposer(volume).expect("the volume has a primary");
+    let record = model.state.volumes.get_mut(&volume).expect("the volume exists");
+    record.integrity.newer_pools = [PoolId(id(99))].into();
+    let recover = Command::AcceptDataLoss {
+        volume,
+        epoch: proposer.epoch,
+        from: proposer.primary.node,
+        lost: [].into(),
+        failed_pools: [].into(),
+    };
+    model.apply(recover).expect("recover volume");
+    assert_eq!(model.state.volumes[&volume].history.listed().count(), 2);
 }
 
 /// Loses a block in the oldest layer, and requests its acceptance.
