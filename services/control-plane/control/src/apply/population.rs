@@ -9,17 +9,9 @@ use crate::state::{
     AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume, VolumeChange,
 };
 
-/// Returns the goal of a restore if this cluster has deleted it. Its manifest stays until the next collection.
+/// Returns the goal of a restore if this cluster has deleted it.
 fn deleted_goal<'a>(state: &State, restore: &'a Restore) -> Option<&'a RestoreGoal> {
-    // Version 0.4 applied its log without this rule.
-    if !state.feature_level.allows_io() {
-        return None;
-    }
-    let goal = restore.goal.as_ref()?;
-    let mut all = state.backups.series.iter();
-    let (_, series) =
-        all.find(|(key, series)| series.id == restore.series && key.target == restore.target)?;
-    state.backups.all_of(series).all(|(number, _)| number != goal.number).then_some(goal)
+    restore.goal.as_ref().filter(|goal| state.is_backup_deleted(&restore.target, restore.series, goal.number))
 }
 
 /// Fails unless the target of a new restore exists, and its backup as far as this cluster knows.

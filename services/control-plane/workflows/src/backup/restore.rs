@@ -149,7 +149,9 @@ impl<C: DataClient> Workflows<'_, C> {
             return Ok(repository);
         }
         let known = goal.as_ref().or(reached.as_ref().map(|(reached, _)| reached)).map(|goal| goal.number);
-        let newest = repository.backups(&job.series()).await.map_err(target_status(&target))?.pop();
+        let listed = repository.backups(&job.series()).await.map_err(target_status(&target))?;
+        let series = job.restore.series;
+        let newest = listed.into_iter().rfind(|name| !state.is_backup_deleted(&target, series, name.number));
         match newest.filter(|newest| Some(newest.number) > known) {
             Some(name) => {
                 let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;

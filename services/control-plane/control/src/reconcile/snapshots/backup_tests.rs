@@ -171,6 +171,19 @@ fn full_pool_refuses_the_snapshots_of_backups_but_keeps_those_of_standbys() {
     assert!(change(&mut model, BackupChange::ReleaseSnapshot { snapshot, pool: pool() }).is_err());
 }
 
+#[test]
+fn backups_of_a_cluster_that_has_adopted_the_series_do_not_count_as_deleted() {
+    let (mut model, volume) = cluster_with_target();
+    for number in [1, 2] {
+        let snapshot = take_backup_snapshot(&mut model, volume, number).expect("take snapshot");
+        start_backup(&mut model, snapshot);
+    }
+    complete_first_backup(&mut model);
+    change_series(&mut model, SeriesChange::Delete { number: 2 });
+    let is_deleted = |number| model.state.is_backup_deleted(TARGET, SeriesId(id(1)), number);
+    assert_eq!([1, 2, 2_000_000].map(is_deleted), [false, true, false]);
+}
+
 fn restore_in_place(model: &mut Model, previous: SnapshotRef, segments: u64) -> Result<(), Rejection> {
     let goal = RestoreGoal {
         number: 1,

@@ -20,6 +20,19 @@ impl State {
         volumes.find(|volume| volume.history.restore().is_some_and(needs))
     }
 
+    /// Returns whether this cluster has deleted a backup, whose manifest stays until a collection succeeds. Numbers
+    /// that the series has not reached are those of a cluster that has adopted it (BACKUP B5).
+    pub fn is_backup_deleted(&self, target: &str, id: SeriesId, number: u64) -> bool {
+        // Version 0.4 applied its log without this rule.
+        if !self.feature_level.allows_io() {
+            return false;
+        }
+        let own = self.backups.series.iter().find(|(key, series)| series.id == id && key.target == target);
+        own.is_some_and(|(_, series)| {
+            number < series.next_number && self.backups.all_of(series).all(|(other, _)| other != number)
+        })
+    }
+
     /// Returns the targets of a volume that a recovery of the control plane has lost, unless others have replaced them.
     pub(crate) fn lost_backup_targets(&self, id: VolumeId) -> Vec<&str> {
         let Some(volume) = self.visible_volume(id) else { return Vec::new() };
