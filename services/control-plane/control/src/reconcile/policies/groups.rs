@@ -18,6 +18,8 @@ pub(super) struct Member<'a> {
 pub(super) struct Group<'a> {
     pub(super) policy: &'a Policy,
     pub(super) members: Vec<Member<'a>>,
+    /// The volumes that will be members once they are complete.
+    pub(super) incomplete: Vec<Member<'a>>,
 }
 
 impl<'a> Group<'a> {
@@ -31,7 +33,7 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Returns the groups of all policies, without the volumes that are incomplete or standbys.
+/// Returns the groups of all policies. Volumes that are incomplete or standbys are not members.
 pub(super) fn all(state: &State) -> Vec<Group<'_>> {
     let mut groups = Vec::<Group<'_>>::new();
     let mut positions = BTreeMap::new();
@@ -45,7 +47,17 @@ pub(super) fn all(state: &State) -> Vec<Group<'_>> {
             };
             match groups.get_mut(position) {
                 Some(group) => group.members.push(member),
-                None => groups.push(Group { policy, members: vec![member] }),
+                None => groups.push(Group { policy, members: vec![member], incomplete: Vec::new() }),
+            }
+        }
+    }
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| volume.history.population.is_some()) {
+        for assignment in &volume.history.policies {
+            let policy = assignment.policy.as_ref();
+            if let Some(value) = policy.group_of(&volume.labels)
+                && let Some(&position) = positions.get(&[policy.name.as_str(), value])
+            {
+                groups[position].incomplete.push(Member { id, volume, last_ms: assignment.last_ms });
             }
         }
     }

@@ -61,7 +61,7 @@ impl Expiry {
             if group.members.iter().all(|member| !changed.contains(&member.id)) {
                 continue;
             }
-            if commands.len() >= DELETIONS_MAX {
+            if commands.len() >= DELETIONS_MAX || awaits_restore(state, group) {
                 self.unfinished.insert(group.first().id);
                 continue;
             }
@@ -106,6 +106,12 @@ fn items(state: &State, policy: &Policy, zone: &TimeZone, member: Member<'_>) ->
         is_good: !series.damaged.contains(&number) || state.has_bug(Bug::RetainDamagedAsGood),
         number: Some(number),
     }))
+}
+
+/// Returns whether a volume that has a part in a group's runs is being restored. Without it, no run would count as good
+/// for every member, and the others would lose the one that they are about to be restored from.
+fn awaits_restore(state: &State, group: &Group<'_>) -> bool {
+    group.incomplete.iter().any(|member| !items(state, group.policy, &TimeZone::UTC, *member).is_empty())
 }
 
 /// Returns the runs that the rules keep of `items`, which are ordered from the newest.

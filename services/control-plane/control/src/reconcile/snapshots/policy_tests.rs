@@ -293,6 +293,32 @@ fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
 }
 
 #[test]
+fn group_keeps_its_common_run_while_a_member_is_being_restored() {
+    let (mut model, [data, log]) = cluster();
+    model.label(data, &[("app", "shop")]);
+    model.label(log, &[("app", "shop")]);
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(8, &[data, log]);
+    model.run(6, &[data]);
+    model.change_series(log, SeriesChange::Delete { number: 2 });
+    let series = model.state.backups.series[&key(log)].id;
+    let restore = serde_json::json!({
+        "target": TARGET, "source": "log", "series": series, "applied_bytes": 0, "is_blank": false,
+    });
+    let restore: Restore = serde_json::from_value(restore).expect("valid restore");
+    let set_population = |model: &mut Model, population: Option<Population>| {
+        model.state.volumes.get_mut(&log).expect("volume exists").history.population = population;
+    };
+    set_population(&mut model, Some(Population::Restore(Box::new(restore))));
+    model.policies = Default::default();
+    model.run(2, &[]);
+    assert_eq!(model.backups(data), [1, 2]);
+    set_population(&mut model, None);
+    model.run(6, &[data, log]);
+    assert_eq!([data, log].map(|volume| model.backups(volume)), [[3], [3]]);
+}
+
+#[test]
 fn unavailable_member_holds_back_its_group_and_is_named() {
     let (mut model, [data, log]) = cluster();
     model.label(data, &[("app", "shop")]);
