@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_backup::LiveObjects;
 use ashlar_control::command::SeriesChange;
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{Series, SeriesJob, State};
+use ashlar_control::state::{RunLink, Series, SeriesJob, State};
 use ashlar_io::sync::Notify;
 use ashlar_io::{Instant, PrimaryEpoch};
 use ashlar_proto::reason::Reason;
@@ -63,11 +63,18 @@ struct Slot {
     obsolete: CancelSignal,
 }
 
+/// Returns the head that was written last in each chain. It need not have the highest position: an adoption takes over
+/// canceled backups whose manifests were never collected, and their runs branch off the chain.
+fn last_heads<'a>(heads: impl Iterator<Item = &'a RunLink>) -> Vec<&'a RunLink> {
+    let mut heads = Vec::from_iter(heads);
+    heads.sort_by_key(|head| (head.chain, Reverse((head.attempt, head.position))));
+    heads.dedup_by_key(|head| head.chain);
+    heads
+}
+
 fn live_objects(state: &State, series: &Series) -> LiveObjects {
     let heads = state.backups.all_of(series).filter_map(|(_, backup)| backup.head());
-    let mut heads = Vec::from_iter(heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)));
-    heads.sort_by_key(|head| (head.chain, Reverse(head.position)));
-    heads.dedup_by_key(|head| head.chain);
+    let heads = last_heads(heads.chain(series.parent.as_ref().map(|parent| &parent.chain.head)));
     let is_uploading = series.pending.first().is_some_and(|first| first.is_claimed);
     let has_unknown_head = state.backups.of(series.id).any(|(_, backup)| backup.head().is_none());
     LiveObjects {
@@ -313,5 +320,21 @@ impl<C: DataClient> Workflows<'_, C> {
             SeriesChange::Collected { revision: current.garbage_revision, abandoned_attempt },
         )
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn canceled_branch_does_not_displace_a_later_backup() {
+        let heads = [(1, 0, 1), (1, 3, 2), (1, 1, 3), (4, 0, 4)].map(|(chain, position, attempt)| RunLink {
+            chain,
+            position,
+            attempt,
+            digest: String::new(),
+        });
+        assert_eq!(last_heads(heads.iter()), [&heads[2], &heads[3]]);
     }
 }
