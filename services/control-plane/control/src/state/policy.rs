@@ -141,6 +141,14 @@ impl Retention {
     pub fn total(&self) -> u64 {
         [self.last, self.daily, self.weekly, self.monthly].into_iter().map(u64::from).sum()
     }
+
+    /// Returns whether any rule keeps less than in `other`.
+    pub fn keeps_less_than(&self, other: &Self) -> bool {
+        self.last < other.last
+            || self.daily < other.daily
+            || self.weekly < other.weekly
+            || self.monthly < other.monthly
+    }
 }
 
 impl Schedule {

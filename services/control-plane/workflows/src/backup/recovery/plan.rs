@@ -269,6 +269,15 @@ impl<C: DataClient> Planner<'_, C> {
         Ok(volume)
     }
 
+    /// Returns the name of a policy that has made backups of a series, and keeps fewer in this cluster.
+    fn stricter_policy(&self, source: &Source, volume: VolumeId) -> Option<String> {
+        let description = source.settings()?;
+        let assigned = &self.planned.volumes.get(&volume)?.history.policies;
+        let mut former =
+            description.policies.iter().filter_map(|old| self.catalog.translate(description, old));
+        former.find(|old| policies::has_stricter_namesake(assigned, old)).map(|old| old.name)
+    }
+
     /// Returns whether the series is to be adopted.
     fn adopts(&mut self, selected: &Selected<'_>, volume: VolumeId) -> bool {
         let Selected { source, name, .. } = selected;
@@ -288,6 +297,16 @@ impl<C: DataClient> Planner<'_, C> {
             self.planned.check_adoption(&key, SeriesId(source.series.id), source.survey.backups.len())
         {
             self.notes.warnings.add(name, format!("its backups stay foreign: {cause}"));
+            return false;
+        }
+        if origin != self.state.cluster
+            && let Some(policy) = self.stricter_policy(source, volume)
+        {
+            let message = format!(
+                "its backups stay foreign, because policy {policy:?} keeps fewer in this cluster and would delete \
+                 some; let it keep as many or replace it by one of another name, and repeat the recovery"
+            );
+            self.notes.problems.add(name, message);
             return false;
         }
         if let Some(begun) = self.state.backups.series.get(&key)
@@ -392,8 +411,8 @@ impl<C: DataClient> Planner<'_, C> {
             let message = "exists, so it keeps its data; `ashlar backup restore --in-place` replaces that";
             self.notes.warnings.add(name, message);
         }
-        entry.adopts_series = self.adopts(selected, volume);
         self.add_policies(&mut entry, selected, volume);
+        entry.adopts_series = self.adopts(selected, volume);
         Ok(entry)
     }
 }

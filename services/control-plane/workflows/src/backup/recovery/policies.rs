@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Policy, PolicyScope, State, VolumeDescription};
+use ashlar_control::state::{Assignment, Policy, PolicyScope, State, VolumeDescription};
 
 use super::selection::Selected;
 
@@ -54,10 +54,37 @@ pub(super) fn covers(state: &State, volume: VolumeId, policy: &Policy) -> bool {
     assigned.any(|assignment| assignment.policy.is(&policy.name, policy.target.as_deref()))
 }
 
+/// Returns whether a volume has a namesake of a backup policy, which would delete backups that the policy has kept.
+pub(super) fn has_stricter_namesake(assigned: &[Assignment], policy: &Policy) -> bool {
+    let is_stricter = |own: &Assignment| {
+        own.policy.is(&policy.name, policy.target.as_deref())
+            && own.policy.retention.keeps_less_than(&policy.retention)
+    };
+    policy.target.is_some() && assigned.iter().any(is_stricter)
+}
+
 /// Returns whether a recovery would create the policy.
 pub(super) fn is_missing(state: &State, volume: VolumeId, policy: &Policy) -> bool {
     match policy.scope {
         PolicyScope::Own => !covers(state, volume, policy),
         _ => !state.policies.contains_key(&policy.name),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::SchedulePolicy;
+
+    use super::*;
+
+    #[test]
+    fn only_a_namesake_that_keeps_less_endangers_adopted_backups() {
+        let policy = |name: &str, keep| {
+            Policy::schedule(name, Some("offsite"), SchedulePolicy { interval_s: 60, keep })
+        };
+        let assigned = [Assignment { policy: policy("nightly", 7).into(), since_ms: 0, last_ms: 0 }];
+        assert!(has_stricter_namesake(&assigned, &policy("nightly", 8)));
+        assert!(!has_stricter_namesake(&assigned, &policy("nightly", 7)));
+        assert!(!has_stricter_namesake(&assigned, &policy("other", 8)));
     }
 }
