@@ -310,7 +310,8 @@ impl Backups {
     pub fn verify_interval_ms(&self, key: &SeriesKey, series: &Series) -> Option<u64> {
         let interval_s =
             self.targets.get(&key.target)?.verify_interval_s.unwrap_or(VERIFY_INTERVAL_DEFAULT_S);
-        (interval_s > 0 && self.intact_of(series).next().is_some()).then(|| u64::from(interval_s) * 1000)
+        let has_runs = self.intact_of(series).any(|(_, backup)| backup.head().is_some());
+        (interval_s > 0 && has_runs).then(|| u64::from(interval_s) * 1000)
     }
 
     /// Returns the complete backups of a series, and then the pending ones.

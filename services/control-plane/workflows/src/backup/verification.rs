@@ -268,7 +268,8 @@ impl<C: DataClient> Workflows<'_, C> {
             new.pass = next.map(|next| VerificationPass { next, ..*pass });
         }
         if new.pass.is_none() {
-            let intact = state.backups.intact_of(current).map(|(number, _)| number);
+            // A backup whose manifest was repaired after an adoption has no head, so the pass has not read it.
+            let intact = heads(&state, current).map(|head| head.number);
             let numbers = intact.filter(|number| *number <= pass.newest).collect();
             self.change_series(series, SeriesChange::RecordVerified { numbers, time_ms: pass.started_ms })
                 .await?;

@@ -89,6 +89,16 @@ fn adopted_series_continues_far_above_its_former_owner() {
 }
 
 #[test]
+fn repaired_backup_without_a_head_makes_no_verification_due() {
+    let mut state = new_cluster();
+    adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
+    change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
+    change_series(&mut state, SeriesChange::Delete { number: 1 });
+    let series = &state.backups.series[&key(1, "a")];
+    assert_eq!(state.backups.verify_interval_ms(&key(1, "a"), series), None, "the pass could never end");
+}
+
+#[test]
 fn series_has_one_volume_one_target_and_a_rising_term() {
     let mut state = new_cluster();
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
