@@ -336,7 +336,7 @@ pub(super) fn recover(args: &RecoverArgs, format: Format) -> Outcome {
     };
     text.push_str(&summary);
     text.push_str(&render_notes("Warnings", &plan.warnings));
-    text.push_str(&render_notes("Not restored", &plan.problems));
+    text.push_str(&render_notes("Not restored in full", &plan.problems));
     output::print(&text)?;
     check_complete(&plan)
 }

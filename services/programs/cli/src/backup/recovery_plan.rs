@@ -122,5 +122,6 @@ pub(super) fn render(plan: &PlanRecoveryResponse, id: &str) -> String {
     if plan.volumes.is_empty() {
         text.push_str("nothing to recover\n");
     }
-    text + &render_notes("Warnings", &plan.warnings) + &render_notes("Cannot be restored", &plan.problems)
+    text + &render_notes("Warnings", &plan.warnings)
+        + &render_notes("Cannot be restored in full", &plan.problems)
 }

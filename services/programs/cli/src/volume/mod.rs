@@ -43,7 +43,7 @@ pub(crate) enum VolumeCommand {
     Import(transfer::ImportArgs),
     /// Write a volume or snapshot to a raw or qcow2 image, a block device or a pipe
     Export(transfer::ExportArgs),
-    /// Make a standby an ordinary volume, with the last backup that it has applied
+    /// Apply the newest backup to a standby, and make it an ordinary volume
     Promote(backup::restore::PromoteArgs),
     /// Wait until a volume is healthy, available or degraded
     Wait(wait::VolumeWaitArgs),
