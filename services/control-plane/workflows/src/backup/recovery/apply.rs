@@ -124,13 +124,14 @@ impl<B: Bucket> Application<'_, B> {
             // The others are waiting for a collection.
             backups.retain(|number, _| state.backups.complete.contains_key(&(id, *number)));
         }
-        let mut damaged = BTreeSet::new();
-        if let Some(restored) = restored {
-            let skipped = survey.backups.iter().rev().take_while(|name| name.number > restored.name.number);
-            let intact = first_intact(repository, skipped.clone()).await.map_err(failed)?;
-            let intact_number = intact.as_ref().unwrap_or(restored).name.number;
-            damaged.extend(skipped.map(|name| name.number).filter(|number| *number > intact_number));
-        }
+        // The plan has checked `restored`. Earlier backups are left to the next verification.
+        let is_unchecked = |number: u64| restored.is_none_or(|restored| number > restored.name.number);
+        let unchecked = survey.backups.iter().rev().filter(|name| is_unchecked(name.number));
+        let intact = first_intact(repository, unchecked).await.map_err(failed)?;
+        let is_damaged = |number: &u64| {
+            is_unchecked(*number) && intact.as_ref().is_none_or(|intact| *number > intact.name.number)
+        };
+        let damaged = BTreeSet::from_iter(backups.keys().copied().filter(is_damaged));
         // Version 0.4, which stored no settings, ignores owner records. If it came back, it could delete its chains.
         let extensible = restored.filter(|restored| restored.manifest.settings.is_some());
         let adopted = AdoptedSeries {
