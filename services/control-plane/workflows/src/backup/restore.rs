@@ -73,8 +73,9 @@ impl Attempt {
             return status;
         }
         let message = status.message();
-        Reason::BackupDamaged
-            .status(format!("{message}, or start over with --skip-damaged to restore what is intact"))
+        Reason::BackupDamaged.status(format!(
+            "{message}, or restore what is intact with --skip-damaged, in place or under an unused name"
+        ))
     }
 
     pub(super) fn series(&self) -> SeriesName {
