@@ -15,6 +15,7 @@ use crate::lanes::Lanes;
 use crate::placement::Placement;
 use crate::platform::Platform;
 use crate::status::StatusReporter;
+use crate::task::until;
 
 /// Interval between device checks. Together with the probe timeout, this detects a dead device within 5 s.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +95,8 @@ impl<P: Platform> DevicePoller<P> {
         self.attach_found(scope).await?;
         if scope == ScanScope::AllBlockDevices {
             self.query_drives().await;
-            if let Some(mut map) = self.placement.try_lock() {
+            // Other periodic tasks take the lock at the same tick. A failed device can block its holder.
+            if let Some(mut map) = until(self.platform.sleep(POLL_INTERVAL), self.placement.lock()).await {
                 self.lanes.update_budgets(&mut map).await?;
             }
             self.warn_if_nearly_full().await?;
