@@ -87,6 +87,10 @@ fn neither_side_falls_back_to_plaintext() {
             assert_invalid_host(address, &config()).await;
         }
         assert!(is_refused(&wrong).await);
+        // The target counts a failed handshake after it has sent the alert.
+        while failures(&target, Failure::TlsHandshake) < 2 {
+            ashlar_reactor::sleep(Duration::from_millis(1)).await;
+        }
         assert_eq!(failures(&target, Failure::TlsHandshake), 2);
         assert_eq!(failures(&target, Failure::TlsRequired), 3);
         retry_on_disconnect(async || connect(strict, &with_key(&key)).await).await;
