@@ -20,8 +20,9 @@ use super::choice::{Choice, Groups, Restoration, first_intact};
 use super::entry::{self, Creation};
 use super::policies::{self, PolicyCatalog};
 use super::selection::{self, Selected};
-use super::sources::{Ownership, Source, own_series, read_sources};
+use super::sources::{Ownership, Source, read_sources};
 use super::{Notes, READS_MAX};
+use crate::backup::find_series;
 use crate::backup::{target_status, targets};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::resource_id;
@@ -59,7 +60,7 @@ fn candidates<'a>(state: &State, target: &str, selected: &Selected<'a>) -> Vec<&
     let source = selected.source;
     let mut all = Vec::from_iter(source.survey.backups.iter().rev());
     if source.ownership.is_own()
-        && let Some((_, own)) = own_series(state, target, source.series.id)
+        && let Some((_, own)) = find_series(state, target, source.series.id)
     {
         let is_complete = |number: u64| state.backups.complete.contains_key(&(own.id, number));
         all.retain(|backup| is_complete(backup.number) && !own.damaged.contains(&backup.number));

@@ -2,12 +2,13 @@
 
 use ashlar_backup::{BackupError, Bucket, Manifest, Repository, SeriesName, StoredSettings, Survey};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{EventKind, Series, SeriesKey, State, VolumeDescription};
+use ashlar_control::state::{EventKind, Series, State, VolumeDescription};
 use futures_util::{StreamExt as _, stream};
 use uuid::Uuid;
 
 use super::entry::is_valid_description;
 use super::{Notes, READS_MAX};
+use crate::backup::find_series;
 
 /// A series that has at least one readable manifest.
 pub(super) struct Source {
@@ -50,15 +51,6 @@ impl Ownership {
     }
 }
 
-/// Looks up a series of a target in the cluster state.
-pub(super) fn own_series<'a>(
-    state: &'a State,
-    target: &str,
-    id: Uuid,
-) -> Option<(&'a SeriesKey, &'a Series)> {
-    state.backups.series.iter().find(|(key, series)| key.target == target && series.id.0 == id)
-}
-
 /// Returns whether the state shows that this cluster has had a volume. Its nodes may then still fence that ID.
 pub(super) fn remembers(state: &State, id: VolumeId) -> bool {
     let is_about = |kind: &EventKind| matches!(kind, EventKind::Volume { volume, .. } if volume.id == id);
@@ -71,7 +63,7 @@ pub(super) fn remembers(state: &State, id: VolumeId) -> bool {
 impl Source {
     /// Adds what the cluster state knows about the series.
     pub(super) fn relate(&mut self, state: &State, target: &str) {
-        if let Some((key, own)) = own_series(state, target, self.series.id) {
+        if let Some((key, own)) = find_series(state, target, self.series.id) {
             self.volume = key.volume;
             self.ownership = Ownership::of(Some(own), &self.survey);
         }
