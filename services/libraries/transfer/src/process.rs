@@ -320,7 +320,7 @@ async fn write_requests(
                 }
                 continue;
             }
-            Some(answer) = answers.recv() => Request::Answer(answer).into(),
+            Some(answer) = answers.recv() => Request::LookupResult(answer).into(),
             Ok(()) = inbox.bytes_per_second.changed() => {
                 let bytes_per_second = *inbox.bytes_per_second.borrow_and_update();
                 Request::LimitBandwidth { bytes_per_second }.into()

@@ -50,7 +50,7 @@ pub(crate) enum Request {
         bytes_per_second: Option<NonZeroU64>,
     },
     /// The result of the last [`Message::Lookup`].
-    Answer(Result<String, String>),
+    LookupResult(Result<String, String>),
 }
 
 /// A method of `Bucket`, with the name of its object or directory.

@@ -34,23 +34,23 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which an answer is reused, so that the connections of one job share the lookup of a name.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
-type Answer = Result<String, String>;
+type LookupResult = Result<String, String>;
 
-struct Question {
+struct PendingLookup {
     lookup: Lookup,
-    reply: oneshot::Sender<Answer>,
+    reply: oneshot::Sender<LookupResult>,
 }
 
 /// Has `ashlard` resolve names and read tokens, because both need files.
 #[derive(Debug)]
-struct ParentLookups(mpsc::Sender<Question>);
+struct ParentLookups(mpsc::Sender<PendingLookup>);
 
 impl Lookups for ParentLookups {
-    fn look_up(&self, lookup: Lookup) -> BoxFuture<'static, Answer> {
-        let questions = self.0.clone();
+    fn look_up(&self, lookup: Lookup) -> BoxFuture<'static, LookupResult> {
+        let pending = self.0.clone();
         Box::pin(async move {
             let (reply, answer) = oneshot::channel();
-            questions.send(Question { lookup, reply }).await.map_err(|error| error.to_string())?;
+            pending.send(PendingLookup { lookup, reply }).await.map_err(|error| error.to_string())?;
             answer.await.map_err(|error| error.to_string())?
         })
     }
@@ -84,8 +84,8 @@ async fn serve() -> io::Result<Infallible> {
     let mut reader = BufReader::new(reader);
     let setup = receive::<Setup>(&mut reader).await?.header;
     let directory = setup.location.directory().map(Path::to_owned);
-    let (questions, asked) = mpsc::channel(CALLS_MAX);
-    let opened = open(setup, ParentLookups(questions)).await;
+    let (pending, asked) = mpsc::channel(CALLS_MAX);
+    let opened = open(setup, ParentLookups(pending)).await;
     let ready = opened.as_ref().map(|(_, confinement)| *confinement).map_err(BackupError::clone);
     send::<Message>(&mut writer, Message::Ready(ready).into()).await?;
     let (bucket, _) = opened.map_err(io::Error::other)?;
@@ -122,13 +122,13 @@ async fn write_messages(
 
 /// Sends one lookup at a time to `ashlard`.
 async fn ask(
-    mut questions: mpsc::Receiver<Question>,
+    mut pending: mpsc::Receiver<PendingLookup>,
     messages: mpsc::Sender<Frame<Message>>,
-    mut answers: mpsc::Receiver<Answer>,
+    mut answers: mpsc::Receiver<LookupResult>,
 ) {
-    let mut last: Option<(Lookup, Answer)> = None;
+    let mut last: Option<(Lookup, LookupResult)> = None;
     let mut answered_at = Instant::now();
-    while let Some(Question { lookup, reply }) = questions.recv().await {
+    while let Some(PendingLookup { lookup, reply }) = pending.recv().await {
         let answer = match last.take() {
             Some((known, answer)) if known == lookup && answered_at.elapsed() < ANSWER_LIFETIME => answer,
             _ => {
@@ -155,7 +155,7 @@ impl Worker {
     async fn read_requests(
         &self,
         mut reader: BufReader<OwnedReadHalf>,
-        answers: mpsc::Sender<Answer>,
+        answers: mpsc::Sender<LookupResult>,
     ) -> io::Result<Infallible> {
         let mut tasks = BTreeMap::<u64, JoinHandle<()>>::new();
         loop {
@@ -171,7 +171,7 @@ impl Worker {
                     }
                 }
                 Request::LimitBandwidth { bytes_per_second } => self.bucket.limit_bandwidth(bytes_per_second),
-                Request::Answer(answer) => answers.try_send(answer).map_err(io::Error::other)?,
+                Request::LookupResult(answer) => answers.try_send(answer).map_err(io::Error::other)?,
             }
         }
     }
