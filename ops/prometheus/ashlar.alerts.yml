@@ -44,14 +44,6 @@ groups:
           summary: 'The processes that access backup targets keep failing on {{ $labels.instance }}'
           runbook_url: docs/runbooks/AshlarTransferProcessFailing.md
 
-      - alert: AshlarTransferProcessUnconfined
-        expr: ashlar_transfer_process_unconfined == 1
-        for: 5m
-        labels: { severity: ticket }
-        annotations:
-          summary: '{{ $labels.instance }} accesses a backup directory without Landlock'
-          runbook_url: docs/runbooks/AshlarTransferProcessUnconfined.md
-
   - name: ashlar-volumes
     rules:
       - alert: AshlarVolumesUnavailable

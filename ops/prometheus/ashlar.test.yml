@@ -83,21 +83,6 @@ tests:
               summary: 'The processes that access backup targets keep failing on a'
               runbook_url: docs/runbooks/AshlarTransferProcessFailing.md
 
-  - name: AshlarTransferProcessUnconfined (ticket)
-    interval: 1m
-    input_series:
-      - series: 'ashlar_transfer_process_unconfined{cluster="main", instance="a"}'
-        values: '0x10 1x20'
-    alert_rule_test:
-      - { alertname: AshlarTransferProcessUnconfined, eval_time: 14m }
-      - alertname: AshlarTransferProcessUnconfined
-        eval_time: 17m
-        exp_alerts:
-          - exp_labels: { cluster: main, instance: a, severity: ticket }
-            exp_annotations:
-              summary: 'a accesses a backup directory without Landlock'
-              runbook_url: docs/runbooks/AshlarTransferProcessUnconfined.md
-
   - name: AshlarVolumesUnavailable (page)
     interval: 1m
     input_series:

@@ -134,6 +134,9 @@ pub trait Environment: 'static {
     /// Returns a description of the shortage if the state directory's file system is almost full.
     fn check_state_disk(&self) -> impl Future<Output = Option<String>>;
 
+    /// Returns whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
+    fn has_unconfined_transfers(&self) -> bool;
+
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);
 

@@ -26,5 +26,5 @@ mod worker;
 
 pub use bucket::ProcessBucket;
 pub use process::Settings;
-pub use supervisor::{Supervisor, TransferCounts, TransferMetrics};
+pub use supervisor::{Supervisor, TransferCounts, TransferStatus};
 pub use worker::run_worker;

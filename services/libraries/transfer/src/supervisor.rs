@@ -39,17 +39,26 @@ pub struct TransferCounts {
     pub crashes: u64,
     /// Processes that were killed because they, or their directory, did not respond.
     pub hangs: u64,
-    /// Whether any process has run with an incomplete sandbox.
-    pub is_unconfined: bool,
 }
 
-/// Reads the counts of a [`Supervisor`] from any thread.
-#[derive(Debug, Clone, Default)]
-pub struct TransferMetrics(Arc<Mutex<TransferCounts>>);
+#[derive(Debug, Default)]
+struct Status {
+    counts: TransferCounts,
+    is_unconfined: bool,
+}
 
-impl TransferMetrics {
-    pub fn snapshot(&self) -> TransferCounts {
-        *self.0.lock()
+/// What a [`Supervisor`] reports. Clones share it, and can be read from any thread.
+#[derive(Debug, Clone, Default)]
+pub struct TransferStatus(Arc<Mutex<Status>>);
+
+impl TransferStatus {
+    pub fn counts(&self) -> TransferCounts {
+        self.0.lock().counts
+    }
+
+    /// Returns whether the process of a directory has ever run without Landlock.
+    pub fn is_unconfined(&self) -> bool {
+        self.0.lock().is_unconfined
     }
 }
 
@@ -57,7 +66,7 @@ struct Shared {
     settings: Settings,
     protected: Box<dyn Fn() -> BoxFuture<'static, Vec<PathBuf>> + Send + Sync>,
     processes: Arc<Semaphore>,
-    metrics: TransferMetrics,
+    status: TransferStatus,
 }
 
 /// The transfer processes of a node. They die with the thread of the runtime on which [`Self::open`] is called.
@@ -75,19 +84,16 @@ impl Supervisor {
     /// Starts no process yet. `protected` lists the files and directories that no target may contain or be part of.
     pub fn new(
         settings: Settings,
+        status: TransferStatus,
         protected: impl Fn() -> BoxFuture<'static, Vec<PathBuf>> + Send + Sync + 'static,
     ) -> Self {
         let shared = Shared {
             settings,
             protected: Box::new(protected),
             processes: Arc::new(Semaphore::new(PROCESSES_MAX)),
-            metrics: TransferMetrics::default(),
+            status,
         };
         Self { shared: Arc::new(shared), buckets: Mutex::default() }
-    }
-
-    pub fn metrics(&self) -> TransferMetrics {
-        self.shared.metrics.clone()
     }
 
     /// Prepares the access to a target. Sends no request to S3.
@@ -164,16 +170,18 @@ impl Target {
         let mut process = match Process::spawn(settings, &self.location) {
             Ok(process) => process,
             Err(error) => {
-                shared.metrics.0.lock().crashes += 1;
+                shared.status.0.lock().counts.crashes += 1;
                 let error = self.record_failure(&format!("failed to start: {error}"), started_at);
                 return self.fail_queued(first, &error);
             }
         };
-        shared.metrics.0.lock().processes += 1;
+        shared.status.0.lock().counts.processes += 1;
         let mut unsent = None;
         let ending = match process.set_up(setup, settings).await {
             Ok(confinement) => {
-                self.record_confinement(confinement);
+                if confinement == Confinement::WithoutLandlock {
+                    shared.status.0.lock().is_unconfined = true;
+                }
                 process.serve(first, &mut self.inbox, settings).await
             }
             Err(ending) => {
@@ -195,7 +203,7 @@ impl Target {
         }
         tokio::spawn(async move {
             process.reap().await;
-            shared.metrics.0.lock().processes -= 1;
+            shared.status.0.lock().counts.processes -= 1;
             drop(permits);
         });
     }
@@ -205,17 +213,6 @@ impl Target {
         first.caller.finish(Err(error.clone()));
         while let Ok(call) = self.inbox.calls.try_recv() {
             call.caller.finish(Err(error.clone()));
-        }
-    }
-
-    fn record_confinement(&self, confinement: Confinement) {
-        if confinement == Confinement::WithoutLandlock
-            && !std::mem::replace(&mut self.shared.metrics.0.lock().is_unconfined, true)
-        {
-            tracing::warn!(
-                "Landlock is unavailable, so the transfer processes of backup directories can open all files that \
-                 ashlard can; add landlock to the kernel parameter lsm=, and allow its system calls"
-            );
         }
     }
 
@@ -235,9 +232,9 @@ impl Target {
             Ending::Exited => format!("ended with {exit}"),
         };
         if is_hang {
-            self.shared.metrics.0.lock().hangs += 1;
+            self.shared.status.0.lock().counts.hangs += 1;
         } else {
-            self.shared.metrics.0.lock().crashes += 1;
+            self.shared.status.0.lock().counts.crashes += 1;
         }
         self.backoff = previous_backoff;
         self.record_failure(&cause, started_at)

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::protocol::{Confinement, Frame, Message, send};
 use crate::system_calls::{self, Access};
-use crate::{ProcessBucket, Settings, Supervisor, TransferCounts, sandbox};
+use crate::{ProcessBucket, Settings, Supervisor, TransferCounts, TransferStatus, sandbox};
 
 /// Tells a test that it runs in a process of its own, and where its files are.
 const ROOT_VARIABLE: &str = "ASHLAR_SANDBOX_ROOT";
@@ -125,6 +125,7 @@ fn directory_that_overlaps_with_protected_files_is_refused() {
 /// A supervisor whose processes are a shell script.
 struct Scripted {
     supervisor: Supervisor,
+    status: TransferStatus,
     _directory: TempDir,
 }
 
@@ -149,8 +150,10 @@ impl Scripted {
             idle_timeout: Duration::from_millis(200),
             bugs: std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs"),
         };
+        let status = TransferStatus::default();
         Self {
-            supervisor: Supervisor::new(settings, || Box::pin(async { Vec::new() })),
+            supervisor: Supervisor::new(settings, status.clone(), || Box::pin(async { Vec::new() })),
+            status,
             _directory: directory,
         }
     }
@@ -165,14 +168,13 @@ impl Scripted {
     }
 
     async fn wait_for_exit(&self) -> TransferCounts {
-        let metrics = self.supervisor.metrics();
         let wait = async {
-            while metrics.snapshot().processes > 0 {
+            while self.status.counts().processes > 0 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         tokio::time::timeout(Duration::from_secs(60), wait).await.expect("process exits");
-        metrics.snapshot()
+        self.status.counts()
     }
 }
 

@@ -10,7 +10,7 @@ use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_target::Target;
-use ashlar_transfer::TransferMetrics;
+use ashlar_transfer::TransferStatus;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use parking_lot::Mutex;
 
@@ -34,7 +34,7 @@ pub struct Observer {
     plane: Arc<ControlPlane>,
     agent: AgentHandle,
     calls: RequestMetrics,
-    transfers: TransferMetrics,
+    transfers: TransferStatus,
     counts: Mutex<NodeCounts>,
     events: Mutex<EventCounts>,
     /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
@@ -133,7 +133,7 @@ impl Source for Observer {
         for id in self.cores.cores().ids() {
             cores.push(self.cores.snapshot(id).await);
         }
-        let node = NodeCounts { transfers: self.transfers.snapshot(), ..*self.counts.lock() };
+        let node = NodeCounts { transfers: self.transfers.counts(), ..*self.counts.lock() };
         // Unresponsive cores are reported by /healthz.
         let (mut volumes, devices) = self.volumes().await.unwrap_or_default();
         let (health, cluster) = self.cluster().await;

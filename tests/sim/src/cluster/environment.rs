@@ -203,6 +203,10 @@ impl Environment for SimEnvironment {
         (state_disk >= StateDisk::Low).then(|| "no space left".to_owned())
     }
 
+    fn has_unconfined_transfers(&self) -> bool {
+        false
+    }
+
     fn set_controller_ids(&self, _ids: Range<u16>) {}
 
     async fn export(&self, volume: VolumeId, export: &Export) -> Result<(), ExportError> {

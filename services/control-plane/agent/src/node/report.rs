@@ -139,6 +139,7 @@ impl<E: Environment> Reporter<E> {
         self.update(|report| {
             report.summary.upgrade_blockers.clear();
             report.summary.index_percent = index_percent;
+            report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();
             report.summary.devices = devices.iter().filter_map(device_report).collect();
             report.replace_field(
                 black_holes,

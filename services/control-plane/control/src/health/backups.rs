@@ -1,8 +1,8 @@
-//! Backups that fail, and standbys that lag (BACKUP B10).
+//! Backups that fail, standbys that lag (BACKUP B10), and incomplete sandboxes (B13).
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
-use crate::state::{Restore, Series, SeriesJob, SeriesKey};
+use crate::state::{BackupTarget, Restore, Series, SeriesJob, SeriesKey};
 
 /// A standby lags after this many intervals: one until the next backup is due, one to upload it, and one to apply it.
 const LAG_INTERVALS: u64 = 3;
@@ -72,6 +72,21 @@ fn check_restore(now_ms: u64, object: Object, restore: &Restore) -> Option<Condi
     ))
 }
 
+fn check_sandboxes(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    if !view.state.backups.targets.values().any(BackupTarget::is_directory) {
+        return;
+    }
+    for &node in view.state.nodes.keys() {
+        if view.report(node).is_some_and(|report| report.summary.has_unconfined_transfers) {
+            found.push(Kind::TransferUnconfined.on(
+                Object::Node(node),
+                "Landlock is unavailable, so the process that accesses a backup directory is not confined to it",
+                "add landlock to the kernel parameter lsm= and allow ashlard its system calls, or use only S3 targets",
+            ));
+        }
+    }
+}
+
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let backups = &view.state.backups;
     for (key, series) in &backups.series {
@@ -80,6 +95,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     if backups.targets.is_empty() {
         return;
     }
+    check_sandboxes(view, found);
     for (id, volume) in &view.state.volumes {
         if let Some(restore) = volume.history.restore() {
             found.extend(check_restore(view.now_ms, Object::Volume(*id), restore));

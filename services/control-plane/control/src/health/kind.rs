@@ -159,6 +159,8 @@ kinds! {
     RestoreFailing: Warning,
     /// A standby is more than three backup intervals behind its source.
     StandbyLagging: Warning,
+    /// A node accesses a backup directory without Landlock, so that process can open all files that the daemon can.
+    TransferUnconfined: Warning,
 }
 
 impl Kind {
@@ -221,6 +223,7 @@ impl Kind {
             | Self::SnapshotOverdue
             | Self::RestoreFailing
             | Self::StandbyLagging
+            | Self::TransferUnconfined
             | Self::CloneCountHigh => false,
         }
     }

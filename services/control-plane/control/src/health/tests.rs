@@ -14,8 +14,8 @@ use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
 use crate::state::{
-    ControlMember, Credential, CredentialRole, FailureKey, HostPath, Impairment, PathState, Primary, Replica,
-    SchedulingState, Volume,
+    BackupTarget, ControlMember, Credential, CredentialRole, FailureKey, HostPath, Impairment, PathState,
+    Primary, Replica, SchedulingState, Volume,
 };
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
@@ -475,6 +475,19 @@ fn ten_thousand_conditions_of_one_kind_hide_no_other() {
 }
 
 /// `ASHLAR_WRITE=1` regenerates the table.
+#[test]
+fn missing_landlock_is_reported_while_a_target_is_a_directory() {
+    let mut seen = healthy();
+    report(&mut seen, 2, |report| report.summary.has_unconfined_transfers = true);
+    let target = |url: &str| -> BackupTarget {
+        serde_json::from_value(serde_json::json!({ "url": url, "is_read_only": true })).expect("parse target")
+    };
+    seen.state.backups.targets.insert("remote".to_owned(), target("s3://bucket"));
+    expect(&seen, VolumeHealth::Healthy, &[]);
+    seen.state.backups.targets.insert("local".to_owned(), target("/backups"));
+    expect(&seen, VolumeHealth::Healthy, &["TransferUnconfined node n2"]);
+}
+
 #[test]
 fn reference_lists_every_kind() {
     const RULER: &str = "| Kind | Severity | Meaning |\n|---|---|---|\n";

@@ -61,6 +61,13 @@ pub struct BackupTarget {
     pub wrapped_secrets: Option<Wrapped>,
 }
 
+impl BackupTarget {
+    /// Returns whether the target is a directory rather than an S3 bucket.
+    pub fn is_directory(&self) -> bool {
+        self.url.starts_with('/')
+    }
+}
+
 /// Where a request names its S3 bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_backup::Repository;
 use ashlar_control::ids::NodeId;
-use ashlar_control::state::State;
+use ashlar_control::state::{BackupTarget, State};
 use ashlar_volume::task::until;
 
 use super::verification::verifying_nodes;
@@ -44,7 +44,7 @@ pub(super) fn node_share(state: &State, target: &str) -> Option<NonZeroU64> {
 
 /// Returns the largest chunk that keeps to the limit. A file system sends a file at once, however it was written.
 pub(super) fn burst_bytes(state: &State, target: &str) -> u64 {
-    let is_directory = state.backups.targets.get(target).is_some_and(|target| target.url.starts_with('/'));
+    let is_directory = state.backups.targets.get(target).is_some_and(BackupTarget::is_directory);
     match node_share(state, target) {
         Some(share) if is_directory => (share.get() / BURSTS_PER_SECOND).max(BURST_BYTES_MIN),
         _ => u64::MAX,

@@ -28,6 +28,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoreId;
 use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
+use ashlar_transfer::TransferStatus;
 use ashlar_volume::OpenedReplicas;
 use tonic::Status;
 
@@ -47,6 +48,7 @@ pub(super) struct NodeEnvironment {
     pub(super) exports: Exports,
     pub(super) discovery_keys: Rc<DiscoveryKeys>,
     pub(super) state_directory: PathBuf,
+    pub(super) transfers: TransferStatus,
 }
 
 fn control_error(status: Status) -> ControlError {
@@ -159,6 +161,10 @@ impl Environment for NodeEnvironment {
         let directory = self.state_directory.clone();
         let result = tokio::task::spawn_blocking(move || ballast::maintain(&directory)).await;
         result.ok()?.err().map(|error| error.to_string())
+    }
+
+    fn has_unconfined_transfers(&self) -> bool {
+        self.transfers.is_unconfined()
     }
 
     fn set_controller_ids(&self, ids: Range<u16>) {

@@ -42,7 +42,7 @@ use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_target::Target;
-use ashlar_transfer::TransferMetrics;
+use ashlar_transfer::TransferStatus;
 use ashlar_volume::{
     ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
     RestoreSettings,
@@ -121,7 +121,7 @@ pub(crate) struct Cluster {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) handle: AgentHandle,
     pub(crate) listen_address: SocketAddr,
-    pub(crate) transfers: TransferMetrics,
+    pub(crate) transfers: TransferStatus,
     agent: Rc<Agent<NodeEnvironment>>,
 }
 
@@ -238,16 +238,20 @@ impl Cluster {
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone(), Rc::clone(&discovery_keys)));
         let (reservations, reservation_server) = ReservationClient::new();
         let exports = Exports::new(target.clone(), reservations);
-        let state_directory = config.state_directory.clone();
-        let agent = Agent::start(
-            engine,
-            NodeEnvironment { plane: Arc::clone(&plane), exports, discovery_keys, state_directory },
-        );
+        let transfers = TransferStatus::default();
+        let environment = NodeEnvironment {
+            plane: Arc::clone(&plane),
+            exports,
+            discovery_keys,
+            state_directory: config.state_directory.clone(),
+            transfers: transfers.clone(),
+        };
+        let agent = Agent::start(engine, environment);
         reservation_server.start(&agent);
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
-        let supervisor = transfers::supervisor(config, handle.clone());
-        let cluster = Self { plane, handle, listen_address, transfers: supervisor.metrics(), agent };
+        let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
+        let cluster = Self { plane, handle, listen_address, transfers, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);

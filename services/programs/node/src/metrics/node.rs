@@ -24,10 +24,6 @@ const TRANSFER_PROCESSES: Descriptor =
     Descriptor::count("transfer_processes", "Processes that access backup targets.");
 const TRANSFER_FAILURES: Descriptor =
     Descriptor::count("transfer_process_failures", "Transfer processes that had to be replaced, by reason.");
-const TRANSFER_UNCONFINED: Descriptor = Descriptor::count(
-    "transfer_process_unconfined",
-    "1 if the process of a backup directory has run without Landlock, otherwise 0.",
-);
 
 const CONNECTIONS: Descriptor = Descriptor::count(
     "connections",
@@ -89,15 +85,14 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> 
     counters(encoder, &RELOADS, reloads.map(|(result, count)| (Labels([("result", result)]), count)))?;
     let applied = u64::from(node.last_reload == LastReload::Applied);
     gauge(encoder, &VALID, applied)?;
-    let TransferCounts { processes, crashes, hangs, is_unconfined } = node.transfers;
+    let TransferCounts { processes, crashes, hangs } = node.transfers;
     gauge(encoder, &TRANSFER_PROCESSES, processes)?;
     let failures = [("crashed", crashes), ("hung", hangs)];
     counters(
         encoder,
         &TRANSFER_FAILURES,
         failures.map(|(reason, count)| (Labels([("reason", reason)]), count)),
-    )?;
-    gauge(encoder, &TRANSFER_UNCONFINED, u64::from(is_unconfined))
+    )
 }
 
 pub(super) fn encode_connections(

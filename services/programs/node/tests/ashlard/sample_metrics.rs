@@ -252,7 +252,7 @@ pub(crate) fn snapshot() -> Snapshot {
             reloads_applied: 2,
             reloads_failed: 1,
             last_reload: LastReload::Failed,
-            transfers: TransferCounts { processes: 1, crashes: 3, hangs: 2, is_unconfined: false },
+            transfers: TransferCounts { processes: 1, crashes: 3, hangs: 2 },
         },
     }
 }
