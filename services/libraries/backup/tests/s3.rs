@@ -100,6 +100,25 @@ async fn silent_and_trickling_servers_time_out() {
 }
 
 #[tokio::test]
+async fn upload_waits_for_its_buffers_only_while_the_server_responds() {
+    let frozen = Server::start(Exchange::hang);
+    let slow = Server::start(|exchange| {
+        if exchange.line.starts_with("HEAD") {
+            return exchange.begin(403, "");
+        }
+        sleep(SHORT_TIMEOUT * 6);
+        exchange.read_body()?;
+        exchange.reply(200, "")
+    });
+    let upload = async |server: &Server| open_impatient(server).await.put(CHUNK, vec![0; 1 << 20]).await;
+    // Two attempts that each wait for the buffers take 20 timeouts.
+    let failing = tokio::time::timeout(SHORT_TIMEOUT * 18, upload(&frozen));
+    let (failed, stored) = tokio::join!(failing, upload(&slow));
+    expect_error(failed.expect("upload fails early"), "no progress");
+    assert_eq!(stored, Ok(()));
+}
+
+#[tokio::test]
 async fn transfers_survive_broken_connections() {
     const BYTES: usize = 1 << 20;
     let server = Server::start(|exchange| {

@@ -19,7 +19,7 @@ use super::dialect::Dialect;
 use super::link::Link;
 use super::reply::{Failure, Refusal, header, receive};
 use crate::error::BackupError;
-use crate::names::is_chunk;
+use crate::names::{MARKER, is_chunk};
 use crate::object_bucket::{OBJECT_BYTES_MAX, blocking, describe};
 
 /// A request is repeated only briefly, so that an outage is reported. Jobs then resume from their last run.
@@ -237,11 +237,28 @@ impl S3 {
             tokio::select! {
                 biased;
                 response = &mut response => return Ok(response?),
-                moved = timeout(patience, progress.notified()) => {
-                    moved.map_err(|_| Failure::Stalled(patience))?;
-                }
+                () = progress.notified() => {}
+                failure = self.wait_for_stall(dialect, patience) => return Err(failure),
             }
         }
+    }
+
+    /// Waits for `patience`, but only while the server responds to other requests. An upload shows no progress while
+    /// buffers drain, so only that tells a slow link from a server that hangs.
+    async fn wait_for_stall(&self, dialect: &Dialect, patience: Duration) -> Failure {
+        let start = Instant::now();
+        let probe_until_silent = async {
+            loop {
+                sleep(self.stall_timeout).await;
+                // Not signed, because a refusal is a response too.
+                let probe = self.client.head(self.address.url(dialect, &self.key(MARKER)));
+                if probe.timeout(self.stall_timeout).send().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(patience, probe_until_silent).await;
+        Failure::Stalled(start.elapsed())
     }
 
     /// Returns a body that keeps to the bandwidth limit, and reports each slice that the connection takes.
