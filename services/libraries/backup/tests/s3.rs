@@ -257,6 +257,24 @@ async fn pages_of_a_proxy_are_neither_successes_nor_damage() {
 }
 
 #[tokio::test]
+async fn partial_replies_and_errors_with_status_200_are_not_results() {
+    let server = Server::start(|exchange| {
+        if exchange.line.contains("error") {
+            exchange.reply(200, "<Error><Message>ListObjectsV2 has failed</Message></Error>")
+        } else if exchange.line.contains("cut") {
+            exchange.reply(200, page(&["site/cut/a"], "").replace("</ListBucketResult>", ""))
+        } else {
+            exchange.begin(206, "Content-Range: bytes 0-2/100\r\nContent-Length: 3\r\n")?;
+            exchange.write(b"abc")
+        }
+    });
+    let bucket = open(&server).await;
+    expect_error(bucket.list("error").await, "not a listing");
+    expect_error(bucket.list("cut").await, "not a listing");
+    expect_error(bucket.get(CHUNK).await, "another part");
+}
+
+#[tokio::test]
 async fn directory_is_deleted_object_by_object_and_nothing_outside_it() {
     // This server has only the first version of listings.
     let server = Server::start(|exchange| {

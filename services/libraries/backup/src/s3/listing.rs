@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use object_store::path::Path;
+use quick_xml::Reader;
+use quick_xml::events::Event;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
@@ -52,7 +54,16 @@ impl Page {
     /// Any other document would pass for an empty page, and all objects for lost.
     fn parse(body: &[u8]) -> Option<Self> {
         let text = str::from_utf8(body).ok()?;
-        if !text.contains("ListBucketResult") && !text.contains("ListObjectsV2") {
+        let mut reader = Reader::from_str(text);
+        let root = loop {
+            match reader.read_event().ok()? {
+                Event::Start(element) | Event::Empty(element) => break element,
+                Event::Eof => return None,
+                _ => {}
+            }
+        };
+        let name = root.local_name().into_inner();
+        if !name.starts_with("ListBucket") && !name.starts_with("ListObjects") {
             return None;
         }
         quick_xml::de::from_str(text).ok()

@@ -65,6 +65,13 @@ fn sign(request: &mut reqwest::Request, credential: &AwsCredential, region: &str
     Ok(())
 }
 
+/// Returns whether the `length` bytes of a partial reply reach from `offset` to the end of the object.
+fn has_rest_of_object(response: &Response, offset: usize, length: u64) -> bool {
+    let size = length.saturating_add(offset as u64);
+    let expected = format!("bytes {offset}-{}/{size}", size.saturating_sub(1));
+    header(response, "content-range") == Some(expected.as_str())
+}
+
 impl S3 {
     /// Returns the link on which a request takes its turn. Only chunks do, so that nothing else waits behind them.
     fn link(&self, request: &Request<'_>) -> Option<&Link> {
@@ -180,16 +187,14 @@ impl S3 {
             Request::Put { .. } | Request::Delete { .. } => Ok(()),
             Request::List { .. } => receive(response, received, PAGE_BYTES_MAX, patience, None).await,
             Request::Get { .. } => {
-                if response.status() == StatusCode::OK {
-                    received.clear();
-                } else if !header(&response, "content-range")
-                    .is_some_and(|range| range.starts_with(&format!("bytes {}-", received.len())))
-                {
-                    return Err(Failure::Unexpected("the reply has another part of the object"));
-                }
                 // Without it, a broken connection would look like a damaged object.
                 let length = response.content_length();
                 let length = length.ok_or(Failure::Unexpected("the reply has no Content-Length"))?;
+                if response.status() == StatusCode::OK {
+                    received.clear();
+                } else if !has_rest_of_object(&response, received.len(), length) {
+                    return Err(Failure::Unexpected("the reply has another part of the object"));
+                }
                 let bytes_max = OBJECT_BYTES_MAX as usize;
                 if length > (bytes_max - received.len()) as u64 {
                     return Err(Failure::TooLarge(bytes_max));
