@@ -325,6 +325,8 @@ async fn refusals_name_their_remedy() {
     let server = Server::start(|exchange| {
         if exchange.line.ends_with("moved") {
             exchange.begin(301, "x-amz-bucket-region: eu-west-3\r\nLocation: http://elsewhere\r\n")
+        } else if exchange.line.ends_with("bookworm") {
+            exchange.refuse(403, "AccessDenied", "User is not authorized to access bucket/site/bookworm")
         } else if exchange.header("x-amz-security-token") == "old" {
             exchange.refuse(400, "ExpiredToken", "")
         } else {
@@ -334,6 +336,7 @@ async fn refusals_name_their_remedy() {
     let temporary = Location { session_token: Some("old".to_owned()), ..location(&server) };
     let bucket = ObjectBucket::open(temporary).await.expect("open bucket");
     expect_error(bucket.get("moved").await, "which is eu-west-3");
+    expect_error(bucket.get("bookworm").await, "(AccessDenied); check the credentials");
     expect_error(bucket.get("x").await, "target update --credentials");
     assert_eq!(open(&server).await.get("x").await, Err(BackupError::Missing("x".to_owned())));
 }

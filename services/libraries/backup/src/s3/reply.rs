@@ -173,11 +173,11 @@ impl Refusal {
             || self.mentions(&["quotaexceeded", "storage cap exceeded"])
     }
 
-    /// Returns whether a retention period protects the object.
+    /// Returns whether a retention period protects the object. Amazon's "not authorized" quotes arbitrary names.
     pub(super) fn is_locked(&self) -> bool {
         self.status.is_client_error()
             && self.mentions(&["retention", "objectlock", "object lock", "locked", "worm", "immutable"])
-            && !self.mentions(&["blocked", "md5", "checksum"])
+            && !self.mentions(&["blocked", "md5", "checksum", "not authorized"])
     }
 
     fn is_transient(&self) -> bool {
@@ -225,8 +225,15 @@ impl Refusal {
 
     /// Returns whether the server wants the name of the bucket in that of the host.
     pub(super) fn asks_for_virtual_host(&self) -> bool {
-        let words =
-            ["domainforbidden", "virtualhost", "virtual host", "virtual-host", "pathstyle", "path style"];
-        self.mentions(&words) || self.mentions(&["path-style", "invalidpathaccess"])
+        self.mentions(&[
+            "domainforbidden",
+            "invalidpathaccess",
+            "path style",
+            "path-style",
+            "pathstyle",
+            "virtual host",
+            "virtual-host",
+            "virtualhost",
+        ])
     }
 }
