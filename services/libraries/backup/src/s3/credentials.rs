@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::AwsCredential;
+use reqwest::redirect::Policy;
 use reqwest::{Client, ClientBuilder, RequestBuilder};
 use serde::Deserialize;
 use tokio::sync::Mutex;
@@ -238,6 +239,7 @@ impl Credentials {
             // These services are local to the machine.
             Role::Container { .. } | Role::Instance { .. } => ClientBuilder::new()
                 .no_proxy()
+                .redirect(Policy::none())
                 .dns_resolver(Resolver(Arc::clone(&lookups)))
                 .connect_timeout(METADATA_CONNECT_TIMEOUT)
                 .build()?,
