@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of a name in DNS.
 const HOST_BYTES_MAX: usize = 255;
 
-/// A question whose answer is a text. It names no path, so that whoever asks cannot choose the file.
+/// A request whose result is a text. It names no path, so that the caller cannot choose the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lookup {
     /// The IP addresses of a host, separated by spaces.
@@ -22,12 +22,12 @@ pub enum Lookup {
     ContainerToken,
 }
 
-/// Answers lookups, or says why that has failed.
+/// Performs lookups. An error is the cause of the failure.
 pub trait Lookups: Debug + Send + Sync {
     fn look_up(&self, lookup: Lookup) -> BoxFuture<'static, Result<String, String>>;
 }
 
-/// Answers lookups in this process.
+/// Performs lookups in this process.
 #[derive(Debug)]
 pub struct LocalLookups;
 
@@ -47,12 +47,12 @@ fn read_token(variable: &str) -> Result<String, String> {
 
 impl Lookups for LocalLookups {
     fn look_up(&self, lookup: Lookup) -> BoxFuture<'static, Result<String, String>> {
-        let answer = move || match lookup {
+        let work = move || match lookup {
             Lookup::Addresses(host) => resolve(&host),
             Lookup::WebIdentityToken => read_token("AWS_WEB_IDENTITY_TOKEN_FILE"),
             Lookup::ContainerToken => read_token("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
         };
-        Box::pin(async move { tokio::task::spawn_blocking(answer).await.map_err(|error| error.to_string())? })
+        Box::pin(async move { tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())? })
     }
 }
 
@@ -61,9 +61,9 @@ pub(crate) struct Resolver(pub(crate) Arc<dyn Lookups>);
 
 impl Resolve for Resolver {
     fn resolve(&self, name: Name) -> Resolving {
-        let answer = self.0.look_up(Lookup::Addresses(name.as_str().to_owned()));
+        let result = self.0.look_up(Lookup::Addresses(name.as_str().to_owned()));
         Box::pin(async move {
-            let text = answer.await?;
+            let text = result.await?;
             let addresses = text.split(' ').filter_map(|word| word.parse::<IpAddr>().ok());
             // The client fills in the port.
             let addresses = Vec::from_iter(addresses.map(|address| SocketAddr::new(address, 0)));

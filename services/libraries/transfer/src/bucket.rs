@@ -31,7 +31,7 @@ impl Caller {
     }
 }
 
-/// What the users of a target ask of its process. It outlasts a restart.
+/// The requests for the process of a target. They outlast a restart.
 pub(crate) struct Inbox {
     pub(crate) calls: mpsc::Receiver<Call>,
     pub(crate) bytes_per_second: watch::Receiver<Option<NonZeroU64>>,

@@ -21,9 +21,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::bucket::{Call, Caller, Inbox, checked_error, printable};
-use crate::protocol::{Confinement, Frame, Message, Operation, Request, Setup, receive, send};
+use crate::protocol::{Confinement, Frame, LookupResult, Message, Operation, Request, Setup, receive, send};
 
-/// Time between two looks for canceled calls. It bounds how long an abandoned upload continues (BACKUP B4).
+/// Time between two checks for canceled calls. It bounds how long an abandoned upload continues (BACKUP B4).
 const CANCEL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Time for the setup of S3. It waits for no target, but loads all certificates, at a low priority on a busy machine.
@@ -32,7 +32,7 @@ const S3_SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which the exit status of a killed process is awaited. One that waits for a file system takes longer.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time between two looks at a killed process, during and after [`EXIT_TIMEOUT`].
+/// Time between two polls of a killed process, during and after [`EXIT_TIMEOUT`].
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -227,14 +227,14 @@ impl Process {
     /// Passes `first` and further calls to the process, until it must be ended.
     pub(crate) async fn serve(&mut self, first: Call, inbox: &mut Inbox, settings: &Settings) -> Ending {
         let is_directory = self.is_directory;
-        let (lookups, mut asked) = mpsc::channel::<Lookup>(1);
-        let (answers, answered) = mpsc::channel(1);
+        let (lookups, mut requested) = mpsc::channel::<Lookup>(1);
+        let (result_sender, results) = mpsc::channel(1);
         let look_up = async {
-            while let Some(lookup) = asked.recv().await {
+            while let Some(lookup) = requested.recv().await {
                 if is_directory {
                     return Ending::InvalidMessage;
                 }
-                let _ = answers.send(LocalLookups.look_up(lookup).await).await;
+                let _ = result_sender.send(LocalLookups.look_up(lookup).await).await;
             }
             // The reader has ended, and says why.
             pending::<Ending>().await
@@ -258,7 +258,7 @@ impl Process {
         };
         let first = calls.lock().begin(first);
         tokio::select! {
-            Err(ending) = write_requests(&mut self.writer, calls, first, inbox, answered) => ending,
+            Err(ending) = write_requests(&mut self.writer, calls, first, inbox, results) => ending,
             Err(ending) = read_messages(&mut self.reader, calls, lookups, settings.silence_timeout) => ending,
             ending = watch => ending,
             ending = look_up => ending,
@@ -303,7 +303,7 @@ async fn write_requests(
     calls: &Mutex<Calls>,
     first: Frame<Request>,
     inbox: &mut Inbox,
-    mut answers: mpsc::Receiver<Result<String, String>>,
+    mut lookup_results: mpsc::Receiver<LookupResult>,
 ) -> Result<Infallible, Ending> {
     let bytes_per_second = *inbox.bytes_per_second.borrow_and_update();
     send::<Request>(writer, Request::LimitBandwidth { bytes_per_second }.into()).await?;
@@ -320,7 +320,7 @@ async fn write_requests(
                 }
                 continue;
             }
-            Some(answer) = answers.recv() => Request::LookupResult(answer).into(),
+            Some(result) = lookup_results.recv() => Request::LookupResult(result).into(),
             Ok(()) = inbox.bytes_per_second.changed() => {
                 let bytes_per_second = *inbox.bytes_per_second.borrow_and_update();
                 Request::LimitBandwidth { bytes_per_second }.into()

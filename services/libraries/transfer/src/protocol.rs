@@ -25,8 +25,11 @@ const ENTRIES_MAX: usize = 1 << 21;
 /// Number of calls that a process works on. With a chunk of 8 MiB each, they fit into its memory.
 pub(crate) const CALLS_MAX: usize = 96;
 
-/// Time between two [`Message::Alive`].
+/// Time without any message after which a process sends [`Message::Alive`].
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The text that a [`Lookup`] yields, or why it has failed.
+pub(crate) type LookupResult = Result<String, String>;
 
 /// The first frame from `ashlard`.
 #[derive(Serialize, Deserialize)]
@@ -50,7 +53,7 @@ pub(crate) enum Request {
         bytes_per_second: Option<NonZeroU64>,
     },
     /// The result of the last [`Message::Lookup`].
-    LookupResult(Result<String, String>),
+    LookupResult(LookupResult),
 }
 
 /// A method of `Bucket`, with the name of its object or directory.
@@ -72,12 +75,12 @@ pub(crate) enum Message {
     /// The reply to [`Setup`].
     Ready(Result<Confinement, BackupError>),
     Alive,
-    /// The payload is the object or listing that the call has asked for.
+    /// The payload is the object or listing that the call has requested.
     Reply {
         id: u64,
         result: Result<(), BackupError>,
     },
-    /// Asks for something that the sandbox hides. The next one must wait for the answer.
+    /// Requests something that the sandbox hides. The next one must wait for the result.
     Lookup(Lookup),
     /// The reply to [`Operation::Check`] if the path no longer leads to the directory that the sandbox admits.
     Outdated,

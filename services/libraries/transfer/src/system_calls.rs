@@ -169,7 +169,7 @@ pub(crate) fn hide(call: c_long) -> seccompiler::Result<()> {
     )
 }
 
-/// Restricts all threads of the process for good.
+/// Permanently restricts all threads of the process.
 pub(crate) fn restrict(access: Access) -> Result<(), BackupError> {
     let install_all = || {
         // A filter cannot see the flags of `clone3`. Without it, the C library uses `clone`.

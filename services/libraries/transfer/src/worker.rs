@@ -19,8 +19,8 @@ use tokio::task::{JoinHandle, LocalSet, spawn_blocking, spawn_local};
 use tokio::time::{Instant, timeout};
 
 use crate::protocol::{
-    CALLS_MAX, Confinement, Frame, HEARTBEAT_INTERVAL, Message, Operation, Request, Setup, encode_listing,
-    receive, send,
+    CALLS_MAX, Confinement, Frame, HEARTBEAT_INTERVAL, LookupResult, Message, Operation, Request, Setup,
+    encode_listing, receive, send,
 };
 use crate::system_calls::Access;
 use crate::{sandbox, system_calls};
@@ -31,10 +31,8 @@ const BLOCKING_THREADS_MAX: usize = 32;
 /// Every job and API call begins with a check, so this is how soon a directory that hangs is reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Time for which an answer is reused, so that the connections of one job share the lookup of a name.
-const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
-
-type LookupResult = Result<String, String>;
+/// Time for which a result is reused, so that the connections of one job share the lookup of a name.
+const RESULT_LIFETIME: Duration = Duration::from_secs(1);
 
 struct PendingLookup {
     lookup: Lookup,
@@ -49,9 +47,9 @@ impl Lookups for ParentLookups {
     fn look_up(&self, lookup: Lookup) -> BoxFuture<'static, LookupResult> {
         let pending = self.0.clone();
         Box::pin(async move {
-            let (reply, answer) = oneshot::channel();
+            let (reply, result) = oneshot::channel();
             pending.send(PendingLookup { lookup, reply }).await.map_err(|error| error.to_string())?;
-            answer.await.map_err(|error| error.to_string())?
+            result.await.map_err(|error| error.to_string())?
         })
     }
 }
@@ -84,18 +82,18 @@ async fn serve() -> io::Result<Infallible> {
     let mut reader = BufReader::new(reader);
     let setup = receive::<Setup>(&mut reader).await?.header;
     let directory = setup.location.directory().map(Path::to_owned);
-    let (pending, asked) = mpsc::channel(CALLS_MAX);
+    let (pending, requested) = mpsc::channel(CALLS_MAX);
     let opened = open(setup, ParentLookups(pending)).await;
     let ready = opened.as_ref().map(|(_, confinement)| *confinement).map_err(BackupError::clone);
     send::<Message>(&mut writer, Message::Ready(ready).into()).await?;
     let (bucket, _) = opened.map_err(io::Error::other)?;
     let (messages, outgoing) = mpsc::channel(CALLS_MAX);
-    let (answers, answered) = mpsc::channel(1);
-    spawn_local(ask(asked, messages.clone(), answered));
+    let (result_sender, results) = mpsc::channel(1);
+    spawn_local(forward_lookups(requested, messages.clone(), results));
     let worker = Worker { bucket, directory, messages };
     tokio::select! {
         result = write_messages(writer, outgoing) => result,
-        result = worker.read_requests(reader, answers) => result,
+        result = worker.read_requests(reader, result_sender) => result,
     }
 }
 
@@ -121,26 +119,26 @@ async fn write_messages(
 }
 
 /// Sends one lookup at a time to `ashlard`.
-async fn ask(
+async fn forward_lookups(
     mut pending: mpsc::Receiver<PendingLookup>,
     messages: mpsc::Sender<Frame<Message>>,
-    mut answers: mpsc::Receiver<LookupResult>,
+    mut results: mpsc::Receiver<LookupResult>,
 ) {
     let mut last: Option<(Lookup, LookupResult)> = None;
-    let mut answered_at = Instant::now();
+    let mut received_at = Instant::now();
     while let Some(PendingLookup { lookup, reply }) = pending.recv().await {
-        let answer = match last.take() {
-            Some((known, answer)) if known == lookup && answered_at.elapsed() < ANSWER_LIFETIME => answer,
+        let result = match last.take() {
+            Some((known, result)) if known == lookup && received_at.elapsed() < RESULT_LIFETIME => result,
             _ => {
                 let _ = messages.send(Message::Lookup(lookup.clone()).into()).await;
-                let Some(answer) = answers.recv().await else { return };
-                answered_at = Instant::now();
-                answer
+                let Some(result) = results.recv().await else { return };
+                received_at = Instant::now();
+                result
             }
         };
         // The request may have timed out.
-        let _ = reply.send(answer.clone());
-        last = Some((lookup, answer));
+        let _ = reply.send(result.clone());
+        last = Some((lookup, result));
     }
 }
 
@@ -155,7 +153,7 @@ impl Worker {
     async fn read_requests(
         &self,
         mut reader: BufReader<OwnedReadHalf>,
-        answers: mpsc::Sender<LookupResult>,
+        results: mpsc::Sender<LookupResult>,
     ) -> io::Result<Infallible> {
         let mut tasks = BTreeMap::<u64, JoinHandle<()>>::new();
         loop {
@@ -171,7 +169,7 @@ impl Worker {
                     }
                 }
                 Request::LimitBandwidth { bytes_per_second } => self.bucket.limit_bandwidth(bytes_per_second),
-                Request::LookupResult(answer) => answers.try_send(answer).map_err(io::Error::other)?,
+                Request::LookupResult(result) => results.try_send(result).map_err(io::Error::other)?,
             }
         }
     }
