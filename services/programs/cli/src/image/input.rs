@@ -89,6 +89,7 @@ pub(super) struct Input {
     pub(super) tail: Vec<u8>,
     /// The name of the original, without the extension of a compression that has been undone.
     pub(super) name: String,
+    pub(super) is_device: bool,
     /// Whether it has the marker of a raw export.
     pub(super) is_export: bool,
     /// Whether it holds the unchanged contents of a pipe.
@@ -151,7 +152,8 @@ impl Input {
         file.read_exact_at(&mut tail, bytes.saturating_sub(TAIL_BYTES))?;
         file.rewind()?;
         let head = read_head(&file)?;
-        Ok(Self { file, bytes, head, tail, name, is_export: false, is_from_pipe: false })
+        let is_device = file.metadata()?.file_type().is_block_device();
+        Ok(Self { file, bytes, head, tail, name, is_device, is_export: false, is_from_pipe: false })
     }
 
     fn download(url: Url) -> Result<Self> {
@@ -175,12 +177,9 @@ impl Input {
 
     /// Decompresses all members of the file.
     pub(super) fn decompress(self, compression: Compression) -> Result<Self> {
-        if compression == Compression::None {
-            return Ok(self);
-        }
-        let reader = BufReader::with_capacity(READ_BYTES_MAX as usize, self.rewound()?);
-        let decoder: Box<dyn Read + '_> = match compression {
-            Compression::None => Box::new(reader),
+        let reader = BufReader::with_capacity(READ_BYTES_MAX as usize, self.rewound()?.try_clone()?);
+        let decoder: Box<dyn Read> = match compression {
+            Compression::None => return Ok(self),
             Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(reader)),
             Compression::Bzip2 => Box::new(bzip2::bufread::MultiBzDecoder::new(reader)),
             Compression::Xz => {

@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::io::{Error, Result};
 use std::ops::Range;
-use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -18,7 +17,7 @@ use serde_json::json;
 
 use super::input::Input;
 use super::references::{self, HAS_BACKING_FILE, not_standalone};
-use super::{SECTOR_BYTES, invalid, qcow2, spool};
+use super::{invalid, qcow2, spool};
 
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
@@ -85,16 +84,9 @@ pub(super) fn create_qcow2(raw: &Path, image: &Path) -> Result<()> {
 #[serde(rename_all = "kebab-case")]
 struct Info {
     virtual_size: u64,
-    cluster_size: Option<u64>,
     backing_filename: Option<String>,
     #[serde(default)]
     encrypted: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct CheckReport {
-    image_end_offset: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -117,34 +109,25 @@ pub(super) struct Map {
     pub(super) disk_bytes: u64,
     /// In ascending order. `None` if `qemu-img` cannot locate all data, such as compressed clusters.
     pub(super) extents: Option<Vec<Extent>>,
-    /// The file is in use at least up to this offset.
-    used_bytes: u64,
-    /// The unit in which the file grows.
-    cluster_bytes: u64,
 }
 
 /// A file in a format other than raw.
 pub(super) struct Image<'a> {
     pub(super) input: &'a Input,
     pub(super) format: ImageFormat,
-    /// QEMU's driver for the file.
-    protocol: &'static str,
 }
 
 impl<'a> Image<'a> {
     /// Fails for an image that must not be passed to `qemu-img`.
     pub(super) fn new(input: &'a Input, format: ImageFormat) -> Result<Self> {
         references::check(input, format)?;
-        let is_device = input.file.metadata()?.file_type().is_block_device();
-        Ok(Self { input, format, protocol: if is_device { "host_device" } else { "file" } })
+        Ok(Self { input, format })
     }
 
-    /// Returns the argument that names the image, or only the first `bytes` of its file.
-    fn argument(&self, bytes: Option<u64>) -> String {
-        let mut file = json!({ "driver": self.protocol, "filename": "/dev/stdin" });
-        if let Some(bytes) = bytes {
-            file = json!({ "driver": "raw", "size": bytes, "file": file });
-        }
+    /// Returns the argument that names the image.
+    fn argument(&self) -> String {
+        let driver = if self.input.is_device { "host_device" } else { "file" };
+        let file = json!({ "driver": driver, "filename": "/dev/stdin" });
         let image = match self.format {
             // The size that follows from the geometry, which is the default, can omit the last sectors.
             ImageFormat::Vhd => json!({ "driver": "vpc", "force_size_calc": "current_size", "file": file }),
@@ -155,7 +138,7 @@ impl<'a> Image<'a> {
 
     fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = command(arguments);
-        command.arg(self.argument(None)).stdin(self.input.file.try_clone()?);
+        command.arg(self.argument()).stdin(self.input.file.try_clone()?);
         Ok(command)
     }
 
@@ -176,11 +159,9 @@ impl<'a> Image<'a> {
             return Err(invalid(format!("the image is larger than a volume's {VOLUME_BYTES_MAX} bytes")));
         }
         let checked = self.inspect("check")?;
-        let report: CheckReport = match checked.status.code() {
-            Some(NO_CHECKS) => CheckReport::default(),
-            Some(LEAKS_ONLY) => serde_json::from_slice(&checked.stdout)?,
-            _ => serde_json::from_slice(&succeeded(checked).map_err(damaged)?)?,
-        };
+        if !matches!(checked.status.code(), Some(NO_CHECKS | LEAKS_ONLY)) {
+            succeeded(checked).map_err(damaged)?;
+        }
         let mut entries: Vec<MapEntry> =
             serde_json::from_slice(&succeeded(self.inspect("map")?).map_err(damaged)?)?;
         entries.retain(|entry| entry.data);
@@ -197,21 +178,7 @@ impl<'a> Image<'a> {
         Ok(Map {
             disk_bytes: info.virtual_size,
             extents: entries.iter().filter(|entry| !entry.zero).map(locate).collect(),
-            used_bytes: needed.max(report.image_end_offset.unwrap_or(0)),
-            cluster_bytes: info.cluster_size.unwrap_or(SECTOR_BYTES),
         })
-    }
-
-    /// Returns whether the last cluster of the file belongs to the image.
-    pub(super) fn fills_file(&self, map: &Map) -> Result<bool> {
-        let has_footer = self.format == ImageFormat::Vhd && self.input.tail.starts_with(b"conectix");
-        // The last cluster of a disk can be partly unused.
-        if has_footer || self.input.bytes.saturating_sub(map.used_bytes) < map.cluster_bytes {
-            return Ok(true);
-        }
-        // Not every format reports where it ends, but without its last cluster it fails or reads differently.
-        let shortened = self.argument(Some(self.input.bytes.saturating_sub(map.cluster_bytes)));
-        Ok(!run(self.command(&["compare"])?.arg(shortened), None)?.status.success())
     }
 
     /// Converts the image to a sparse temporary file.

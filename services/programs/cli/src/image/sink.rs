@@ -13,7 +13,7 @@ use clap::Args;
 use rustix::fs::{Advice, FallocateFlags, OFlags};
 use tempfile::TempPath;
 
-use super::{explain_busy, invalid, marker, qemu};
+use super::{detect, explain_busy, invalid, marker, qemu};
 
 /// Number of writes after which they are flushed and read back. Bounds the memory for their checksums.
 const UNVERIFIED_MAX: usize = 1 << 16;
@@ -39,6 +39,9 @@ pub(crate) struct SinkArgs {
     /// Replace an existing file, or overwrite a block device
     #[arg(long)]
     pub(super) force: bool,
+    /// Write a raw image even if an import without --format could take it for another format
+    #[arg(long)]
+    pub(super) allow_ambiguous: bool,
 }
 
 enum Destination {
@@ -57,6 +60,10 @@ enum Destination {
 pub(crate) struct Sink {
     file: File,
     destination: Destination,
+    /// The size of the disk, once it has been set.
+    bytes: u64,
+    /// Whether the name, the kind of destination or the user rules out that an import mistakes the format.
+    allows_ambiguous: bool,
     /// The ranges that were written since the last verification, and their checksums.
     unverified: Vec<(Range<u64>, u32)>,
 }
@@ -70,8 +77,9 @@ fn temporary_beside(path: &Path) -> Result<(File, TempPath)> {
 
 impl Sink {
     /// Opens the destination, and changes nothing in it yet.
-    pub(crate) fn open(SinkArgs { path, format, force }: &SinkArgs) -> Result<Self> {
-        let format = match (format, FileKind::from_name(&path.to_string_lossy())) {
+    pub(crate) fn open(SinkArgs { path, format, force, allow_ambiguous }: &SinkArgs) -> Result<Self> {
+        let named = FileKind::from_name(&path.to_string_lossy());
+        let format = match (format, named) {
             (Some(format), _) => *format,
             (None, None | Some(FileKind::Image(ImageFormat::Raw))) => ExportFormat::Raw,
             (None, Some(FileKind::Image(ImageFormat::Qcow2))) => ExportFormat::Qcow2,
@@ -110,7 +118,10 @@ impl Sink {
             (ExportFormat::Qcow2, _) => return Err(invalid("a qcow2 image can be written only to a file")),
             (ExportFormat::Raw, _) => {}
         }
-        Ok(Self { file, destination, unverified: Vec::new() })
+        let allows_ambiguous = *allow_ambiguous
+            || named == Some(FileKind::Image(ImageFormat::Raw))
+            || matches!(destination, Destination::Device);
+        Ok(Self { file, destination, bytes: 0, allows_ambiguous, unverified: Vec::new() })
     }
 
     /// Returns whether all ranges must be written once and in order. They cannot be verified then.
@@ -120,6 +131,7 @@ impl Sink {
 
     /// Sets the size of the image, before the first write.
     pub(crate) fn set_size(&mut self, bytes: u64) -> Result<()> {
+        self.bytes = bytes;
         marker::start(&self.file, bytes);
         match self.destination {
             Destination::File { .. } => self.file.set_len(bytes),
@@ -133,7 +145,7 @@ impl Sink {
     /// Writes a range, which is zero if `data` is empty. It may overlap only ranges that have been verified.
     pub(crate) fn write(&mut self, range: Range<u64>, data: &[u8]) -> Result<()> {
         if range.start == 0 {
-            self.warn_of_signature(data);
+            self.check_signature(data)?;
         }
         let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let length = range.end - range.start;
@@ -159,15 +171,27 @@ impl Sink {
         if self.unverified.len() < UNVERIFIED_MAX { Ok(()) } else { self.verify() }
     }
 
-    /// Warns if a copy of the export, which has no marker, could be taken for an image in another format.
-    fn warn_of_signature(&self, head: &[u8]) {
-        let is_raw = !matches!(self.destination, Destination::File { format: ExportFormat::Qcow2, .. });
-        if is_raw && let Some(kind @ FileKind::Image(_)) = FileKind::from_head(head) {
-            eprintln!(
-                "warning: the disk starts like a {kind}; give copies of this export a name that ends in .raw, or \
-                 import them with --format raw"
-            );
+    /// Fails if an import would take a copy of the export, which has no marker, for another format. Warns if it would
+    /// refuse that copy.
+    fn check_signature(&self, head: &[u8]) -> Result<()> {
+        if matches!(self.destination, Destination::File { format: ExportFormat::Qcow2, .. }) {
+            return Ok(());
         }
+        let Some(kind @ (FileKind::Image(_) | FileKind::Compressed(_))) = FileKind::from_head(head) else {
+            return Ok(());
+        };
+        let options = detect::raw_options(kind);
+        if !self.allows_ambiguous && !self.bytes.is_multiple_of(detect::ROUND_BYTES) {
+            return Err(invalid(format!(
+                "the disk starts like a {kind} and its size is not a multiple of 1 MiB, so an import would take it \
+                 for one; write a .raw or .qcow2 file, or use --allow-ambiguous and import it with {options}"
+            )));
+        }
+        eprintln!(
+            "warning: the disk starts like a {kind}; give copies of this export a name that ends in .raw, or \
+             import them with {options}"
+        );
+        Ok(())
     }
 
     /// Makes the writes durable, and reads their data back from the medium.

@@ -3,17 +3,16 @@
 use std::fs::File;
 use std::io::{self, Cursor, ErrorKind, Read, Result, Seek as _, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
+use std::os::unix::fs::FileExt as _;
 
 use ashlar_backup::BLOCK_BYTES;
-use ashlar_client::image_format::{Compression, FileKind, ImageFormat};
+use ashlar_client::image_format::{Compression, ImageFormat};
 use ashlar_client::image_probe::{self, BlockSizes, HEAD_BYTES, Layout};
 use rustix::io::Errno;
 
-use super::detect::{self, Detected};
 use super::input::{self, Input, Opened, SourceArgs};
-use super::qemu::{Extent, Image, Map};
-use super::{READ_BYTES_MAX, SECTOR_BYTES, invalid};
+use super::qemu::{Extent, Image};
+use super::{READ_BYTES_MAX, SECTOR_BYTES, detect, invalid};
 
 enum Contents {
     Raw(File),
@@ -93,22 +92,9 @@ impl Source {
             None => detect::compression(&input, args.format)?,
         };
         let input = input.decompress(compression)?;
-        let mut source = match detect::format(&input, args.format, size)? {
-            Detected::Raw => Self::from_raw(input, size)?,
-            Detected::Image(format) => {
-                let image = Image::new(&input, format)?;
-                Self::from_image(&image, image.map()?)?
-            }
-            Detected::ImageIfExact(format) => {
-                let may_be_raw =
-                    |error: io::Error| invalid(format!("{error}, or use --format raw for a raw disk"));
-                let image = Image::new(&input, format).map_err(may_be_raw)?;
-                let map = image.map().map_err(may_be_raw)?;
-                if !image.fills_file(&map)? {
-                    return Err(detect::ambiguous(FileKind::Image(format)));
-                }
-                Self::from_image(&image, map)?
-            }
+        let mut source = match detect::format(&input, args.format)? {
+            ImageFormat::Raw => Self::from_raw(input, size)?,
+            format => Self::from_image(&Image::new(&input, format)?)?,
         };
         source.compression = compression;
         source.layout = image_probe::layout(&source.read(0..source.bytes.min(HEAD_BYTES as u64))?);
@@ -116,16 +102,16 @@ impl Source {
     }
 
     fn from_raw(input: Input, size: Option<u64>) -> Result<Self> {
-        let Input { file, bytes, is_from_pipe, .. } = input;
+        let Input { file, bytes, is_device, is_from_pipe, .. } = input;
         if is_from_pipe && size.is_some_and(|size| size != bytes) {
             return Err(invalid(format!("the pipe had {bytes} bytes, which differs from --size")));
         }
-        let is_device = file.metadata()?.file_type().is_block_device();
         let device_block_size = if is_device { Some(rustix::fs::ioctl_blksszget(&file)?) } else { None };
         Ok(Self { device_block_size, ..Self::new(Contents::Raw(file), bytes) })
     }
 
-    fn from_image(image: &Image<'_>, map: Map) -> Result<Self> {
+    fn from_image(image: &Image<'_>) -> Result<Self> {
+        let map = image.map()?;
         let contents = match map.extents {
             Some(extents) => Contents::Mapped(image.input.file.try_clone()?, extents),
             None => Contents::Raw(image.unpack()?),

@@ -38,6 +38,10 @@ fn detected(path: impl Into<PathBuf>) -> SourceArgs {
     SourceArgs { path: path.into(), ..SourceArgs::default() }
 }
 
+fn destination(path: impl Into<PathBuf>) -> SinkArgs {
+    SinkArgs { path: path.into(), format: None, force: true, allow_ambiguous: false }
+}
+
 /// Returns the path by which this process can open one end of a pipe.
 fn pipe_path(end: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", end.as_raw_fd()).into()
@@ -98,7 +102,7 @@ fn small_disk() -> (tempfile::TempDir, Vec<u8>) {
 /// Copies an image, and returns the bytes that were read.
 fn copy(from: &Path, to: &Path) -> Result<usize> {
     let mut source = Source::open(&detected(from), None)?;
-    let mut sink = Sink::open(&SinkArgs { path: to.to_owned(), format: None, force: false })?;
+    let mut sink = Sink::open(&SinkArgs { force: false, ..destination(to) })?;
     let mut read = 0;
     sink.set_size(source.bytes)?;
     while let Some((offset, data)) = source.next_data()? {
@@ -115,15 +119,15 @@ fn copy(from: &Path, to: &Path) -> Result<usize> {
 fn copies_keep_contents_and_holes() {
     let directory = sparse_disk();
     let path = |name: &str| directory.path().join(name);
-    for (index, options) in
-        ["-O raw", "-O qcow2", "-O qcow2 -c", "-O qcow2 -o cluster_size=512"].iter().enumerate()
-    {
-        shell(directory.path(), &format!("qemu-img convert {options} disk.raw ./in:{index}"));
+    let inputs = [("raw", ""), ("qcow2", ""), ("qcow2", "-c"), ("qcow2", "-o cluster_size=512")];
+    for (index, (format, options)) in inputs.into_iter().enumerate() {
+        let input = format!("in:{index}.{format}");
+        shell(directory.path(), &format!("qemu-img convert -O {format} {options} disk.raw ./{input}"));
         for output in [format!("{index}.raw"), format!("{index}.qcow2")] {
-            let read = copy(&path(&format!("in:{index}")), &path(&output)).expect("copy image");
+            let read = copy(&path(&input), &path(&output)).expect("copy image");
             shell(directory.path(), &format!("qemu-img compare disk.raw {output}"));
             let allocated = fs::metadata(path(&output)).expect("get size").blocks() * 512;
-            assert!(read <= 4 << 20 && allocated <= 3 << 20, "{options}: read {read}, allocated {allocated}");
+            assert!(read <= 4 << 20 && allocated <= 3 << 20, "{input}: read {read}, allocated {allocated}");
         }
     }
     assert_eq!(
@@ -146,7 +150,7 @@ fn unusable_images_are_refused_and_leave_no_file() {
         ("qemu-img convert -O vmdk disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img convert -O qcow disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img convert -O vhdx disk.raw in; truncate -s -512 in", "truncated"),
-        ("qemu-img convert -O qcow2 disk.raw in; truncate -s 1M in", "truncated"),
+        ("qemu-img convert -O qcow2 disk.raw in; truncate -s 960K in", "truncated"),
         ("qemu-img convert -O qcow2 disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img convert -c -O qcow2 disk.raw in; truncate -s -512 in", "truncated"),
         ("qemu-img create -f qcow2 -o cluster_size=2M in 1P", "larger than a volume"),
@@ -201,8 +205,6 @@ fn every_format_is_read_from_a_file_and_a_pipe() {
         "vdi",
         "vpc",
         "vpc -o subformat=fixed,force_size=on",
-        "vhdx -o block_size=1M",
-        "parallels",
     ] {
         shell(directory.path(), &format!("rm -f in.img; qemu-img convert -O {options} disk.raw in.img"));
         let piped = open_pipe(fs::read(&path).expect("read image"), None);
@@ -211,6 +213,29 @@ fn every_format_is_read_from_a_file_and_a_pipe() {
             assert!(read.starts_with(&disk), "{options}");
         }
     }
+}
+
+#[test]
+fn image_with_the_size_of_a_disk_needs_its_name_or_format() {
+    let (directory, disk) = small_disk();
+    let unnamed = directory.path().join("in.img");
+    for (format, options) in [(ImageFormat::Vhdx, "-o block_size=1M"), (ImageFormat::Parallels, "")] {
+        let script = format!("qemu-img convert -O {format} {options} disk.raw in.img; cp in.img in.{format}");
+        shell(directory.path(), &script);
+        assert!(refusal(Source::open(&detected(&unnamed), None)).contains(&format!("--format {format}")));
+        let named = detected(unnamed.with_extension(format.to_string()));
+        for args in [named, SourceArgs { format: Some(format), ..detected(&unnamed) }] {
+            assert!(contents(Source::open(&args, None).expect(&script)).starts_with(&disk), "{script}");
+        }
+    }
+}
+
+#[test]
+fn unnamed_qcow2_may_end_in_free_clusters() {
+    let (directory, disk) = small_disk();
+    shell(directory.path(), "qemu-img convert -O qcow2 disk.raw in.img; truncate -s +128K in.img");
+    let source = Source::open(&detected(directory.path().join("in.img")), None).expect("open image");
+    assert!(contents(source) == disk);
 }
 
 #[test]
@@ -270,49 +295,65 @@ fn other_files_are_refused_and_never_opened() {
     }
 }
 
-fn export(disk: &[u8], path: PathBuf) -> Sink {
-    let mut sink = Sink::open(&SinkArgs { path, format: None, force: true }).expect("open destination");
-    sink.set_size(disk.len() as u64).expect("set size");
-    sink.write(0..disk.len() as u64, disk).expect("write image");
-    sink
+/// Writes all of a disk, but does not finish the export.
+fn export(disk: &[u8], args: &SinkArgs) -> Result<Sink> {
+    let mut sink = Sink::open(args)?;
+    sink.set_size(disk.len() as u64)?;
+    sink.write(0..disk.len() as u64, disk)?;
+    Ok(sink)
 }
 
 #[test]
 fn raw_export_is_never_taken_for_what_its_guest_wrote() {
     let (directory, _) = small_disk();
     let path = |name: &str| directory.path().join(name);
-    let fills_volume = "qemu-img convert -O qcow2 disk.raw guest";
     for script in [
-        fills_volume,
+        "qemu-img convert -O qcow2 -o cluster_size=1M disk.raw guest",
         "qemu-img convert -O qcow2 disk.raw guest; truncate -s 2M guest",
         "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw guest; truncate -s 2M guest",
         "qemu-img create -f vpc -o subformat=fixed,force_size=on guest 1048064",
+        "qemu-img create -f vpc -o subformat=fixed,force_size=on guest 7680",
         "xz -0 <disk.raw >guest; truncate -s 2M guest",
-        "tar cf guest disk.raw; truncate -s 2M guest",
+        "tar cf guest disk.raw; truncate -s 2052K guest",
     ] {
         shell(directory.path(), &format!("rm -f guest; {script}"));
         let disk = fs::read(path("guest")).expect("read disk");
         let check = |opened: Result<Source>| assert!(contents(opened.expect(script)) == disk, "{script}");
 
-        export(&disk, path("marked.img")).finish().expect("finish export");
+        export(&disk, &destination(path("marked.img"))).and_then(Sink::finish).expect(script);
         check(Source::open(&detected(path("marked.img")), None));
         let (reader, writer) = std::io::pipe().expect("create pipe");
         let exported = disk.clone();
-        thread::spawn(move || export(&exported, pipe_path(&writer)).finish());
+        thread::spawn(move || export(&exported, &destination(pipe_path(&writer))).and_then(Sink::finish));
         check(Source::open(&detected(pipe_path(&reader)), None));
 
         // These copies have no marker.
-        shell(directory.path(), "cat guest >copy.raw; gzip -1 <guest >copy.raw.gz");
+        shell(directory.path(), "cat guest >copy.raw; gzip -1 <guest >copy.raw.gz; cp copy.raw.gz copy.gz");
         check(Source::open(&detected(path("copy.raw")), None));
         check(Source::open(&detected(path("copy.raw.gz")), None));
         check(Source::open(&SourceArgs { format: Some(ImageFormat::Raw), ..detected(path("guest")) }, None));
-        let check_unnamed = |size| match open_pipe(disk.clone(), size) {
-            Err(error) => assert!(error.to_string().contains("--format raw"), "{script}: {error}"),
-            opened => check(opened),
-        };
-        check_unnamed(Some(disk.len() as u64));
-        if script != fills_volume {
-            check_unnamed(None);
+        assert!(refusal(Source::open(&detected(path("copy.gz")), None)).contains("--format raw"), "{script}");
+        assert!(refusal(open_pipe(disk.clone(), None)).contains("--format raw"), "{script}");
+    }
+}
+
+#[test]
+fn export_that_an_import_would_mistake_needs_a_name_or_consent() {
+    let (directory, _) = small_disk();
+    let path = |name: &str| directory.path().join(name);
+    for script in
+        ["qemu-img convert -O qcow2 disk.raw guest", "xz -0 <disk.raw >guest; truncate -s %4K guest"]
+    {
+        shell(directory.path(), script);
+        let disk = fs::read(path("guest")).expect("read disk");
+        for output in [path("out.img"), "/dev/null".into()] {
+            let error = export(&disk, &destination(output)).err().expect(script);
+            assert!(error.to_string().contains("--allow-ambiguous"), "{script}: {error}");
+        }
+        let allowed = SinkArgs { allow_ambiguous: true, ..destination(path("out.img")) };
+        for args in [allowed, destination(path("out.raw")), destination(path("out.qcow2"))] {
+            export(&disk, &args).and_then(Sink::finish).expect(script);
+            assert!(contents(Source::open(&detected(&args.path), None).expect(script)) == disk, "{script}");
         }
     }
 }
@@ -320,7 +361,7 @@ fn raw_export_is_never_taken_for_what_its_guest_wrote() {
 #[test]
 fn pipe_of_a_failed_export_is_refused() {
     let (reader, writer) = std::io::pipe().expect("create pipe");
-    drop(export(&[7; 4096], pipe_path(&writer)));
+    drop(export(&[7; 4096], &destination(pipe_path(&writer))).expect("write image"));
     drop(writer);
     assert!(refusal(Source::open(&detected(pipe_path(&reader)), None)).contains("did not finish"));
 }
