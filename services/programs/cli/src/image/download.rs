@@ -53,7 +53,12 @@ fn explain(what: &str, error: reqwest::Error) -> Error {
     while let Some(source) = cause.source() {
         cause = source;
     }
-    Error::other(format!("{what}: {cause}; check the URL and the proxy settings, and try again"))
+    let remedy = if cause.to_string().contains("certificate") {
+        "check the host name, and set SSL_CERT_FILE for a private certificate authority"
+    } else {
+        "check the URL and the proxy settings, and try again"
+    };
+    Error::other(format!("{what}: {cause}; {remedy}"))
 }
 
 impl Download {
@@ -77,7 +82,8 @@ impl Download {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ErrorKind::PermissionDenied,
             _ => ErrorKind::Other,
         };
-        Err(Error::new(kind, format!("the server replied {}; check the URL", response.status())))
+        let status = response.status();
+        Err(Error::new(kind, format!("the server replied {status}; check the URL and the proxy settings")))
     }
 
     /// Returns the size that the server announced.

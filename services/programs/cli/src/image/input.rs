@@ -41,14 +41,19 @@ pub(crate) struct SourceArgs {
 }
 
 impl SourceArgs {
-    fn url(&self) -> Option<Url> {
-        let text = self.path.to_str()?;
-        if text.contains("://") { Url::parse(text).ok() } else { None }
+    /// Returns `None` for a path, and an error for an invalid URL.
+    fn url(&self) -> Option<Result<Url>> {
+        let text = self.path.to_str().filter(|text| text.contains("://"))?;
+        Some(Url::parse(text).map_err(|error| invalid(format!("{error}; correct the URL"))))
     }
 
     /// Returns the source for use in messages, without any credentials.
     pub(crate) fn display(&self) -> String {
-        self.url().map_or_else(|| self.path.display().to_string(), download::redact)
+        match self.url() {
+            None => self.path.display().to_string(),
+            Some(Ok(url)) => download::redact(url),
+            Some(Err(_)) => "an invalid URL".to_owned(),
+        }
     }
 
     /// Returns whether a pipe that starts with `head` is raw, whatever follows.
@@ -105,7 +110,7 @@ fn read_head(reader: impl Read) -> Result<Vec<u8>> {
 /// Opens a source. A raw image in a pipe is streamed if its `size` is given.
 pub(super) fn open(args: &SourceArgs, size: Option<u64>) -> Result<Opened> {
     if let Some(url) = args.url() {
-        return Input::download(url).map(Opened::Seekable);
+        return Input::download(url?).map(Opened::Seekable);
     }
     let mut path = args.path.as_path();
     let file = if is_stdio(path) {

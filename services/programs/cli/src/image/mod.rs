@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `input`, `download`, `checksum`, `spool` | fetching, verifying and decompressing the source of an import |
 //! | `detect`, `marker` | telling an image from a raw disk that looks like one |
-//! | `qemu`, `references`, `qcow2` | the calls of `qemu-img`, and the checks that it lacks |
+//! | `qemu`, `references`, `qcow2`, `bochs` | the calls of `qemu-img`, and the checks that it lacks |
 //! | `source` | reading the data of an image |
 //! | `sink` | writing an image, and reading it back |
 
+mod bochs;
 mod checksum;
 mod detect;
 mod download;

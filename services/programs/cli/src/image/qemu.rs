@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::input::Input;
 use super::references::{self, HAS_BACKING_FILE, not_standalone};
-use super::{invalid, qcow2, spool};
+use super::{bochs, invalid, qcow2, spool};
 
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
 
@@ -47,14 +47,16 @@ fn run(command: &mut Command, cpu_seconds: Option<u64>) -> Result<Output> {
     child.wait_with_output()
 }
 
-/// Returns the standard output of a command that succeeded, or else the first line of its complaint.
+/// Returns the standard output of a command that succeeded, or else the first line of its error message.
 fn succeeded(output: Output) -> Result<Vec<u8>> {
     if output.status.success() {
         return Ok(output.stdout);
     }
     let text =
         String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
-    let line = text.lines().next().map_or_else(|| output.status.to_string(), str::to_owned);
+    // Such a line reports a missing module, whether or not the image needs it.
+    let first = text.lines().find(|line| !line.starts_with("qemu: module"));
+    let line = first.map_or_else(|| output.status.to_string(), str::to_owned);
     // Omit the description of the image, which means nothing to the user.
     let cause = line.rsplit_once("}': ").map_or(line.as_str(), |(_, cause)| cause);
     Err(invalid(format!("qemu-img failed: {}", cause.trim_start_matches("qemu-img: "))))
@@ -167,9 +169,12 @@ impl<'a> Image<'a> {
         entries.retain(|entry| entry.data);
         // `qemu-img` accepts data beyond the end of the file, and reads it as zeroes.
         let needed = entries.iter().filter_map(|entry| Some(entry.offset? + entry.length)).max().unwrap_or(0);
-        let is_truncated = self.input.bytes < needed
-            || (self.format == ImageFormat::Qcow2 && qcow2::ends_within_compressed_cluster(self.input)?);
-        if is_truncated {
+        let lacks_unmapped_data = match self.format {
+            ImageFormat::Qcow2 => qcow2::ends_within_compressed_cluster(self.input)?,
+            ImageFormat::Bochs => bochs::is_truncated(self.input)?,
+            _ => false,
+        };
+        if self.input.bytes < needed || lacks_unmapped_data {
             return Err(invalid("the image is truncated: the file ends before its data; fetch it again"));
         }
         let locate = |entry: &MapEntry| {
@@ -186,10 +191,29 @@ impl<'a> Image<'a> {
         let raw = spool::create()?;
         let output =
             run(self.command(&["convert", "-O", "raw"])?.arg("/dev/stdout").stdout(raw.try_clone()?), None)?;
+        let failed_to_read = String::from_utf8_lossy(&output.stderr).contains("while reading");
         match succeeded(output) {
             Ok(_) => Ok(raw),
-            Err(error) if error.to_string().contains("while reading") => Err(damaged(error)),
+            Err(error) if failed_to_read => Err(invalid(format!(
+                "the image is truncated, corrupt or has a compression that is not supported ({error}); fetch it \
+                 again, or convert it with the program that created it"
+            ))),
             Err(error) => Err(spool::explain(error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::ExitStatus;
+
+    use super::*;
+
+    #[test]
+    fn notice_of_a_missing_module_does_not_hide_the_cause() {
+        let stderr = b"qemu: module dmg-lzfse not found\nqemu-img: unknown chunk\n".to_vec();
+        let output = Output { status: ExitStatus::from_raw(1 << 8), stdout: Vec::new(), stderr };
+        assert_eq!(succeeded(output).expect_err("it failed").to_string(), "qemu-img failed: unknown chunk");
     }
 }

@@ -23,7 +23,7 @@ const HAS_EXTENTS: &str = "is one of several files of a VMDK disk";
 
 /// Returns the error for an image that cannot be read alone. `cause` completes a sentence about it.
 pub(super) fn not_standalone(cause: &str) -> Error {
-    invalid(format!("the image {cause}; if you trust it, make a standalone one with `qemu-img convert`"))
+    invalid(format!("the image {cause}; if you trust it, create a standalone one with `qemu-img convert`"))
 }
 
 /// Fails if the image refers to another file in one of these ways.

@@ -18,7 +18,7 @@ fn directory() -> OsString {
 /// Explains a failure to create or write a temporary file.
 pub(super) fn explain(error: Error) -> Error {
     Error::other(format!(
-        "failed to write a temporary file in {}: {error}; set TMPDIR to a directory with room for the image",
+        "failed to write a temporary file in {}: {error}; set TMPDIR to a directory with space for the image",
         directory().display()
     ))
 }

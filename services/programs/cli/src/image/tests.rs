@@ -238,6 +238,28 @@ fn unnamed_qcow2_may_end_in_free_clusters() {
     assert!(contents(source) == disk);
 }
 
+/// `qemu-img` cannot write this format.
+#[test]
+fn bochs_image_is_read_unless_it_is_truncated() {
+    let mut image = b"Bochs Virtual HD Image".to_vec();
+    for (offset, text) in [(32, "Redolog"), (48, "Growing")] {
+        image.resize(offset, 0);
+        image.extend(text.bytes());
+    }
+    image.resize(64, 0);
+    // The version, the sizes of the header, the catalog, a bitmap and an extent, a time, and the size of the disk.
+    image.extend([0x2_0000, 512, 128, 1, 4096, 0, 8192, 0].into_iter().flat_map(u32::to_le_bytes));
+    image.resize(512, 0);
+    // The catalog has only the second extent, and its bitmap has all sectors.
+    image.resize(1536, 0xff);
+    image[516..520].fill(0);
+    image.extend([7; 4096]);
+    let disk = contents(open_pipe(image.clone(), None).expect("open image"));
+    assert!(disk == [[0; 4096], [7; 4096]].concat());
+    image.truncate(image.len() - 512);
+    assert!(refusal(open_pipe(image, None)).contains("truncated"));
+}
+
 #[test]
 fn all_members_of_a_compressed_file_are_read() {
     let (directory, disk) = small_disk();
@@ -397,6 +419,7 @@ fn failed_downloads_are_refused() {
         assert!(error.contains(expected), "{expected}: {error}");
     }
     assert_eq!(detected("https://user:secret@host/a.img?token=secret").display(), "https://host/a.img");
+    assert_eq!(detected("https://user:secret@ho st/a.img").display(), "an invalid URL");
 }
 
 #[test]
