@@ -18,6 +18,7 @@ use bytes::Bytes;
 use clap::Args;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
 use super::create::{NewVolumeArgs, PlacementArgs, print_created};
@@ -57,36 +58,39 @@ pub(crate) struct ExportArgs {
     endpoint: EndpointArgs,
 }
 
-/// Sends all messages of an import, unless the call ends first.
+/// Returns the parts of `data`, which is at `offset` of the image, that are not zero.
+fn nonzero_ranges(offset: u64, data: &Bytes) -> Vec<DataRange> {
+    split_zeroes(offset, data)
+        .filter(|(_, part)| !part.is_empty())
+        .map(|(range, part)| DataRange {
+            offset: range.start,
+            length: range.end - range.start,
+            data: data.slice_ref(part),
+        })
+        .collect()
+}
+
+/// Sends all messages of an import, unless the call ends first. The call then reports why.
 fn send_image(
     mut source: Source,
     volume: CreateVolumeRequest,
     messages: &mpsc::Sender<ImportImageRequest>,
 ) -> io::Result<()> {
     let progress = Progress::new("importing", Some(source.bytes));
-    let mut message = ImportImageRequest { volume: Some(volume), ..Default::default() };
-    while !message.last {
-        if message != ImportImageRequest::default() && messages.blocking_send(message).is_err() {
+    if messages.blocking_send(ImportImageRequest { volume: Some(volume), ..Default::default() }).is_err() {
+        return Ok(());
+    }
+    while let Some((offset, data)) = source.next_data()? {
+        progress.set(offset);
+        let ranges = nonzero_ranges(offset, &Bytes::from(data));
+        if ranges.is_empty() {
+            continue;
+        }
+        if messages.blocking_send(ImportImageRequest { ranges, ..Default::default() }).is_err() {
             return Ok(());
         }
-        message = ImportImageRequest::default();
-        match source.next_data()? {
-            Some((offset, data)) => {
-                progress.set(offset);
-                let all = Bytes::from(data);
-                let ranges = split_zeroes(offset, &all).filter(|(_, data)| !data.is_empty());
-                let convert = |(range, data): (std::ops::Range<u64>, &[u8])| DataRange {
-                    offset: range.start,
-                    length: range.end - range.start,
-                    data: all.slice_ref(data),
-                };
-                message.ranges = ranges.map(convert).collect();
-            }
-            None => message.last = true,
-        }
     }
-    // The call reports why it has ended.
-    let _ = messages.blocking_send(message);
+    let _ = messages.blocking_send(ImportImageRequest { last: true, ..Default::default() });
     Ok(())
 }
 
@@ -162,6 +166,24 @@ fn write_image(mut sink: Sink, mut messages: mpsc::Receiver<ExportImageResponse>
     Ok(None)
 }
 
+/// Passes the messages of an export to its writer. The last one completes the image, so it waits for the result of the
+/// call: the node checks only after the last read that no remedy has changed the volume meanwhile.
+async fn receive_image(
+    mut responses: impl Stream<Item = Result<ExportImageResponse, Status>> + Unpin,
+    messages: mpsc::Sender<ExportImageResponse>,
+) -> Result<(), Status> {
+    while let Some(message) = responses.try_next().await? {
+        let is_last = message.end_offset == message.size_bytes;
+        if is_last {
+            responses.try_next().await?;
+        }
+        if messages.send(message).await.is_err() || is_last {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Runs `ashlar volume export`.
 pub(super) fn export(args: &ExportArgs) -> Outcome {
     let name = &args.source;
@@ -176,13 +198,8 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
     let verified = if is_stream { "" } else { ", verified" };
     let writer = thread::spawn(move || write_image(sink, queued));
     let received = args.endpoint.call(NO_TIMEOUT, &action, async move |channel| {
-        let mut stream = ImageServiceClient::new(channel).export_image(ExportImageRequest { source }).await?;
-        while let Some(message) = stream.get_mut().message().await? {
-            if messages.send(message).await.is_err() {
-                break;
-            }
-        }
-        Ok(())
+        let responses = ImageServiceClient::new(channel).export_image(ExportImageRequest { source }).await?;
+        receive_image(responses.into_inner(), messages).await
     });
     let Some(data_bytes) = writer.join().unwrap_or(Ok(None)).map_err(failed)? else {
         received?;
@@ -195,4 +212,21 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         return Ok(());
     }
     output::print_success(&summary)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn export_that_fails_after_its_last_message_stays_incomplete() {
+        let message =
+            |end_offset| Ok(ExportImageResponse { size_bytes: 8192, ranges: Vec::new(), end_offset });
+        let responses = tokio_stream::iter([message(4096), message(8192), Err(Status::data_loss("changed"))]);
+        let (messages, mut queued) = mpsc::channel(QUEUED_MAX);
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("create runtime");
+        assert!(runtime.block_on(receive_image(responses, messages)).is_err());
+        assert_eq!(queued.blocking_recv().map(|message| message.end_offset), Some(4096));
+        assert_eq!(queued.blocking_recv(), None);
+    }
 }
