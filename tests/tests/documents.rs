@@ -113,7 +113,7 @@ fn policy_guide_runs_on_the_tutorial_cluster() {
     let (stdout, _) =
         run_script(&Vec::from_iter(tutorial_setup().chain(shell_blocks("how-to/policies.md"))).join("\n"));
     for expected in
-        ["runs: 30 2 * * * (Europe/Berlin)", "labels [policies=none]", "hourly set: covers 2 volumes"]
+        ["runs: daily at 02:30 (Europe/Berlin)", "labels [policies=none]", "hourly set: covers 2 volumes"]
     {
         assert!(stdout.contains(expected), "{expected}:\n{stdout}");
     }

@@ -85,7 +85,7 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
     assert_eq!(show(&new, "db")["allow_any_host"], false);
     assert!(new.run("backup schedule list").contains("new-name"));
     assert!(
-        output(&new, "backup recover", 0).contains("volumes recovered: 3"),
+        output(&new, "backup recover", 0).contains("recovered: 0\nvolumes that already existed: 3"),
         "a repetition needs no answer"
     );
 

@@ -135,7 +135,10 @@ fn list(state: &State, now_ms: u64) -> v1::ListPoliciesResponse {
 
 fn get(state: &State, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, Status> {
     let policy = state.policies.get(name).ok_or_else(|| {
-        Reason::NoSuchResource.status(format!("policy {name} not found; see `ashlar policy list`"))
+        Reason::NoSuchResource.status(format!(
+            "policy {name} not found; see `ashlar policy list`, or for a schedule `ashlar backup schedule list` or \
+             `ashlar snapshot schedule list`"
+        ))
     })?;
     let mut converter = Converter { state, calendar: Calendar::new(now_ms) };
     let mut volumes = Vec::new();

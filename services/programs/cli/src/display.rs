@@ -1,6 +1,6 @@
 //! How times, intervals, fractions and volume states appear in the output of several commands.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::units::{InvalidValue, parse_duration};
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
@@ -47,8 +47,15 @@ pub(crate) fn parse_interval(text: &str) -> Result<u32, InvalidValue> {
         .map_err(|_| InvalidValue::new("interval", text, "less than 136 years"))
 }
 
+/// Formats an interval in the units that options take, such as `1d 12h`.
 pub(crate) fn format_interval(seconds: u32) -> String {
-    humantime::format_duration(Duration::from_secs(seconds.into())).to_string()
+    if seconds == 0 {
+        return "0s".to_owned();
+    }
+    let parts =
+        [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let used = parts.into_iter().filter(|(count, _)| *count > 0);
+    Vec::from_iter(used.map(|(count, unit)| format!("{count}{unit}"))).join(" ")
 }
 
 /// Returns a line about the import or restore of a volume.
@@ -73,4 +80,16 @@ pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
         parts.push(format!("a revert to snapshot {} cancels that", restore.previous_snapshot));
     }
     Some(format!("{}: {}\n", volume.display_name, parts.join("; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn intervals_are_shown_as_they_were_given() {
+        for text in ["0s", "1m 30s", "1d 12h", "30d", "400d"] {
+            assert_eq!(format_interval(parse_interval(text).expect("interval is valid")), text);
+        }
+    }
 }

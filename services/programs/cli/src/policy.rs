@@ -187,12 +187,16 @@ fn set(args: &SetArgs) -> Outcome {
     let policy = response.policy.unwrap_or_default();
     let next = response.volumes.iter().filter_map(|volume| volume.next_time).min_by_key(|time| time.seconds);
     let mut summary = format!(
-        "policy {name} set: covers {}, next run at {}",
+        "policy {name} set: covers {}, next run due at {}",
         count_volumes(policy.volume_count),
         format_time(next.or(policy.next_time))
     );
-    for problem in response.volumes.iter().filter_map(problem).take(WARNINGS_MAX) {
+    let problems = Vec::from_iter(response.volumes.iter().filter_map(problem));
+    for problem in problems.iter().take(WARNINGS_MAX) {
         summary += &format!("\nwarning: {problem}");
+    }
+    if problems.len() > WARNINGS_MAX {
+        summary += &format!("\nsee `ashlar policy show {name}` for all {} warnings", problems.len());
     }
     output::print_updated(&policy, &summary)
 }
@@ -226,17 +230,32 @@ fn describe_timing(policy: &Policy) -> String {
     if policy.cron.is_empty() {
         return format!("every {}", format_interval(policy.interval_seconds));
     }
-    format!("{} ({})", policy.cron, policy.time_zone)
+    let daily = policy.cron.strip_suffix(" * * *").and_then(|time| time.split_once(' '));
+    match daily.map(|(minute, hour)| (hour.parse::<u8>(), minute.parse::<u8>())) {
+        Some((Ok(hour), Ok(minute))) => format!("daily at {hour:02}:{minute:02} ({})", policy.time_zone),
+        _ => format!("cron {} ({})", policy.cron, policy.time_zone),
+    }
+}
+
+/// A window ends at the policy's next time, which only the nodes can work out for a cron expression.
+fn describe_window(policy: &Policy) -> String {
+    if policy.cron.is_empty() {
+        return format_interval(policy.window_seconds().min(policy.interval_seconds));
+    }
+    format!("up to {}", format_interval(policy.window_seconds()))
 }
 
 fn describe_retention(policy: &Policy) -> String {
     let Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
     let rules = [(last, "newest"), (daily, "daily"), (weekly, "weekly"), (monthly, "monthly")];
     let used = rules.into_iter().filter(|(count, _)| *count > 0);
-    Vec::from_iter(used.map(|(count, rule)| format!("{count} {rule}"))).join(", ")
+    let text = Vec::from_iter(used.map(|(count, rule)| format!("{count} {rule}"))).join(", ");
+    let has_periods = [daily, weekly, monthly] != [0; 3];
+    // The timing of an interval does not show the zone.
+    if has_periods && policy.cron.is_empty() { format!("{text} ({})", policy.time_zone) } else { text }
 }
 
-/// Describes all settings of a policy in one line. A schedule need not name its volume.
+/// Describes a policy in one line. A schedule need not name its volume.
 pub(crate) fn summarize(policy: &Policy) -> String {
     let mut parts = vec![describe_action(policy), describe_timing(policy)];
     parts.push(format!("keeps {}", describe_retention(policy)));
@@ -258,7 +277,7 @@ fn render_list(all: &ListPoliciesResponse) -> String {
         Column::Text("takes"),
         Column::Number("volumes"),
         Column::Number("behind"),
-        Column::Id("next"),
+        Column::Id("next window"),
     ]);
     for policy in &all.policies {
         rows.add_row([
@@ -284,7 +303,7 @@ fn render_one(found: &GetPolicyResponse) -> String {
         ("selects", describe_scope(&policy)),
         ("takes", describe_action(&policy)),
         ("runs", describe_timing(&policy)),
-        ("window", format_interval(policy.window_seconds())),
+        ("window", describe_window(&policy)),
         ("keeps", describe_retention(&policy)),
         ("groups by", policy.group_by.clone()),
         ("next window", format_time(policy.next_time)),
@@ -293,11 +312,15 @@ fn render_one(found: &GetPolicyResponse) -> String {
     for (name, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
         text += &format!("{name}: {value}\n");
     }
-    let mut rows =
-        table(&[Column::Text("volume"), Column::Text("group"), Column::Text("newest"), Column::Id("next")]);
+    let mut rows = table(&[
+        Column::Text("volume"),
+        Column::Text("group"),
+        Column::Text("newest"),
+        Column::Id("next run"),
+    ]);
     for volume in &found.volumes {
         let next =
-            if volume.skipped { "skipped: incomplete".to_owned() } else { format_time(volume.next_time) };
+            if volume.skipped { "skipped until complete".to_owned() } else { format_time(volume.next_time) };
         rows.add_row([volume.volume.clone(), volume.group.clone(), age(volume.newest_time), next]);
     }
     text += &format!("\n{}", render_table(&rows));
@@ -305,4 +328,25 @@ fn render_one(found: &GetPolicyResponse) -> String {
         text += &format!("{problem}\n");
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn window_is_not_shown_longer_than_the_interval() {
+        let every =
+            |interval_seconds| Policy { interval_seconds, window_seconds: Some(600), ..Policy::default() };
+        assert_eq!(describe_window(&every(60)), "1m");
+        assert_eq!(describe_window(&every(3600)), "10m");
+    }
+
+    #[test]
+    fn time_of_day_is_shown_as_it_was_given() {
+        let describe =
+            |cron| describe_timing(&Policy { cron, time_zone: "UTC".to_owned(), ..Policy::default() });
+        assert_eq!(describe(daily_cron("02:30").expect("time is valid")), "daily at 02:30 (UTC)");
+        assert_eq!(describe("0 */4 * * *".to_owned()), "cron 0 */4 * * * (UTC)");
+    }
 }

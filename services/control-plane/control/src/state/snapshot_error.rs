@@ -138,8 +138,8 @@ pub enum SnapshotError {
     ReadOnly(String),
     /// A host has access to the volume, or may still have I/O in flight.
     #[error(
-        "cannot revert volume {volume}: {} has access to it; unmount it, then run `ashlar volume revoke \
-         {volume} --all`",
+        "cannot replace the contents of volume {volume}: {} has access to it; unmount it, then run `ashlar volume \
+         revoke {volume} --all`",
         if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") }
     )]
     Attached {

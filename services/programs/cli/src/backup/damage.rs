@@ -68,7 +68,7 @@ pub(crate) fn render(unrestored: &UnrestoredRanges) -> String {
 pub(super) fn partial(action: &str, unrestored: &UnrestoredRanges) -> Failure {
     let bytes = format_bytes(unrestored.ranges.iter().map(|range| range.length).sum());
     let bound = if unrestored.widened { "up to " } else { "" };
-    Failure::new(Exit::Partial, action, format!("{bound}{bytes} could not be restored, and all the rest was"))
+    Failure::new(Exit::Partial, action, format!("{bound}{bytes} could not be restored; the rest is intact"))
 }
 
 /// Lists what the restore of a volume has left out, and fails unless that is nothing.

@@ -25,8 +25,8 @@ pub(super) fn run(DismissArgs { volume, all, node }: &DismissArgs) -> Outcome {
     let name = volume.as_deref().unwrap_or("-");
     let subject = if *all { "all volumes".to_owned() } else { format!("volume {name}") };
     let request = DismissStoppedBackupsRequest { volume: format!("volumes/{name}") };
-    node.call(&format!("dismissing the stopped backups of {subject}"), async |channel| {
+    node.call(&format!("dismissing the warning about stopped backups of {subject}"), async |channel| {
         BackupServiceClient::new(channel).dismiss_stopped_backups(request).await
     })?;
-    output::print_success(&format!("stopped backups of {subject} dismissed"))
+    output::print_success(&format!("no longer warning about stopped backups of {subject}"))
 }

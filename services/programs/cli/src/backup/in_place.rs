@@ -42,9 +42,9 @@ pub(super) fn restore(
         .into_inner();
     let Volume { uid, display_name: name, .. } = started.volume.clone().unwrap_or_default();
     let snapshot = &started.snapshot;
-    let way_back = format!("`ashlar volume revert {name} {snapshot}` returns to the previous contents");
+    let undo = format!("`ashlar volume revert {name} {snapshot}` returns to the previous contents");
     let Some(wait) = wait else {
-        return output::print_updated(&started, &format!("restore into volume {name} started; {way_back}"));
+        return output::print_updated(&started, &format!("restore into volume {name} started; {undo}"));
     };
     let volume = damage::wait_for_restore(wait, action, &uid)?;
     if was_canceled(action, node, &volume)? {
@@ -54,7 +54,7 @@ pub(super) fn restore(
     output::print_updated(
         &volume,
         &format!(
-            "volume {name} restored; restore access with `ashlar volume grant`\n{way_back}, until you delete that \
+            "volume {name} restored; give hosts access with `ashlar volume grant`\n{undo}, until you delete that \
              snapshot"
         ),
     )

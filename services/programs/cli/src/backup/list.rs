@@ -44,6 +44,7 @@ async fn all_backups(
         all.target_errors.extend(page.target_errors);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
+            all.target_errors.sort();
             all.target_errors.dedup();
             return Ok(all);
         }
@@ -121,7 +122,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("type", complete(kind(backup).to_owned())),
         ("restore downloads", complete(format_bytes(backup.restore_bytes))),
         ("group", if backup.group_size > 1 { group } else { String::new() }),
-        ("schedule", backup.schedule.clone()),
+        ("policy or schedule", backup.schedule.clone()),
         ("last verified", if backup.foreign { String::new() } else { complete(age(backup.verify_time)) }),
     ];
     let mut text = render(std::slice::from_ref(backup));

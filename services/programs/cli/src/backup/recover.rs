@@ -15,7 +15,8 @@ use ashlar_proto::readiness::Readiness;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::backup_recovery_service_client::BackupRecoveryServiceClient;
 use ashlar_proto::v1::{
-    ApplyRecoveryRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveryNote, Volume, VolumeRecovery,
+    ApplyRecoveryRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveryAction, RecoveryNote, Volume,
+    VolumeRecovery,
 };
 use clap::Args;
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ pub(crate) struct RecoverArgs {
     /// Apply the plan without asking
     #[arg(long)]
     yes: bool,
-    /// Confirm that the cluster or control plane that made the backups is gone for good
+    /// Confirm that the cluster or control plane that made the backups is permanently gone
     #[arg(long)]
     old_cluster_gone: bool,
     /// Fail unless the plan has this ID, as printed by a dry run
@@ -123,7 +124,7 @@ fn ask(question: &str, word: &str, format: Format) -> Outcome {
 fn confirm(args: &RecoverArgs, format: Format) -> Outcome {
     if !args.old_cluster_gone {
         let question = "The volumes keep their NQNs, and this cluster takes over their backups.\nIs the cluster or \
-            control plane that made the backups gone for good?";
+            control plane that made the backups permanently gone?";
         ask(question, "gone", format)?;
     }
     if !args.yes {
@@ -272,6 +273,22 @@ fn claim_manifests(volumes: &[Volume], class: &str, warnings: &mut Vec<RecoveryN
     manifests
 }
 
+/// Counts the volumes with `uids`, apart from those that existed and have kept their data.
+fn render_counts<'a>(
+    plan: &PlanRecoveryResponse,
+    outcome: &str,
+    uids: impl Iterator<Item = &'a String>,
+) -> String {
+    let kept = plan.volumes.iter().filter(|entry| entry.action() == RecoveryAction::Keep);
+    let kept = BTreeSet::from_iter(kept.map(|entry| entry.volume_uid.as_str()));
+    let mut text =
+        format!("\nvolumes {outcome}: {}\n", uids.filter(|uid| !kept.contains(uid.as_str())).count());
+    if !kept.is_empty() {
+        text.push_str(&format!("volumes that already existed: {}\n", kept.len()));
+    }
+    text
+}
+
 /// Fails if a plan has problems, which have been printed.
 fn check_complete(plan: &PlanRecoveryResponse) -> Outcome {
     let affected = BTreeSet::from_iter(plan.problems.iter().flat_map(|note| &note.volumes));
@@ -329,12 +346,11 @@ pub(super) fn recover(args: &RecoverArgs, format: Format) -> Outcome {
     if args.claims.is_none() && !manifests.is_empty() {
         text = format!("\nManifests for `kubectl apply`:\n{yaml}...\n");
     }
-    let summary = if args.no_wait {
-        format!("\nvolumes being recovered: {}\n", applied.len())
+    if args.no_wait {
+        text.push_str(&render_counts(&plan, "being recovered", applied.keys()));
     } else {
-        format!("\nvolumes recovered: {}\n", complete.len())
-    };
-    text.push_str(&summary);
+        text.push_str(&render_counts(&plan, "recovered", complete.iter().map(|volume| &volume.uid)));
+    }
     text.push_str(&render_notes("Warnings", &plan.warnings));
     text.push_str(&render_notes("Not restored in full", &plan.problems));
     output::print(&text)?;

@@ -222,7 +222,8 @@ fn add(
     } else {
         "keep the key outside the cluster, because no backup can be restored without it"
     };
-    output::print_updated(&target, &format!("backup target {name} added; {note}{expiry}"))
+    let verb = if *replace { "set" } else { "added" };
+    output::print_updated(&target, &format!("backup target {name} {verb}; {note}{expiry}"))
 }
 
 fn update(args: &UpdateArgs) -> Outcome {
