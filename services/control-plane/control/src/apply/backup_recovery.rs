@@ -56,15 +56,6 @@ pub(super) fn grant(
     Ok(())
 }
 
-/// Forgets an earlier term of the series, or what it has replaced. Nothing in the target is deleted.
-fn forget(state: &mut State, key: &SeriesKey) {
-    let Some(series) = state.backups.series.remove(key) else { return };
-    state.backups.complete.retain(|(id, _), _| *id != series.id);
-    for snapshot in backups::held_snapshots(&series) {
-        backups::release(state, snapshot);
-    }
-}
-
 pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries) -> Result<(), Rejection> {
     let AdoptedSeries { id, term, .. } = *adopted;
     let name = records::visible(state, key.volume)?.name.clone();
@@ -77,15 +68,14 @@ pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries)
     for backup in adopted.backups.values() {
         snapshots::check_name("backup", &backup.name, snapshots::NAME_MAX)?;
     }
-    let earlier = state.backups.series.iter().find(|(_, series)| series.id == id);
-    if let Some((earlier_key, earlier)) = earlier {
+    if let Some((earlier_key, earlier)) = state.backups.find(id) {
         if earlier.term >= term {
             return Err(Rejection::StaleEpoch { epoch: earlier.term });
         }
         let earlier_key = earlier_key.clone();
-        forget(state, &earlier_key);
+        backups::forget(state, &earlier_key);
     }
-    forget(state, key);
+    backups::forget(state, key);
 
     let newest_ms = adopted.backups.values().map(|backup| backup.created_ms).max().unwrap_or(0);
     let mut series = Series::new(id, adopted.volume_name.clone(), newest_ms.min(state.now_ms));

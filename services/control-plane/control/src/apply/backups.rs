@@ -62,21 +62,26 @@ pub(super) fn remove_target(state: &mut State, name: &str, force: bool) -> Resul
     }
     policies::remove_for_target(state, name, force)?;
     for key in Vec::from_iter(state.backups.series.keys().filter(|key| key.target == name).cloned()) {
-        let Some(series) = state.backups.series.remove(&key) else { continue };
-        if !force && !is_unused(state, &series) {
+        let Some(series) = state.backups.series.get(&key) else { continue };
+        if !force && !is_unused(state, series) {
             return Err(Rejection::InUse(format!(
                 "backup target {name} has backups, schedules or unfinished deletions of volume {}; use --force to \
                  forget them and leave the objects in the target",
                 series.display_name()
             )));
         }
-        state.backups.complete.retain(|(id, _), _| *id != series.id);
-        for snapshot in held_snapshots(&series) {
-            release(state, snapshot);
-        }
+        forget(state, &key);
     }
     state.backups.targets.remove(&name.to_owned());
     Ok(())
+}
+
+/// Forgets a series and releases its snapshots. Nothing in the target is deleted.
+pub(super) fn forget(state: &mut State, key: &SeriesKey) {
+    let Some(series) = state.backups.remove(key) else { return };
+    for snapshot in held_snapshots(&series) {
+        release(state, snapshot);
+    }
 }
 
 /// Returns whether a series has nothing in its target, and no reason to get anything.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::host::{Host, KeyVersion, Keys, Mechanism, Registration};
-use super::{State, Volume};
+use super::{State, Volume, VolumeKey};
 
 /// Who may connect to a volume, and with which keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -35,7 +35,8 @@ impl State {
 
     /// Returns a volume that lists the host, including volumes awaiting adoption.
     pub(crate) fn volume_listing(&self, nqn: &str) -> Option<&Volume> {
-        self.known_volumes().map(|(_, volume)| volume).find(|volume| volume.hosts.contains(nqn))
+        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]).map(|(_, volume)| volume);
+        candidates.find(|volume| volume.hosts.contains(nqn))
     }
 
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is

@@ -33,6 +33,7 @@ mod rebalance;
 mod request_cache;
 mod reservations;
 mod rows;
+mod series_index;
 mod snapshot;
 mod snapshot_error;
 mod table;

@@ -8,6 +8,7 @@ use std::num::NonZeroU64;
 use ashlar_cipher::Wrapped;
 use serde::{Deserialize, Serialize};
 
+use super::series_index::SeriesIndex;
 use super::{
     BlockSize, JobFailure, RecordedDescription, RunLink, Schedule, Secret, SnapshotRef, Table,
     VERIFY_INTERVAL_DEFAULT_S, Verification,
@@ -27,6 +28,7 @@ pub struct Backups {
     pub series: Table<SeriesKey, Series>,
     /// The complete backups, by series and number.
     pub complete: Table<(SeriesId, u64), VolumeBackup>,
+    index: SeriesIndex,
 }
 
 /// A directory or S3 bucket.
@@ -124,7 +126,7 @@ pub struct Series {
     pub pending: Vec<PendingBackup>,
     /// The backup to which the next one is relative.
     pub parent: Option<Parent>,
-    /// The number of the newest backup that has failed for good, and that backup, until a later one completes.
+    /// The number of the newest backup that has failed permanently, and that backup, until a later one completes.
     pub failed: Option<(u64, VolumeBackup, JobFailure)>,
     /// The numbers of the complete backups that need a missing or altered object.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -300,6 +302,29 @@ impl Series {
 }
 
 impl Backups {
+    pub(super) fn update_index(&mut self) {
+        self.index.update(&self.series);
+    }
+
+    /// Looks up a series of this control plane in any target.
+    pub fn find(&self, id: SeriesId) -> Option<(&SeriesKey, &Series)> {
+        self.index.find(&self.series, id)
+    }
+
+    /// Looks up a series that this control plane writes to `target`. Other targets may hold copies of it.
+    pub fn find_in(&self, target: &str, id: SeriesId) -> Option<(&SeriesKey, &Series)> {
+        self.find(id).filter(|(key, _)| key.target == target)
+    }
+
+    /// Removes a series together with its complete backups.
+    pub(crate) fn remove(&mut self, key: &SeriesKey) -> Option<Series> {
+        let series = self.series.remove(key)?;
+        for number in Vec::from_iter(self.of(series.id).map(|(number, _)| number)) {
+            self.complete.remove(&(series.id, number));
+        }
+        Some(series)
+    }
+
     /// Returns the complete backups of a series with their numbers, oldest first.
     pub fn of(&self, series: SeriesId) -> impl DoubleEndedIterator<Item = (u64, &VolumeBackup)> {
         self.complete.range((series, 0)..=(series, u64::MAX)).map(|((_, number), backup)| (*number, backup))

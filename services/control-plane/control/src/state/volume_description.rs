@@ -147,7 +147,7 @@ impl State {
         if target.ok_or_else(|| Rejection::NotFound(format!("backup target {name}")))?.is_read_only {
             return Err(Rejection::Invalid(format!("backup target {name} is read-only")));
         }
-        if let Some((used, _)) = self.backups.series.iter().find(|(_, series)| series.id == id) {
+        if let Some((used, _)) = self.backups.find(id) {
             if used.target != *name {
                 return Err(Rejection::InUse(format!(
                     "this cluster continues the series in target {0}; to move it, first run `ashlar backup target \

@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
 use super::{BACKUP_PREFIX, Snapshot, Volume};
-use crate::ids::{ReplicaId, SnapshotId, VolumeId};
+use crate::ids::{ReplicaId, SeriesId, SnapshotId, VolumeId};
 
 type Volumes = OrdMap<VolumeId, Volume>;
 
@@ -45,6 +45,10 @@ pub(crate) enum VolumeKey<'a> {
     Ancestor(VolumeId),
     Replica(ReplicaId),
     Snapshot(SnapshotKey<'a>),
+    /// It is being restored from this series, or is a standby of it.
+    Restore(SeriesId),
+    /// Its allow list has this NQN.
+    Host(&'a str),
 }
 
 impl VolumeKey<'_> {
@@ -58,6 +62,8 @@ impl VolumeKey<'_> {
             Self::Snapshot(SnapshotKey::Name(name)) => (5, name.as_bytes()),
             Self::Snapshot(SnapshotKey::Temporary) => (6, &[]),
             Self::Snapshot(SnapshotKey::Backup) => (7, &[]),
+            Self::Restore(id) => (8, id.0.as_bytes()),
+            Self::Host(nqn) => (9, nqn.as_bytes()),
         };
         crc32c::crc32c_append(kind, bytes)
     }
@@ -68,6 +74,10 @@ fn keys<'a>(volume: &'a Volume, other: Option<&Volume>) -> Vec<VolumeKey<'a>> {
     let mut keys = vec![VolumeKey::Name(&volume.name)];
     if volume.history.origin.is_some() {
         keys.push(VolumeKey::Clone);
+    }
+    keys.extend(volume.history.restore().map(|restore| VolumeKey::Restore(restore.series)));
+    if other.is_none_or(|other| other.hosts != volume.hosts) {
+        keys.extend(volume.hosts.iter().map(|nqn| VolumeKey::Host(nqn.as_str())));
     }
     for (index, segment) in volume.segments.iter().enumerate() {
         if other.is_some_and(|other| other.segments.get(index) == Some(segment)) {

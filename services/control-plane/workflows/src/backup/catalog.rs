@@ -191,7 +191,7 @@ pub(super) fn own_backups<'a>(
 }
 
 pub(super) fn is_own(state: &State, series: &SeriesName) -> bool {
-    state.backups.series.values().any(|own| own.id.0 == series.id)
+    state.backups.find(SeriesId(series.id)).is_some()
 }
 
 /// Returns the IDs of the series that this control plane writes to a target. Other targets may hold copies of them.

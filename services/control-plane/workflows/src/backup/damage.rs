@@ -9,16 +9,16 @@ use ashlar_proto::reason::Reason;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
-use super::{SeriesRef, find_series, series_name, stored_link, target_status};
+use super::{SeriesRef, series_name, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{resolve_in, resource_id};
 
 /// Number of manifests that are read at a time.
 const READS_MAX: usize = 16;
 
-/// Like [`find_series`], as a reference that outlives the state.
+/// Looks up a series of this control plane in a target, as a reference that outlives the state.
 pub(super) fn own_series(state: &State, target: &str, id: SeriesId) -> Option<SeriesRef> {
-    let (key, _) = find_series(state, target, id.0)?;
+    let (key, _) = state.backups.find_in(target, id)?;
     Some(SeriesRef { key: key.clone(), id })
 }
 

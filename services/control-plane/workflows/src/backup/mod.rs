@@ -44,7 +44,6 @@ use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{JobFailure, RunLink, Series, SeriesKey, State};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
-use uuid::Uuid;
 
 pub use self::in_place::StartedRestore;
 pub(crate) use self::targets::select_writable;
@@ -130,11 +129,6 @@ fn recorded_link(Link { run: RunId { chain, position, attempt }, digest }: Link)
 
 fn series_name(series: &Series) -> SeriesName {
     SeriesName { volume: series.volume_name.clone(), id: series.id.0, renamed_to: series.renamed_to.clone() }
-}
-
-/// Looks up a series of this control plane in a target. Other targets may hold copies of it.
-fn find_series<'a>(state: &'a State, target: &str, id: Uuid) -> Option<(&'a SeriesKey, &'a Series)> {
-    state.backups.series.iter().find(|(key, series)| key.target == target && series.id.0 == id)
 }
 
 /// A series as of one control plane.

@@ -11,7 +11,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_volume::task::until;
 use tonic::Status;
 
-use super::{find_series, target_status};
+use super::target_status;
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{resolve_in, resource_id};
 
@@ -44,7 +44,7 @@ fn check_idle(standby: &Restore) -> Result<(), Status> {
 
 /// Fails if this cluster has a backup after `reached` that the target does not list.
 fn check_own_series(state: &State, standby: &Restore, reached: &RestoreGoal) -> Result<(), Status> {
-    let Some((_, series)) = find_series(state, &standby.target, standby.series.0) else { return Ok(()) };
+    let Some((_, series)) = state.backups.find_in(&standby.target, standby.series) else { return Ok(()) };
     let newest = state.backups.all_of(series).last().filter(|(number, _)| *number > reached.number);
     let Some((_, newest)) = newest else { return Ok(()) };
     let backup = format!("{}@{}", series.display_name(), newest.name);

@@ -110,6 +110,21 @@ fn series_has_one_volume_one_target_and_a_rising_term() {
     adopt_as(&mut state, key(1, "a"), 2 * TERM).expect("take the series back");
 }
 
+#[test]
+fn removal_of_a_target_forgets_only_its_own_backups() {
+    let mut state = new_cluster();
+    adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
+    let other = AdoptedSeries { id: SeriesId(id(8)), ..stored_series(TERM) };
+    change(&mut state, BackupChange::Adopt { key: key(1, "b"), series: other }).expect("adopt series");
+    change(&mut state, BackupChange::RemoveTarget { name: "a".to_owned(), force: true })
+        .expect("remove target");
+    let left = Vec::from_iter(state.backups.complete.keys().copied());
+    assert_eq!(left, [(SeriesId(id(8)), 1), (SeriesId(id(8)), 2)]);
+    assert!(state.backups.find(SeriesId(id(9))).is_none());
+    assert!(state.backups.find_in("a", SeriesId(id(8))).is_none());
+    assert!(state.backups.find_in("b", SeriesId(id(8))).is_some());
+}
+
 /// Describes the volume, checks that this makes a collection due, and completes that.
 fn publish(state: &mut State) -> VolumeDescription {
     change_series(state, SeriesChange::Describe);

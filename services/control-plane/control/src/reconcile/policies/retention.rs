@@ -172,7 +172,7 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
         };
         let key = SeriesKey { volume: *volume, target: policy.target.clone()? };
         let id = state.backups.series.get(&key)?.id;
-        if state.is_backup_in_use(id, number) {
+        if state.user_of_backup(id, number).is_some() {
             return None;
         }
         commands.push(Command::ChangePolicies { change: Box::new(PolicyChange::Expire { key, id, number }) });

@@ -3,7 +3,9 @@
 use ashlar_io::Bug;
 
 use crate::ids::{SeriesId, VolumeId};
-use crate::state::{PendingBackup, Restore, SnapshotKey, SnapshotRef, SnapshotState, State, Volume};
+use crate::state::{
+    PendingBackup, Restore, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
+};
 
 impl State {
     /// Returns a volume that is being restored from a backup, or a standby that is applying it. Nothing may delete
@@ -16,7 +18,7 @@ impl State {
         let needs = |restore: &Restore| {
             restore.series == series && restore.goal.as_ref().is_some_and(|goal| goal.number == number)
         };
-        let mut volumes = self.known_volumes().map(|(_, volume)| volume);
+        let mut volumes = self.known_volumes_with([VolumeKey::Restore(series)]).map(|(_, volume)| volume);
         volumes.find(|volume| volume.history.restore().is_some_and(needs))
     }
 
@@ -27,8 +29,7 @@ impl State {
         if !self.feature_level.allows_io() {
             return false;
         }
-        let own = self.backups.series.iter().find(|(key, series)| series.id == id && key.target == target);
-        own.is_some_and(|(_, series)| {
+        self.backups.find_in(target, id).is_some_and(|(_, series)| {
             number < series.next_number && self.backups.all_of(series).all(|(other, _)| other != number)
         })
     }
@@ -51,11 +52,6 @@ impl State {
                 .find(snapshot.snapshot)
                 .is_some_and(|(layer, _)| volume.integrity.is_altered(layer))
         })
-    }
-
-    /// Returns whether retention must spare a backup for now.
-    pub(crate) fn is_backup_in_use(&self, series: SeriesId, number: u64) -> bool {
-        self.user_of_backup(series, number).is_some()
     }
 
     /// Returns the ready snapshots that backups have taken, which give way to host writes. Those of standbys are their

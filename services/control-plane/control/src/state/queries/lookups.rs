@@ -4,9 +4,10 @@ use crate::ids::VolumeId;
 use crate::state::{State, Volume, VolumeKey};
 
 impl State {
-    /// Makes the index catch up with the volumes, which keeps lookups cheap.
+    /// Makes the indexes catch up with the volumes and series, which keeps lookups cheap.
     pub(crate) fn update_index(&mut self) {
         self.volume_index.update(&self.volumes);
+        self.backups.update_index();
     }
 
     /// Returns a superset of the volumes that have one of `keys`, in the order of their IDs.

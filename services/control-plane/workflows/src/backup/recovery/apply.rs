@@ -21,7 +21,7 @@ use super::entry::{self, Creation};
 use super::plan::stuck_restore;
 use super::sources::{Ownership, if_intact, remembers};
 use crate::backup::restore::restore_goal;
-use crate::backup::{find_series, recorded_link, target_status};
+use crate::backup::{recorded_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::execution::rejection_status;
 use crate::lookup::resource_id;
@@ -103,7 +103,7 @@ impl<B: Bucket> Application<'_, B> {
         let failed = target_status(&key.target);
         let id = SeriesId(series.id);
         let survey = repository.survey(series).await.map_err(failed)?;
-        let own = find_series(state, &key.target, series.id);
+        let own = state.backups.find_in(&key.target, id);
         let is_own = Ownership::of(own.map(|(_, own)| own), &survey).is_own();
         if !is_own && survey.version(state.cluster) != entry.series_version {
             return Err(Reason::ClusterLives.status(format!(

@@ -22,7 +22,6 @@ use super::policies::{self, PolicyCatalog};
 use super::selection::{self, Selected};
 use super::sources::{Ownership, Source, read_sources};
 use super::{Notes, READS_MAX};
-use crate::backup::find_series;
 use crate::backup::{target_status, targets};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::resource_id;
@@ -60,7 +59,7 @@ fn candidates<'a>(state: &State, target: &str, selected: &Selected<'a>) -> Vec<&
     let source = selected.source;
     let mut all = Vec::from_iter(source.survey.backups.iter().rev());
     if source.ownership.is_own()
-        && let Some((_, own)) = find_series(state, target, source.series.id)
+        && let Some((_, own)) = state.backups.find_in(target, SeriesId(source.series.id))
     {
         let is_complete = |number: u64| state.backups.complete.contains_key(&(own.id, number));
         all.retain(|backup| is_complete(backup.number) && !own.damaged.contains(&backup.number));

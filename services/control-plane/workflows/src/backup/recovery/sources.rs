@@ -1,14 +1,13 @@
 //! Reads what a target has about each series, and relates it to the cluster state. All of it may be forged.
 
 use ashlar_backup::{BackupError, Bucket, Manifest, Repository, SeriesName, StoredSettings, Survey};
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{EventKind, Series, State, VolumeDescription};
 use futures_util::{StreamExt as _, stream};
 use uuid::Uuid;
 
 use super::entry::is_valid_description;
 use super::{Notes, READS_MAX};
-use crate::backup::find_series;
 
 /// A series that has at least one readable manifest.
 pub(super) struct Source {
@@ -63,7 +62,7 @@ pub(super) fn remembers(state: &State, id: VolumeId) -> bool {
 impl Source {
     /// Adds what the cluster state knows about the series.
     pub(super) fn relate(&mut self, state: &State, target: &str) {
-        if let Some((key, own)) = find_series(state, target, self.series.id) {
+        if let Some((key, own)) = state.backups.find_in(target, SeriesId(self.series.id)) {
             self.volume = key.volume;
             self.ownership = Ownership::of(Some(own), &self.survey);
         }
