@@ -19,7 +19,7 @@ use super::READS_MAX;
 use super::choice::{Choice, first_intact};
 use super::entry::{self, Creation};
 use super::plan::stuck_restore;
-use super::sources::{Ownership, if_intact, remembers};
+use super::sources::{Ownership, if_intact, remembered_volumes};
 use crate::backup::restore::restore_goal;
 use crate::backup::{recorded_link, target_status};
 use crate::client::{DataClient, Workflows};
@@ -30,10 +30,11 @@ use crate::lookup::resource_id;
 const CHAIN_BYTES_MAX: u64 = 1 << 56;
 
 fn adopted_backup(volume: VolumeId, name: BackupName, manifest: Option<Manifest>) -> VolumeBackup {
+    let unknown_snapshot = SnapshotRef { volume, snapshot: SnapshotId(Uuid::nil()) };
     let Some(manifest) = manifest else {
         return VolumeBackup {
             name: name.name,
-            snapshot: SnapshotRef { volume, snapshot: SnapshotId(Uuid::nil()) },
+            snapshot: unknown_snapshot,
             created_ms: 0,
             bytes: 0,
             group_size: 1,
@@ -47,7 +48,7 @@ fn adopted_backup(volume: VolumeId, name: BackupName, manifest: Option<Manifest>
     let chain =
         Chain { head: recorded_link(manifest.head), stored_bytes, cost_bytes: stored_bytes, live_bytes: 0 };
     // The snapshot of its base is gone, so any ID will do.
-    let base = (!manifest.full).then_some(SnapshotRef { volume, snapshot: SnapshotId(Uuid::nil()) });
+    let base = (!manifest.full).then_some(unknown_snapshot);
     VolumeBackup {
         name: name.name,
         snapshot: SnapshotRef { volume, snapshot: SnapshotId(manifest.snapshot) },
@@ -203,7 +204,7 @@ impl<C: DataClient> Workflows<'_, C> {
         match entry.action() {
             RecoveryAction::Unspecified => return Err(invalid("action is unspecified")),
             RecoveryAction::Create if state.visible_volume(volume).is_some() => return Ok(volume),
-            RecoveryAction::Create if remembers(state, volume) => {
+            RecoveryAction::Create if remembered_volumes(state).any(|id| id == volume) => {
                 return Err(Reason::Changed
                     .status("this cluster has deleted a volume with its UUID; make a new plan"));
             }

@@ -67,22 +67,24 @@ type Members = BTreeMap<Uuid, Choice>;
 pub(super) struct Groups<'a, B> {
     repository: &'a Repository<B>,
     sources: &'a [Source],
-    /// The backup names whose manifests have been read.
-    names: BTreeSet<String>,
+    /// The backups whose manifests have not been read, by name.
+    unread: BTreeMap<&'a str, Vec<&'a BackupName>>,
     by_snapshot: BTreeMap<Uuid, Members>,
 }
 
 impl<'a, B: Bucket> Groups<'a, B> {
     pub(super) fn new(repository: &'a Repository<B>, sources: &'a [Source]) -> Self {
-        Self { repository, sources, names: BTreeSet::new(), by_snapshot: BTreeMap::new() }
+        let mut unread = BTreeMap::<&str, Vec<&BackupName>>::new();
+        for backup in sources.iter().flat_map(|source| &source.survey.backups) {
+            unread.entry(backup.name.as_str()).or_default().push(backup);
+        }
+        Self { repository, sources, unread, by_snapshot: BTreeMap::new() }
     }
 
     async fn members(&mut self, of: &Choice) -> Result<Members, BackupError> {
-        if self.names.insert(of.name.name.clone()) {
+        if let Some(backups) = self.unread.remove(of.name.name.as_str()) {
             let repository = self.repository;
-            let all = self.sources.iter().flat_map(|source| &source.survey.backups);
-            let namesakes = Vec::from_iter(all.filter(|backup| backup.name == of.name.name).cloned());
-            let reads = stream::iter(namesakes).map(|name| async move {
+            let reads = stream::iter(backups.into_iter().cloned()).map(|name| async move {
                 let manifest = if_intact(repository.manifest(&name).await)?;
                 Ok::<_, BackupError>(manifest.map(|manifest| Choice { name, manifest }))
             });
@@ -134,6 +136,9 @@ impl<'a, B: Bucket> Groups<'a, B> {
         all: &mut [Restoration<'_>],
         notes: &mut Notes,
     ) -> Result<(), BackupError> {
+        let positions = BTreeMap::from_iter(
+            all.iter().enumerate().map(|(index, one)| (one.choice.name.series.id, index)),
+        );
         let mut seen = BTreeSet::new();
         for index in 0..all.len() {
             let choice = all[index].choice.clone();
@@ -141,12 +146,16 @@ impl<'a, B: Bucket> Groups<'a, B> {
                 continue;
             }
             let members = self.members(&choice).await?;
-            // A member that has a newer backup keeps that.
-            let is_involved = |other: &Restoration<'_>| {
-                let own = &other.choice.name;
-                members.get(&own.series.id).is_some_and(|member| own.number <= member.name.number)
-            };
-            let involved = Vec::from_iter(all.iter().filter(|other| is_involved(other)));
+            let mut involved_positions = Vec::new();
+            for (series, member) in &members {
+                // A member that has a newer backup keeps that.
+                if let Some(&position) = positions.get(series)
+                    && all[position].choice.name.number <= member.name.number
+                {
+                    involved_positions.push(position);
+                }
+            }
+            let involved = Vec::from_iter(involved_positions.iter().map(|position| &all[*position]));
             let is_common =
                 involved.iter().all(|other| other.choice.manifest.snapshot == choice.manifest.snapshot);
             if is_common && members.len() >= choice.manifest.group_size as usize {
@@ -154,7 +163,8 @@ impl<'a, B: Bucket> Groups<'a, B> {
             }
             let common = self.find_common(all[index].selected.source, &choice, &involved).await?;
             let Some(common) = common else { continue };
-            for other in all.iter_mut().filter(|other| is_involved(other)) {
+            for position in involved_positions {
+                let other = &mut all[position];
                 let member = &common[&other.choice.name.series.id];
                 if member.name != other.choice.name {
                     let message = format!(

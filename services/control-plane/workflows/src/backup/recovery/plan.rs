@@ -19,8 +19,8 @@ use tonic::Status;
 use super::choice::{Choice, Groups, Restoration, first_intact};
 use super::entry::{self, Creation};
 use super::policies::{self, PolicyCatalog};
-use super::selection::{self, Selected};
-use super::sources::{Ownership, Source, read_sources};
+use super::selection::{self, Selected, Selectors};
+use super::sources::{Ownership, Source, read_sources, remembered_volumes};
 use super::{Notes, READS_MAX};
 use crate::backup::{target_status, targets};
 use crate::client::{DataClient, Workflows};
@@ -127,6 +127,8 @@ struct Planner<'a, C> {
     state: &'a State,
     /// The state after the entries so far.
     planned: State,
+    /// The IDs that a new volume cannot have.
+    remembered: BTreeSet<VolumeId>,
     catalog: PolicyCatalog,
     notes: Notes,
 }
@@ -235,7 +237,7 @@ impl<C: DataClient> Planner<'_, C> {
                  activate`, and repeat the recovery",
             ));
         }
-        let keeps_id = !source.was_here(self.state);
+        let keeps_id = !source.was_here(self.state.cluster, &self.remembered);
         let volume = if keeps_id { source.volume } else { VolumeId(self.workflows.0.new_id()) };
         let wanted = entry::settings(name, &choice.manifest, source.settings());
         let fitted = self.fit(wanted.clone(), volume).await?;
@@ -309,9 +311,9 @@ impl<C: DataClient> Planner<'_, C> {
             self.notes.problems.add(name, message);
             return false;
         }
-        if let Some(begun) = self.state.backups.series.get(&key)
-            && begun.id.0 != source.series.id
-            && self.state.backups.all_of(begun).next().is_some()
+        if let Some(current) = self.state.backups.series.get(&key)
+            && current.id.0 != source.series.id
+            && self.state.backups.all_of(current).next().is_some()
         {
             let message = "the backup that it has made in a new series becomes foreign; make another, and then run \
                 `ashlar backup delete-series` for that one";
@@ -438,7 +440,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let failed = target_status(target);
         let repository = self.open_target(state, target).await?;
         let mut notes = Notes::default();
-        let is_wanted = |series: &SeriesName| selection::may_select(request, series);
+        let selectors = Selectors::new(&request.volumes);
+        let is_wanted = |series: &SeriesName| selectors.may_select(series);
         let mut sources = read_sources(&repository, is_wanted, &mut notes).await.map_err(failed)?;
         // The last entry of an interrupted recovery may have been applied meanwhile.
         let state = &self.0.read().await?;
@@ -446,7 +449,7 @@ impl<C: DataClient> Workflows<'_, C> {
         for source in &mut sources {
             source.relate(state, target);
         }
-        let selected = selection::select(state, request, &sources, &mut notes)?;
+        let selected = selection::select(state, request, &selectors, &sources, &mut notes)?;
         let has_filter = !request.labels.is_empty() || !request.source_cluster.is_empty();
         if selected.is_empty() && notes.problems.0.is_empty() && (has_filter || sources.is_empty()) {
             let text = format!("target {target} has no backup of such volumes; see `ashlar backup list`");
@@ -469,8 +472,16 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut groups = Groups::new(&repository, &sources);
         groups.align(&mut restored, &mut notes).await.map_err(failed)?;
 
-        let mut planner =
-            Planner { workflows: self, request, target, state, planned: state.clone(), catalog, notes };
+        let mut planner = Planner {
+            workflows: self,
+            request,
+            target,
+            state,
+            planned: state.clone(),
+            remembered: remembered_volumes(state).collect(),
+            catalog,
+            notes,
+        };
         let kept = kept.iter().map(|selected| (selected, None));
         let mut entries = BTreeMap::new();
         for (selected, choice) in kept.chain(restored.iter().map(|one| (&one.selected, Some(&one.choice)))) {

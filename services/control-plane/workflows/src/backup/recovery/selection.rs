@@ -1,6 +1,6 @@
-//! Selects the series to recover: those that a request asks for, of one cluster, and one for each volume and name.
+//! Selects the series to recover: those that a request names, of one cluster, and one for each volume and name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{BackupName, SeriesName};
@@ -12,6 +12,9 @@ use uuid::Uuid;
 
 use super::Notes;
 use super::sources::{Ownership, Source};
+
+/// Maximum number of clusters that an error lists.
+const CLUSTERS_LISTED_MAX: usize = 8;
 
 /// A volume to recover.
 pub(super) struct Selected<'a> {
@@ -26,25 +29,62 @@ fn names_series(selector: &str, series: &SeriesName) -> bool {
     selector == series.display_name() || selector == series.id.to_string()
 }
 
-/// Returns whether the request may select a series, as far as its name tells.
-pub(super) fn may_select(request: &PlanRecoveryRequest, series: &SeriesName) -> bool {
-    request.volumes.is_empty() || request.volumes.iter().any(|selector| series.may_match(selector))
+/// Returns the start of a selector, which is also the start of the name or the ID of each series that it selects.
+fn stem(text: &str) -> &str {
+    text.split(['@', '.']).next().unwrap_or(text)
+}
+
+/// The volumes and backups that a request names, by their stem. Without any, it selects all volumes.
+pub(super) struct Selectors<'a>(BTreeMap<&'a str, Vec<&'a str>>);
+
+impl<'a> Selectors<'a> {
+    pub(super) fn new(all: &'a [String]) -> Self {
+        let mut by_stem = BTreeMap::<&str, Vec<&str>>::new();
+        for selector in all {
+            by_stem.entry(stem(selector)).or_default().push(selector);
+        }
+        Self(by_stem)
+    }
+
+    /// Returns those that may select a series, as far as its name tells.
+    fn of(&self, series: &SeriesName) -> Vec<&'a str> {
+        let by_id = self.0.get(series.id.to_string().as_str());
+        let by_name = self.0.get(stem(series.display_name()));
+        let candidates = by_id.into_iter().chain(by_name).flatten().copied();
+        candidates.filter(|selector| series.may_match(selector)).collect()
+    }
+
+    pub(super) fn may_select(&self, series: &SeriesName) -> bool {
+        self.0.is_empty() || !self.of(series).is_empty()
+    }
 }
 
 fn pinned_by<'a>(selector: &str, source: &'a Source) -> Option<&'a BackupName> {
-    if !source.series.may_match(selector) {
+    if names_series(selector, &source.series) {
         return None;
     }
     source.survey.backups.iter().rfind(|backup| backup.matches(selector))
 }
 
-fn by_name<'a>(state: &State, request: &PlanRecoveryRequest, source: &'a Source) -> Option<Selected<'a>> {
+/// Returns the selectors that name a series or one of its backups.
+fn matching<'a>(selectors: &Selectors<'a>, source: &Source) -> Vec<&'a str> {
+    let mut found = selectors.of(&source.series);
+    found.retain(|selector| names_series(selector, &source.series) || pinned_by(selector, source).is_some());
+    found
+}
+
+fn by_name<'a>(
+    state: &State,
+    request: &PlanRecoveryRequest,
+    selectors: &Selectors<'_>,
+    source: &'a Source,
+) -> Option<Selected<'a>> {
     let series = &source.series;
-    let pinned = request.volumes.iter().find_map(|selector| pinned_by(selector, source));
-    let is_named = request.volumes.iter().any(|selector| names_series(selector, series));
-    if !request.volumes.is_empty() && !is_named && pinned.is_none() {
+    let matches = matching(selectors, source);
+    if !request.volumes.is_empty() && matches.is_empty() {
         return None;
     }
+    let pinned = matches.iter().find_map(|selector| pinned_by(selector, source));
     let new_name =
         request.new_names.get(&series.id.to_string()).or(request.new_names.get(series.display_name()));
     let name = match state.visible_volume(source.volume) {
@@ -86,9 +126,9 @@ fn keep_best<'a, K: Ord, R: Ord>(
 fn one_per_volume<'a>(state: &State, all: Vec<Selected<'a>>, notes: &mut Notes) -> Vec<Selected<'a>> {
     let rank = |selected: &Selected<'a>| {
         let source = selected.source;
-        // The series that an existing volume has begun has nothing that the cluster lacks.
+        // A series that this cluster has created for an existing volume has nothing that the cluster lacks.
         let is_redundant =
-            source.ownership == Ownership::Begun && state.visible_volume(source.volume).is_some();
+            source.ownership == Ownership::Created && state.visible_volume(source.volume).is_some();
         (
             selected.pinned.is_some(),
             source.ownership == Ownership::Adopted,
@@ -154,17 +194,16 @@ fn check_one_cluster(state: &State, all: &[Selected<'_>]) -> Result<(), Status> 
     )))
 }
 
-/// Maximum number of clusters that an error lists.
-const CLUSTERS_LISTED_MAX: usize = 8;
-
 /// Returns the volumes to recover, ordered by name.
 pub(super) fn select<'a>(
     state: &State,
     request: &PlanRecoveryRequest,
+    selectors: &Selectors<'_>,
     sources: &'a [Source],
     notes: &mut Notes,
 ) -> Result<Vec<Selected<'a>>, Status> {
-    let mut all = Vec::from_iter(sources.iter().filter_map(|source| by_name(state, request, source)));
+    let mut all =
+        Vec::from_iter(sources.iter().filter_map(|source| by_name(state, request, selectors, source)));
     if !request.source_cluster.is_empty() {
         let cluster: Uuid = request.source_cluster.parse().map_err(|_| {
             Reason::InvalidField
@@ -173,20 +212,20 @@ pub(super) fn select<'a>(
         let is_from = |source: &Source| source.origin(state.cluster) == cluster;
         all.retain(|selected| selected.source.ownership == Ownership::Adopted || is_from(selected.source));
     }
+    let found = BTreeSet::from_iter(all.iter().flat_map(|selected| matching(selectors, selected.source)));
     for selector in &request.volumes {
-        let is_match =
-            |source: &Source| names_series(selector, &source.series) || pinned_by(selector, source).is_some();
-        if !all.iter().any(|selected| is_match(selected.source)) {
+        if !found.contains(selector.as_str()) {
             notes.problems.add(selector, "not found in the target; see `ashlar backup list`");
         }
     }
     let mut all = one_per_volume(state, all, notes);
     all.retain(|selected| has_labels(request, selected.source));
     if request.volumes.is_empty() {
-        all.retain(|selected| selected.source.ownership != Ownership::Begun);
+        all.retain(|selected| selected.source.ownership != Ownership::Created);
         let deleted = Vec::from_iter(all.extract_if(.., |selected| selected.source.is_deleted(state)));
+        let names = BTreeSet::from_iter(all.iter().map(|selected| selected.name.as_str()));
         for Selected { source, name, .. } in deleted {
-            if state.volume(&name).is_some() || all.iter().any(|selected| selected.name == name) {
+            if state.volume(&name).is_some() || names.contains(name.as_str()) {
                 notes.warnings.add(&name, namesake_note(source));
             } else {
                 notes.warnings.add(&name, "had been deleted, and is recovered only if you name it");
@@ -195,4 +234,20 @@ pub(super) fn select<'a>(
     }
     check_one_cluster(state, &all)?;
     Ok(one_per_name(state, all, notes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn selectors_are_found_by_the_name_or_the_id_of_a_series() {
+        let id = Uuid::from_u128(7);
+        let series = SeriesName { volume: "old".to_owned(), id, renamed_to: Some("db.1".to_owned()) };
+        let own = [id.to_string(), format!("{id}.3"), "db.1".to_owned(), "db.1@a.b".to_owned()];
+        let others = ["old", "db", "db.2", "db@1"].map(str::to_owned);
+        assert_eq!(Selectors::new(&[own.clone(), others.clone()].concat()).of(&series), own);
+        assert!(!Selectors::new(&others).may_select(&series));
+        assert!(Selectors::new(&[]).may_select(&series));
+    }
 }

@@ -1,5 +1,7 @@
 //! Reads what a target has about each series, and relates it to the cluster state. All of it may be forged.
 
+use std::collections::BTreeSet;
+
 use ashlar_backup::{BackupError, Bucket, Manifest, Repository, SeriesName, StoredSettings, Survey};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{EventKind, Series, State, VolumeDescription};
@@ -27,8 +29,8 @@ pub(super) struct Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ownership {
     Foreign,
-    /// It began the series.
-    Begun,
+    /// It has created the series.
+    Created,
     /// It has adopted the series.
     Adopted,
     /// Another has adopted the series from it.
@@ -40,23 +42,24 @@ impl Ownership {
         match own {
             None => Self::Foreign,
             Some(own) if survey.owner().is_some_and(|owner| owner.term > own.term) => Self::Lost,
-            Some(own) if own.term == 0 => Self::Begun,
+            Some(own) if own.term == 0 => Self::Created,
             Some(_) => Self::Adopted,
         }
     }
 
     pub(super) fn is_own(self) -> bool {
-        matches!(self, Self::Begun | Self::Adopted)
+        matches!(self, Self::Created | Self::Adopted)
     }
 }
 
-/// Returns whether the state shows that this cluster has had a volume. Its nodes may then still fence that ID.
-pub(super) fn remembers(state: &State, id: VolumeId) -> bool {
-    let is_about = |kind: &EventKind| matches!(kind, EventKind::Volume { volume, .. } if volume.id == id);
-    state.known_volume(id).is_some()
-        || state.backups.series_of(id).next().is_some()
-        || state.unfreed_volumes().contains(&id)
-        || state.events.values().any(|event| is_about(&event.kind))
+/// Returns the volumes that this cluster has or had, as far as its state shows. Its nodes may still fence these IDs.
+pub(super) fn remembered_volumes(state: &State) -> impl Iterator<Item = VolumeId> {
+    let in_events = state.events.values().filter_map(|event| match &event.kind {
+        EventKind::Volume { volume, .. } => Some(volume.id),
+        _ => None,
+    });
+    let with_series = state.backups.series.keys().map(|key| key.volume);
+    state.known_volumes().map(|(id, _)| id).chain(with_series).chain(state.unfreed_volumes()).chain(in_events)
 }
 
 impl Source {
@@ -79,13 +82,13 @@ impl Source {
         owner.map_or(self.newest.cluster, |owner| owner.cluster)
     }
 
-    /// Returns whether the volume has been in this cluster, so that its ID cannot be given to a new one.
-    pub(super) fn was_here(&self, state: &State) -> bool {
+    /// Returns whether the volume has been in `cluster`, so that its ID cannot be given to a new one.
+    pub(super) fn was_here(&self, cluster: Uuid, remembered: &BTreeSet<VolumeId>) -> bool {
         // An owner record alone may be that of an interrupted recovery.
         let has_continued = self.survey.owner().is_some_and(|owner| {
-            owner.cluster == state.cluster && self.survey.settings_revision >= Some(owner.term)
+            owner.cluster == cluster && self.survey.settings_revision >= Some(owner.term)
         });
-        has_continued || self.newest.cluster == state.cluster || remembers(state, self.volume)
+        has_continued || self.newest.cluster == cluster || remembered.contains(&self.volume)
     }
 
     /// Returns whether the volume is known to have been deleted.
