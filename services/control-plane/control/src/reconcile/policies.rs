@@ -10,7 +10,7 @@ mod retention;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::groups::{Group, Member};
+use self::groups::{Group, GroupKey, Member};
 use self::retention::Expiry;
 use super::runner::{Plan, Reconciler};
 use crate::apply::{SnapshotError, execute};
@@ -28,14 +28,6 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of snapshots that are requested per pass. A thick one reserves its worst case until its seal.
 const ATTEMPTS_MAX: usize = 16;
-
-/// Identifies a group from one pass to the next.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct GroupKey {
-    first: VolumeId,
-    name: String,
-    target: Option<String>,
-}
 
 /// The attempts of a run that is still due.
 #[derive(Debug, Default)]
@@ -78,8 +70,7 @@ impl Reconciler for Policies {
             let first = group.first();
             let runs = pass.calendar.runs(policy, first.id, first.volume);
             if runs.is_ok_and(|runs| group.last_ms() < runs.latest_ms) {
-                let key =
-                    GroupKey { first: first.id, name: policy.name.clone(), target: policy.target.clone() };
+                let key = group.key();
                 due.push((group, before.remove(&key).unwrap_or_default(), key));
             }
         }

@@ -13,6 +13,14 @@ pub(super) struct Member<'a> {
     pub(super) last_ms: u64,
 }
 
+/// Identifies a group from one pass to the next.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct GroupKey {
+    first: VolumeId,
+    name: String,
+    target: Option<String>,
+}
+
 /// The volumes that share the value of a policy's label, or a single volume. Never empty.
 #[derive(Debug)]
 pub(super) struct Group<'a> {
@@ -25,6 +33,14 @@ pub(super) struct Group<'a> {
 impl<'a> Group<'a> {
     pub(super) fn first(&self) -> Member<'a> {
         self.members[0]
+    }
+
+    pub(super) fn key(&self) -> GroupKey {
+        GroupKey {
+            first: self.first().id,
+            name: self.policy.name.clone(),
+            target: self.policy.target.clone(),
+        }
     }
 
     /// Returns the time of the last run that included all members.

@@ -14,7 +14,7 @@ use imbl::ordmap::DiffItem;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
-use super::groups::{Group, Member};
+use super::groups::{Group, GroupKey, Member};
 use crate::command::{PolicyChange, SnapshotChange};
 use crate::ids::{SnapshotId, VolumeId};
 use crate::state::{BACKUP_PREFIX, Policy, Retention, SeriesKey, SnapshotState, State};
@@ -22,6 +22,9 @@ use crate::{Command, calendar};
 
 /// The number of deletions after which a pass takes no further group, so that other proposals are not delayed.
 const DELETIONS_MAX: usize = 64;
+
+/// Likewise for the volumes that it examines. Each can have 1,024 backups, and a new leader must examine all.
+const VOLUMES_MAX: usize = 64;
 
 /// One member's part of a run.
 #[derive(Debug)]
@@ -40,12 +43,15 @@ struct Item {
 pub(super) struct Expiry {
     /// The state of the previous pass.
     seen: Option<State>,
-    unfinished: BTreeSet<VolumeId>,
+    unfinished: BTreeSet<GroupKey>,
+    /// The position after the group that was examined last. The next pass starts there, so no group starves.
+    next: usize,
 }
 
 impl Expiry {
     pub(super) fn plan(&mut self, state: &State, groups: &[Group<'_>]) -> Vec<Command> {
-        let mut changed = std::mem::take(&mut self.unfinished);
+        let unfinished = std::mem::take(&mut self.unfinished);
+        let mut changed = BTreeSet::<VolumeId>::new();
         match self.seen.replace(state.clone()) {
             None => changed.extend(state.volumes.keys()),
             Some(seen) => {
@@ -57,17 +63,28 @@ impl Expiry {
             }
         }
         let mut commands = Vec::new();
-        for group in groups {
-            if group.members.iter().all(|member| !changed.contains(&member.id)) {
+        let mut examined = 0;
+        let start = self.next.min(groups.len());
+        for position in (start..groups.len()).chain(0..start) {
+            let group = &groups[position];
+            let key = group.key();
+            if !unfinished.contains(&key) && group.members.iter().all(|member| !changed.contains(&member.id))
+            {
                 continue;
             }
-            if commands.len() >= DELETIONS_MAX || awaits_restore(state, group) {
-                self.unfinished.insert(group.first().id);
+            if commands.len() >= DELETIONS_MAX || examined >= VOLUMES_MAX {
+                self.unfinished.insert(key);
+                continue;
+            }
+            examined += group.members.len();
+            self.next = position + 1;
+            if awaits_restore(state, group) {
+                self.unfinished.insert(key);
                 continue;
             }
             let runs = expired(state, group);
             if !runs.is_empty() {
-                self.unfinished.insert(group.first().id);
+                self.unfinished.insert(key);
             }
             for parts in runs.values() {
                 if commands.len() < DELETIONS_MAX {
@@ -183,7 +200,28 @@ fn delete_run(state: &State, policy: &Policy, parts: &[(VolumeId, Item)]) -> Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::id;
+    use crate::fixture::{apply_ok, cluster, id};
+    use crate::reconcile::policies::groups;
+    use crate::state::{PolicyScope, SchedulePolicy};
+
+    #[test]
+    fn pass_examines_a_limited_number_of_volumes_and_the_next_continues() {
+        let mut state = cluster(100);
+        let schedule = Policy::schedule("all", None, SchedulePolicy { interval_s: 60, keep: 1 });
+        let policy = Policy { scope: PolicyScope::Default, ..schedule };
+        apply_ok(&mut state, Command::ChangePolicies { change: Box::new(PolicyChange::Set { policy }) });
+        let groups = groups::all(&state);
+        let keys = |groups: &[Group<'_>]| BTreeSet::from_iter(groups.iter().map(Group::key));
+        let mut expiry = Expiry::default();
+        expiry.plan(&state, &groups);
+        assert_eq!(expiry.unfinished, keys(&groups[VOLUMES_MAX..]));
+        // All volumes count as changed again.
+        expiry.seen = None;
+        expiry.plan(&state, &groups);
+        assert_eq!(expiry.unfinished, keys(&groups[2 * VOLUMES_MAX - 100..VOLUMES_MAX]));
+        expiry.plan(&state, &groups);
+        assert!(expiry.unfinished.is_empty());
+    }
 
     #[test]
     fn rules_keep_the_last_run_of_each_period_that_has_one() {
