@@ -155,7 +155,7 @@ fn backups(state: &State, local: NodeId) -> BTreeMap<(String, String), BackupSum
         if volume.is_hidden() || volume.primary?.node != local {
             return None;
         }
-        let newest_ms = state.backups.intact_of(series).map(|(_, backup)| backup.created_ms).max();
+        let newest_ms = state.backups.intact_of(series).next_back().map(|(_, backup)| backup.created_ms);
         let verified_ms = series.verification.as_ref().and_then(|verification| verification.verified_ms);
         let summary = BackupSummary {
             newest_s: newest_ms.unwrap_or(0) / 1000,
