@@ -57,6 +57,8 @@ pub(super) fn check_limits(policy: &Policy, others: &[&Policy]) -> Result<(), Re
         format!("the interval must be at least {INTERVAL_S_MIN} seconds")
     } else if policy.retention.total() == 0 {
         format!("it must keep at least one {kind}")
+    } else if policy.scope == PolicyScope::Own && policy.group_by.is_some() {
+        "only a policy can form groups".to_owned()
     } else if others.len() >= SCHEDULES_MAX {
         format!("a volume can have at most {SCHEDULES_MAX} schedules; remove one")
     } else if needed > SNAPSHOTS_MAX as u64 {
@@ -135,8 +137,8 @@ fn add_schedule(state: &mut State, id: VolumeId, policy: Policy) -> Result<(), R
     let volume = records::writable(state, id)?;
     let mut others = schedules(volume);
     others.retain(|other| !other.is(&policy.name, policy.target.as_deref()));
-    let rivals = others.iter().map(Arc::as_ref).filter(|other| other.target == policy.target);
-    check_limits(&policy, &Vec::from_iter(rivals))?;
+    let same_target = others.iter().map(Arc::as_ref).filter(|other| other.target == policy.target);
+    check_limits(&policy, &Vec::from_iter(same_target))?;
     others.push(Arc::new(policy));
     assign_with(state, id, others);
     Ok(())

@@ -360,6 +360,16 @@ fn policies_come_back_from_the_records_of_volumes() {
 }
 
 #[test]
+fn recovered_schedule_cannot_join_the_group_of_a_policy_with_its_name() {
+    let (mut model, [volume]) = cluster();
+    let policy = minutely("all", None, PolicyScope::Own);
+    let grouped = model.change_policies(PolicyChange::Recover { volume, policy: policy.clone() });
+    assert!(matches!(grouped, Err(Rejection::Invalid(_))), "{grouped:?}");
+    let policy = Policy { group_by: None, ..policy };
+    model.change_policies(PolicyChange::Recover { volume, policy }).expect("recover schedule");
+}
+
+#[test]
 fn schedules_of_version_0_4_become_policies() {
     let (mut model, [volume]) = cluster();
     model.state.feature_level = FeatureLevel::OLDEST;
