@@ -91,13 +91,13 @@ fn recovery_restores_settings_continues_series_and_stops_the_old_cluster() {
 
     new.run("volume grant db --allow-any-host");
     new.write(&mut contents, 3 * MIB, &[3; 4096]);
-    assert!(new.run("backup create anew db").contains("incremental"));
+    assert!(new.run("backup create next db").contains("incremental"));
     new.run("backup delete db@first --yes");
     expect_error(&mut old.command("backup create zombie db"), 1, "adopted its backups");
     for backup in ["first", "solo", "late"] {
         old.run(&format!("backup delete db@{backup} --yes"));
     }
     old.wait_for_output("cluster check", "cannot update the settings or remove the deleted backups of db");
-    new.run("backup restore db@anew copy --allow-any-host");
+    new.run("backup restore db@next copy --allow-any-host");
     assert!(new.cluster.read("copy") == contents);
 }

@@ -219,7 +219,7 @@ pub(super) fn on_volume_deleted(state: &mut State, volume: VolumeId) {
     }
 }
 
-/// Starts the uploads of a volume anew, because what they have read may have changed (BACKUP B15).
+/// Restarts the uploads of a volume, because what they have read may have changed (BACKUP B15).
 pub(super) fn restart_uploads(state: &mut State, volume: VolumeId) {
     let all = state.backups.series_of(volume).map(|(key, series)| (key.clone(), series.clone()));
     for (key, mut series) in Vec::from_iter(all) {

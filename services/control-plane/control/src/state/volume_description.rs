@@ -161,9 +161,9 @@ impl State {
             }
         }
         match self.backups.series.get(key) {
-            // A policy that is behind makes a backup as soon as its target is back, before anybody can adopt.
+            // A policy that is behind makes a backup as soon as its target is back, before an adoption.
             Some(other) if other.id != id && self.backups.all_of(other).count() > 1 => {
-                Err(Rejection::InUse(format!("the volume has begun another series in target {name}")))
+                Err(Rejection::InUse(format!("the volume has started another series in target {name}")))
             }
             _ => Ok(()),
         }

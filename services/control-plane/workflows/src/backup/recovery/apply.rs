@@ -97,7 +97,7 @@ impl<B: Bucket> Application<'_, B> {
         Ok(Choice { name, manifest })
     }
 
-    /// Checks that nobody has written to the series since the plan. If it is to be adopted, stores the owner record and
+    /// Checks that the series has not changed since the plan. If it is to be adopted, stores the owner record and
     /// returns the command for that. The next backup may extend `restored`.
     async fn take_over(&self, restored: Option<&Choice>) -> Result<Option<Command>, Status> {
         let Self { state, entry, key, series, repository } = self;
@@ -109,7 +109,7 @@ impl<B: Bucket> Application<'_, B> {
         if !is_own && survey.version(state.cluster) != entry.series_version {
             return Err(Reason::ClusterLives.status(format!(
                 "another cluster has written to the backups of {} since the plan was made, so it is still running; \
-                 shut it down for good, and repeat the recovery",
+                 shut it down permanently, and repeat the recovery",
                 series.display_name()
             )));
         }

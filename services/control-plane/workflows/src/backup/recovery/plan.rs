@@ -200,7 +200,7 @@ impl<C: DataClient> Planner<'_, C> {
         }
         if !grants.is_empty() && self.state.backups.targets[self.target].key_id.is_none() {
             let message =
-                "the target has no key, so whoever can write to it could have added a grant; check them";
+                "the target has no key, so anyone with write access to it can forge grants; check them";
             self.notes.warnings.add(name, message);
         }
         for RecoveredGrant { host_nqn: nqn, .. } in grants {
@@ -277,7 +277,7 @@ impl<C: DataClient> Planner<'_, C> {
         let assigned = &self.planned.volumes.get(&volume)?.history.policies;
         let mut former =
             description.policies.iter().filter_map(|old| self.catalog.translate(description, old));
-        former.find(|old| policies::has_stricter_namesake(assigned, old)).map(|old| old.name)
+        former.find(|old| policies::is_replaced_by_stricter(assigned, old)).map(|old| old.name)
     }
 
     /// Returns whether the series is to be adopted.

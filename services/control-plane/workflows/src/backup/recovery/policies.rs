@@ -54,8 +54,8 @@ pub(super) fn covers(state: &State, volume: VolumeId, policy: &Policy) -> bool {
     assigned.any(|assignment| assignment.policy.is(&policy.name, policy.target.as_deref()))
 }
 
-/// Returns whether a volume has a namesake of a backup policy, which would delete backups that the policy has kept.
-pub(super) fn has_stricter_namesake(assigned: &[Assignment], policy: &Policy) -> bool {
+/// Returns whether a volume has a backup policy of the same name that would delete backups which `policy` has kept.
+pub(super) fn is_replaced_by_stricter(assigned: &[Assignment], policy: &Policy) -> bool {
     let is_stricter = |own: &Assignment| {
         own.policy.is(&policy.name, policy.target.as_deref())
             && own.policy.retention.keeps_less_than(&policy.retention)
@@ -78,13 +78,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_namesake_that_keeps_less_endangers_adopted_backups() {
+    fn only_a_policy_of_the_same_name_that_keeps_less_endangers_adopted_backups() {
         let policy = |name: &str, keep| {
             Policy::schedule(name, Some("offsite"), SchedulePolicy { interval_s: 60, keep })
         };
         let assigned = [Assignment { policy: policy("nightly", 7).into(), since_ms: 0, last_ms: 0 }];
-        assert!(has_stricter_namesake(&assigned, &policy("nightly", 8)));
-        assert!(!has_stricter_namesake(&assigned, &policy("nightly", 7)));
-        assert!(!has_stricter_namesake(&assigned, &policy("other", 8)));
+        assert!(is_replaced_by_stricter(&assigned, &policy("nightly", 8)));
+        assert!(!is_replaced_by_stricter(&assigned, &policy("nightly", 7)));
+        assert!(!is_replaced_by_stricter(&assigned, &policy("other", 8)));
     }
 }

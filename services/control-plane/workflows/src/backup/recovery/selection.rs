@@ -147,7 +147,7 @@ fn one_per_volume<'a>(state: &State, all: Vec<Selected<'a>>, notes: &mut Notes) 
     keep_best(all, |selected| selected.source.volume, rank, skip)
 }
 
-fn namesake_note(source: &Source) -> String {
+fn duplicate_name_note(source: &Source) -> String {
     let id = source.series.id;
     format!("another volume had this name, and is left out; to get it, recover `{id} --rename {id}=NAME`")
 }
@@ -163,7 +163,7 @@ fn one_per_name<'a>(state: &State, all: Vec<Selected<'a>>, notes: &mut Notes) ->
         let is_former = source.is_deleted(state)
             || (source.description.is_none() && source.newest.cluster == best.source.newest.cluster);
         let list = if is_former { &mut notes.warnings } else { &mut notes.problems };
-        list.add(&other.name, namesake_note(source));
+        list.add(&other.name, duplicate_name_note(source));
     };
     keep_best(all, |selected| selected.name.clone(), rank, skip)
 }
@@ -226,7 +226,7 @@ pub(super) fn select<'a>(
         let names = BTreeSet::from_iter(all.iter().map(|selected| selected.name.as_str()));
         for Selected { source, name, .. } in deleted {
             if state.volume(&name).is_some() || names.contains(name.as_str()) {
-                notes.warnings.add(&name, namesake_note(source));
+                notes.warnings.add(&name, duplicate_name_note(source));
             } else {
                 notes.warnings.add(&name, "had been deleted, and is recovered only if you name it");
             }
