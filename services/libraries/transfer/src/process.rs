@@ -61,8 +61,8 @@ pub struct Settings {
     pub(crate) arguments: Vec<String>,
     /// Time without any message after which a process counts as hung.
     pub(crate) silence_timeout: Duration,
-    /// Time after which a directory that completes none of its calls counts as hung. Requests to S3 time out by
-    /// themselves, but only a kill interrupts a system call.
+    /// Time after which a directory that completes none of its calls, or none of its writes, counts as hung. Requests
+    /// to S3 time out by themselves, but only a kill interrupts a system call.
     pub(crate) directory_timeout: Duration,
     /// Time without calls after which a process is ended.
     pub(crate) idle_timeout: Duration,
@@ -94,7 +94,7 @@ pub(crate) enum Ending {
     Refused(BackupError),
     /// It has sent nothing for this long.
     Silent(Duration),
-    /// Its directory has completed no call for this long.
+    /// Its directory has completed no call, or no write, for this long.
     Stalled(Duration),
     InvalidMessage,
     Exited,
@@ -111,6 +111,8 @@ pub(crate) struct Pending {
     pub(crate) caller: Caller,
     /// The object, if the call reads one.
     pub(crate) read: Option<String>,
+    /// If the call writes an object: when it began, or when another write last completed.
+    writing_since: Option<Instant>,
 }
 
 /// The calls of one process.
@@ -132,20 +134,33 @@ impl Calls {
             Operation::Get(name) => Some(name.clone()),
             _ => None,
         };
+        let writing_since = matches!(operation, Operation::Put(_)).then_some(self.used_at);
         let id = self.next_id;
         self.next_id += 1;
-        self.pending.insert(id, Pending { caller, read });
+        self.pending.insert(id, Pending { caller, read, writing_since });
         Frame { header: Request::Call { id, operation }, payload }
     }
 
     fn complete(&mut self, id: u64, result: Result<Vec<u8>, BackupError>) {
         // The call may have been canceled.
-        let Some(Pending { caller, read }) = self.pending.remove(&id) else { return };
+        let Some(Pending { caller, read, writing_since }) = self.pending.remove(&id) else { return };
         self.used_at = Instant::now();
         if !matches!(result, Err(BackupError::Unreachable(_))) {
             self.waiting_since = (!self.pending.is_empty()).then_some(self.used_at);
         }
+        if writing_since.is_some() {
+            for since in self.pending.values_mut().filter_map(|call| call.writing_since.as_mut()) {
+                *since = self.used_at;
+            }
+        }
         caller.finish(result.map_err(|error| checked_error(error, read.as_deref())));
+    }
+
+    /// Returns for how long the target has made no progress. A frozen or full file system can block writes while
+    /// reads succeed.
+    fn stalled_for(&self) -> Duration {
+        let writes = self.pending.values().filter_map(|call| call.writing_since);
+        writes.chain(self.waiting_since).min().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     fn remove_canceled(&mut self) -> Vec<u64> {
@@ -245,13 +260,15 @@ impl Process {
         let watch = async {
             loop {
                 sleep(CANCEL_INTERVAL).await;
-                let paced_s = limit.borrow().map_or(0, |limit| OBJECT_BYTES_MAX / limit.get());
-                let allowed = settings.directory_timeout + Duration::from_secs(paced_s);
                 let calls = calls.lock();
                 if calls.pending.is_empty() && calls.used_at.elapsed() > settings.idle_timeout {
                     return Ending::Idle;
                 }
-                if is_directory && calls.waiting_since.is_some_and(|since| since.elapsed() > allowed) {
+                // Calls share the bandwidth, so they can all complete at the end.
+                let pending_bytes = calls.pending.len() as u64 * OBJECT_BYTES_MAX;
+                let paced_s = limit.borrow().map_or(0, |limit| pending_bytes / limit.get());
+                let allowed = settings.directory_timeout + Duration::from_secs(paced_s);
+                if is_directory && calls.stalled_for() > allowed {
                     return Ending::Stalled(allowed);
                 }
             }

@@ -191,7 +191,7 @@ impl Target {
         };
         let exit = process.kill().await;
         let error = self.record_ending(ending, &exit, started_at);
-        for Pending { caller, read } in process.take_pending() {
+        for Pending { caller, read, .. } in process.take_pending() {
             let has_bug = settings.bugs.contains(Bug::TransferCrashIsMissing);
             caller.finish(Err(match read {
                 Some(name) if has_bug => BackupError::Missing(name),

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use ashlar_backup::{BackupError, Bucket as _, Location, Lookup, OBJECT_BYTES_MAX};
+use futures_util::future::join_all;
 use rustix::process::{getppid, test_kill_process};
 use tempfile::TempDir;
 
@@ -206,6 +207,19 @@ async fn stopped_process_and_hung_directory_fail_their_calls() {
     for target in [stopped, hung] {
         assert_eq!(target.wait_for_exit().await, TransferCounts { hangs: 1, ..TransferCounts::default() });
     }
+}
+
+#[tokio::test]
+async fn directory_whose_writes_hang_is_not_kept_alive_by_reads() {
+    // Completes the calls 10 to 29, one every half second.
+    let script = format!("for id in $(seq 10 29); do sleep 0.5; sed s/:10,/:$id,/ frame; done; {STAY_ALIVE}");
+    let target = Scripted::new(&script, Message::Reply { id: 10, result: Ok(()) }.into()).await;
+    let bucket = target.bucket();
+    let reads = join_all((1..30).map(|_| bucket.get("object")));
+    let (written, reads) = tokio::join!(bucket.put("object", Vec::new()), reads);
+    assert!(written.is_err_and(|error| error.to_string().contains("directory did not respond")));
+    let completed = reads.iter().flatten().count();
+    assert!((1..20).contains(&completed), "{completed}");
 }
 
 #[tokio::test]
