@@ -20,7 +20,7 @@ use ashlar_control::command::IntegrityChange;
 use ashlar_control::health::{Condition, Kind, Object, Severity};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{Segment, State, Volume};
+use ashlar_control::state::{Replica, Segment, State, Volume};
 use ashlar_sim::Random;
 use ashlar_sim::value::Value;
 use uuid::Uuid;
@@ -199,6 +199,16 @@ impl Operator {
     }
 }
 
+/// Returns the replicas of a segment that a recovery accepts.
+pub(crate) fn complete_replicas<'a>(
+    volume: &'a Volume,
+    segment: &'a Segment,
+) -> impl Iterator<Item = &'a Replica> {
+    let all = segment.replicas.iter();
+    all.filter(move |(id, replica)| !replica.is_blank && !volume.would_expose_partial(segment, **id))
+        .map(|(_, replica)| replica)
+}
+
 /// Returns a node with a complete stale replica of each stranded segment. The snapshot model cannot follow a recovery,
 /// so a volume with snapshots or ancestors has none.
 fn find_stale_source(
@@ -211,8 +221,8 @@ fn find_stale_source(
         return None;
     }
     let has_replica = |node: &NodeId, segment: &Segment| {
-        let mut complete = segment.replicas.values().filter(|replica| !replica.is_blank);
-        complete.any(|replica| !dead.contains(&replica.pool) && state.node_of(replica.pool) == Some(*node))
+        complete_replicas(volume, segment)
+            .any(|replica| !dead.contains(&replica.pool) && state.node_of(replica.pool) == Some(*node))
     };
     state.nodes.keys().copied().find(|node| stranded.iter().all(|segment| has_replica(node, segment)))
 }

@@ -27,6 +27,7 @@ use crate::cluster::Machine;
 use crate::harness::Harness;
 use crate::host;
 use crate::operator::Operator;
+use crate::remedies::complete_replicas;
 use crate::rpc::{run_in, timeout, wait_until};
 use crate::snapshot_operations::RECORDS_MAX;
 
@@ -121,8 +122,7 @@ impl Operator {
         let stranded =
             Vec::from_iter(volume.segments.iter().filter(|segment| depends_on(&state, segment, last)));
         let has_replica = |segment: &&Segment| {
-            let mut complete = segment.replicas.values().filter(|replica| !replica.is_blank);
-            complete.any(|replica| state.node_of(replica.pool) == Some(from))
+            complete_replicas(volume, segment).any(|replica| state.node_of(replica.pool) == Some(from))
         };
         if stranded.is_empty() || !stranded.iter().all(has_replica) {
             return;

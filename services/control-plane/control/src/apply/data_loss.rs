@@ -6,7 +6,8 @@
 //! - If usable in-sync replicas are waiting for absent ones (R31), those leave the in-sync set. Only unflushed writes
 //!   can be lost.
 //! - Otherwise a stale replica becomes authoritative. All others are discarded, because their history diverges from the
-//!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37).
+//!   new one (R5). So are the snapshots that the stale replica has missed (CONTROL C37). A replica that has only a part
+//!   of a finished import, restore or revert is refused, because the volume has never had its contents.
 //!
 //! After a rollback (R33), the last case applies to every segment with a newer replica, whichever side is chosen.
 
@@ -15,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::{self, add_tombstone};
-use super::{Rejection, alterations, family, reverts, snapshots};
+use super::{Rejection, alterations, family, population, reverts, snapshots};
 use crate::ids::{Layer, NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
-use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, VolumeChange};
+use crate::state::{Integrity, Replica, ReplicaChange, Segment, Standing, State, Volume, VolumeChange};
 
 enum Recovery {
     Unneeded,
@@ -28,11 +29,17 @@ enum Recovery {
 /// What a recovery gives up.
 #[derive(Default)]
 struct Losses {
-    /// The pool of each replica that has left its in-sync set.
-    evicted: Vec<PoolId>,
+    evicted: Vec<EvictedReplica>,
     discarded: Vec<DiscardedReplica>,
     /// The first layer that each newly authoritative replica has missed.
     missed: BTreeSet<Layer>,
+}
+
+/// A replica that has left its in-sync set.
+struct EvictedReplica {
+    segment: SegmentId,
+    pool: PoolId,
+    id: ReplicaId,
 }
 
 struct DiscardedReplica {
@@ -62,13 +69,17 @@ fn is_rolled_back(state: &State, segment: &Segment, integrity: &Integrity, from:
     })
 }
 
-/// Removes the unusable replicas from the in-sync set, and returns their pools.
-fn evict_unusable(segment: &mut Segment, is_usable: impl Fn(&Replica) -> bool) -> Vec<PoolId> {
+/// Removes the unusable replicas from the in-sync set, and returns them.
+fn evict_unusable(
+    segment_id: SegmentId,
+    segment: &mut Segment,
+    is_usable: impl Fn(&Replica) -> bool,
+) -> Vec<EvictedReplica> {
     let mut evicted = Vec::new();
-    for replica in segment.replicas.values_mut().filter(|replica| !is_usable(replica)) {
+    for (id, replica) in segment.replicas.iter_mut().filter(|(_, replica)| !is_usable(replica)) {
         if replica.in_sync.take().is_some() {
             replica.is_blank = false;
-            evicted.push(replica.pool);
+            evicted.push(EvictedReplica { segment: segment_id, pool: replica.pool, id: *id });
         }
     }
     evicted
@@ -77,18 +88,28 @@ fn evict_unusable(segment: &mut Segment, is_usable: impl Fn(&Replica) -> bool) -
 /// Returns the complete, usable replica on node `from` that becomes authoritative. A newer one is preferred.
 fn select_replica(
     state: &State,
-    segment: &Segment,
-    integrity: &Integrity,
+    volume: &Volume,
+    index: usize,
     from: NodeId,
     is_usable: impl Fn(&Replica) -> bool,
-) -> Option<(ReplicaId, Replica)> {
+) -> Result<(ReplicaId, Replica), Rejection> {
+    let segment = &volume.segments[index];
+    let name = state.node_name(from);
     let candidates = segment.replicas.iter().filter(|(_, replica)| {
         (!replica.is_blank || replica.in_sync.is_some())
             && state.node_of(replica.pool) == Some(from)
             && is_usable(replica)
     });
-    let (id, replica) = candidates.min_by_key(|(_, replica)| !integrity.is_newer(replica))?;
-    Some((*id, *replica))
+    let is_partial = |id: &ReplicaId| volume.would_expose_partial(segment, *id);
+    match candidates.min_by_key(|(id, replica)| (is_partial(id), !volume.integrity.is_newer(replica))) {
+        None => Err(Rejection::Invalid(format!("node {name} has no complete replica of segment {index}"))),
+        Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
+            "the replica of segment {index} on node {name} has missed a part of an import, restore or revert; bring \
+             back another replica, restore or import the volume again, or revert it to an earlier snapshot and then \
+             repeat the recovery"
+        ))),
+        Some((id, replica)) => Ok((*id, *replica)),
+    }
 }
 
 /// Recovers a volume without the `lost` nodes and the `failed` pools. Stale replicas are taken from node `from`.
@@ -100,7 +121,8 @@ pub(super) fn accept(
     lost: &BTreeSet<NodeId>,
     failed: &BTreeSet<PoolId>,
 ) -> Result<(), Rejection> {
-    let mut volume = records::find(state, id)?.clone();
+    let before = records::find(state, id)?.clone();
+    let mut volume = before.clone();
     if volume.primary_epoch != epoch {
         return Err(Rejection::StaleEpoch { epoch: volume.primary_epoch.0.into() });
     }
@@ -115,6 +137,7 @@ pub(super) fn accept(
     };
     let mut losses = Losses::default();
     for index in 0..volume.segments.len() {
+        let segment_id = SegmentId { volume: id, index: index as u32 };
         let bytes = volume.segment_space(index as u64);
         let Some(segment) = volume.segments.get_mut(index) else { continue };
         let recovery = if is_rolled_back(state, segment, &volume.integrity, from) {
@@ -124,21 +147,15 @@ pub(super) fn accept(
         };
         match recovery {
             Recovery::Unneeded => continue,
-            Recovery::StopWaiting => losses.evicted.extend(evict_unusable(segment, is_usable)),
+            Recovery::StopWaiting => losses.evicted.extend(evict_unusable(segment_id, segment, is_usable)),
             Recovery::UseStaleReplica => {
-                let Some((kept, replica)) =
-                    select_replica(state, segment, &volume.integrity, from, is_usable)
-                else {
-                    return Err(Rejection::Invalid(format!(
-                        "node {name} has no complete replica of segment {index}"
-                    )));
-                };
-                let segment_id = SegmentId { volume: id, index: index as u32 };
+                let (kept, replica) = select_replica(state, &before, index, from, is_usable)?;
                 family::check_recovery(state, segment_id, replica.pool)?;
                 if let Some(first) = std::mem::take(&mut segment.history.missed).remove(&kept) {
                     segment.history.written_since.take_if(|layer| *layer >= first);
                     losses.missed.insert(first);
                 }
+                segment.history.partial.clear();
                 let others = segment.replicas.iter().filter(|(other, _)| **other != kept);
                 losses.discarded.extend(others.map(|(other, replica)| DiscardedReplica {
                     segment: segment_id,
@@ -189,8 +206,9 @@ pub(super) fn accept(
 /// Records the events and tombstones of a recovered volume, and removes what depended on the lost data.
 fn apply_losses(state: &mut State, id: VolumeId, losses: Losses) {
     let Losses { mut evicted, discarded, mut missed } = losses;
-    evicted.sort();
-    for pool in evicted {
+    evicted.sort_by_key(|replica| replica.pool);
+    for EvictedReplica { segment, pool, id: replica } in evicted {
+        population::on_out_of_sync(state, segment, replica);
         state.record_possible_write_loss(id);
         state.record_replica_event(id, pool, ReplicaChange::OutOfSync);
     }

@@ -4,7 +4,7 @@ use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::records::invalid;
 use super::{Rejection, backups, records, reverts, snapshots};
-use crate::ids::VolumeId;
+use crate::ids::{ReplicaId, SegmentId, VolumeId};
 use crate::state::{
     AbortCause, Format, Population, Restore, RestoreGoal, SnapshotRef, State, Volume, VolumeChange,
 };
@@ -32,7 +32,31 @@ pub(super) fn start(state: &mut State, id: VolumeId, population: &Population) ->
         return invalid(format!("volume {} is not new", volume.name));
     }
     volume.history.population = Some(population.clone());
+    // A volume can be created while one of its pools is offline.
+    let mut absent = Vec::new();
+    for (index, segment) in (0..).zip(&volume.segments) {
+        let stale = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_none());
+        absent.extend(stale.map(|(replica, _)| (SegmentId { volume: id, index }, *replica)));
+    }
+    for (segment, replica) in absent {
+        on_out_of_sync(state, segment, replica);
+    }
     Ok(())
+}
+
+/// Records that a replica misses the rest of the import, restore or revert that is in progress, if there is one.
+pub(super) fn on_out_of_sync(state: &mut State, id: SegmentId, replica: ReplicaId) {
+    let is_rewritten =
+        |volume: &Volume| volume.history.population.is_some() || volume.history.reverting.is_some();
+    // Version 0.4 cannot read the mark.
+    if !state.feature_level.allows_io() || !state.volumes.get(&id.volume).is_some_and(is_rewritten) {
+        return;
+    }
+    let Some(volume) = state.volumes.get_mut(&id.volume) else { return };
+    let Some(segment) = volume.segments.get_mut(id.index as usize) else { return };
+    let replicas = &segment.replicas;
+    segment.history.partial.retain(|other| replicas.contains_key(other));
+    segment.history.partial.insert(replica);
 }
 
 /// Returns a volume that is being populated in a primary epoch.

@@ -6,7 +6,7 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::batches::apply_batch;
 use super::records::{self, CapacityDemand, add_tombstone};
-use super::{Outcome, Rejection, family, paths, snapshots};
+use super::{Outcome, Rejection, family, paths, population, snapshots};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -178,9 +178,13 @@ fn change_in_sync(
     segment.replicas.insert(request.replica, Replica { in_sync: request.joins, is_blank, ..replica });
     if request.joins.is_some() {
         segment.history.missed.remove(&request.replica);
+        segment.history.partial.remove(&request.replica);
     }
     segment.membership_epoch.advance();
     let epoch = segment.membership_epoch;
+    if leaves {
+        population::on_out_of_sync(state, id, request.replica);
+    }
     match (replica.in_sync, request.joins) {
         (None, Some(_)) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::InSync),
         (Some(_), None) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::OutOfSync),

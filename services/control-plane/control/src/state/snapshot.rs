@@ -245,6 +245,9 @@ pub struct SegmentHistory {
     /// The first snapshot that each out-of-sync replica has missed. It has the earlier ones, unless it is blank.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub missed: BTreeMap<ReplicaId, Layer>,
+    /// The out-of-sync replicas that have only a part of an import, restore or revert (PROTOCOL R32).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub partial: BTreeSet<ReplicaId>,
 }
 
 impl Snapshot {

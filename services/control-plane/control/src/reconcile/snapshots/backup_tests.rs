@@ -5,7 +5,7 @@ use super::thin_tests::{cluster, pool, reports};
 use crate::apply::SnapshotError;
 use crate::command::{BackupChange, IntegrityChange, SeriesChange, SnapshotChange};
 use crate::fixture::{SEGMENT_BYTES, id, view};
-use crate::ids::{Layer, PoolId, SeriesId, SnapshotId, VolumeId};
+use crate::ids::{Layer, NodeId, PoolId, SegmentId, SeriesId, SnapshotId, VolumeId};
 use crate::report::{Reports, SharedSpace};
 use crate::state::{
     BackupTarget, Chain, JobFailure, Population, Restore, RestoreGoal, RunLink, Series, SeriesJob, SeriesKey,
@@ -245,6 +245,74 @@ fn recovery_from_a_rollback_keeps_the_snapshots_before_a_restore_in_place() {
     };
     model.apply(recover).expect("recover volume");
     assert_eq!(model.state.volumes[&volume].history.listed().count(), 2);
+}
+
+/// Returns a cluster with a mirrored volume, and the pool of the replica that is not on its primary.
+fn mirror() -> (Model, VolumeId, PoolId) {
+    let mut model = Model::thin(&[100, 100]);
+    let volume = model.create(1, 2).expect("create volume");
+    model.fail_over();
+    let primary = model.proposer(volume).expect("the volume has a primary").primary.node;
+    let other =
+        model.state.pools.keys().copied().find(|pool| pool.0 != primary.0).expect("there are two pools");
+    (model, volume, other)
+}
+
+fn recover_from(model: &mut Model, volume: VolumeId, pool: PoolId) -> Result<(), Rejection> {
+    let from = NodeId(pool.0);
+    let epoch = model.state.volumes[&volume].primary_epoch;
+    let lost = model.state.nodes.keys().copied().filter(|node| *node != from).collect();
+    model.apply(Command::AcceptDataLoss { volume, epoch, from, lost, failed_pools: [].into() })
+}
+
+fn expect_refusal(model: &mut Model, volume: VolumeId, pool: PoolId) {
+    let refused = recover_from(model, volume, pool);
+    assert!(
+        matches!(&refused, Err(Rejection::Invalid(text)) if text.contains("has missed a part")),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_restore_or_import() {
+    for population in [Population::Import, Population::Restore(Box::new(restore()))] {
+        let (mut model, volume, stale) = mirror();
+        let segment = SegmentId { volume, index: 0 };
+        model.state.volumes.get_mut(&volume).expect("the volume exists").history.population =
+            Some(population);
+        model.set_in_sync(segment, stale, false).expect("remove replica");
+        let epoch = model.state.volumes[&volume].primary_epoch;
+        change(&mut model, BackupChange::FinishPopulation { volume, epoch }).expect("finish population");
+        expect_refusal(&mut model, volume, stale);
+        for joins in [true, false] {
+            model.set_in_sync(segment, stale, joins).expect("change in-sync set");
+        }
+        recover_from(&mut model, volume, stale).expect("recover from a replica that has been resynced");
+    }
+}
+
+#[test]
+fn recovery_refuses_a_replica_that_has_missed_the_end_of_a_revert_until_that_is_repeated() {
+    let (mut model, volume, stale) = mirror();
+    let finish_revert = |model: &mut Model| {
+        while let Some(revert) = model.state.volumes[&volume].history.reverting {
+            let proposer = model.proposer(volume).expect("the volume has a primary");
+            model
+                .change(SnapshotChange::AdvanceRevert { proposer, completed: revert.stage })
+                .expect("advance revert");
+        }
+    };
+    let earlier = model.snapshot(volume);
+    model.revert(earlier).expect("start revert");
+    model.set_in_sync(SegmentId { volume, index: 0 }, stale, false).expect("remove replica");
+    finish_revert(&mut model);
+    expect_refusal(&mut model, volume, stale);
+    let missed = model.snapshot(volume);
+    model.revert(missed).expect("start revert");
+    expect_refusal(&mut model, volume, stale);
+    model.revert(earlier).expect("replace revert");
+    recover_from(&mut model, volume, stale).expect("recover volume");
+    assert!(model.state.volumes[&volume].history.reverting.is_some());
 }
 
 /// Loses a block in the oldest layer, and requests its acceptance.

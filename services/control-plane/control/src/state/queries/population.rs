@@ -1,7 +1,7 @@
 //! Whether the initial contents of a volume are complete (BACKUP B8).
 
-use crate::ids::SnapshotId;
-use crate::state::{History, Population, Rejection, Restore, Volume};
+use crate::ids::{ReplicaId, SnapshotId};
+use crate::state::{History, Population, Rejection, Restore, Segment, Volume};
 
 impl History {
     /// Returns the restore that is in progress, or the standby.
@@ -24,6 +24,17 @@ impl History {
 }
 
 impl Volume {
+    /// Returns whether a recovery from a stale replica would expose a part of an import, restore or revert. One that is
+    /// still in progress starts over or fails instead, but a revert can do so only if the replica has its snapshot.
+    pub fn would_expose_partial(&self, segment: &Segment, replica: ReplicaId) -> bool {
+        let first_missed = segment.history.missed.get(&replica);
+        let repeats_revert = self
+            .history
+            .reverting
+            .is_some_and(|revert| first_missed.is_none_or(|first| revert.layer < *first));
+        segment.history.partial.contains(&replica) && self.history.population.is_none() && !repeats_revert
+    }
+
     /// Checks that the volume has all its initial contents.
     ///
     /// # Errors
