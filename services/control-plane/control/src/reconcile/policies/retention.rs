@@ -6,7 +6,11 @@
 //! - the member's runs, so that a damaged backup stays for as long as a good one would;
 //! - those that are not damaged, so that a damaged backup displaces no good one;
 //! - those that are good for every member, so that a group can always be restored to one moment.
+//!
+//! A volume that has left the group still counts for the third list while it has its backup. The backups of a deleted
+//! volume never expire, so each member also keeps the newest run that it can be restored from together with one.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
@@ -38,6 +42,41 @@ struct Item {
     number: Option<u64>,
 }
 
+/// The good backups of one run, including those of volumes that have left its group.
+#[derive(Debug, Default)]
+struct StoredRun {
+    good_count: u32,
+    has_deleted_volume: bool,
+}
+
+/// The runs of all groups, by target and snapshot. They are collected only if the members of some group lack a part.
+struct StoredRuns<'a> {
+    state: &'a State,
+    runs: OnceCell<BTreeMap<&'a String, BTreeMap<SnapshotId, StoredRun>>>,
+}
+
+impl<'a> StoredRuns<'a> {
+    fn collect(&self) -> BTreeMap<&'a String, BTreeMap<SnapshotId, StoredRun>> {
+        let state = self.state;
+        let mut runs = BTreeMap::<_, BTreeMap<_, StoredRun>>::new();
+        for (key, series) in &state.backups.series {
+            for (_, backup) in state.backups.intact_of(series).filter(|(_, backup)| backup.group_size > 1) {
+                let run = runs.entry(&key.target).or_default().entry(backup.snapshot.snapshot).or_default();
+                run.good_count += 1;
+                run.has_deleted_volume |= state.visible_volume(key.volume).is_none();
+            }
+        }
+        runs
+    }
+
+    /// Returns the run of an item if the target has a good backup of it for all volumes that were in its group.
+    fn find_whole(&self, policy: &Policy, item: &Item) -> Option<&StoredRun> {
+        let target = policy.target.as_ref()?;
+        let run = self.runs.get_or_init(|| self.collect()).get(target)?.get(&item.run)?;
+        (run.good_count >= item.group_size).then_some(run)
+    }
+}
+
 /// Finds what has expired. It looks only at the volumes that have changed, or that still had something to delete.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
@@ -62,6 +101,7 @@ impl Expiry {
                 }));
             }
         }
+        let stored = StoredRuns { state, runs: OnceCell::new() };
         let mut commands = Vec::new();
         let mut examined = 0;
         let start = self.next.min(groups.len());
@@ -82,7 +122,7 @@ impl Expiry {
                 self.unfinished.insert(key);
                 continue;
             }
-            let runs = expired(state, group);
+            let runs = expired(state, group, &stored);
             if !runs.is_empty() {
                 self.unfinished.insert(key);
             }
@@ -151,7 +191,11 @@ fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone)
 }
 
 /// Returns the parts of each run that a group no longer keeps.
-fn expired(state: &State, group: &Group<'_>) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item)>> {
+fn expired(
+    state: &State,
+    group: &Group<'_>,
+    stored: &StoredRuns<'_>,
+) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item)>> {
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     // Health reports a zone that this version does not know.
     let Ok(zone) = calendar::zone(&group.policy.time_zone) else { return runs };
@@ -160,8 +204,15 @@ fn expired(state: &State, group: &Group<'_>) -> BTreeMap<SnapshotId, Vec<(Volume
     for item in lists.iter().flatten().filter(|item| item.is_good) {
         *good_counts.entry(item.run).or_default() += 1;
     }
+    let has_all_parts = |item: &Item| good_counts.get(&item.run) == Some(&item.group_size);
     let is_whole = |item: &&Item| {
-        good_counts.get(&item.run) == Some(&item.group_size) || state.has_bug(Bug::RetainPartialGroupAsWhole)
+        has_all_parts(item)
+            || stored.find_whole(group.policy, item).is_some()
+            || state.has_bug(Bug::RetainPartialGroupAsWhole)
+    };
+    let has_deleted_volume = |item: &&Item| {
+        !has_all_parts(item)
+            && stored.find_whole(group.policy, item).is_some_and(|run| run.has_deleted_volume)
     };
     let retention = group.policy.retention;
     let mut keep = BTreeSet::new();
@@ -169,6 +220,7 @@ fn expired(state: &State, group: &Group<'_>) -> BTreeMap<SnapshotId, Vec<(Volume
         keep.extend(kept(retention, list.iter().rev()));
         keep.extend(kept(retention, list.iter().rev().filter(|item| item.is_good)));
         keep.extend(kept(retention, list.iter().rev().filter(is_whole)));
+        keep.extend(list.iter().rfind(has_deleted_volume).map(|item| item.run));
     }
     for (member, list) in group.members.iter().zip(lists) {
         for item in list.into_iter().filter(|item| !keep.contains(&item.run)) {

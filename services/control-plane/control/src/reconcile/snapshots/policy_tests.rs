@@ -254,6 +254,39 @@ fn group_keeps_a_run_that_is_complete_for_all_members() {
     assert_eq!([data, log].map(|volume| model.backups(volume)), [[3], [3]]);
 }
 
+/// Returns a group whose first run is common, while only the first member has the second.
+fn group_with_torn_run() -> (Model, [VolumeId; 2]) {
+    let (mut model, [data, log]) = cluster();
+    model.label(data, &[("app", "shop")]);
+    model.label(log, &[("app", "shop")]);
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.run(8, &[data, log]);
+    model.run(6, &[data]);
+    model.change_series(log, SeriesChange::Delete { number: 2 });
+    (model, [data, log])
+}
+
+#[test]
+fn last_run_in_common_with_a_deleted_member_stays_as_long_as_its_backup() {
+    let (mut model, [data, log]) = group_with_torn_run();
+    model.execute(&Request::DeleteVolume { volume: log }).expect("delete volume");
+    model.run(12, &[data]);
+    assert_eq!([data, log].map(|volume| model.backups(volume)), [vec![1, 4], vec![1]]);
+    model.change_series(log, SeriesChange::Delete { number: 1 });
+    model.run(6, &[data]);
+    assert_eq!(model.backups(data), [5]);
+}
+
+#[test]
+fn run_in_common_with_a_former_member_stays_until_a_whole_one_replaces_it() {
+    let (mut model, [data, log]) = group_with_torn_run();
+    model.label(log, &[("policies", "none")]);
+    model.run(2, &[]);
+    assert_eq!(model.backups(data), [1, 2]);
+    model.run(4, &[data]);
+    assert_eq!(model.backups(data), [3]);
+}
+
 #[test]
 fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
     let (mut model, [data, log, copy]) = cluster();
@@ -294,13 +327,7 @@ fn restore_of_one_member_holds_the_run_of_its_group_and_is_skipped() {
 
 #[test]
 fn group_keeps_its_common_run_while_a_member_is_being_restored() {
-    let (mut model, [data, log]) = cluster();
-    model.label(data, &[("app", "shop")]);
-    model.label(log, &[("app", "shop")]);
-    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
-    model.run(8, &[data, log]);
-    model.run(6, &[data]);
-    model.change_series(log, SeriesChange::Delete { number: 2 });
+    let (mut model, [data, log]) = group_with_torn_run();
     let series = model.state.backups.series[&key(log)].id;
     let restore = serde_json::json!({
         "target": TARGET, "source": "log", "series": series, "applied_bytes": 0, "is_blank": false,
