@@ -4,13 +4,14 @@
 //! recovery has lost, until that is added again or an operator dismisses it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use ashlar_io::Bug;
 use imbl::ordmap::DiffItem;
 
-use super::{Rejection, records};
+use super::{Rejection, policies, records};
 use crate::ids::VolumeId;
-use crate::state::State;
+use crate::state::{Policy, PolicyScope, State, Volume};
 
 /// Updates the notes that a command may have outdated.
 pub(super) fn update(before: &State, state: &mut State) {
@@ -46,14 +47,39 @@ fn refresh(state: &mut State, id: VolumeId) {
     }
 }
 
-/// Accepts that the backups of a volume, or of all volumes, have stopped.
+/// Accepts that the backups of a volume, or of all volumes, have stopped, and deletes their schedules for lost targets.
+/// Fails while a shared policy for such a target covers one, because its backups would still be failing.
 pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(), Rejection> {
-    if let Some(id) = volume {
-        records::visible(state, id)?;
-    }
-    let selected = state.volumes.keys().copied().filter(|id| volume.is_none_or(|only| only == *id));
-    for id in Vec::from_iter(selected.filter(|id| !state.lost_backup_targets(*id).is_empty())) {
-        refresh(state, id);
+    let selected = match volume {
+        Some(id) => vec![id],
+        None => {
+            Vec::from_iter(state.volumes.iter().filter(|(_, volume)| !volume.is_hidden()).map(|(id, _)| *id))
+        }
+    };
+    for id in selected {
+        // The deletion of a schedule can hand the volume over to a shared policy.
+        while let Some(policy) = stopped_policy(state, records::visible(state, id)?) {
+            if policy.scope != PolicyScope::Own {
+                return Err(Rejection::InUse(format!(
+                    "policy {0} for a lost target covers volume {1}; first run `ashlar policy delete {0}`, or change \
+                     its target or the volumes that it selects",
+                    policy.name,
+                    state.volume_name(id)
+                )));
+            }
+            policies::set_schedule(state, id, &policy.name, policy.target.as_deref(), None)?;
+            policies::assign(state, [id]);
+        }
+        if !state.lost_backup_targets(id).is_empty() {
+            refresh(state, id);
+        }
     }
     Ok(())
+}
+
+/// Returns a policy of a volume whose target does not exist.
+fn stopped_policy(state: &State, volume: &Volume) -> Option<Arc<Policy>> {
+    let is_lost = |target: &String| !state.backups.targets.contains_key(target);
+    let mut all = volume.history.policies.iter().map(|assignment| &assignment.policy);
+    all.find(|policy| policy.target.as_ref().is_some_and(is_lost)).cloned()
 }

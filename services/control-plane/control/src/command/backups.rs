@@ -113,7 +113,7 @@ pub enum BackupChange {
         /// The primary epoch in which it was flushed.
         epoch: PrimaryEpoch,
     },
-    /// Accepts that backups have stopped since a recovery of the control plane.
+    /// Accepts that backups have stopped since a recovery of the control plane, and deletes schedules for lost targets.
     DismissStopped {
         /// `None` selects all volumes.
         volume: Option<VolumeId>,

@@ -7,7 +7,7 @@ use crate::calendar::Calendar;
 use crate::ids::VolumeId;
 use crate::reconcile::policies::Policies;
 use crate::reconcile::runner::Reconciler;
-use crate::state::{Assignment, State, Volume};
+use crate::state::{Assignment, PolicyScope, State, Volume};
 
 const RETRY_REMEDY: &str = "remove the cause; the run is retried automatically";
 
@@ -27,7 +27,14 @@ pub fn policy_condition<'a>(
     let object = Object::Volume(id);
     if let Some(obstacle) = policy.target.as_ref().and_then(|target| state.backup_obstacle(volume, target)) {
         let cause = format!("{} cannot back it up: {obstacle}", policy.title());
-        return Some(Kind::BackupFailing.on(object, cause, "remove the cause, or change the policy"));
+        let is_lost =
+            policy.target.as_ref().is_some_and(|target| !state.backups.targets.contains_key(target));
+        let remedy = if is_lost && policy.scope == PolicyScope::Own {
+            format!("remove the cause, or delete the schedule with `ashlar backup dismiss {}`", volume.name)
+        } else {
+            format!("remove the cause, or change or delete {}", policy.title())
+        };
+        return Some(Kind::BackupFailing.on(object, cause, remedy));
     }
     let kind = if policy.target.is_some() { Kind::BackupOverdue } else { Kind::SnapshotOverdue };
     let runs = match calendar.runs(policy, id, volume) {

@@ -397,6 +397,34 @@ fn recovered_schedule_cannot_join_the_group_of_a_policy_with_its_name() {
 }
 
 #[test]
+fn dismissal_deletes_schedules_for_lost_targets_and_names_a_shared_policy() {
+    let (mut model, [volume, other]) = cluster();
+    let mut empty = State::new(id(0));
+    empty.pools = model.state.pools.clone();
+    empty.feature_level = model.state.feature_level;
+    model.set_policy(minutely("all", Some(TARGET), PolicyScope::Default));
+    model.schedule_backups(volume, "mine");
+    model.schedule_snapshots(volume, "often");
+    model.run(8, &[volume, other]);
+    let records = model.state.clone();
+    model.restore(&empty, |_| records.clone());
+    assert_eq!(model.state.lost_backup_targets(volume), [TARGET]);
+    let dismiss = || BackupChange::DismissStopped { volume: Some(volume) };
+    let refused = model.change_backups(dismiss());
+    assert!(
+        matches!(&refused, Err(Rejection::InUse(text)) if text.contains("policy delete all")),
+        "{refused:?}"
+    );
+    model.change_policies(PolicyChange::Delete { name: "all".to_owned() }).expect("delete policy");
+    assert_eq!(model.condition(volume).map(|condition| condition.kind), Some(Kind::BackupFailing));
+    model.change_backups(dismiss()).expect("dismiss backups");
+    assert_eq!(model.policies_of(volume), ["schedule often"]);
+    assert_eq!(model.condition(volume), None);
+    assert!(model.state.lost_backup_targets(volume).is_empty());
+    assert_eq!(model.state.lost_backup_targets(other), [TARGET]);
+}
+
+#[test]
 fn schedules_of_version_0_4_become_policies() {
     let (mut model, [volume]) = cluster();
     model.state.feature_level = FeatureLevel::OLDEST;
