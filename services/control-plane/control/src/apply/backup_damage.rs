@@ -46,7 +46,8 @@ pub(super) fn record(state: &State, series: &mut Series, number: u64, part: Dama
 pub(super) fn record_verified(state: &mut State, series: &Series, numbers: &[u64], time_ms: u64) {
     for number in numbers {
         if let Some(backup) = state.backups.complete.get_mut(&(series.id, *number)) {
-            backup.verified_ms = Some(time_ms);
+            // A long pass may end after a verification on request that began later.
+            backup.verified_ms = backup.verified_ms.max(Some(time_ms));
         }
     }
 }
@@ -65,6 +66,12 @@ pub(super) fn rewind(state: &mut State, to_ms: u64) {
             verification.first_ms = verification.first_ms.min(to_ms);
             verification.verified_ms = verification.verified_ms.map(|time_ms| time_ms.min(to_ms));
             verification.pass.take_if(|pass| pass.started_ms > to_ms);
+        }
+    }
+    let ahead = state.backups.complete.iter().filter(|(_, backup)| backup.verified_ms > Some(to_ms));
+    for key in Vec::from_iter(ahead.map(|(key, _)| *key)) {
+        if let Some(backup) = state.backups.complete.get_mut(&key) {
+            backup.verified_ms = Some(to_ms);
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::ids::{SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
     Grant, Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, Registration, Series,
-    SeriesKey, SnapshotRef, State,
+    SeriesKey, SnapshotRef, State, VolumeBackup,
 };
 
 /// Records the description of the volume if it has changed, and makes the next collection store it.
@@ -100,6 +100,28 @@ pub(super) fn adopt(state: &mut State, key: &SeriesKey, adopted: &AdoptedSeries)
         state.backups.complete.insert((id, *number), backup.clone());
     }
     state.backups.series.insert(key.clone(), series);
+    Ok(())
+}
+
+/// Completes the record of a backup whose manifest was damaged at its adoption, so that verification, retention and
+/// collection treat it like any other.
+pub(super) fn record_manifest(
+    state: &mut State,
+    series: &mut Series,
+    number: u64,
+    backup: &VolumeBackup,
+) -> Result<(), Rejection> {
+    let known = state.backups.complete.get_mut(&(series.id, number));
+    let Some(known) = known.filter(|known| known.upload.is_none()) else { return Ok(()) };
+    if backup.head().is_none_or(|head| head.attempt >= series.term) {
+        return invalid(format!(
+            "the manifest of backup {} is newer than the adoption of its series",
+            known.name
+        ));
+    }
+    *known = VolumeBackup { name: known.name.clone(), ..backup.clone() };
+    // Collections have spared all runs that it might have needed.
+    series.garbage_revision.advance();
     Ok(())
 }
 

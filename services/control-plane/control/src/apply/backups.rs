@@ -361,6 +361,9 @@ fn change_series(
         SeriesChange::MarkIntact { number } => {
             series.damaged.remove(number);
         }
+        SeriesChange::RecordManifest { number, backup } => {
+            backup_recovery::record_manifest(state, series, *number, backup)?
+        }
         SeriesChange::Describe => backup_recovery::describe(state, key, series),
         SeriesChange::SetBase { epoch, snapshot } => {
             backup_recovery::set_base(state, key, series, *epoch, *snapshot)?

@@ -230,6 +230,8 @@ pub enum SeriesChange {
         /// The backup.
         number: u64,
     },
+    /// Gives a backup that was adopted with a damaged manifest the contents of the repaired one.
+    RecordManifest { number: u64, backup: Box<VolumeBackup> },
     /// Records the volume's description if it has changed, so that the next collection stores it.
     Describe,
     /// Makes the next backup relative to the one that a recovered volume has been restored from.

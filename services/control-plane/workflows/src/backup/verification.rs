@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_backup::{Damage, Digest, Link, Repository, RunId, SeriesName};
+use ashlar_backup::{BackupName, Damage, Digest, Link, Manifest, Repository, RunId, SeriesName};
 use ashlar_control::command::SeriesChange;
 use ashlar_control::ids::{NodeId, SeriesId};
 use ashlar_control::state::{RunLink, Series, SeriesKey, State, Verification, VerificationPass};
@@ -19,6 +19,7 @@ use tonic::Status;
 use super::bandwidth::transferring_nodes;
 use super::catalog::{StoredBackup, stored_to_proto};
 use super::damage::{intact_backups, own_series};
+use super::recovery::adopted_backup;
 use super::{
     SeriesRef, check_not_deleted, job_failure, recorded_link, series_name, stored_link, target_status,
 };
@@ -182,19 +183,11 @@ impl<C: DataClient> Workflows<'_, C> {
         if damage.is_some() {
             check_not_deleted(&repository, &name).await?;
         }
-        let number = name.number;
         if let Some(series) = own_series(&state, &target, SeriesId(name.series.id)) {
             if let Some(damage) = &damage {
-                self.record_damage(&series, number, damage).await?;
+                self.record_damage(&series, name.number, damage).await?;
             } else if next.is_none() {
-                if series.find(&state)?.damaged.contains(&number) {
-                    self.change_series(&series, SeriesChange::MarkIntact { number }).await?;
-                }
-                let change = SeriesChange::RecordVerified { numbers: vec![number], time_ms: self.0.now_ms() };
-                // Version 0.4 could not apply it.
-                if state.feature_level.allows_io() {
-                    self.change_series(&series, change).await?;
-                }
+                self.record_intact(&state, &series, &name, &manifest).await?;
             }
         }
         if let Some(Damage { cause, .. }) = damage {
@@ -207,6 +200,30 @@ impl<C: DataClient> Workflows<'_, C> {
             verified_bytes: bytes,
             next_page_token: next.map(token).unwrap_or_default(),
         })
+    }
+
+    /// Records that all objects of a backup have just been verified.
+    async fn record_intact(
+        &self,
+        state: &State,
+        series: &SeriesRef,
+        name: &BackupName,
+        manifest: &Manifest,
+    ) -> Result<(), Status> {
+        let number = name.number;
+        if state.backups.complete.get(&(series.id, number)).is_some_and(|backup| backup.head().is_none()) {
+            let backup = Box::new(adopted_backup(series.key.volume, name.clone(), Some(manifest.clone())));
+            self.change_series(series, SeriesChange::RecordManifest { number, backup }).await?;
+        }
+        if series.find(state)?.damaged.contains(&number) {
+            self.change_series(series, SeriesChange::MarkIntact { number }).await?;
+        }
+        // Version 0.4 could not apply the command.
+        if !state.feature_level.allows_io() {
+            return Ok(());
+        }
+        let change = SeriesChange::RecordVerified { numbers: vec![number], time_ms: self.0.now_ms() };
+        self.change_series(series, change).await
     }
 
     async fn set_verification(&self, series: &SeriesRef, verification: Verification) -> Result<(), Status> {
@@ -268,7 +285,6 @@ impl<C: DataClient> Workflows<'_, C> {
             new.pass = next.map(|next| VerificationPass { next, ..*pass });
         }
         if new.pass.is_none() {
-            // A backup whose manifest was repaired after an adoption has no head, so the pass has not read it.
             let intact = heads(&state, current).map(|head| head.number);
             let numbers = intact.filter(|number| *number <= pass.newest).collect();
             self.change_series(series, SeriesChange::RecordVerified { numbers, time_ms: pass.started_ms })

@@ -7,8 +7,7 @@ use crate::command::{BackupChange, SeriesChange};
 use crate::fixture::{apply_ok, cluster, id};
 use crate::ids::SeriesId;
 use crate::state::{
-    ANY_HOST, BackupTarget, Chain, HostChange, KeyType, RunLink, Secret, Upload, VolumeBackup,
-    VolumeDescription,
+    ANY_HOST, BackupTarget, Chain, HostChange, KeyType, RunLink, Secret, Upload, VolumeDescription,
 };
 use crate::{Command, Entry, apply};
 
@@ -89,13 +88,27 @@ fn adopted_series_continues_far_above_its_former_owner() {
 }
 
 #[test]
-fn repaired_backup_without_a_head_makes_no_verification_due() {
+fn backup_without_a_head_makes_no_verification_due() {
     let mut state = new_cluster();
     adopt_as(&mut state, key(1, "a"), TERM).expect("adopt series");
     change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
     change_series(&mut state, SeriesChange::Delete { number: 1 });
     let series = &state.backups.series[&key(1, "a")];
     assert_eq!(state.backups.verify_interval_ms(&key(1, "a"), series), None, "the pass could never end");
+}
+
+#[test]
+fn repaired_manifest_brings_its_backup_into_the_verification() {
+    let mut state = new_cluster();
+    let adopted = AdoptedSeries { damaged: [1].into(), ..stored_series(TERM) };
+    let backup = Box::new(adopted.backups[&1].clone());
+    change(&mut state, BackupChange::Adopt { key: key(1, "a"), series: adopted }).expect("adopt series");
+    assert_eq!(state.backups.series[&key(1, "a")].damaged, [1, 2].into());
+    change_series(&mut state, SeriesChange::RecordManifest { number: 2, backup });
+    change_series(&mut state, SeriesChange::MarkIntact { number: 2 });
+    let series = &state.backups.series[&key(1, "a")];
+    assert_eq!(state.backups.complete[&(series.id, 2)].name, "second");
+    assert!(state.backups.verify_interval_ms(&key(1, "a"), series).is_some());
 }
 
 #[test]

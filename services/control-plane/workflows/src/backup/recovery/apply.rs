@@ -29,7 +29,12 @@ use crate::lookup::resource_id;
 /// More than any chain can hold. Sizes in a manifest may be forged, and later backups add to them.
 const CHAIN_BYTES_MAX: u64 = 1 << 56;
 
-fn adopted_backup(volume: VolumeId, name: BackupName, manifest: Option<Manifest>) -> VolumeBackup {
+/// Returns the record of a backup. Without its manifest, only its name is known.
+pub(in crate::backup) fn adopted_backup(
+    volume: VolumeId,
+    name: BackupName,
+    manifest: Option<Manifest>,
+) -> VolumeBackup {
     let unknown_snapshot = SnapshotRef { volume, snapshot: SnapshotId(Uuid::nil()) };
     let Some(manifest) = manifest else {
         return VolumeBackup {

@@ -28,6 +28,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_proto::v1::RecoveryNote;
 
+pub(super) use self::apply::adopted_backup;
+
 /// Number of series or manifests that are read at a time.
 const READS_MAX: usize = 32;
 
