@@ -17,12 +17,13 @@
 //! | `merge` | the newest contents of each block among several backups |
 //! | `replay` | reading a chain in passes of bounded size |
 //! | `damage` | finding lost objects through listings |
-//! | `salvage`, `lost_ranges` | restoring what is intact, and listing what is not |
+//! | `salvage`, `changes`, `lost_ranges` | restoring what is intact, and listing what is not |
 //! | `collection` | deleting what no backup needs |
 //! | `settings` | the settings of a volume, for its recovery |
 //! | `ownership` | adopting a series, and noticing that another cluster has |
 
 mod bucket;
+mod changes;
 mod chunk;
 mod collection;
 mod damage;

@@ -20,7 +20,7 @@ type Piece = (Range<u64>, Bytes);
 #[derive(Clone, Default)]
 struct Current {
     ranges: VecDeque<Piece>,
-    /// Whether the chunk is damaged. It then has one range, any block of which it may have changed.
+    /// Whether the chunk is damaged. It may then have changed any block of the ranges, which have no data.
     is_lost: bool,
 }
 
@@ -59,9 +59,10 @@ impl Merge {
         self.backups[backup] = Current { ranges: ranges.collect(), is_lost: false };
     }
 
-    /// Like [`Self::load`] for a damaged chunk, which hides all older data in the range that it covers.
-    pub(crate) fn load_lost(&mut self, backup: usize, covered: Range<u64>) {
-        self.backups[backup] = Current { ranges: VecDeque::from([(covered, Bytes::new())]), is_lost: true };
+    /// Like [`Self::load`] for a damaged chunk, which hides all older data in the ranges that it may have changed.
+    pub(crate) fn load_lost(&mut self, backup: usize, changed: Vec<Range<u64>>) {
+        let ranges = changed.into_iter().map(|range| (range, Bytes::new())).collect();
+        self.backups[backup] = Current { ranges, is_lost: true };
     }
 
     /// Returns the next range below `end`.

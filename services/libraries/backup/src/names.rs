@@ -8,6 +8,7 @@
 //! volumes/db.6f1c…/settings/5
 //! volumes/db.6f1c…/runs/3-0-3/index
 //! volumes/db.6f1c…/runs/3-0-3/0
+//! volumes/db.6f1c…/runs/3-1-4/changes
 //! ```
 
 use std::fmt;
@@ -93,6 +94,18 @@ impl SeriesName {
     pub(crate) fn run(&self, id: RunId) -> String {
         let RunId { chain, position, attempt } = id;
         format!("{}/{chain}-{position}-{attempt}", self.runs())
+    }
+
+    pub(crate) fn index(&self, run: RunId) -> String {
+        format!("{}/index", self.run(run))
+    }
+
+    pub(crate) fn changes(&self, run: RunId) -> String {
+        format!("{}/changes", self.run(run))
+    }
+
+    pub(crate) fn chunk(&self, id: ChunkId) -> String {
+        format!("{}/{}", self.run(id.run), id.number)
     }
 }
 

@@ -79,11 +79,18 @@ pub enum Destination {
     Written,
 }
 
+/// What is known of a chunk that is damaged, or whose index is.
+struct Loss {
+    damage: Damage,
+    /// The ranges that it may have changed.
+    changed: Vec<Range<u64>>,
+}
+
 /// A chunk that has been downloaded and verified.
 struct Download {
     backup: usize,
     covered: Range<u64>,
-    chunk: Result<Chunk, Damage>,
+    chunk: Result<Chunk, Loss>,
     /// The size of its object.
     stored_bytes: u64,
 }
@@ -250,10 +257,14 @@ impl<B: Bucket> Repository<B> {
             let (chunk, stored_bytes) = match chunk {
                 Ok((id, entry)) => match self.chunk(series, id, entry).await {
                     Ok((chunk, stored_bytes)) => (Ok(chunk), stored_bytes),
-                    Err(error) if skips_damage => (Err(Damage::from_error(&error).ok_or(error)?), 0),
+                    Err(error) if skips_damage => {
+                        let damage = Damage::from_error(&error).ok_or(error)?;
+                        let changed = self.changes_within(series, id.run, covered.clone()).await?;
+                        (Err(Loss { damage, changed }), 0)
+                    }
                     Err(error) => return Err(error),
                 },
-                Err(damage) => (Err(damage), 0),
+                Err(damage) => (Err(Loss { damage, changed: vec![covered.clone()] }), 0),
             };
             Ok((Download { backup, covered, chunk, stored_bytes }, permit))
         });
@@ -288,15 +299,15 @@ impl<B: Bucket> Repository<B> {
                 if first >= start {
                     stored_bytes += download.stored_bytes;
                 }
-                let Download { backup, covered, chunk, .. } = download;
+                let Download { backup, chunk, .. } = download;
                 let keeps_zeroes = !(destination == Destination::Blank && pass.is_full && backup == 0);
                 match chunk {
                     Ok(chunk) => merge.load(
                         backup,
                         chunk.into_ranges().filter(|(_, data)| keeps_zeroes || !data.is_empty()),
                     ),
-                    Err(found) => {
-                        merge.load_lost(backup, covered);
+                    Err(Loss { damage: found, changed }) => {
+                        merge.load_lost(backup, changed);
                         damage = damage.into_iter().chain([found]).min();
                     }
                 }

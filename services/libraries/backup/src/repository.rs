@@ -41,6 +41,8 @@ pub struct Repository<B> {
 pub struct StoredChunk {
     /// What the index of the run must list.
     pub entry: ChunkEntry,
+    /// Its ranges, for [`Repository::put_changes`].
+    pub ranges: Vec<Range<u64>>,
     /// The size of the volume data in the chunk, without zeroes.
     pub data_bytes: u64,
     /// The size of the object, after compression and encryption.
@@ -247,7 +249,7 @@ impl<B: Bucket> Repository<B> {
         run: RunId,
         index: &Index,
     ) -> Result<Link, BackupError> {
-        let name = format!("{}/index", series.run(run));
+        let name = series.index(run);
         let bytes = encode(index)?;
         let digest = Digest::of(self.key.as_ref(), &name, &bytes);
         self.bucket.put(&name, bytes).await?;
@@ -260,7 +262,7 @@ impl<B: Bucket> Repository<B> {
     }
 
     async fn read_index(&self, series: &SeriesName, link: &Link) -> Result<Index, BackupError> {
-        let name = format!("{}/index", series.run(link.run));
+        let name = series.index(link.run);
         let bytes = self.bucket.get(&name).await?;
         let index: Index = decode(&name, &bytes)?;
         let previous_position = index.previous.as_ref().map(|previous| previous.run.position);
@@ -278,7 +280,7 @@ impl<B: Bucket> Repository<B> {
         Range { start, end }: Range<u64>,
         build: impl FnOnce() -> Chunk + Send + 'static,
     ) -> Result<StoredChunk, BackupError> {
-        let name = format!("{}/{}", series.run(id.run), id.number);
+        let name = series.chunk(id);
         let key = self.key.clone();
         let path = name.clone();
         let encode_chunk = move || {
@@ -291,12 +293,18 @@ impl<B: Bucket> Repository<B> {
                 key.encrypt(&digest, &mut bytes).ok_or_else(|| failed("encryption failed".to_owned()))?;
             }
             let entry = ChunkEntry { start, end, bytes: chunk.encoded_bytes() as u32, digest };
-            Ok((entry, chunk.data_bytes(), bytes))
+            let ranges = chunk.0.iter().map(|(range, _)| range.clone()).collect();
+            let stored = StoredChunk {
+                entry,
+                ranges,
+                data_bytes: chunk.data_bytes(),
+                stored_bytes: bytes.len() as u64,
+            };
+            Ok((stored, bytes))
         };
-        let (entry, data_bytes, bytes) = self.bucket.compute(encode_chunk).await?;
-        let stored_bytes = bytes.len() as u64;
+        let (stored, bytes) = self.bucket.compute(encode_chunk).await?;
         self.bucket.put(&name, bytes).await?;
-        Ok(StoredChunk { entry, data_bytes, stored_bytes })
+        Ok(stored)
     }
 
     /// Returns a chunk and the size of its object.
@@ -315,7 +323,7 @@ impl<B: Bucket> Repository<B> {
         id: ChunkId,
         entry: ChunkEntry,
     ) -> Result<(Chunk, u64), BackupError> {
-        let name = format!("{}/{}", series.run(id.run), id.number);
+        let name = series.chunk(id);
         let key = self.key.clone();
         let mut bytes = self.bucket.get(&name).await?;
         let stored_bytes = bytes.len() as u64;

@@ -108,7 +108,7 @@ impl<B: Bucket> Repository<B> {
         series: &SeriesName,
         run: RunId,
     ) -> Result<(Link, Index), BackupError> {
-        let name = format!("{}/index", series.run(run));
+        let name = series.index(run);
         let bytes = self.confirmed(|| self.bucket.get(&name)).await?;
         let link = Link { run, digest: Digest::of(self.key.as_ref(), &name, &bytes) };
         let index = self.index(series, &link).await?;

@@ -182,6 +182,31 @@ async fn salvage_loses_only_what_a_damaged_object_may_have_changed_last() {
     }
 }
 
+#[tokio::test]
+async fn damaged_chunk_loses_only_its_listed_changes_unless_the_list_is_damaged_too() {
+    for key in [None, Some(KEY)] {
+        let directory = tempfile::tempdir().expect("create directory");
+        let target = open(directory.path(), key).await;
+        let head = put_chain(&target).await.pop().expect("the chain has backups").head;
+        let changed = bytes(3..4);
+        target.put_changes(&series(), head.run, std::slice::from_ref(&changed)).await.expect("store list");
+        let run = runs_directory(directory.path()).join("1-6-3");
+        for (chunk, expected) in [("1", "abacbbaa"), ("0", "aba?bbaa")] {
+            fs::remove_file(run.join(chunk)).expect("remove chunk");
+            for merge_bytes in [MERGE_BYTES, 0] {
+                assert_eq!(salvage(&target, &head, merge_bytes).await, expected);
+            }
+        }
+        let list = fs::read(run.join("changes")).expect("read list");
+        let mut flipped = list.clone();
+        flipped[65] ^= 0x10;
+        for altered in [flipped, list[..64].to_vec(), Vec::new()] {
+            fs::write(run.join("changes"), altered).expect("alter list");
+            assert_eq!(salvage(&target, &head, MERGE_BYTES).await, "????????");
+        }
+    }
+}
+
 #[test]
 fn too_many_lost_ranges_are_merged_at_their_smallest_gap() {
     let mut lost =

@@ -390,9 +390,12 @@ impl Harness {
         objects
             .keys()
             .find(|name| {
+                // No restore of an intact run reads its list of changes, which stays as long as its index.
+                let needed =
+                    name.strip_suffix("/changes").map_or((*name).clone(), |run| format!("{run}/index"));
                 name.contains('/')
-                    && model.user_of(name).is_none()
-                    && !kept.contains(name)
+                    && model.user_of(&needed).is_none()
+                    && !kept.contains(&needed)
                     && !self.cluster.may_be_uncollectable(name)
                     && !is_record(name)
             })

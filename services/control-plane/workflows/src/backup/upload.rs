@@ -55,6 +55,8 @@ struct ChunkContents {
 #[derive(Default)]
 struct Run {
     chunks: Vec<ChunkEntry>,
+    /// Their ranges.
+    ranges: Vec<Range<u64>>,
     /// The size of their volume data, without zeroes.
     data_bytes: u64,
     /// The size of their objects, after compression and encryption.
@@ -288,6 +290,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut run = Run::default();
         while let Some((stored, completed)) = uploads.try_next().await? {
             run.chunks.push(stored.entry);
+            run.ranges.extend(stored.ranges);
             run.data_bytes += stored.data_bytes;
             run.stored_bytes += stored.stored_bytes;
             if let Some((id, end)) = completed {
@@ -307,11 +310,14 @@ impl<C: DataClient> Workflows<'_, C> {
         run: Run,
         offset: u64,
     ) -> Result<Upload, Status> {
-        let Run { chunks, data_bytes, stored_bytes } = run;
+        let Run { chunks, ranges, data_bytes, stored_bytes } = run;
         let failed = target_status(&job.series.key.target);
         let base = upload.as_ref().and_then(|upload| upload.base);
         let before = upload.as_ref().map(|upload| &upload.chain);
         let previous = before.map(|chain| chain.head.clone());
+        if base.is_some() {
+            job.repository.put_changes(&job.name, id, &ranges).await.map_err(failed)?;
+        }
         let index = Index { previous: previous.as_ref().map(stored_link), chunks };
         let head = recorded_link(job.repository.put_index(&job.name, id, &index).await.map_err(failed)?);
         let cost_bytes = before.map_or(0, |chain| chain.cost_bytes) + data_bytes;
