@@ -155,7 +155,8 @@ impl BackupName {
         Some(Self { series: series.clone(), number: number.parse().ok()?, name: name.to_owned() })
     }
 
-    pub(crate) fn manifest(&self) -> String {
+    /// Returns the name of its manifest in the target.
+    pub fn manifest(&self) -> String {
         format!("{}/{:010}.{}.json", self.series.manifests(), self.number, self.name)
     }
 

@@ -27,7 +27,7 @@ pub struct Restore {
     pub source: String,
     /// The series of the backups.
     pub series: SeriesId,
-    /// For a standby, the seconds between two looks for newer backups.
+    /// For a standby, the seconds between two polls for newer backups.
     pub poll_s: Option<u32>,
     /// The backup that is being applied. A standby that has none has the contents of `reached`.
     pub goal: Option<RestoreGoal>,

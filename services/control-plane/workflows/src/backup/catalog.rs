@@ -252,6 +252,12 @@ pub(super) struct StoredBackup<B> {
     pub(super) manifest: Manifest,
 }
 
+/// A complete backup whose manifest has not been read.
+pub(super) struct LocatedBackup {
+    pub(super) target: String,
+    pub(super) name: BackupName,
+}
+
 pub(super) fn stored_to_proto(
     state: &State,
     target: &str,
@@ -295,11 +301,7 @@ fn parse_token(token: &str) -> Option<Position<'_>> {
 
 impl<C: DataClient> Workflows<'_, C> {
     /// Looks up a complete backup in the targets. A volume name selects its newest one.
-    pub(super) async fn find_stored(
-        &self,
-        state: &State,
-        name: &str,
-    ) -> Result<StoredBackup<C::Bucket>, Status> {
+    pub(super) async fn locate(&self, state: &State, name: &str) -> Result<LocatedBackup, Status> {
         let (target, selector) = parse_name("backups", name)?;
         // Another target may be unreachable.
         let own = find_own(state, name).ok().flatten();
@@ -317,24 +319,29 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         let describe =
             |(target, name): &(String, BackupName)| format!("{} ({name} in target {target})", name.uid());
-        let (target, name) = match (unique(found, selector, describe)?, own) {
-            (Some(found), _) => found,
+        match (unique(found, selector, describe)?, own) {
+            (Some((target, name)), _) => Ok(LocatedBackup { target, name }),
             (None, Some(_)) => {
-                return Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")));
+                Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")))
             }
-            (None, None) => {
-                return Err(Reason::NoSuchResource.status(format!(
-                    "backup {selector} not found; `ashlar backup list` shows each as VOLUME@NAME"
-                )));
-            }
-        };
-        let repository = self.open_target(state, &target).await?;
-        let manifest = repository.manifest(&name).await;
-        if let Err(error) = &manifest
-            && let Some(series) = own_series(state, &target, SeriesId(name.series.id))
-        {
-            self.record_manifest_error(&series, name.number, error).await?;
+            (None, None) => Err(Reason::NoSuchResource.status(format!(
+                "backup {selector} not found; `ashlar backup list` shows each as VOLUME@NAME"
+            ))),
         }
+    }
+
+    /// Like [`Self::locate`], and reads the manifest.
+    pub(super) async fn find_stored(
+        &self,
+        state: &State,
+        name: &str,
+    ) -> Result<StoredBackup<C::Bucket>, Status> {
+        let LocatedBackup { target, name } = self.locate(state, name).await?;
+        let repository = self.open_target(state, &target).await?;
+        let manifest = match own_series(state, &target, SeriesId(name.series.id)) {
+            Some(series) => self.read_own_manifest(&series, &repository, &name).await?,
+            None => repository.manifest(&name).await,
+        };
         let manifest = manifest.map_err(target_status(&target))?;
         Ok(StoredBackup { target, repository, name, manifest })
     }

@@ -1,11 +1,10 @@
 //! Checks a chain before a backup depends on it, and records the damage that any job or request finds (BACKUP B18).
 
-use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Repository};
+use ashlar_backup::{BackupError, BackupName, ChainMark, Damage, Manifest, Repository};
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{Chain, DamagedPart, Series, State, Unrestored};
+use ashlar_control::state::{Chain, DamagedPart, Series, State};
 use ashlar_io::Bug;
-use ashlar_proto::reason::Reason;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
@@ -30,27 +29,6 @@ pub(super) fn intact_backups(state: &State, series: &Series) -> Vec<BackupName> 
         .collect()
 }
 
-/// Returns the empty list with which a restore that skips damage starts. Fails if another one is certain to fail.
-pub(super) fn admit_restore(
-    state: &State,
-    target: &str,
-    name: &BackupName,
-    skips_damage: bool,
-) -> Result<Option<Unrestored>, Status> {
-    if skips_damage {
-        return Ok(Some(Unrestored { backup: name.to_string(), ranges: Vec::new(), is_widened: false }));
-    }
-    if let Some(series) = own_series(state, target, SeriesId(name.series.id))
-        && series.find(state)?.damaged.contains(&name.number)
-    {
-        return Err(Reason::BackupDamaged.status(format!(
-            "backup {name} is damaged; use another, repair it and run `ashlar backup verify`, or restore what is \
-             intact with --skip-damaged"
-        )));
-    }
-    Ok(None)
-}
-
 impl<C: DataClient> Workflows<'_, C> {
     /// Records damage that was found in the complete or pending backup with this number.
     pub(super) async fn record_damage(
@@ -63,17 +41,22 @@ impl<C: DataClient> Workflows<'_, C> {
         self.record_part(series, number, part, damage.cause.clone()).await
     }
 
-    /// Records the error of a read of a manifest, if it shows damage.
-    pub(super) async fn record_manifest_error(
+    /// Reads the manifest of a backup of this cluster. The inner error is damage, which has been recorded.
+    pub(super) async fn read_own_manifest(
         &self,
         series: &SeriesRef,
-        number: u64,
-        error: &BackupError,
-    ) -> Result<(), Status> {
-        if !error.is_damage() {
-            return Ok(());
-        }
-        self.record_part(series, number, DamagedPart::Manifest, error.to_string()).await
+        repository: &Repository<C::Bucket>,
+        name: &BackupName,
+    ) -> Result<Result<Manifest, BackupError>, Status> {
+        let damage = match repository.manifest(name).await {
+            Ok(manifest) => return Ok(Ok(manifest)),
+            // It was written with the key of the target.
+            Err(BackupError::WrongKey(_)) => BackupError::Altered(name.manifest()),
+            Err(error) if error.is_damage() => error,
+            Err(error) => return Err(target_status(&series.key.target)(error)),
+        };
+        self.record_part(series, name.number, DamagedPart::Manifest, damage.to_string()).await?;
+        Ok(Err(damage))
     }
 
     async fn record_part(
@@ -98,16 +81,8 @@ impl<C: DataClient> Workflows<'_, C> {
         repository: &Repository<C::Bucket>,
         backups: Vec<BackupName>,
     ) -> Result<(), Status> {
-        let reads = stream::iter(backups).map(|name| async move {
-            let error = match repository.manifest(&name).await {
-                Ok(_) => return Ok(()),
-                // This cluster has written it with the key of the target.
-                Err(BackupError::WrongKey(_)) => BackupError::Altered(format!("{name} (manifest)")),
-                Err(error) if error.is_damage() => error,
-                Err(error) => return Err(target_status(&series.key.target)(error)),
-            };
-            self.record_manifest_error(series, name.number, &error).await
-        });
+        let reads = stream::iter(backups)
+            .map(|name| async move { self.read_own_manifest(series, repository, &name).await.map(drop) });
         reads.buffer_unordered(READS_MAX).try_collect().await
     }
 

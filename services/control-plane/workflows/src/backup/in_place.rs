@@ -2,18 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_backup::{BackupName, Manifest};
 use ashlar_control::Command;
 use ashlar_control::command::BackupChange;
-use ashlar_control::ids::{SeriesId, SnapshotId, VolumeId};
+use ashlar_control::ids::{SnapshotId, VolumeId};
 use ashlar_control::state::{Restore, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use tonic::Status;
 
-use super::catalog::StoredBackup;
-use super::damage::admit_restore;
-use super::restore::restore_goal;
+use super::restore_source::RestoreSource;
 use crate::client::{DataClient, Workflows};
 use crate::execution::rejection_status;
 use crate::lookup::{check_adopted, resolve_in, resource_id};
@@ -28,13 +25,14 @@ pub struct StartedRestore {
 }
 
 /// Fails unless a volume can take the contents of a backup without a change of its settings.
-fn check_fit(volume: &Volume, backup: &BackupName, manifest: &Manifest) -> Result<(), Status> {
+fn check_fit(volume: &Volume, source: &RestoreSource) -> Result<(), Status> {
+    let RestoreSource { name: backup, goal, original, .. } = source;
     let name = &volume.name;
-    let problem = if manifest.size_bytes > volume.bytes {
-        format!("is larger than volume {name}; resize that to {} bytes first", manifest.size_bytes)
-    } else if manifest.block_size != volume.block_size.bytes() {
+    let problem = if goal.bytes > volume.bytes {
+        format!("is larger than volume {name}; resize that to {} bytes first", goal.bytes)
+    } else if original.block_size != volume.block_size.bytes() {
         format!("has another block size than volume {name}; restore it as a new volume")
-    } else if manifest.encrypted && volume.encryption.is_none() {
+    } else if original.is_encrypted && volume.encryption.is_none() {
         format!("is of an encrypted volume, and volume {name} is not encrypted; restore it as a new volume")
     } else {
         return Ok(());
@@ -51,26 +49,19 @@ impl<C: DataClient> Workflows<'_, C> {
         &self,
         request: &RestoreBackupInPlaceRequest,
     ) -> Result<StartedRestore, Status> {
-        let StoredBackup { target, name, manifest, .. } =
-            self.find_stored(&self.0.read().await?, &request.source).await?;
+        let source =
+            self.find_restore_source(&self.0.read().await?, &request.source, request.skip_damaged).await?;
         // The target may have taken long, and the snapshot must follow the check for hosts closely.
         let state = self.0.read().await?;
         let id = resolve_in(&state, resource_id("volumes", &request.volume)?)?;
         let volume = check_adopted(&state, id)?;
         state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
-        check_fit(volume, &name, &manifest)?;
-        let unrestored = admit_restore(&state, &target, &name, request.skip_damaged)?;
+        check_fit(volume, &source)?;
         let previous = match volume.history.before_restore() {
             Some(kept) => kept,
             None => self.take_previous(id).await?,
         };
-        let goal = restore_goal(&name, manifest);
-        let restore = Box::new(Restore {
-            is_blank: false,
-            unrestored,
-            previous: Some(previous),
-            ..Restore::new(target, name.series.volume.clone(), SeriesId(name.series.id), goal)
-        });
+        let restore = Box::new(Restore { is_blank: false, previous: Some(previous), ..source.restore() });
         let state = self.0.read().await?;
         let found = state.volumes.get(&id).and_then(|volume| volume.history.find(previous));
         let snapshot = found.map(|(_, snapshot)| snapshot.name.clone()).unwrap_or_default();

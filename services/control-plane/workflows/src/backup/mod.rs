@@ -7,7 +7,8 @@
 //! |---|---|
 //! | `targets` | adding and opening targets |
 //! | [`catalog`] | finding and listing backups |
-//! | `requests` | creating, deleting, verifying and restoring backups; schedules |
+//! | `requests` | creating, deleting and restoring backups; schedules |
+//! | `restore_source` | finding the backup to restore, also without its manifest |
 //! | `in_place` | restoring a backup into an existing volume |
 //! | `jobs` | running the jobs of one node; garbage collection |
 //! | `recovery` | recovering the volumes of a lost cluster, and adopting their series |
@@ -28,6 +29,7 @@ mod promotion;
 mod recovery;
 mod requests;
 mod restore;
+mod restore_source;
 mod targets;
 mod upload;
 mod verification;

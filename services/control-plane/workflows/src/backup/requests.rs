@@ -1,4 +1,4 @@
-//! Creates, deletes, verifies and restores backups, and sets their schedules.
+//! Creates, deletes and restores backups, and sets their schedules.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +16,7 @@ use ashlar_proto::{PVC_LABELS, RESTORED_FROM_LABEL};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::catalog::{StoredBackup, find_own, is_own, own_backups, parse_name};
-use super::damage::admit_restore;
-use super::restore::restore_goal;
+use super::catalog::{LocatedBackup, find_own, is_own, own_backups, parse_name};
 use super::target_status;
 use super::targets::select_writable;
 use crate::client::{DataClient, Workflows};
@@ -134,7 +132,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn delete_backup(&self, name: &str) -> Result<(), Status> {
         let state = self.0.read().await?;
         let Some(own) = find_own(&state, name)? else {
-            let StoredBackup { name, .. } = self.find_stored(&state, name).await?;
+            let LocatedBackup { name, .. } = self.locate(&state, name).await?;
             if is_own(&state, &name.series) {
                 return Err(Reason::InvalidField
                     .status(format!("specify a backup as VOLUME@NAME; the newest is named {}", name.name)));
@@ -179,14 +177,15 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn restore_backup(&self, request: RestoreBackupRequest) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
         let mut settings = request.volume.unwrap_or_default();
-        let StoredBackup { target, name, manifest, .. } = self.find_stored(&state, &request.source).await?;
         if request.skip_damaged && request.poll_seconds > 0 {
             return Err(Reason::InvalidField
                 .status("a standby cannot skip damaged objects; restore a volume instead"));
         }
-        let unrestored = admit_restore(&state, &target, &name, request.skip_damaged)?;
-        let bytes = manifest.size_bytes;
-        let block_size = manifest.block_size;
+        let source = self.find_restore_source(&state, &request.source, request.skip_damaged).await?;
+        let name = &source.name;
+        let original = &source.original;
+        let bytes = source.goal.bytes;
+        let block_size = original.block_size;
         // A setting of 0 selects the backup's value.
         let is_too_small = settings.size_bytes != 0 && settings.size_bytes < bytes;
         let has_other_block_size = settings.block_size != 0 && settings.block_size != block_size;
@@ -198,25 +197,19 @@ impl<C: DataClient> Workflows<'_, C> {
         settings.size_bytes = settings.size_bytes.max(bytes);
         settings.block_size = block_size;
         if settings.replica_count == 0 {
-            settings.replica_count = manifest.replica_count;
+            settings.replica_count = original.replica_count;
         }
-        if settings.encrypted.is_none() && manifest.encrypted {
+        if settings.encrypted.is_none() && original.is_encrypted {
             settings.encrypted = Some(true);
         }
-        let mut labels = manifest.labels.clone();
+        let mut labels = original.labels.clone();
         for key in PVC_LABELS.into_iter().chain([RESTORED_FROM_LABEL]) {
             labels.remove(key);
         }
         settings.labels = labels.into_iter().chain(settings.labels).collect();
         let restore = Restore {
             poll_s: (request.poll_seconds > 0).then_some(request.poll_seconds),
-            unrestored,
-            ..Restore::new(
-                target,
-                name.series.volume.clone(),
-                SeriesId(name.series.id),
-                restore_goal(&name, manifest),
-            )
+            ..source.restore()
         };
         let population = Some(Population::Restore(Box::new(restore)));
         let volume = VolumeId(self.0.new_id());

@@ -41,6 +41,9 @@ pub(crate) struct ExportArgs {
 enum Error {
     #[error(transparent)]
     Target(#[from] BackupError),
+    /// The manifest of the selected backup is damaged.
+    #[error(transparent)]
+    Manifest(BackupError),
     #[error(transparent)]
     File(#[from] io::Error),
 }
@@ -83,6 +86,9 @@ fn with_target<T>(
     let result = runtime.map_err(Error::File).and_then(|runtime| runtime.block_on(work));
     result.map_err(|error| match &error {
         Error::File(error) => Failure::file(action, error),
+        Error::Manifest(_) => Failure::new(Exit::Failed, action, error).hint(
+            "without its manifest, only the cluster that made the backup can restore it, with --skip-damaged",
+        ),
         Error::Target(BackupError::Unreachable(_)) => Failure::new(Exit::Unavailable, action, error),
         Error::Target(cause) if Damage::from_error(cause).is_some() => {
             Failure::new(Exit::Failed, action, error).hint("to write what is intact, use --skip-damaged")
@@ -150,7 +156,10 @@ async fn write_image(
     mut sink: Sink,
     skips_damage: bool,
 ) -> Result<Image, Error> {
-    let manifest = repository.manifest(name).await?;
+    let manifest = match repository.manifest(name).await {
+        Err(error) if error.is_damage() => return Err(Error::Manifest(error)),
+        result => result?,
+    };
     let passes = if skips_damage {
         repository
             .salvage_passes(&name.series, None, &manifest.head, manifest.size_bytes, MERGE_BYTES)

@@ -1,0 +1,163 @@
+//! Finds the backup that a request is to restore, and what is left of it if its manifest is damaged (BACKUP B18).
+//!
+//! Only a manifest and the cluster state tell with which run a backup ends. The runs themselves do not, because those
+//! of deleted and abandoned backups look the same. So only its own cluster can restore a backup without its manifest.
+
+use std::collections::BTreeMap;
+
+use ashlar_backup::{BackupName, Bucket, Manifest, Repository};
+use ashlar_control::ids::SeriesId;
+use ashlar_control::state::{Restore, RestoreGoal, State, Unrestored, Volume};
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+use super::catalog::LocatedBackup;
+use super::damage::{intact_backups, own_series};
+use super::restore::restore_goal;
+use super::{SeriesRef, target_status};
+use crate::client::{DataClient, Workflows};
+
+/// The settings that a restored volume takes from the original.
+pub(super) struct OriginalSettings {
+    /// The logical block size in bytes.
+    pub(super) block_size: u32,
+    pub(super) is_encrypted: bool,
+    pub(super) replica_count: u32,
+    pub(super) labels: BTreeMap<String, String>,
+}
+
+impl OriginalSettings {
+    fn of_manifest(manifest: &Manifest) -> Self {
+        Self {
+            block_size: manifest.block_size,
+            is_encrypted: manifest.encrypted,
+            replica_count: manifest.replica_count,
+            labels: manifest.labels.clone(),
+        }
+    }
+
+    fn of_volume(volume: &Volume) -> Self {
+        Self {
+            block_size: volume.block_size.bytes(),
+            is_encrypted: volume.encryption.is_some(),
+            replica_count: volume.requested_placement().replica_count,
+            labels: volume.labels.clone(),
+        }
+    }
+}
+
+/// A backup that can be restored.
+pub(super) struct RestoreSource {
+    target: String,
+    pub(super) name: BackupName,
+    pub(super) goal: RestoreGoal,
+    pub(super) original: OriginalSettings,
+    skips_damage: bool,
+}
+
+impl RestoreSource {
+    /// Returns its restore into a blank volume.
+    pub(super) fn restore(&self) -> Restore {
+        let Self { target, name, goal, skips_damage, .. } = self;
+        let unrestored = skips_damage.then(|| Unrestored {
+            backup: name.to_string(),
+            ranges: Vec::new(),
+            is_widened: false,
+        });
+        let series = SeriesId(name.series.id);
+        Restore {
+            unrestored,
+            ..Restore::new(target.clone(), name.series.volume.clone(), series, goal.clone())
+        }
+    }
+}
+
+/// Returns what the cluster state has of a backup. That is nothing if its manifest was damaged at its adoption.
+fn recorded_goal(state: &State, series: &SeriesRef, number: u64) -> Option<RestoreGoal> {
+    let backup = state.backups.complete.get(&(series.id, number))?;
+    let chain = &backup.upload.as_ref()?.chain;
+    Some(RestoreGoal {
+        number,
+        name: backup.name.clone(),
+        head: chain.head.clone(),
+        chain_bytes: chain.stored_bytes,
+        bytes: backup.bytes,
+        created_ms: backup.created_ms,
+        interval_s: None,
+        filesystem: None,
+    })
+}
+
+/// Returns the settings of the volume of a series, or if that is gone, those in its newest intact manifest. The block
+/// size and the encryption of a volume never change.
+async fn current_settings<B: Bucket>(
+    state: &State,
+    series: &SeriesRef,
+    repository: &Repository<B>,
+) -> Result<Option<OriginalSettings>, Status> {
+    if let Some(volume) = state.visible_volume(series.key.volume) {
+        return Ok(Some(OriginalSettings::of_volume(volume)));
+    }
+    for name in intact_backups(state, series.find(state)?).iter().rev() {
+        match repository.manifest(name).await {
+            Ok(manifest) => return Ok(Some(OriginalSettings::of_manifest(&manifest))),
+            Err(error) if error.is_damage() => {}
+            Err(error) => return Err(target_status(&series.key.target)(error)),
+        }
+    }
+    Ok(None)
+}
+
+fn needs_skipping(name: &BackupName) -> Status {
+    Reason::BackupDamaged.status(format!(
+        "backup {name} is damaged; use another, repair it and run `ashlar backup verify`, or restore what is intact \
+         with --skip-damaged"
+    ))
+}
+
+impl<C: DataClient> Workflows<'_, C> {
+    /// Looks up a complete backup by its resource name. Fails if its restore is certain to fail.
+    pub(super) async fn find_restore_source(
+        &self,
+        state: &State,
+        resource: &str,
+        skips_damage: bool,
+    ) -> Result<RestoreSource, Status> {
+        let LocatedBackup { target, name } = self.locate(state, resource).await?;
+        let repository = self.open_target(state, &target).await?;
+        let own = own_series(state, &target, SeriesId(name.series.id));
+        let manifest = match &own {
+            Some(series) if !skips_damage && series.find(state)?.damaged.contains(&name.number) => {
+                return Err(needs_skipping(&name));
+            }
+            Some(series) => self.read_own_manifest(series, &repository, &name).await?,
+            None => repository.manifest(&name).await,
+        };
+        let damage = match manifest {
+            Ok(manifest) => {
+                let original = OriginalSettings::of_manifest(&manifest);
+                let goal = restore_goal(&name, manifest);
+                return Ok(RestoreSource { target, name, goal, original, skips_damage });
+            }
+            Err(error) if error.is_damage() => error,
+            Err(error) => return Err(target_status(&target)(error)),
+        };
+        let goal = own.as_ref().and_then(|series| recorded_goal(state, series, name.number));
+        let Some((series, goal)) = own.zip(goal) else {
+            return Err(Reason::BackupDamaged.status(format!(
+                "target {target}: {damage}. Without its manifest, only the cluster that made backup {name} can restore \
+                 it, with --skip-damaged"
+            )));
+        };
+        if !skips_damage {
+            return Err(needs_skipping(&name));
+        }
+        let original = current_settings(state, &series, &repository).await?.ok_or_else(|| {
+            Reason::BackupDamaged.status(format!(
+                "target {target}: {damage}. The block size and encryption of backup {name} are unknown, because its \
+                 volume is deleted and has no intact backup"
+            ))
+        })?;
+        Ok(RestoreSource { target, name, goal, original, skips_damage })
+    }
+}
