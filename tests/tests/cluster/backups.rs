@@ -193,6 +193,66 @@ fn damaged_backup_is_restored_only_on_request_and_the_next_one_is_full() {
 }
 
 #[test]
+fn damaged_manifest_and_incremental_chunk_cost_little_and_are_noticed_at_an_adoption() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let old = Site::start(directory.path());
+    let target = directory.path().join("target");
+    let find = |suffix: &str| {
+        let found = files(&target).into_iter().find(|path| path.to_string_lossy().ends_with(suffix));
+        found.expect("target has the object")
+    };
+    fs::create_dir(&target).expect("create directory");
+    let add = format!("backup target add local {}", target.display());
+    old.run(&add);
+    old.run("volume create db --size 8M --replicas 1 --allow-any-host");
+    let mut contents = vec![0; 8 * MIB];
+    old.write(&mut contents, 0, &[1; 65536]);
+    old.run("backup create first db");
+    old.write(&mut contents, MIB, &[2; 4096]);
+    old.run("backup create second db");
+    let second = contents.clone();
+    old.write(&mut contents, 8192, &[3; 4096]);
+    old.run("backup create third db");
+
+    let manifest = find("second.json");
+    let original = fs::read(&manifest).expect("read manifest");
+    fs::write(&manifest, "altered").expect("alter manifest");
+    expect_error(&mut old.command("backup restore db@second whole"), 1, "--skip-damaged");
+    old.run("backup restore db@second whole --allow-any-host --skip-damaged");
+    assert!(old.cluster.read("whole") == second);
+    expect_error(
+        &mut export(directory.path(), "db@second out.raw --from target --skip-damaged"),
+        1,
+        "only the cluster",
+    );
+
+    fs::remove_file(find("runs/1-2-3/0")).expect("remove chunk");
+    expect_error(
+        &mut old.command("backup restore db@third part --allow-any-host --skip-damaged"),
+        7,
+        "4 KiB",
+    );
+    contents[8192..][..4096].fill(0);
+    assert!(old.cluster.read("part") == contents);
+
+    drop(old);
+    let new = Site::start(directory.path());
+    new.run(&add);
+    expect_error(
+        &mut new.command("backup recover --yes --old-cluster-gone"),
+        1,
+        "cannot be restored in full",
+    );
+    assert_eq!(new.run("backup list").matches("damaged").count(), 2);
+    expect_error(&mut new.command("backup restore db@second whole --skip-damaged"), 1, "only the cluster");
+    fs::write(&manifest, original).expect("repair manifest");
+    new.run("backup verify db@second");
+    let listed = json(&mut new.command("backup list -o json"));
+    assert_eq!(listed["backups"][1]["size_bytes"], 8 * MIB);
+    assert_eq!(listed["backups"][1]["state"], "BACKUP_STATE_COMPLETE");
+}
+
+#[test]
 fn cluster_restores_its_backup_from_a_copy_of_a_lost_target() {
     let directory = tempfile::tempdir().expect("create directory");
     let site = Site::start(directory.path());
