@@ -36,8 +36,12 @@ impl Header {
         Self { version: VERSION, key_id: key.map(|key| key.id().to_owned()) }
     }
 
+    pub(crate) fn has_supported_version(&self) -> bool {
+        self.version == VERSION
+    }
+
     pub(crate) fn check(&self, key: Option<&Key>) -> Result<(), BackupError> {
-        if self.version != VERSION {
+        if !self.has_supported_version() {
             return Err(BackupError::Invalid(format!(
                 "unsupported backup format version {} (expected {VERSION}); use a newer release of Ashlar",
                 self.version

@@ -234,8 +234,15 @@ impl<B: Bucket> Repository<B> {
         let bytes = self.bucket.get(&name).await?;
         let line_bytes = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let (line, digest) = bytes.split_at(line_bytes);
-        decode::<Header>(&name, line)?.check(key)?;
-        if decode::<Digest>(&name, digest)? != Digest::of(key, &name, line) {
+        let header: Header = decode(&name, line)?;
+        let is_intact =
+            decode::<Digest>(&name, digest).is_ok_and(|stored| stored == Digest::of(key, &name, line));
+        // A version with other digests would have another marker, so a flipped bit does not pass for a new format.
+        if !is_intact && !header.has_supported_version() && self.check_marker().await? {
+            return Err(BackupError::Altered(name));
+        }
+        header.check(key)?;
+        if !is_intact {
             return Err(BackupError::Altered(name));
         }
         let StoredManifest { manifest, .. } = decode(&name, line)?;

@@ -125,6 +125,22 @@ async fn unmounted_directory_and_stray_objects_are_no_damage() {
 }
 
 #[tokio::test]
+async fn altered_version_of_a_manifest_is_damage_unless_the_marker_has_it_too() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    put_sample(&target).await;
+    let raise_version = |name: &str| {
+        let path = directory.path().join(name);
+        let text = fs::read_to_string(&path).expect("read object");
+        fs::write(path, text.replace(r#""version":1"#, r#""version":3"#)).expect("alter object");
+    };
+    raise_version(&backup(1).manifest());
+    assert!(matches!(target.manifest(&backup(1)).await, Err(BackupError::Altered(_))));
+    raise_version("ashlar.json");
+    assert!(matches!(target.manifest(&backup(1)).await, Err(BackupError::Invalid(_))));
+}
+
+#[tokio::test]
 async fn only_absent_manifests_are_unlisted() {
     let directory = tempfile::tempdir().expect("create directory");
     let target = open(directory.path(), None).await;
