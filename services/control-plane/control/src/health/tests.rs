@@ -474,7 +474,6 @@ fn ten_thousand_conditions_of_one_kind_hide_no_other() {
     assert_eq!(listed(&all).last().map(|found| found.kind), Some(Kind::NodeDown));
 }
 
-/// `ASHLAR_WRITE=1` regenerates the table.
 #[test]
 fn missing_landlock_is_reported_while_a_target_is_a_directory() {
     let mut seen = healthy();
@@ -488,6 +487,7 @@ fn missing_landlock_is_reported_while_a_target_is_a_directory() {
     expect(&seen, VolumeHealth::Healthy, &["TransferUnconfined node n2"]);
 }
 
+/// `ASHLAR_WRITE=1` regenerates the table.
 #[test]
 fn reference_lists_every_kind() {
     const RULER: &str = "| Kind | Severity | Meaning |\n|---|---|---|\n";
