@@ -56,12 +56,13 @@ chart() {
         --timeout "${TIMEOUT_S}s" "${@:2}" > /dev/null
 }
 
-# Calls the controller plugin in its pod, as a sidecar would. csi METHOD REQUEST
+# Calls the controller plugin in its pod, or in $controller_directory, as a sidecar would. csi METHOD REQUEST
 csi() {
     local socket protoc=(protoc --proto_path "$work" csi.proto)
     # protoc does not come with the well-known types, and these calls do not use them.
     grep -v 'google.protobuf' "$repository/services/programs/csi/proto/csi.proto" > "$work/csi.proto"
     socket=$(echo "$work"/node-*/var/lib/kubelet/pods/*/volumes/kubernetes.io~empty-dir/socket)
+    socket=${controller_directory:-$socket}
     "${protoc[@]}" --encode "csi.v1.$1Request" <<< "$2" > "$work/request"
     # A gRPC message has a flag byte and a 32-bit length. The requests are shorter than 256 bytes.
     { printf "\\0\\0\\0\\0\\x$(printf %02x "$(stat -c %s "$work/request")")"; cat "$work/request"; } |

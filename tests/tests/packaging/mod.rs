@@ -52,6 +52,17 @@ fn pod_keeps_its_data_and_is_fenced_on_kubernetes() {
 }
 
 #[test]
+#[ignore = "make test-long: starts a Kubernetes control plane"]
+fn claims_of_recovered_volumes_bind_on_kubernetes() {
+    // Download while the network is reachable.
+    for tools in ["kubernetes-tools", "helm-tools"] {
+        succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/scripts").join(tools)));
+    }
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    run_isolated("kubernetes_claims.sh", &["--net"], directory.path());
+}
+
+#[test]
 #[ignore = "make test-long: builds everything again in a new Debian system"]
 fn quick_start_and_package_work_on_a_clean_system() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
