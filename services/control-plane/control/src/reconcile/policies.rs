@@ -4,6 +4,7 @@
 //! run. The leader requests a snapshot of the group. For a backup, it starts the uploads once that is ready. The
 //! snapshot is marked with the policy's name, so another leader can take the second step.
 
+mod group_backups;
 mod groups;
 mod retention;
 

@@ -10,7 +10,6 @@
 //! A volume that has left the group still counts for the third list while it has its backup. The backups of a deleted
 //! volume never expire, so each member also keeps the newest run that it can be restored from together with one.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
@@ -18,6 +17,7 @@ use imbl::ordmap::DiffItem;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 
+use super::group_backups::{GroupBackups, StoredRun};
 use super::groups::{Group, GroupKey, Member};
 use crate::command::{PolicyChange, SnapshotChange};
 use crate::ids::{SnapshotId, VolumeId};
@@ -42,46 +42,12 @@ struct Item {
     number: Option<u64>,
 }
 
-/// The good backups of one run, including those of volumes that have left its group.
-#[derive(Debug, Default)]
-struct StoredRun {
-    good_count: u32,
-    has_deleted_volume: bool,
-}
-
-/// The runs of all groups, by target and snapshot. They are collected only if the members of some group lack a part.
-struct StoredRuns<'a> {
-    state: &'a State,
-    runs: OnceCell<BTreeMap<&'a String, BTreeMap<SnapshotId, StoredRun>>>,
-}
-
-impl<'a> StoredRuns<'a> {
-    fn collect(&self) -> BTreeMap<&'a String, BTreeMap<SnapshotId, StoredRun>> {
-        let state = self.state;
-        let mut runs = BTreeMap::<_, BTreeMap<_, StoredRun>>::new();
-        for (key, series) in &state.backups.series {
-            for (_, backup) in state.backups.intact_of(series).filter(|(_, backup)| backup.group_size > 1) {
-                let run = runs.entry(&key.target).or_default().entry(backup.snapshot.snapshot).or_default();
-                run.good_count += 1;
-                run.has_deleted_volume |= state.visible_volume(key.volume).is_none();
-            }
-        }
-        runs
-    }
-
-    /// Returns the run of an item if the target has a good backup of it for all volumes that were in its group.
-    fn find_whole(&self, policy: &Policy, item: &Item) -> Option<&StoredRun> {
-        let target = policy.target.as_ref()?;
-        let run = self.runs.get_or_init(|| self.collect()).get(target)?.get(&item.run)?;
-        (run.good_count >= item.group_size).then_some(run)
-    }
-}
-
 /// Finds what has expired. It looks only at the volumes that have changed, or that still had something to delete.
 #[derive(Debug, Default)]
 pub(super) struct Expiry {
     /// The state of the previous pass.
     seen: Option<State>,
+    group_backups: GroupBackups,
     unfinished: BTreeSet<GroupKey>,
     /// The position after the group that was examined last. The next pass starts there, so no group starves.
     next: usize,
@@ -101,7 +67,7 @@ impl Expiry {
                 }));
             }
         }
-        let stored = StoredRuns { state, runs: OnceCell::new() };
+        self.group_backups.update(state);
         let mut commands = Vec::new();
         let mut examined = 0;
         let start = self.next.min(groups.len());
@@ -122,7 +88,7 @@ impl Expiry {
                 self.unfinished.insert(key);
                 continue;
             }
-            let runs = expired(state, group, &stored);
+            let runs = expired(state, group, &self.group_backups);
             if !runs.is_empty() {
                 self.unfinished.insert(key);
             }
@@ -194,7 +160,7 @@ fn kept<'a>(retention: Retention, items: impl Iterator<Item = &'a Item> + Clone)
 fn expired(
     state: &State,
     group: &Group<'_>,
-    stored: &StoredRuns<'_>,
+    group_backups: &GroupBackups,
 ) -> BTreeMap<SnapshotId, Vec<(VolumeId, Item)>> {
     let mut runs = BTreeMap::<_, Vec<_>>::new();
     // Health reports a zone that this version does not know.
@@ -205,15 +171,19 @@ fn expired(
         *good_counts.entry(item.run).or_default() += 1;
     }
     let has_all_parts = |item: &Item| good_counts.get(&item.run) == Some(&item.group_size);
+    // The other parts of these runs may be with volumes that have left the group.
+    let mut partial = BTreeMap::<SnapshotId, StoredRun>::new();
+    if let Some(target) = &group.policy.target {
+        for item in lists.iter().flatten().filter(|item| !has_all_parts(item)) {
+            partial.entry(item.run).or_insert_with(|| group_backups.run(state, target, item.run));
+        }
+    }
+    let find_whole =
+        |item: &Item| partial.get(&item.run).copied().filter(|run| run.good_count >= item.group_size);
     let is_whole = |item: &&Item| {
-        has_all_parts(item)
-            || stored.find_whole(group.policy, item).is_some()
-            || state.has_bug(Bug::RetainPartialGroupAsWhole)
+        has_all_parts(item) || find_whole(item).is_some() || state.has_bug(Bug::RetainPartialGroupAsWhole)
     };
-    let has_deleted_volume = |item: &&Item| {
-        !has_all_parts(item)
-            && stored.find_whole(group.policy, item).is_some_and(|run| run.has_deleted_volume)
-    };
+    let has_deleted_volume = |item: &&Item| find_whole(item).is_some_and(|run| run.has_deleted_volume);
     let retention = group.policy.retention;
     let mut keep = BTreeSet::new();
     for list in &lists {
