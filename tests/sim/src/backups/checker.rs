@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use ashlar_backup::{BackupError, BackupName, Destination, MERGE_BYTES, Repository, SeriesName};
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{EXTENT_BYTES, Population, SnapshotRef, Volume};
 use ashlar_sim::model::Model;
 use ashlar_store::EXTENT_BLOCKS;
@@ -129,7 +129,7 @@ impl Cluster {
                 self.simulation.fail(format!("backup {name} was deleted during its restore (B4)"));
             }
             // The forced removal of a target forgets whole series.
-            let has_series = || backups.series.values().any(|series| series.id.0 == name.series.id);
+            let has_series = || backups.find(SeriesId(name.series.id)).is_some();
             if is_deleted && !backup.is_deleted && !unwanted.contains(&name.uid()) && has_series() {
                 self.simulation.cover("backups deleted by retention");
                 let is_newer =

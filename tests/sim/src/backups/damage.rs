@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_backup::BackupName;
 use ashlar_control::command::BackupChange;
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_proto::v1::RestoreBackupRequest;
@@ -232,8 +232,8 @@ impl Harness {
             .ok_or("the verification has not ended")?;
         let state = cluster.state();
         for name in self.operator.existing_backups() {
-            let series = state.backups.series.values().find(|series| series.id.0 == name.series.id);
-            if series.is_some_and(|series| !series.damaged.contains(&name.number))
+            let series = state.backups.find(SeriesId(name.series.id));
+            if series.is_some_and(|(_, series)| !series.damaged.contains(&name.number))
                 && cluster.is_damaged(&name)
             {
                 return Err(format!("the verification has not found the damage of backup {name} (B18)"));

@@ -10,7 +10,7 @@ use ashlar_control::state::{ANY_HOST, SnapshotRef};
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use ashlar_sim::Random;
 
-use super::TARGET;
+use super::operations::resource_name;
 use crate::operator::Operator;
 use crate::rpc::{timeout, wait_until};
 
@@ -26,7 +26,7 @@ impl Operator {
     pub(crate) async fn restore_in_place(&self, volume: VolumeId, backup: &str, patience: Duration) -> bool {
         self.propose(Command::SetHosts { volume, hosts: BTreeSet::new() }).await;
         let request = RestoreBackupInPlaceRequest {
-            source: format!("backupTargets/{TARGET}/backups/{backup}"),
+            source: resource_name(backup),
             volume: format!("volumes/{volume}"),
             skip_damaged: false,
         };

@@ -8,7 +8,7 @@
 //! | `policies` | policies and their groups |
 //! | `operations` | random requests, and the final check for leaked objects |
 //! | `remedies` | forced recoveries, and the check that backups equal their volumes after all remedies |
-//! | `damage` | lost and altered objects, which must be found, and never be made up |
+//! | `damage` | lost and altered objects, which must be found, and never be reported falsely |
 //! | `in_place` | restores into existing volumes |
 //! | `recovery` | adopting the series of an earlier control plane |
 //! | `steps` | backups in scripts |
