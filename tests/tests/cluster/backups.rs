@@ -163,13 +163,13 @@ fn damaged_backup_is_restored_only_on_request_and_the_next_one_is_full() {
     expect_error(
         &mut export(directory.path(), "db part.raw --from target --skip-damaged"),
         7,
-        "all the rest",
+        "the rest is intact",
     );
     assert!(fs::read(directory.path().join("part.raw")).expect("read image") == intact);
     expect_error(
         &mut site.command("backup restore db part --allow-any-host --skip-damaged"),
         7,
-        "all the rest",
+        "the rest is intact",
     );
     assert!(site.cluster.read("part") == intact);
     assert!(site.run("volume show part").contains(&(4 * MIB + 4096).to_string()));
