@@ -4,7 +4,7 @@ use ashlar_client::exit::Outcome;
 use ashlar_client::output;
 use ashlar_client::requests::fetch_volume;
 use ashlar_proto::readiness::Readiness;
-use ashlar_proto::v1::{Replica, Volume, VolumeHealth};
+use ashlar_proto::v1::{PopulationType, Replica, Volume, VolumeHealth};
 use clap::{Args, ValueEnum};
 
 use crate::display::health_name;
@@ -25,9 +25,9 @@ pub(crate) struct VolumeWaitArgs {
 /// A volume state to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Condition {
-    /// All requested replicas are in sync.
+    /// All requested replicas are in sync, and no import or restore is unfinished.
     Healthy,
-    /// A primary is serving the volume.
+    /// A primary is serving the volume, and no import or restore is unfinished.
     Available,
     /// A primary is serving the volume, but a replica is missing, offline or resyncing.
     Degraded,
@@ -38,12 +38,18 @@ impl Condition {
         let is_degraded = matches!(volume.health(), VolumeHealth::Degraded | VolumeHealth::Resyncing);
         let is_healthy = volume.health() == VolumeHealth::Healthy;
         match self {
+            Self::Healthy | Self::Available if is_incomplete(volume) => false,
             // A primary reports healthy until the replicas start to change after `volume set`.
             Self::Healthy => is_healthy && volume.pending_segments == 0,
             Self::Available => is_healthy || is_degraded,
             Self::Degraded => is_degraded,
         }
     }
+}
+
+/// Returns whether hosts must wait for an import or restore. A standby is left out, because it never finishes.
+fn is_incomplete(volume: &Volume) -> bool {
+    volume.population.as_ref().is_some_and(|population| population.r#type() != PopulationType::Standby)
 }
 
 /// Returns the number of pools whose replicas are all in sync.
@@ -55,6 +61,7 @@ fn in_sync(volume: &Volume) -> usize {
 fn describe(volume: &Volume) -> String {
     let total = volume.replicas.len().max(volume.replica_count as usize);
     let detail = match volume.reason.as_str() {
+        "" if is_incomplete(volume) => "its import or restore has not finished".to_owned(),
         "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {
             format!("segments with pending replica changes: {}", volume.pending_segments)
         }
@@ -84,7 +91,23 @@ pub(super) fn run(args: &VolumeWaitArgs) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use ashlar_proto::v1::VolumePopulation;
+
     use super::*;
+
+    #[test]
+    fn volume_is_not_available_until_its_restore_has_finished() {
+        for (kind, expected) in [
+            (PopulationType::Import, false),
+            (PopulationType::Restore, false),
+            (PopulationType::Standby, true),
+        ] {
+            let population = Some(VolumePopulation { r#type: kind.into(), ..VolumePopulation::default() });
+            let volume = Volume { health: VolumeHealth::Healthy.into(), population, ..Volume::default() };
+            assert_eq!(Condition::Healthy.holds(&volume), expected, "{kind:?}");
+            assert_eq!(Condition::Available.holds(&volume), expected, "{kind:?}");
+        }
+    }
 
     #[test]
     fn conditions_depend_on_health_and_pending_segments() {
