@@ -10,7 +10,7 @@
 //! | [`cores`] | delayed calls between the cores of a process |
 //! | [`disk`] | devices with latency, volatile caches, torn writes and faults |
 //! | [`fault_matrix`] | the required outcome of each fault in each device zone |
-//! | [`network`] | connections, partitions and resets |
+//! | [`network`] | connections, bandwidth, subnets, partitions and resets |
 //! | [`model`] | the consistency checker (D1–D4) |
 //! | [`value`] | self-identifying block contents |
 //! | [`trace`] | the event trace |

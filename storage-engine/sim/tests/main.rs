@@ -1,4 +1,5 @@
 //! Integration tests of the simulator.
 
+mod network;
 mod takeover;
 mod world;

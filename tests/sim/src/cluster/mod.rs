@@ -16,7 +16,7 @@ use ashlar_control::state::{ClusterChange, ControlMember, Population, Revision, 
 use ashlar_io::World;
 use ashlar_io::sync::Notify;
 use ashlar_sim::model::Durability;
-use ashlar_sim::network::Network;
+use ashlar_sim::network::{Network, Subnet};
 use ashlar_sim::value::Value;
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_volume::PoolSettings;
@@ -418,9 +418,12 @@ impl Cluster {
         from == to || (self.network.is_open(from, to) && !is_blocked)
     }
 
-    fn latency(&self) -> Duration {
+    /// Draws the delay of one control message. It takes the first subnet that works, and waits in its queues.
+    fn delay(&self, from: usize, to: usize) -> Duration {
         let max_us = if self.world.random().is_multiple_of(100) { 100_000 } else { 500 };
-        Duration::from_micros(self.world.random() % max_us)
+        let latency = Duration::from_micros(self.world.random() % max_us);
+        let subnet = self.network.route(from, to).unwrap_or(Subnet::First);
+        latency + self.network.queue_delay(subnet, from, to) + self.network.retransmission_delay(from, to)
     }
 
     fn machine_of(&self, member: MemberId) -> Option<Rc<Machine>> {
@@ -437,7 +440,7 @@ impl Cluster {
         let Some(process) = to.process() else { return };
         let raft = Rc::clone(&process.environment.raft);
         raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
-        let delay = self.latency() + self.network.retransmission_delay(from, process.environment.machine);
+        let delay = self.delay(from, to.index);
         self.simulation.after(delay, move || raft.receive(envelope));
     }
 
@@ -453,7 +456,7 @@ impl Cluster {
         let process = self.machines.borrow().get(to)?.process()?;
         let exchange = async move {
             let transmit = async |from, to| {
-                cluster.world.sleep(cluster.latency() + cluster.network.retransmission_delay(from, to)).await;
+                cluster.world.sleep(cluster.delay(from, to)).await;
                 let opened = wait_until(&cluster.world, || cluster.is_open(from, to));
                 timeout(&cluster.world, CALL_TIMEOUT, opened).await
             };

@@ -1,5 +1,12 @@
 //! A simulated network with latency, one-way partitions and connection resets. A partition delays messages until it
 //! heals, and a reset drops them.
+//!
+//! Bandwidth is unlimited unless an interface is given a [`Bandwidth`]. There can be a second [`Subnet`], on which each
+//! machine has another address. A connection stays on the subnet of the address that was dialed. Partitions and packet
+//! loss affect both subnets, and a failed [`Component`] only its own.
+
+mod interface;
+mod transfer;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,10 +19,14 @@ use std::time::Duration;
 use ashlar_io::sync::Notify;
 use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
 
+use self::interface::Interface;
+use self::transfer::SendQueue;
 use crate::buffer::{SimBuffer, SimData};
 use crate::executor::{Simulation, TimerAction};
 use crate::random::Random;
 use crate::world::SimWorld;
+
+pub use self::interface::{Bandwidth, Component, Subnet};
 
 /// Maximum normal message latency in nanoseconds. One message in [`SLOW_ONE_IN`] takes up to 1000 times as long.
 const LATENCY_NS: u64 = 50_000;
@@ -23,6 +34,9 @@ const SLOW_ONE_IN: u64 = 200;
 
 /// Linux's minimum TCP retransmission timeout.
 const RETRANSMISSION_NS: u64 = 200_000_000;
+
+/// The bytes that framing and protocol headers add to a message.
+const OVERHEAD_BYTES: u64 = 64;
 
 /// Index of a machine on the network.
 pub type Machine = usize;
@@ -36,6 +50,11 @@ struct Inner {
     random: RefCell<Random>,
     /// Blocked routes as (source, destination).
     blocked: RefCell<BTreeSet<(Machine, Machine)>>,
+    /// The subnets that exist.
+    subnets: Cell<&'static [Subnet]>,
+    failed: RefCell<BTreeSet<Component>>,
+    /// Created on first use.
+    interfaces: RefCell<BTreeMap<(Machine, Subnet), Rc<Interface>>>,
     /// The percentage of messages that need a retransmission, by route.
     loss: RefCell<BTreeMap<(Machine, Machine), u64>>,
     /// Routes that deliver no message with a payload.
@@ -55,24 +74,67 @@ struct Incoming {
     arrived: Notify,
 }
 
-struct QueuedMessage {
-    at_ns: u64,
+struct Message {
     head: Vec<u8>,
     data: Option<Vec<u8>>,
+    /// Whether the message travels in packets, which the receiver counts as they arrive.
+    is_in_packets: bool,
 }
 
-/// One endpoint of a connection, with its queue of incoming messages.
+impl Message {
+    fn bytes(&self) -> u64 {
+        OVERHEAD_BYTES + (self.head.len() + self.data.as_ref().map_or(0, Vec::len)) as u64
+    }
+}
+
+struct QueuedMessage {
+    at_ns: u64,
+    message: Message,
+}
+
+/// One endpoint of a connection, with its queues of messages.
 struct Endpoint {
     machine: Machine,
     world: SimWorld,
     closed: Cell<bool>,
     inbox: RefCell<VecDeque<QueuedMessage>>,
     waker: RefCell<Option<Waker>>,
+    received_bytes: Cell<u64>,
+    interface: Rc<Interface>,
+    /// Used only if the bandwidth is limited.
+    send_queue: RefCell<SendQueue>,
+    /// Notified when a waiting sender may be able to continue.
+    has_space: Notify,
 }
 
 struct Connection {
     network: Weak<Inner>,
+    subnet: Subnet,
     ends: [Endpoint; 2],
+}
+
+impl Connection {
+    /// Hands a message from the endpoint `side` to its peer, which can receive it after the latency.
+    fn deliver(&self, network: &Inner, side: usize, message: Message) {
+        let sender = &self.ends[side];
+        let receiver = &self.ends[1 - side];
+        let mut inbox = receiver.inbox.borrow_mut();
+        let earliest = inbox.back().map_or(0, |queued| queued.at_ns);
+        let delay_ns = network.latency_ns() + network.retransmission_ns(sender.machine, receiver.machine);
+        let at_ns = earliest.max(network.simulation.now_ns() + delay_ns);
+        inbox.push_back(QueuedMessage { at_ns, message });
+        drop(inbox);
+        receiver.wake();
+    }
+
+    /// Lets everything that waits for this connection look at its state again.
+    fn resume(self: &Rc<Self>, first_side: usize) {
+        for side in [first_side, 1 - first_side] {
+            self.transmit(side);
+            self.ends[side].wake();
+            self.ends[side].has_space.notify_all();
+        }
+    }
 }
 
 impl fmt::Debug for Network {
@@ -88,6 +150,9 @@ impl Network {
             simulation: simulation.clone(),
             random: RefCell::new(simulation.random()),
             blocked: RefCell::default(),
+            subnets: Cell::new(&[Subnet::First]),
+            failed: RefCell::default(),
+            interfaces: RefCell::default(),
             loss: RefCell::default(),
             payload_loss: RefCell::default(),
             addresses: RefCell::default(),
@@ -101,6 +166,43 @@ impl Network {
     /// Returns the number of messages sent on all connections so far.
     pub fn sent_messages(&self) -> u64 {
         self.0.sent_messages.get()
+    }
+
+    /// Returns the bytes that the connections of `machine` have sent on `subnet` so far.
+    pub fn sent_bytes(&self, machine: Machine, subnet: Subnet) -> u64 {
+        self.0.interface(machine, subnet).sent_bytes.get()
+    }
+
+    /// Connects all machines to [`Subnet::Second`] too.
+    pub fn add_second_subnet(&self) {
+        self.0.subnets.set(&Subnet::ALL);
+    }
+
+    /// Returns the subnets that exist, in order of preference.
+    pub fn subnets(&self) -> &'static [Subnet] {
+        self.0.subnets.get()
+    }
+
+    /// Limits a machine's interface on `subnet` in both directions, or removes the limit.
+    pub fn set_bandwidth(&self, machine: Machine, subnet: Subnet, bandwidth: Option<Bandwidth>) {
+        self.0.simulation.note(format!("bandwidth of machine {machine} on {subnet:?}: {bandwidth:?}"));
+        let interface = self.0.interface(machine, subnet);
+        interface.egress.bandwidth.set(bandwidth);
+        interface.ingress.bandwidth.set(bandwidth);
+    }
+
+    /// Makes a cable or a switch fail.
+    pub fn cut(&self, component: Component) {
+        self.0.simulation.note(format!("{component:?} failed"));
+        self.0.failed.borrow_mut().insert(component);
+    }
+
+    /// Repairs a cable or a switch, and delivers the delayed messages.
+    pub fn repair(&self, component: Component) {
+        self.0.simulation.note(format!("{component:?} works again"));
+        self.0.failed.borrow_mut().remove(&component);
+        self.0.changed.notify_all();
+        self.wake_all();
     }
 
     /// Blocks traffic from `from` to `to`.
@@ -139,15 +241,37 @@ impl Network {
         Duration::from_nanos(self.0.retransmission_ns(from, to))
     }
 
-    /// Returns whether traffic from `from` reaches `to`.
-    pub fn is_open(&self, from: Machine, to: Machine) -> bool {
-        self.0.is_open(from, to)
+    /// Returns how long a small message that belongs to no [`SimLink`] waits in the queues of `subnet`.
+    pub fn queue_delay(&self, subnet: Subnet, from: Machine, to: Machine) -> Duration {
+        if from == to {
+            return Duration::ZERO;
+        }
+        let now_ns = self.0.simulation.now_ns();
+        let egress_ns = self.0.interface(from, subnet).egress.delay_ns(now_ns);
+        let ingress_ns = self.0.interface(to, subnet).ingress.delay_ns(now_ns);
+        Duration::from_nanos(egress_ns + ingress_ns)
     }
 
-    /// Removes all partitions and delivers the delayed messages.
+    /// Returns the first subnet on which traffic from `from` reaches `to`.
+    pub fn route(&self, from: Machine, to: Machine) -> Option<Subnet> {
+        self.subnets().iter().copied().find(|subnet| self.is_open_on(*subnet, from, to))
+    }
+
+    /// Returns whether traffic from `from` reaches `to` on any subnet.
+    pub fn is_open(&self, from: Machine, to: Machine) -> bool {
+        self.route(from, to).is_some()
+    }
+
+    /// Returns whether traffic from `from` reaches `to` on `subnet`.
+    pub fn is_open_on(&self, subnet: Subnet, from: Machine, to: Machine) -> bool {
+        self.0.is_open_on(subnet, from, to)
+    }
+
+    /// Removes all partitions, repairs all cables and switches, and delivers the delayed messages.
     pub fn heal(&self) {
         self.0.simulation.note("network healed");
         self.0.blocked.borrow_mut().clear();
+        self.0.failed.borrow_mut().clear();
         self.0.changed.notify_all();
         self.wake_all();
     }
@@ -190,7 +314,7 @@ impl Network {
         let connections = self.0.connections.borrow().clone();
         for connection in connections.iter().filter_map(Weak::upgrade) {
             visit(&connection);
-            connection.ends.iter().for_each(Endpoint::wake);
+            connection.resume(0);
         }
         self.0.connections.borrow_mut().retain(|connection| connection.strong_count() > 0);
     }
@@ -204,19 +328,25 @@ impl Network {
         Listener(incoming)
     }
 
-    /// Returns a machine's current address.
+    /// Returns a machine's current address on `subnet`.
+    pub fn address_on(&self, machine: Machine, subnet: Subnet) -> usize {
+        subnet.first_address() + self.address(machine)
+    }
+
+    /// Returns a machine's current address on the first subnet.
     pub fn address(&self, machine: Machine) -> usize {
         self.0.addresses.borrow().get(&machine).copied().unwrap_or(machine)
     }
 
-    /// Changes a machine's address.
+    /// Changes a machine's address on the first subnet, and with it that on the second.
     pub fn set_address(&self, machine: Machine, address: usize) {
         self.0.simulation.note(format!("machine {machine} moves to address {address}"));
         self.0.addresses.borrow_mut().insert(machine, address);
     }
 
-    /// Returns the machine that currently has `address`.
+    /// Returns the machine that currently has `address`, on either subnet.
     pub fn resolve(&self, address: usize) -> Option<Machine> {
+        let address = address - Subnet::of(address).first_address();
         self.0
             .addresses
             .borrow()
@@ -233,8 +363,14 @@ impl Network {
 }
 
 impl Inner {
-    fn is_open(&self, from: Machine, to: Machine) -> bool {
-        !self.blocked.borrow().contains(&(from, to))
+    fn is_open_on(&self, subnet: Subnet, from: Machine, to: Machine) -> bool {
+        let path = [Component::Cable(from, subnet), Component::Switch(subnet), Component::Cable(to, subnet)];
+        let is_cut = from != to && path.iter().any(|component| self.failed.borrow().contains(component));
+        !is_cut && !self.blocked.borrow().contains(&(from, to))
+    }
+
+    fn interface(&self, machine: Machine, subnet: Subnet) -> Rc<Interface> {
+        Rc::clone(self.interfaces.borrow_mut().entry((machine, subnet)).or_default())
     }
 
     fn retransmission_ns(&self, from: Machine, to: Machine) -> u64 {
@@ -296,12 +432,15 @@ impl Dial for SimDial {
             .resolve(self.to)
             .ok_or_else(|| LinkError::Failed(format!("no route to address {}", self.to)))?;
         let network = &self.network.0;
+        let subnet = Subnet::of(self.to);
         let routes = [(self.from, to), (to, self.from)];
-        while !routes.iter().all(|(from, to)| network.is_open(*from, *to)) {
+        while !routes.iter().all(|(from, to)| network.is_open_on(subnet, *from, *to)) {
             network.changed.notified().await;
         }
-        self.world.sleep(Duration::from_nanos(network.latency_ns())).await;
-        let has_address = self.network.address(to) == self.to;
+        let queued: Duration =
+            routes.iter().map(|(from, to)| self.network.queue_delay(subnet, *from, *to)).sum();
+        self.world.sleep(Duration::from_nanos(network.latency_ns()) + queued).await;
+        let has_address = self.network.address_on(to, subnet) == self.to;
         let incoming = if has_address { network.listening.borrow().get(&to).cloned() } else { None };
         let incoming = incoming
             .ok_or_else(|| LinkError::Refused(format!("connection refused by machine {}", self.to)))?;
@@ -311,9 +450,13 @@ impl Dial for SimDial {
             closed: Cell::new(false),
             inbox: RefCell::default(),
             waker: RefCell::default(),
+            received_bytes: Cell::new(0),
+            interface: network.interface(machine, subnet),
+            send_queue: RefCell::default(),
+            has_space: Notify::new(),
         };
         let ends = [end(self.from, &self.world), end(to, &incoming.world)];
-        let connection = Rc::new(Connection { network: Rc::downgrade(network), ends });
+        let connection = Rc::new(Connection { network: Rc::downgrade(network), subnet, ends });
         network.connections.borrow_mut().push(Rc::downgrade(&connection));
         incoming.links.borrow_mut().push_back(SimLink { connection: Rc::clone(&connection), side: 1 });
         incoming.arrived.notify_one();
@@ -343,6 +486,20 @@ impl SimLink {
         &self.connection.ends[1 - self.side]
     }
 
+    /// Returns the bytes that have been received so far, including those of a message that is still arriving.
+    pub fn received_bytes(&self) -> u64 {
+        self.local().received_bytes.get()
+    }
+
+    /// Returns whether this end is closed, or can see that the other is.
+    fn is_closed(&self, network: &Inner) -> bool {
+        let local = self.local();
+        let remote = self.remote();
+        local.closed.get()
+            || (remote.closed.get()
+                && network.is_open_on(self.connection.subnet, remote.machine, local.machine))
+    }
+
     fn poll_receive(
         &self,
         context: &Context<'_>,
@@ -355,13 +512,17 @@ impl SimLink {
             return Poll::Ready(Err(LinkError::Failed("the connection is closed".to_owned())));
         }
         let is_too_large = network.payload_loss.borrow().contains(&(remote.machine, local.machine))
-            && local.inbox.borrow().front().is_some_and(|message| message.data.is_some());
-        if network.is_open(remote.machine, local.machine) && !is_too_large {
+            && local.inbox.borrow().front().is_some_and(|queued| queued.message.data.is_some());
+        if network.is_open_on(self.connection.subnet, remote.machine, local.machine) && !is_too_large {
             let due = local.inbox.borrow().front().map(|message| message.at_ns);
             match due {
                 Some(at) if at <= network.simulation.now_ns() => {
                     let message = local.inbox.borrow_mut().pop_front();
-                    if let Some(QueuedMessage { head, data, .. }) = message {
+                    if let Some(QueuedMessage { message, .. }) = message {
+                        if !message.is_in_packets {
+                            local.received_bytes.update(|bytes| bytes + message.bytes());
+                        }
+                        let Message { head, data, .. } = message;
                         let data = data.map(|bytes| {
                             let mut buffer = local.world.spare_buffer(bytes.len() / BLOCK_BYTES);
                             buffer.copy_from_slice(&bytes);
@@ -374,7 +535,7 @@ impl SimLink {
                 Some(at) => {
                     network.simulation.schedule(at, TimerAction::Wake(context.waker().clone()));
                 }
-                None if remote.closed.get() => {
+                None if remote.closed.get() && remote.send_queue.borrow().is_empty() => {
                     return Poll::Ready(Err(LinkError::Failed("connection closed by peer".to_owned())));
                 }
                 None => {}
@@ -390,20 +551,25 @@ impl Link for SimLink {
 
     async fn send(&self, head: &[u8], data: Option<SimData>) -> Result<(), LinkError> {
         let local = self.local();
-        let remote = self.remote();
-        let Some(network) = self.connection.network.upgrade() else { return Ok(()) };
-        let sees_remote_close = remote.closed.get() && network.is_open(remote.machine, local.machine);
-        if local.closed.get() || sees_remote_close {
+        let connection = &self.connection;
+        let Some(network) = connection.network.upgrade() else { return Ok(()) };
+        while connection.is_send_queue_full(self.side) && !self.is_closed(&network) {
+            local.has_space.notified().await;
+        }
+        if self.is_closed(&network) {
             return Err(LinkError::Failed("the connection is closed".to_owned()));
         }
-        let mut inbox = remote.inbox.borrow_mut();
-        let earliest = inbox.back().map_or(0, |message| message.at_ns);
-        let delay_ns = network.latency_ns() + network.retransmission_ns(local.machine, remote.machine);
-        let at_ns = earliest.max(network.simulation.now_ns() + delay_ns);
-        inbox.push_back(QueuedMessage { at_ns, head: head.to_vec(), data: data.map(|data| data.to_vec()) });
-        drop(inbox);
+        let is_in_packets =
+            connection.send_queue_bytes_max(self.side).is_some() || !local.send_queue.borrow().is_empty();
+        let message = Message { head: head.to_vec(), data: data.map(|data| data.to_vec()), is_in_packets };
+        if is_in_packets {
+            local.send_queue.borrow_mut().push(message);
+            connection.transmit(self.side);
+        } else {
+            local.interface.sent_bytes.update(|bytes| bytes + message.bytes());
+            connection.deliver(&network, self.side, message);
+        }
         network.sent_messages.update(|count| count + 1);
-        remote.wake();
         Ok(())
     }
 
@@ -413,8 +579,7 @@ impl Link for SimLink {
 
     fn close(&self) {
         self.local().closed.set(true);
-        self.local().wake();
-        self.remote().wake();
+        self.connection.resume(self.side);
     }
 }
 
