@@ -58,6 +58,12 @@ pub trait Dial: 'static {
 
     /// Connects to the node. There is no timeout, so this may never complete if the peer is unreachable.
     fn dial(&self) -> impl Future<Output = Result<Self::Link, LinkError>>;
+
+    /// Waits until the node is to be reached at another address than that of the latest [`Self::dial`]. The caller then
+    /// abandons its connections and attempts, and dials again (PROTOCOL R37). Only one task may wait.
+    fn rerouted(&self) -> impl Future<Output = ()> {
+        std::future::pending()
+    }
 }
 
 /// The encryption policy for replication traffic.

@@ -15,7 +15,7 @@ use ashlar_io::sync::Notify;
 use ashlar_io::{
     BLOCK_BYTES, Buffer, Bug, CoreId, Dial, Instance, Instant, Link, LinkError, PrimaryEpoch, VolumeId, World,
 };
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, join, join_all, select};
 use futures_util::task::AtomicWaker;
 
 use super::calls::{Calls, Message, PendingCall, Recipient, restarted};
@@ -80,6 +80,8 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     /// Set by each refusal that follows a connection, until [`Self::poll_refusal`] reports it.
     is_refusal_new: Cell<bool>,
     refusal_waker: AtomicWaker,
+    /// Notified when the remote node is to be reached at another of its addresses.
+    rerouted: Notify,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -106,6 +108,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             is_refused: Cell::default(),
             is_refusal_new: Cell::default(),
             refusal_waker: AtomicWaker::new(),
+            rerouted: Notify::new(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -113,12 +116,14 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         let renewing = Rc::clone(&session);
         let flushing = Rc::clone(&session);
         world.spawn(async move { connecting.run_until_closed(connecting.connect()).await });
-        world.spawn(async move { renewing.run_until_closed(renewing.renew_leases()).await });
+        world.spawn(async move {
+            renewing.run_until_closed(join(renewing.renew_leases(), renewing.follow_route())).await
+        });
         world.spawn(async move { flushing.run_until_closed(flushing.flush_idle_watermarks()).await });
         session
     }
 
-    async fn run_until_closed(&self, work: impl Future<Output = ()>) {
+    async fn run_until_closed(&self, work: impl Future) {
         let closed = async {
             while !self.is_closed.get() {
                 self.closed.notified().await;
@@ -182,7 +187,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn connect(&self) {
         let mut backoff = RECONNECT_BACKOFF_MIN;
         loop {
-            match self.handshake().await {
+            let Some(handshake) = self.unless_rerouted(self.handshake()).await else { continue };
+            match handshake {
                 Ok(link) => {
                     backoff = RECONNECT_BACKOFF_MIN;
                     self.is_refused.set(false);
@@ -202,7 +208,27 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                     backoff = (backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 }
             }
-            self.world.sleep(backoff).await;
+            self.unless_rerouted(self.world.sleep(backoff)).await;
+        }
+    }
+
+    /// Ends the connection, or the attempt to make one, whenever the remote node is to be reached at another address.
+    /// The session itself continues, so the server orders the two connections like any others (PROTOCOL R37).
+    async fn follow_route(&self) {
+        loop {
+            self.dial.rerouted().await;
+            if let Some(link) = &*self.link.borrow() {
+                link.close();
+            }
+            self.rerouted.notify_all();
+        }
+    }
+
+    async fn unless_rerouted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        // A handshake that completes at the same moment has used the old address, so this is checked first.
+        match select(pin!(self.rerouted.notified()), pin!(work)).await {
+            Either::Left(_) => None,
+            Either::Right((result, _)) => Some(result),
         }
     }
 
