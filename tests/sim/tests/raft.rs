@@ -28,7 +28,7 @@ impl Fixture {
     fn new() -> Self {
         let initial_member = |id: u64| {
             let disk = identity(id, id.into()).disk;
-            (MemberId(id), ControlMember { disk, address: format!("m{id}:1") })
+            (MemberId(id), ControlMember::new(disk, format!("m{id}:1")))
         };
         let initial_members = (1..=3).map(initial_member).collect();
         let mut fixture = Self { members: BTreeMap::new(), disks: BTreeMap::new() };
@@ -188,7 +188,7 @@ fn leader_without_a_quorum_marks_no_node_down() {
 fn member_without_state_notices_a_silent_leader() {
     let mut fixture = Fixture::new();
     fixture.elect(1, &[1, 2, 3]);
-    let new = ControlMember { disk: identity(4, 4).disk, address: "m4:1".to_owned() };
+    let new = ControlMember::new(identity(4, 4).disk, "m4:1".to_owned());
     fixture.member(1).change_members(&MemberChange::Add(vec![new])).expect("propose membership change");
     fixture.exchange(&[1, 2, 3]);
     fixture.disks.insert(MemberId(4), RaftDatabase::default());
@@ -324,7 +324,7 @@ fn member_ids_are_never_reused() {
     fixture.member(1).change_members(&removal).expect("propose membership change");
     fixture.exchange(&[1, 2]);
     let disk = DiskId(Uuid::from_u128(4));
-    let newcomer = MemberChange::Add(vec![ControlMember { disk, address: "m4:1".to_owned() }]);
+    let newcomer = MemberChange::Add(vec![ControlMember::new(disk, "m4:1".to_owned())]);
     let ticket = fixture.member(1).change_members(&newcomer).expect("propose membership change");
     let mut completions = Vec::new();
     for _ in 0..4 {
@@ -375,7 +375,7 @@ fn a_snapshot_survives_a_power_loss_at_every_write() {
 fn sole_voter_leads_and_answers_earlier_reads_after_one_tick() {
     let identity = identity(1, 1);
     let mut disk = RaftDatabase::default();
-    let members = [(identity.id, ControlMember { disk: identity.disk, address: "m1:1".to_owned() })].into();
+    let members = [(identity.id, ControlMember::new(identity.disk, "m1:1".to_owned()))].into();
     bootstrap(&mut disk, identity, &members).expect("bootstrap cluster");
     let mut member = Member::start(identity, disk, Settings::default()).expect("start member");
     let read = member.read();

@@ -196,7 +196,7 @@ impl ClusterService for Api {
             let request = self.plane.peer_request(request.clone());
             Box::pin(async move {
                 match leader {
-                    Leader::Local(raft) => add_learner(&raft, ControlMember { disk, address }).await,
+                    Leader::Local(raft) => add_learner(&raft, ControlMember::new(disk, address)).await,
                     Leader::Remote(_, channel) => {
                         Ok(ClusterServiceClient::new(channel).add_member(request).await?.into_inner())
                     }

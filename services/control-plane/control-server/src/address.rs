@@ -125,6 +125,7 @@ async fn register(
         member: identity.id,
         disk: identity.disk,
         address: plane.address().to_owned(),
+        fallback_addresses: Vec::new(),
         previous: tokens.committed,
         token: tokens.proposed?,
     };

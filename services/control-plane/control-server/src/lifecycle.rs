@@ -214,7 +214,7 @@ fn open_member(
             return Err(FatalError::DataLoss("the databases are empty").into());
         }
     } else if membership.is_first_member {
-        let first_member = ControlMember { disk: identity.disk, address };
+        let first_member = ControlMember::new(identity.disk, address);
         bootstrap(&mut disk, identity, &[(identity.id, first_member)].into())?;
     }
     let (seed, _) = identity.disk.0.as_u64_pair();

@@ -105,7 +105,7 @@ pub fn recover(directory: &Path, open: OpenStorage, address: &str) -> Result<Pat
         fs::remove_dir_all(&new)?;
     }
     let old = archive_path(directory);
-    let member = ControlMember { disk: MemberRecord::new().disk, address: address.to_owned() };
+    let member = ControlMember::new(MemberRecord::new().disk, address.to_owned());
     let predecessor = Predecessor { state, incarnation: identity.incarnation, directory: Some(directory) };
     bootstrap_incarnation(&new, open, predecessor, member, ClusterChange::Recovered)?;
     rename_durably(directory, &old)?;
@@ -208,7 +208,7 @@ impl ControlPlane {
         let settings = self.settings.clone();
         let result = tokio::task::spawn_blocking(move || {
             let Backup { incarnation, state } = backup;
-            let member = ControlMember { disk: record.disk, address: settings.address };
+            let member = ControlMember::new(record.disk, settings.address);
             let archive = latest_archive(&settings.directory).ok().filter(|archive| archive.exists());
             let predecessor = Predecessor { state, incarnation, directory: archive.as_deref() };
             bootstrap_incarnation(

@@ -126,7 +126,7 @@ mod tests {
     }
 
     fn member(number: u64) -> ControlMember {
-        ControlMember { disk: DiskId(uuid(number)), address: String::new() }
+        ControlMember::new(DiskId(uuid(number)), String::new())
     }
 
     impl Fixture {

@@ -151,13 +151,16 @@ pub enum Command {
         /// The joining member's disk ID.
         disk: DiskId,
     },
-    /// Updates a member's address and rotates its start token (CONTROL C7).
+    /// Updates a member's addresses and rotates its start token (CONTROL C7).
     SetAddress {
         member: MemberId,
         /// The member's disk ID, which must match the registered one.
         disk: DiskId,
         /// The new address, as HOST:PORT.
         address: String,
+        /// See [`crate::state::ControlMember::fallback_addresses`].
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        fallback_addresses: Vec<String>,
         /// The last token that the member knows to be committed.
         previous: Option<StartToken>,
         /// The new token, which the member has already persisted.

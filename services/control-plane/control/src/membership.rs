@@ -201,7 +201,7 @@ mod tests {
         for (member, address) in [(2, "original"), (4, "copy")] {
             let disk = DiskId(id(member.into()));
             let address = address.to_owned();
-            state.members.insert(MemberId(member), ControlMember { disk, address });
+            state.members.insert(MemberId(member), ControlMember::new(disk, address));
         }
         apply_ok(&mut state, Command::AddToken { hash: String::new(), expires_at_ms: 1 });
         let join = |state: &State, address: &str| {
@@ -238,7 +238,7 @@ mod tests {
         let mut state = State::new(id(0));
         let disk = DiskId(id(1));
         assert_eq!(check_join_key(&state, disk, "key"), Ok(()));
-        state.members.insert(MemberId(1), ControlMember { disk, address: String::new() });
+        state.members.insert(MemberId(1), ControlMember::new(disk, String::new()));
         let change = PkiChange::RegisterKey { disk, fingerprint: "key".to_owned() };
         apply_ok(&mut state, Command::ChangePki { change });
         assert_eq!(check_join_key(&state, disk, "key"), Ok(()));

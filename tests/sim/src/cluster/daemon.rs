@@ -203,13 +203,20 @@ impl Cluster {
         let mut seen = None;
         loop {
             let VersionedState { revision, state } = environment.wait_for_change(seen.take()).await;
-            let ControlMember { disk, address } = machine.as_member(&self.network);
+            let ControlMember { disk, address, fallback_addresses } = machine.as_member(&self.network);
             match state.members.iter().find(|(_, known)| known.disk == disk && known.address != address) {
                 Some((&member, _)) => {
                     environment.world.sleep(ANNOUNCE_DELAY).await;
                     let token = StartToken(disk.0);
                     _ = environment
-                        .propose(Command::SetAddress { member, disk, address, previous: None, token })
+                        .propose(Command::SetAddress {
+                            member,
+                            disk,
+                            address,
+                            fallback_addresses,
+                            previous: None,
+                            token,
+                        })
                         .await;
                 }
                 None => seen = Some(revision),

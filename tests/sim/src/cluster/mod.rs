@@ -87,7 +87,7 @@ impl Machine {
     }
 
     fn as_member(&self, network: &Network) -> ControlMember {
-        ControlMember { disk: self.disk.get(), address: address(network, self.index).to_string() }
+        ControlMember::new(self.disk.get(), address(network, self.index).to_string())
     }
 }
 

@@ -84,7 +84,7 @@ struct Group {
 }
 
 fn control_member(number: u64) -> ControlMember {
-    ControlMember { disk: DiskId(Uuid::from_u128(number.into())), address: format!("m{number}:1") }
+    ControlMember::new(DiskId(Uuid::from_u128(number.into())), format!("m{number}:1"))
 }
 
 impl Group {

@@ -49,7 +49,7 @@ fn state(ca: &CaKey, members: &[&Keyring]) -> State {
     let trusted = CertificateAuthority { certificate: ca.certificate.clone(), ..Default::default() };
     state.certificate_authorities.insert(ca.generation, trusted);
     for (id, keyring) in (1..).zip(members) {
-        state.members.insert(MemberId(id), ControlMember { disk: keyring.disk, address: String::new() });
+        state.members.insert(MemberId(id), ControlMember::new(keyring.disk, String::new()));
         let fingerprint = PublicKey::of(&keyring.node_key).expect("parse key").fingerprint();
         state.member_keys.insert(keyring.disk, MemberKey { fingerprint, holdings: Holdings::default() });
     }

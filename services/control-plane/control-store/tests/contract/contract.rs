@@ -73,7 +73,7 @@ fn member_resumes_after_restart<S: Storage>(mut open: impl FnMut() -> S) {
     let id = MemberId(1);
     let disk = DiskId(Uuid::from_u128(1));
     let identity = Identity { cluster: Uuid::from_u128(2), incarnation: 1, id, disk };
-    let initial_members = BTreeMap::from([(id, ControlMember { disk, address: "m1:1".to_owned() })]);
+    let initial_members = BTreeMap::from([(id, ControlMember::new(disk, "m1:1".to_owned()))]);
     let mut before = None;
     for restart in 0..4_u64 {
         let mut storage = open();

@@ -35,22 +35,24 @@ pub(super) fn redeem(state: &mut State, hash: &str, disk: DiskId) -> Result<(), 
     }
 }
 
-/// Updates a member's address, unless another copy of its storage has rotated the start token.
+/// Updates a member's addresses, unless another copy of its storage has rotated the start token.
 pub(super) fn set_address(
     state: &mut State,
     id: MemberId,
     disk: DiskId,
     address: &str,
+    fallback_addresses: &[String],
     previous: Option<StartToken>,
     token: StartToken,
 ) -> Result<(), Rejection> {
     if state.start_tokens.get(&id).is_some_and(|current| Some(*current) != previous && *current != token) {
         return Err(Rejection::StaleInstance);
     }
-    match state.members.get_mut(&id).filter(|member| member.disk == disk) {
-        Some(member) => address.clone_into(&mut member.address),
-        None => return Err(Rejection::NotFound(format!("member {id}"))),
-    }
+    let Some(member) = state.members.get_mut(&id).filter(|member| member.disk == disk) else {
+        return Err(Rejection::NotFound(format!("member {id}")));
+    };
+    address.clone_into(&mut member.address);
+    fallback_addresses.clone_into(&mut member.fallback_addresses);
     state.start_tokens.insert(id, token);
     state.start_tokens.retain(|id, _| state.members.contains_key(id));
     Ok(())

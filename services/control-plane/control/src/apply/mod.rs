@@ -133,8 +133,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangePki { change } => pki::change(state, change)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,
-        Command::SetAddress { member, disk, address, previous, token } => {
-            join_tokens::set_address(state, *member, *disk, address, *previous, *token)?
+        Command::SetAddress { member, disk, address, fallback_addresses, previous, token } => {
+            join_tokens::set_address(state, *member, *disk, address, fallback_addresses, *previous, *token)?
         }
         Command::RegisterNode { node, name, instance, member, addresses, topology } => {
             nodes::register(state, *node, name, *instance, *member, addresses, topology)?;

@@ -48,9 +48,7 @@ fn healthy() -> Observation {
         now_ms: 0,
     };
     for node in 1..=3 {
-        seen.state
-            .members
-            .insert(MemberId(node as u64), ControlMember { disk: DiskId(id(node)), address: String::new() });
+        seen.state.members.insert(MemberId(node as u64), ControlMember::new(DiskId(id(node)), String::new()));
         report(&mut seen, node, |report| report.summary.instance = Some(Instance(id(node))));
     }
     volume(&mut seen).primary = Some(Primary { node: NodeId(id(1)), instance: Instance(id(1)) });
@@ -434,7 +432,7 @@ fn member_node_and_credential_problems_are_reported() {
     let mut seen = healthy();
     seen.followers
         .insert(MemberId(2), FollowerStatus { lag_entries: 500, is_reachable: true, diverged: true });
-    seen.state.members.insert(MemberId(4), ControlMember { disk: DiskId(id(4)), address: String::new() });
+    seen.state.members.insert(MemberId(4), ControlMember::new(DiskId(id(4)), String::new()));
     report(&mut seen, 2, |report| {
         report.summary.version = "9".to_owned();
         report.summary.clock_offset_ms = -5000;

@@ -11,7 +11,7 @@ use crate::{ClusterView, State};
 
 fn leader(mut state: State) -> Member<FakeStorage> {
     let identity = Identity { cluster: state.cluster, incarnation: 1, id: MemberId(1), disk: DiskId(id(1)) };
-    state.members.insert(identity.id, ControlMember { disk: identity.disk, address: String::new() });
+    state.members.insert(identity.id, ControlMember::new(identity.disk, String::new()));
     let mut storage = FakeStorage::default();
     bootstrap_from_state(&mut storage, identity, &state).expect("bootstrap cluster");
     let mut member = Member::start(identity, storage, Settings::default()).expect("start member");

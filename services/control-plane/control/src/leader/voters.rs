@@ -154,7 +154,7 @@ mod tests {
             let node = state.nodes.get_mut(&NodeId(id(number))).expect("node");
             node.member = member;
             node.topology = [("zone".to_owned(), zone.to_string())].into();
-            state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
+            state.members.insert(member, ControlMember::new(DiskId(id(number)), String::new()));
         }
         let voters = BTreeSet::from_iter(voters.iter().copied().map(MemberId));
         let lost = BTreeSet::from_iter(lost.iter().copied().map(MemberId));

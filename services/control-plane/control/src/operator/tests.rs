@@ -182,7 +182,7 @@ fn retry_after_lost_response_reports_success() {
         .expect("plan move");
     apply_twice(&mut state, command);
     assert_eq!(state.volumes[&volume].primary_epoch, PrimaryEpoch(1));
-    let member = ControlMember { disk: DiskId(id(9)), address: String::new() };
+    let member = ControlMember::new(DiskId(id(9)), String::new());
     state.reset_for_recovery(1, MemberId(9), member, ClusterChange::Restored);
     apply_twice(&mut state, Command::MarkNodeLost { node });
 }

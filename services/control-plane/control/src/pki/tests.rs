@@ -58,7 +58,7 @@ impl Model {
 
     fn add(&mut self, number: u64) {
         let member = MemberId(number);
-        self.state.members.insert(member, ControlMember { disk: disk(member), address: String::new() });
+        self.state.members.insert(member, ControlMember::new(disk(member), String::new()));
         start(&mut self.state, number.into(), 0);
         self.files.insert(member, Files::default());
     }
@@ -282,7 +282,7 @@ fn key_is_bound_to_one_member_even_after_removal_and_recovery() {
         let change = PkiChange::RegisterKey { disk: disk(MemberId(member)), fingerprint: key.to_owned() };
         assert!(model.commit(change).is_err(), "member {member} registered key {key}");
     }
-    let survivor = ControlMember { disk: disk(MemberId(9)), address: String::new() };
+    let survivor = ControlMember::new(disk(MemberId(9)), String::new());
     model.state.reset_for_recovery(1, MemberId(9), survivor, ClusterChange::Recovered);
     assert_eq!(Vec::from_iter(model.state.member_keys.keys().copied()), [disk(MemberId(3))]);
     assert_eq!(model.view().rotation_cause(), Some(RotationCause::HolderRemoved));

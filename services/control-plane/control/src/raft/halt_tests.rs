@@ -61,7 +61,7 @@ fn start(storage: &SharedStorage, bugs: Bugs) -> Member<SharedStorage> {
 /// Returns the only voter of a cluster, which has proposed a resize that its bug applies incorrectly.
 fn resizing_member(storage: &mut SharedStorage) -> Member<SharedStorage> {
     let mut state = cluster(1);
-    state.members.insert(identity().id, ControlMember { disk: identity().disk, address: String::new() });
+    state.members.insert(identity().id, ControlMember::new(identity().disk, String::new()));
     bootstrap_from_state(storage, identity(), &state).expect("bootstrap cluster");
     let mut member = start(storage, BUGGY);
     member.tick();

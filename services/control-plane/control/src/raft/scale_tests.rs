@@ -40,7 +40,7 @@ fn add_nodes(count: u128) -> State {
         let member = MemberId(number as u64);
         state.nodes.get_mut(&node).expect("node exists").topology =
             [("zone".to_owned(), zone(number).to_string())].into();
-        state.members.insert(member, ControlMember { disk: DiskId(id(number)), address: String::new() });
+        state.members.insert(member, ControlMember::new(DiskId(id(number)), String::new()));
         state.last_member = member;
         let name = "p".to_owned();
         let class = "nvme".to_owned();

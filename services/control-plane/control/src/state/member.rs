@@ -20,6 +20,21 @@ pub struct JoinToken {
 pub struct ControlMember {
     /// The disk ID at join time. A node with wiped storage must rejoin as a new member (CONTROL C7).
     pub disk: DiskId,
-    /// The peer address, as HOST:PORT.
+    /// The preferred peer address, as HOST:PORT. Callers name the member by it, whichever address is in use.
     pub address: String,
+    /// The addresses to use while that one fails, in order of preference (CONTROL C52). Empty below feature level 14.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback_addresses: Vec<String>,
+}
+
+impl ControlMember {
+    /// Creates a member with a single address.
+    pub fn new(disk: DiskId, address: String) -> Self {
+        Self { disk, address, fallback_addresses: Vec::new() }
+    }
+
+    /// Returns all peer addresses in order of preference.
+    pub fn addresses(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.address).chain(&self.fallback_addresses)
+    }
 }

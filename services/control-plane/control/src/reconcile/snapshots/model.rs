@@ -342,7 +342,7 @@ impl Model {
     /// nodes are marked as lost.
     pub(super) fn restore(&mut self, backup: &State, records: impl Fn(VolumeId) -> State) {
         let last = std::mem::replace(&mut self.state, backup.clone());
-        let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
+        let member = ControlMember::new(DiskId(id(1)), String::new());
         self.state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
         // One incarnation is enough, since the model's nodes keep no records between restores.
         self.state.revision.0 += last.revision.0;

@@ -423,7 +423,7 @@ fn volume_is_not_given_up_while_its_source_or_any_node_awaits_a_report() {
     let volume = model.clone_snapshot(source, |spec| spec.replica_count = Some(1)).expect("clone snapshot");
     assert_eq!([volume, root].map(|id| model.pools(id)), [[1].into(), [1, 2].into()]);
     let mut state = model.state.clone();
-    let member = ControlMember { disk: DiskId(id(1)), address: String::new() };
+    let member = ControlMember::new(DiskId(id(1)), String::new());
     state.reset_for_recovery(1, MemberId(1), member, ClusterChange::Restored);
     for (node, cause) in [(1, "waiting for nodes n2"), (2, "waiting for nodes n3"), (3, "or is lost")] {
         apply_ok(

@@ -66,7 +66,7 @@ fn golden_log_produces_golden_state() {
 
 fn check_state(level: FeatureLevel) {
     let mut state = State { feature_level: FeatureLevel::OLDEST, ..State::new(Uuid::from_u128(1)) };
-    let member = ControlMember { disk: DiskId(Uuid::from_u128(0x701)), address: "10.0.0.1:1".to_owned() };
+    let member = ControlMember::new(DiskId(Uuid::from_u128(0x701)), "10.0.0.1:1".to_owned());
     state.members.insert(MemberId(1), member);
     let mut text = String::new();
     for line in log(level) {

@@ -98,7 +98,7 @@ fn epochs(state: &State) -> BTreeMap<(VolumeId, Option<usize>), u64> {
 fn restored(backup: &State, last: &State, nodes: &NodeModel, bug: Bug) -> State {
     let bytes = Backup { incarnation: 1, state: backup.clone() }.encode().expect("serialize value");
     let Backup { incarnation, mut state } = Backup::decode(&bytes).expect("decode backup");
-    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
     state.reset_for_recovery(incarnation, MemberId(9), initial_member, ClusterChange::Restored);
     let mut apply_ok = |command| {
         let result = apply(&mut state, &entry(command));
@@ -236,7 +236,7 @@ fn ignoring_node_records_is_detected() {
 fn adoption_waits_until_nodes_report_or_are_marked_lost() {
     let StaleBackup { backup, last, nodes, volume } = stale_backup();
     let mut state = backup;
-    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let [first, second] = [0, 1].map(|number| NodeId(uuid(1, number)));
     assert_eq!(state.pending_nodes(), ["n0".to_owned(), "n1".to_owned()].into());
@@ -264,7 +264,7 @@ fn adoption_waits_until_nodes_report_or_are_marked_lost() {
 #[test]
 fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
     let StaleBackup { backup: mut state, last, nodes, volume } = stale_backup();
-    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Recovered);
     let key = SeriesKey { volume, target: "offsite".to_owned() };
     state.backups.series.insert(key.clone(), Series::new(SeriesId(uuid(7, 0)), "former".to_owned(), 0));
@@ -281,7 +281,7 @@ fn restored_backup_schedule_takes_the_name_of_the_adopted_volume() {
 fn stale_replica_is_not_adopted_while_reports_are_pending() {
     let (old, volume, [first, second], _) = fixture();
     let mut state = State::new(Uuid::nil());
-    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
     let [drained, dead, third, fourth] = [0, 1, 2, 3].map(|number| NodeId(uuid(1, number)));
     let register = |state: &mut State, node, number| {
@@ -353,7 +353,7 @@ fn stale_replica_is_not_adopted_while_reports_are_pending() {
 fn node_missing_from_backup_is_marked_lost_by_pool_id() {
     let StaleBackup { last, nodes, volume, .. } = stale_backup();
     let mut state = State::new(Uuid::nil());
-    let initial_member = ControlMember { disk: DiskId(uuid(6, 0)), address: "a:1".to_owned() };
+    let initial_member = ControlMember::new(DiskId(uuid(6, 0)), "a:1".to_owned());
     state.reset_for_recovery(1, MemberId(9), initial_member, ClusterChange::Restored);
     let [survivor, lost] = [0, 1].map(|number| NodeId(uuid(1, number)));
     let pool_of = |node| last.pools.iter().find(|(_, pool)| pool.node == node).expect("node has a pool");
