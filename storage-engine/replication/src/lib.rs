@@ -65,7 +65,7 @@ pub use membership::{InSyncSet, Membership, MembershipError, RemovalReason, Repl
 pub use peer::{Ancestor, ChangedBlocks, Location, Peer, PeerError, ReplicaReport, Scope, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
-pub use shard::{CoreResources, Shard, ShardError};
+pub use shard::{CoreResources, Shard, ShardError, WriteDelay};
 pub use snapshots::SnapshotError;
 pub use status::LostRange;
 pub use trace::Traced;

@@ -53,6 +53,8 @@ pub(crate) struct Member<P> {
     /// Set if the replica was joining and accepted an update that the last in-sync replica rejected. It serves no reads
     /// while a replica without that update is in sync, because a takeover could undo the update (PROTOCOL R5).
     pub(crate) is_ahead: Cell<bool>,
+    /// Set while the replica is on record as slow. It then serves only the reads that no other can (CONTROL C19).
+    pub(crate) is_slow: Cell<bool>,
     pub(crate) proofs: RefCell<Proofs>,
     /// Reads in flight on the replica's device or node.
     pub(crate) read_queue: RefCell<Rc<ReadQueue>>,
@@ -80,6 +82,7 @@ impl<P> Member<P> {
             is_unremovable: Cell::new(false),
             is_compared: Cell::new(false),
             is_ahead: Cell::new(false),
+            is_slow: Cell::new(false),
             proofs: RefCell::default(),
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),

@@ -21,7 +21,7 @@ use ashlar_io::Instant;
 use ashlar_store::{Blocks, ExtentIndex};
 use slab::Slab;
 
-use crate::slots::{GroupSlot, MemberSet};
+use crate::slots::{GroupSlot, MemberSet, MemberSlot};
 
 /// Number of hash chains, as a power of two. Keeps chains short at the queue depths that one core sustains.
 const CHAIN_BITS: u32 = 8;
@@ -381,6 +381,11 @@ impl RangeLock {
             entry.pending_members = members;
             entry.register(context);
         });
+    }
+
+    /// Returns since when the owner has been waiting for the member in `slot`, or `None` if it was not waiting for it.
+    pub(crate) fn waiting_since(&self, slot: MemberSlot) -> Option<Instant> {
+        self.with_entry(|entry| entry.pending_members.contains(slot).then_some(entry.started))
     }
 
     /// Records that no replica request is outstanding.

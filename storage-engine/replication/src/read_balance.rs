@@ -30,6 +30,9 @@ const NETWORK_PENALTY_MIN: u32 = 4;
 /// Highest network penalty, which is more reads than the hosts of one core can have outstanding.
 const NETWORK_PENALTY_MAX: u32 = 1 << 16;
 
+/// Penalty of a replica that is on record as slow, which exceeds every other cost.
+const SLOW_PENALTY: u32 = 4 * NETWORK_PENALTY_MAX;
+
 /// Interval at which the network penalty is adjusted.
 const WINDOW: Duration = Duration::from_millis(100);
 
@@ -191,7 +194,8 @@ impl<P> Member<P> {
                 CROSS_CORE_PENALTY + queue.relieved.as_ref().map_or(0, |local| local.offload.borrow().penalty)
             }
         };
-        ReadCost { total: queue.reads.get() + penalty, distance_penalty: penalty }
+        let slowness = u32::from(self.is_slow.get()) * SLOW_PENALTY;
+        ReadCost { total: queue.reads.get() + penalty + slowness, distance_penalty: penalty }
     }
 
     /// Counts a read as in flight until the guard is dropped.

@@ -4,7 +4,7 @@
 //! segments, so the node broadcasts them to every core ([`Volume::apply_set`]).
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
 use crate::scrub::{Position, Scrub, ScrubOutcome};
-use crate::shard::{CoreResources, Shard, ShardError, ShardGroup};
+use crate::shard::{CoreResources, Shard, ShardError, ShardGroup, WriteDelay};
 use crate::slots::GroupSlot;
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
 use crate::trace::Traced;
@@ -315,6 +315,17 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             shard.0.detach(replica);
         }
         Ok(())
+    }
+
+    /// Keeps reads away from the `slow` replicas, and measures how long writes wait for them. Returns the waits since
+    /// the previous call. A replica that is attached later needs another call.
+    pub fn watch_slow_replicas(&self, slow: &BTreeSet<ReplicaId>) -> BTreeMap<ReplicaId, WriteDelay> {
+        for shard in self.open_segments().flat_map(|(_, segment)| segment.shards.values()) {
+            for member in shard.0.members.current().iter() {
+                member.is_slow.set(slow.contains(&member.replica));
+            }
+        }
+        self.group.write_delays.restart(slow)
     }
 
     /// Stops writing to a slow replica that has left the in-sync set, and ends its resync. Unlike [`Self::detach`],

@@ -244,6 +244,21 @@ impl<'a, W: World, P: Peer<W>> Fanout<'a, W, P> {
         members.iter().all(|member| !member.role().is_required() || accepted.contains(member.slot))
     }
 
+    /// Attributes the time of a finished write or flush to the replicas for which it has waited last (CONTROL C19).
+    #[cold]
+    fn record_delays(&self, lock: &RangeLock, job: &SharedJob<W>) {
+        let shard = self.shard;
+        let is_awaited_flush = matches!(**job, Job::Flush) && !shard.flush.is_in_background();
+        if job.replicated().is_none() && !is_awaited_flush {
+            return;
+        }
+        for ReplicaRequest { member, .. } in &self.requests {
+            if let Some(since) = lock.waiting_since(member.slot) {
+                shard.group.write_delays.record(member.replica, shard.world.now().since(since));
+            }
+        }
+    }
+
     /// Determines the error, and starts a rollback if the job is a replicated update.
     #[cold]
     fn fail(&self, lock: RangeLock, job: SharedJob<W>) -> FanoutOutcome {
@@ -332,6 +347,9 @@ impl<W: World, P: Peer<W>> Future for Fanout<'_, W, P> {
             return Poll::Pending;
         }
         let Some((lock, job)) = this.running.take() else { return Poll::Pending };
+        if shard.group.write_delays.is_active() {
+            this.record_delays(&lock, &job);
+        }
         lock.clear_pending();
         if matches!(&*job, Job::Update(update) if !update.origin.is_replicated()) {
             shard.record_repair();

@@ -11,6 +11,7 @@ use ashlar_store::qos::TokenBucket;
 
 use super::parts::flush_batch::FlushBatch;
 use super::parts::watchdog_clock::WatchdogClock;
+use super::parts::write_delays::WriteDelays;
 use super::request::RequestPool;
 use super::state::ShardState;
 use crate::allocation::AllocationCounter;
@@ -94,6 +95,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     /// Notified when a shard has more extents to verify.
     pub(crate) damage_found: Notify,
     pub(crate) counters: Counters,
+    pub(crate) write_delays: WriteDelays,
     pub(crate) dirty: RefCell<DirtySet>,
     pub(crate) allocation: RefCell<AllocationCounter>,
     /// Whether any shard has learned that another primary took over.
@@ -120,6 +122,7 @@ impl<W: World, P> ShardGroup<W, P> {
             is_flattening: Cell::new(false),
             damage_found: Notify::new(),
             counters: Counters::default(),
+            write_delays: WriteDelays::default(),
             dirty: RefCell::default(),
             allocation: RefCell::default(),
             is_demoted: Cell::new(false),

@@ -48,6 +48,7 @@ pub use group::CoreResources;
 pub(crate) use group::ShardGroup;
 pub use parts::lost_blocks::LOST_EXTENTS_MAX;
 pub(crate) use parts::versions::AtOpen;
+pub use parts::write_delays::WriteDelay;
 pub(crate) use request::Job;
 pub(crate) use roles::Listener;
 pub use state::Shard;

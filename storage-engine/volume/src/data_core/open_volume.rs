@@ -1,14 +1,14 @@
 //! One core's shards of a volume that is open as primary.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, SegmentIndex, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, ResyncError, Volume};
+use ashlar_replication::{InSyncSet, MembershipError, ResyncError, Volume, WriteDelay};
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
@@ -81,6 +81,11 @@ impl<C: ServerCalls> OpenVolume<C> {
     /// Limits the resync rate.
     pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
         self.shards.set_resync_limit(limit);
+    }
+
+    /// See [`Volume::watch_slow_replicas`].
+    pub fn watch_slow_replicas(&self, slow: &BTreeSet<ReplicaId>) -> BTreeMap<ReplicaId, WriteDelay> {
+        self.shards.watch_slow_replicas(slow)
     }
 
     /// Stops writing to an out-of-sync replica and resyncing it, until the next resync is started.

@@ -10,3 +10,4 @@ pub(crate) mod presence;
 pub(crate) mod tracking;
 pub(crate) mod versions;
 pub(crate) mod watchdog_clock;
+pub(crate) mod write_delays;
