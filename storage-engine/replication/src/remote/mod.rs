@@ -35,7 +35,7 @@ pub use cross_core::{LaneCaller, RegistrationId};
 pub use fenced_peer::FencedPeer;
 pub use fencing::{LEASE, TakeoverLedger, TakeoverRecord};
 pub use message::ShardLocation;
-pub use mtu_check::drops_large_messages;
+pub use mtu_check::{LinkState, check_mtu};
 pub use node_peer::NodePeer;
 pub use peer::{RemotePeer, fence};
 pub use server::{Identity, ReplicaServer, ServerNode};

@@ -120,14 +120,14 @@ fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions()
         let accepted = start_server(&local, &network);
         let session = Session::new(local.clone(), network.dialer(0, &local, 1), identity(1), CoreId::FIRST);
         session.renew().await.expect("renew lease");
-        let check = || super::drops_large_messages(&local, network.dialer(0, &local, 1), identity(1));
-        assert!(!check().await, "the link is healthy");
+        let check = || super::check_mtu(&local, network.dialer(0, &local, 1), identity(1), 0);
+        assert_eq!(check().await, super::LinkState::Open);
         network.set_payload_loss(0, 1, true);
-        assert!(check().await);
+        assert_eq!(check().await, super::LinkState::Blocked);
         session.renew().await.expect("renew lease after the checks");
         assert_eq!(accepted.get(), 3, "the session has not reconnected");
         network.partition(0, 1);
-        assert!(!check().await, "small messages are lost too");
+        assert_eq!(check().await, super::LinkState::Silent);
     });
 }
 

@@ -2,12 +2,13 @@
 //!
 //! Every probe does the same work, so the results of an idle and a loaded device can be compared.
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_io::{Buffer as _, CoreId, DeviceId, Disk as _, World};
-use ashlar_replication::remote::drops_large_messages;
+use ashlar_replication::remote::{LinkState, check_mtu};
 
 use super::registry::{Device, Devices};
 use crate::core_allocator::ConnectionKey;
@@ -60,11 +61,13 @@ async fn measure<C: CorePlatform>(
 pub struct Prober<P: Platform> {
     platform: P,
     devices: Rc<Devices<P>>,
+    /// Tells concurrent link checks apart.
+    next_check: Cell<u8>,
 }
 
 impl<P: Platform> Prober<P> {
     pub(crate) fn new(platform: P, devices: Rc<Devices<P>>) -> Self {
-        Self { platform, devices }
+        Self { platform, devices, next_check: Cell::new(0) }
     }
 
     /// Probes writes and reads of a device's scratch block, and returns the worse result. The I/O bypasses the device
@@ -97,18 +100,27 @@ impl<P: Platform> Prober<P> {
         probe.await.ok()?
     }
 
+    /// Finds out which messages reach the node at `address`, on a connection of its own. Takes a few round trips if
+    /// all do, and up to 2.5 s otherwise.
+    pub async fn check_link(&self, address: SocketAddr) -> LinkState {
+        let number = self.next_check.replace(self.next_check.get().wrapping_add(1));
+        let check = self.platform.run_on(CoreId::FIRST, move |core| async move {
+            let Ok(identity) = core.identity() else { return LinkState::Silent };
+            let key = ConnectionKey::new(identity.node, CoreId::FIRST, CoreId::FIRST);
+            let dialer = core.platform.dialer(address, key);
+            check_mtu(core.world(), dialer, identity, number).await
+        });
+        check.await.unwrap_or(LinkState::Silent)
+    }
+
     /// Probes a replication connection to the node at `address`. Returns `None` if that node does not respond at all,
     /// which is not a gray failure. The rate is 0 if only small messages reach it.
     pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
+        // Checked first, because on such a link the pings below would block a session that carries I/O.
+        if self.check_link(address).await == LinkState::Blocked {
+            return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
+        }
         let probe = self.platform.run_on(CoreId::FIRST, move |core| async move {
-            let identity = core.identity().ok()?;
-            // Checked first, because on such a link the pings below would block a session that carries I/O.
-            let key = ConnectionKey::new(identity.node, CoreId::FIRST, CoreId::FIRST);
-            let dialer = core.platform.dialer(address, key);
-            if drops_large_messages(core.world(), dialer, identity).await {
-                return Some(ProbeResult { latency: PROBE_OPERATION_TIMEOUT, rate: 0 });
-            }
-            // The core may have stopped serving meanwhile.
             let session = core.session(core.identity().ok()?, CoreAddress { address, core: CoreId::FIRST });
             if !session.is_connected() {
                 until(core.world().sleep(PROBE_OPERATION_TIMEOUT), session.ping()).await?.ok()?;
