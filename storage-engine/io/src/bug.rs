@@ -301,6 +301,12 @@ bugs! {
     AgentDropsConnectedExport = "C17",
     /// A slow replica keeps receiving writes after it has left the in-sync set.
     AgentWritesToSlowReplica = "C19",
+    /// A slow replica leaves the in-sync set although it delays no write.
+    AgentDropsIdleSlowReplica = "C19",
+    /// A slow replica is dropped from a mirror whatever the latency.
+    AgentDropsSlowMirror = "C19",
+    /// A primary whose own links are blocked removes its remote replicas at once.
+    AgentBlamesReplicas = "C53",
     /// The agent does not report that its state directory is full.
     AgentHidesFullStateDisk = "C19",
     /// The agent does not free replicas that were deleted or replaced.
@@ -413,6 +419,8 @@ bugs! {
     KeepRecoveredDeviceSlow = "C19",
     /// An impaired node stays the leader.
     KeepImpairedLeader = "C19",
+    /// A switchover ignores whether the new primary can reach the data.
+    PromoteCutOffNode = "C53",
     /// Segment changes skip the membership epoch check.
     DecideUnderOldEpoch = "R15",
     /// A superseded primary can change reservations.

@@ -96,7 +96,7 @@ kinds! {
     VolumeResyncing: Warning,
     /// At the current rate, the resyncs and rebuilds of degraded volumes will take more than 12 hours.
     RebuildSlow: Warning,
-    /// An in-sync replica is on a slow device or node, so writes are slow. It stays until a good replica is in sync.
+    /// An in-sync replica is on a slow device or node, so writes are slow. It stays for redundancy.
     VolumeSlow: Warning,
     /// A write-through volume has an in-sync replica in a pool with a volatile write cache. Its data is safe, but every
     /// write waits for a device flush.
@@ -120,7 +120,7 @@ kinds! {
     /// A device has lost metadata. The blocks that it may have described are being repaired from other replicas, or
     /// are lost if there are none.
     DeviceMetadataLost: Warning,
-    /// A device is much slower than the others of its class. The replicas in its pool are avoided.
+    /// A device is much slower than the others of its class. Its replicas are avoided, and later replaced.
     DeviceSlow: Warning,
     /// A node is starved of CPU time. It is avoided as primary and as replica.
     NodeSlow: Warning,

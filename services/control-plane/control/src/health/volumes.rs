@@ -383,7 +383,7 @@ impl<'a> VolumeCheck<'a> {
     fn slow_replicas(&self, slow: &BTreeSet<PoolId>) -> Option<Condition> {
         let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(|pool| slow.contains(pool));
         let faults: Faults = pools.map(|pool| (Object::Pool(pool), "is slow".to_owned())).collect();
-        let remedy = "repair the slow device or node, or add a replica with `ashlar volume set --replicas`";
+        let remedy = "repair the slow device or node, or provide capacity on another node for a replacement";
         (!faults.is_empty())
             .then(|| self.condition(Kind::VolumeSlow, "writes wait for a slow replica", faults, remedy))
     }

@@ -1,11 +1,12 @@
 //! The one ranking of a volume's possible primaries (CONTROL C18).
 //!
-//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Two rules keep them from undoing each
+//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Three rules keep them from undoing each
 //! other's work:
 //!
 //! 1. A switchover never disconnects a host from the primary. Of hosts that have no node in common, the ones that are
 //!    being served keep the volume.
 //! 2. A switchover goes to a node with a strictly better [`Rank`]. Rebalancing may also choose an equal one.
+//! 3. A switchover never goes to a node that cannot reach the data of every segment (CONTROL C53).
 //!
 //! The primary therefore comes to rest unless connectivity keeps changing, which the delays below dampen.
 
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::classifier::Classifier;
+use super::link_quality::LinkQuality;
 use crate::ClusterView;
 use crate::connectivity::Connectivity;
 use crate::ids::{NodeId, VolumeId};
@@ -38,12 +40,16 @@ enum KeyAccess {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     key: KeyAccess,
+    /// The links to all nodes with the latest data of some segment are blocked.
+    is_cut_off: bool,
     /// Hosts that are connected to the volume, but not through this node.
     unserved_hosts: usize,
     /// The node has the latest data of no segment, so all I/O takes another network hop.
     lacks_data: bool,
     /// The node is being drained, is in maintenance, or has a replica that must move.
     is_leaving: bool,
+    /// The latest data of some segment is only behind slow links.
+    has_slow_source: bool,
     is_impaired: bool,
     scheduling: Option<SchedulingState>,
     affinity: Reverse<usize>,
@@ -56,6 +62,8 @@ pub(super) struct Candidates<'a> {
     hosts: Connectivity<'a>,
     /// Number of segments whose latest data each candidate has. Empty if the data of any segment is unavailable.
     segments: BTreeMap<NodeId, usize>,
+    /// Each candidate's link to the segment that it reaches worst, unless that link is good.
+    links: BTreeMap<NodeId, LinkQuality>,
     /// Nodes with a replica that must move.
     vacating: BTreeSet<NodeId>,
 }
@@ -66,6 +74,7 @@ impl<'a> Candidates<'a> {
         let state = classifier.view.state;
         let mut segments = BTreeMap::<NodeId, usize>::new();
         let mut vacating = BTreeSet::new();
+        let mut source_sets = BTreeSet::new();
         for segment in &volume.segments {
             let latest = state.latest_data(segment);
             let Some(sources) = latest.sources(|node| view.is_live(node)) else {
@@ -74,6 +83,9 @@ impl<'a> Candidates<'a> {
             };
             for node in sources.iter() {
                 *segments.entry(*node).or_default() += 1;
+            }
+            if !source_sets.contains(sources) {
+                source_sets.insert(sources.clone());
             }
         }
         let is_eligible = |node: &NodeId| view.is_live(*node) && !volume.blocked_nodes.contains(node);
@@ -85,31 +97,46 @@ impl<'a> Candidates<'a> {
                 segments.entry(node).or_default();
             }
         }
+        let mut links = BTreeMap::new();
+        for &node in segments.keys() {
+            let qualities = source_sets.iter().map(|sources| {
+                classifier.links.best(node, sources.iter().copied().filter(|source| view.is_live(*source)))
+            });
+            if let Some(worst) = qualities.max().filter(|worst| *worst != LinkQuality::Good) {
+                links.insert(node, worst);
+            }
+        }
+        if state.has_bug(Bug::PromoteCutOffNode) {
+            links.clear();
+        }
         for segment in classifier.unsettled(id, volume) {
             let nodes = segment.all.replicas.values().filter_map(|replica| state.node_of(replica.pool));
             vacating.extend(nodes.filter(|node| segment.vacates(state, *node)));
         }
-        Self { view, volume, hosts, segments, vacating }
+        Self { view, volume, hosts, segments, links, vacating }
     }
 
     fn rank(&self, id: NodeId) -> Rank {
         let node = self.view.state.nodes.get(&id);
+        let link = self.links.get(&id).copied().unwrap_or(LinkQuality::Good);
         Rank {
             key: match self.view.can_unlock(id, self.volume) {
                 Some(true) => KeyAccess::Present,
                 None => KeyAccess::Unknown,
                 Some(false) => KeyAccess::Missing,
             },
+            is_cut_off: link == LinkQuality::Blocked,
             unserved_hosts: self.hosts.unserved(id),
             lacks_data: self.segments.get(&id).is_none_or(|count| *count == 0),
             is_leaving: self.view.state.is_leaving(id) || self.vacating.contains(&id),
+            has_slow_source: link != LinkQuality::Good,
             is_impaired: self.view.state.is_impaired(id),
             scheduling: node.map(|node| node.scheduling),
             affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.preferred_topology))),
         }
     }
 
-    /// Selects destinations for a switchover, which never goes to a node that is shutting down.
+    /// Selects destinations for a switchover, which never goes to a node that is shutting down or cut off.
     fn select(&self, is_selected: impl Fn(NodeId, Rank) -> bool) -> Vec<NodeId> {
         let is_running =
             |node: &NodeId| self.view.state.nodes.get(node).is_some_and(|node| !node.is_stopping);
@@ -117,7 +144,10 @@ impl<'a> Candidates<'a> {
             .keys()
             .copied()
             .filter(is_running)
-            .filter(|node| is_selected(*node, self.rank(*node)))
+            .filter(|node| {
+                let rank = self.rank(*node);
+                !rank.is_cut_off && is_selected(*node, rank)
+            })
             .collect()
     }
 
@@ -158,6 +188,9 @@ impl<'a> Candidates<'a> {
         };
         if current.is_leaving {
             Some((self.departure_cause(primary), better_nodes(|_| true)))
+        } else if current.is_cut_off {
+            // A node that has the data is better even if it is the one to blame.
+            Some((PrimaryChangeCause::Impaired, better_nodes(|_| true)))
         } else if current.is_impaired {
             Some((PrimaryChangeCause::Impaired, better_nodes(|rank| !rank.is_impaired)))
         } else if current.lacks_data && !self.hosts.is_requested(primary) && !has_replica() {

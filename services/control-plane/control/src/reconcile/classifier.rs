@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use super::dependents::{Dependent, Dependents, Destination, Target};
 use super::flatten;
+use super::link_quality::Links;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{CapacityTracker, InsufficientCapacity, ReplicaRequest, is_separate};
@@ -87,11 +88,13 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) all: &'a Segment,
     /// Replicas in distinct failure domains that can stay, the most valuable first.
     pub(super) keep: Vec<(ReplicaId, Replica)>,
-    /// Replicas that are being drained or rebalanced, that violate the pool class or the failure domain, or whose
-    /// parent is leaving their pool.
+    /// Replicas that are being drained, rebalanced or replaced for being slow, that violate the pool class or the
+    /// failure domain, or whose parent is leaving their pool.
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
+    /// Whether a replica is evicted only because its pool has been slow for the rebuild delay.
+    replaces_slow: bool,
     /// The targets of the parent, if the segment has one.
     pub(super) parent: Option<Vec<Target>>,
     /// The segments that have an ancestor in this one.
@@ -182,8 +185,8 @@ impl ClassifiedSegment<'_> {
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
         let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
-        if !self.lost.is_empty() {
-            // A replacement in a slow pool would not be resynced, and would be replaced in turn.
+        if !self.lost.is_empty() || self.replaces_slow {
+            // A replacement in a slow pool would be replaced in turn.
             excluded.extend(state.slow_pools());
         }
         excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
@@ -269,6 +272,8 @@ pub(crate) struct Classifier<'a> {
     pub(super) draining: DrainSet,
     /// Replicas on devices that are both draining and missing.
     on_missing_devices: BTreeSet<ReplicaId>,
+    slow_pools: BTreeSet<PoolId>,
+    pub(super) links: Links<'a>,
     pub(super) dependents: Dependents<'a>,
 }
 
@@ -280,6 +285,8 @@ impl<'a> Classifier<'a> {
         Self {
             view,
             expired: ExpiredOutages::default(),
+            slow_pools: state.slow_pools(),
+            links: Links::new(view),
             dependents: Dependents::new(state),
             draining: DrainSet { nodes, replicas: state.draining_replicas() },
             on_missing_devices: missing
@@ -350,14 +357,16 @@ impl<'a> Classifier<'a> {
         let mut replicas: Vec<_> = all.replicas.iter().map(|(id, replica)| (*id, *replica)).collect();
         let is_moving = |id| state.move_status(id).is_some_and(|status| status.stage != MoveStage::Planned);
         // Of two replicas in one failure domain, the first in this order stays. A replica that is being rebalanced
-        // stays only if the segment needs it after all.
+        // or is slow stays only if the segment needs it after all.
         // Clones outrank the primary, which can change faster than they follow.
         let dependents =
             if replicas.len() > volume.replica_count as usize { self.dependents.of(id) } else { &[] };
         let users = |pool| dependents.iter().filter(|(_, segment)| segment.is_in_sync_in(pool)).count();
+        let is_slow = |replica: &Replica| self.slow_pools.contains(&replica.pool);
         replicas.sort_by_cached_key(|(id, replica)| {
             (
                 is_moving(*id),
+                is_slow(replica),
                 replica.in_sync.is_none(),
                 Reverse(users(replica.pool)),
                 !state.is_on_primary(volume, replica),
@@ -374,6 +383,7 @@ impl<'a> Classifier<'a> {
             keep: Vec::new(),
             evict: Vec::new(),
             lost: Vec::new(),
+            replaces_slow: false,
             parent,
             dependents: Vec::new(),
         };
@@ -383,7 +393,7 @@ impl<'a> Classifier<'a> {
             let stays = |target: &Target| target.pool == replica.pool && target.is_kept;
             let must_move = self.draining.contains(state, id, &replica)
                 || segment.parent.as_ref().is_some_and(|targets| !targets.iter().any(stays))
-                || (is_moving(id) && !segment.needs_replica())
+                || ((is_moving(id) || is_slow(&replica)) && !segment.needs_replica())
                 || state.is_misplaced(volume, &replica)
                 || volume.history.must_leave(id)
                 || !is_separate(
@@ -395,6 +405,10 @@ impl<'a> Classifier<'a> {
             if self.is_lost(id, &replica) {
                 segment.lost.push((id, replica));
             } else if must_move && !is_awaited {
+                segment.evict.push((id, replica));
+            } else if is_slow(&replica) && self.expired.pools.contains(&replica.pool) && !is_awaited {
+                // It is in sync, so it stays until its replacement is (CONTROL C19).
+                segment.replaces_slow = true;
                 segment.evict.push((id, replica));
             } else {
                 segment.keep.push((id, replica));

@@ -18,6 +18,8 @@ const SLOW_FACTOR: u64 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict<Cause> {
     Slow(Cause),
+    /// All poor links of a node are blocked, which no load explains and which stalls its writes (CONTROL C53).
+    Blocked(Cause),
     /// Fast, busy, or no worse than its peers.
     Normal,
     /// Not measured, or poor with no peer measured.
@@ -128,10 +130,12 @@ impl<'a> Diagnosis<'a> {
         };
         let is_busy = !probe.is_blocked() && node.load >= BUSY_NODE_RATE.min(reference / 2);
         let is_minority = self.culprits.len() * 2 < self.nodes.len();
-        if is_minority && !is_busy && self.is_far_below(probe.rate, reference, self.state.is_impaired(id)) {
-            Verdict::Slow(cause)
-        } else {
+        if !is_minority || is_busy || !self.is_far_below(probe.rate, reference, self.state.is_impaired(id)) {
             Verdict::Normal
+        } else if probe.is_blocked() && cause == Impairment::Network {
+            Verdict::Blocked(cause)
+        } else {
+            Verdict::Slow(cause)
         }
     }
 

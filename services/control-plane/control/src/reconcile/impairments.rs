@@ -15,7 +15,7 @@ use crate::state::Impairment;
 use crate::{ClusterView, Command};
 
 /// The score at which a failure is recorded. A slow round adds two and any other subtracts one, so this takes 10 s, or
-/// longer if the failure is intermittent.
+/// longer if the failure is intermittent. Blocked links take only two rounds.
 const SCORE_MAX: u32 = 10;
 
 /// Normal rounds after which the first, second and later failures are cleared: 30 s to 30 minutes. A failure that shows
@@ -50,14 +50,18 @@ impl History {
     ) -> Option<Cause> {
         self.good_rounds = match verdict {
             // Another cause is no relapse. It replaces the recorded one if it persists.
-            Verdict::Slow(cause) if recorded.is_some_and(|recorded| recorded != cause) => self.good_rounds,
-            Verdict::Slow(_) => self.good_rounds.saturating_sub(RELAPSE_ROUNDS),
+            Verdict::Slow(cause) | Verdict::Blocked(cause)
+                if recorded.is_some_and(|recorded| recorded != cause) =>
+            {
+                self.good_rounds
+            }
+            Verdict::Slow(_) | Verdict::Blocked(_) => self.good_rounds.saturating_sub(RELAPSE_ROUNDS),
             Verdict::Unknown if recorded.is_some() => self.good_rounds,
             Verdict::Unknown | Verdict::Normal => self.good_rounds.saturating_add(1),
         };
         match verdict {
-            Verdict::Slow(cause) if recorded != Some(cause) => {
-                self.score += 2;
+            Verdict::Slow(cause) | Verdict::Blocked(cause) if recorded != Some(cause) => {
+                self.score += if matches!(verdict, Verdict::Blocked(_)) { SCORE_MAX / 2 } else { 2 };
                 if self.score >= SCORE_MAX {
                     self.score = 0;
                     self.good_rounds = 0;

@@ -18,7 +18,7 @@
 //! | `policies` | the runs and the retention of policies |
 //! | `flatten`, `snapshot_copies` | which clones are flattened, and which snapshots are copied for their clones |
 //! | `diagnosis`, `impairments` | gray failures of nodes and devices |
-//! | `candidates` | the ranking of possible primaries |
+//! | `candidates`, `link_quality` | the ranking of possible primaries, and their links to the data |
 //! | `classifier` | which replicas stay, must move or are lost |
 //! | `dependents`, `family` | the order in which clones and their ancestors move |
 //! | `runner` | scheduling, backoff and failure reports |
@@ -35,6 +35,7 @@ mod diagnosis;
 mod family;
 mod flatten;
 pub(crate) mod impairments;
+mod link_quality;
 pub(crate) mod policies;
 pub(crate) mod rebuild;
 pub(crate) mod runner;

@@ -7,10 +7,11 @@ use ashlar_io::{MembershipEpoch, PrimaryEpoch};
 use super::*;
 use crate::command::PathChange;
 use crate::fixture::{apply_ok, cluster, id, nodes, set_scheduling, start, view};
+use crate::gray_failure::Probe;
 use crate::ids::{DeviceId, Instance, PoolId, ReplicaId};
 use crate::report::{BlackHole, NodeReport, Reports};
 use crate::state::PathState::{self, Connected, Disconnected};
-use crate::state::SchedulingState;
+use crate::state::{Impairment, SchedulingState};
 use crate::{Entry, apply};
 
 fn reconcile(state: &mut State, dead: &[u128]) -> Vec<u128> {
@@ -203,6 +204,48 @@ fn switchover_avoids_a_node_that_is_shutting_down() {
         apply_ok(&mut state, Command::AnnounceShutdown { node: NodeId(id(2)), instance: Instance(id(2)) });
         assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0]);
     }
+}
+
+/// Returns the new primaries while the large packets of node 1 are dropped.
+fn plan_with_blocked_links(state: &State) -> Vec<NodeId> {
+    let blocked = Probe { latency_us: 1_000_000, rate: 0 };
+    let mut report = NodeReport::default();
+    report.summary.instance = Some(Instance(id(1)));
+    report.summary.measurements.links = nodes([2, 3]).into_iter().map(|node| (node, blocked)).collect();
+    let mut reports = Reports::default();
+    reports.insert(NodeId(id(1)), report);
+    let live_nodes = nodes([1, 2, 3]);
+    let view = ClusterView { reports: &reports, now_ms: 60_000, ..view(state, &live_nodes) };
+    let (moves, _) = Failover::default().plan_primaries(view, Duration::ZERO, |_| true);
+    moves.iter().filter_map(|change| Some(change.primary?.node)).collect()
+}
+
+/// Adds a segment that is in sync only on node 1.
+fn add_segment_on_first_node(state: &mut State) {
+    let volume = state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists");
+    let mut segment = volume.segments[0].clone();
+    segment.replicas.get_mut(&ReplicaId(id(12))).expect("replica exists").in_sync = None;
+    volume.segments.push(segment);
+}
+
+#[test]
+fn impaired_primary_moves_only_to_a_node_that_reaches_every_segment() {
+    let mut state = connected(&[]);
+    state.bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("names of bugs");
+    let impairment = Some(Impairment::Network);
+    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(1)), impairment });
+    assert_eq!(plan_with_blocked_links(&state), [NodeId(id(2))]);
+    add_segment_on_first_node(&mut state);
+    assert_eq!(plan_with_blocked_links(&state), []);
+    assert_eq!(reconcile_at(&mut state, 60_000, &[]), [0; 0], "a slow link to the data is no gain either");
+}
+
+#[test]
+fn stranded_host_does_not_move_the_primary_across_a_blocked_link() {
+    let mut state = connected(&[("a", 3)]);
+    assert_eq!(reconcile_at(&mut state.clone(), 60_000, &[]), [3]);
+    add_segment_on_first_node(&mut state);
+    assert_eq!(plan_with_blocked_links(&state), []);
 }
 
 #[test]

@@ -39,7 +39,10 @@ fn commands(change: impl Fn(u128, &mut Measurements)) -> Vec<Command> {
         let view = ClusterView { reports: &reports, ..view(&state, &live) };
         reconciler.plan(view, Duration::ZERO, &mut IdGenerator::new(0)).commands
     });
-    plans.collect()
+    // The commands are not applied, so they can recur.
+    let mut commands = Vec::from_iter(plans);
+    commands.dedup();
+    commands
 }
 
 fn impaired(node: u128, cause: Impairment) -> [Command; 1] {
@@ -139,6 +142,12 @@ fn occasional_slow_link_does_not_keep_a_node_on_record_as_starved() {
         history.update(Some(Impairment::CpuStarved), verdict).is_none()
     });
     assert_eq!(cleared, Some(HOLD_DOWN_ROUNDS[0] + 2));
+}
+
+#[test]
+fn blocked_links_are_recorded_after_two_rounds() {
+    let mut history = History::default();
+    assert_eq!((1..10).find(|_| history.update(None, Verdict::Blocked(())).is_some()), Some(2));
 }
 
 #[test]

@@ -148,6 +148,30 @@ fn slow_replica_is_rebuilt_after_the_delay_but_not_on_a_slow_node() {
 }
 
 #[test]
+fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
+    let mut state = cluster(1);
+    let live_nodes = nodes([1, 2, 3]);
+    let expired = ExpiredOutages { pools: [PoolId(id(2))].into(), ..ExpiredOutages::default() };
+    let run_pass = |state: &mut State, expired: &ExpiredOutages| {
+        for command in plan_pass(state, &live_nodes, expired) {
+            apply_ok(state, command);
+        }
+        pools(state)
+    };
+    set_primary(&mut state, 1, 1);
+    let impairment = Some(Impairment::CpuStarved);
+    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(2)), impairment });
+    assert_eq!(run_pass(&mut state, &ExpiredOutages::default()), [1, 2].into());
+    for _ in 0..2 {
+        assert_eq!(run_pass(&mut state, &expired), [1, 2, 3].into());
+    }
+    let segment = &state.volumes[&VolumeId(id(1))].segments[0];
+    let (&new, _) = segment.replicas.iter().find(|(_, item)| item.in_sync.is_none()).expect("new replica");
+    change(&mut state, 1, new, Some(3));
+    assert_eq!(run_pass(&mut state, &expired), [1, 3].into());
+}
+
+#[test]
 fn rebuilds_in_a_slow_pool_do_not_block_others() {
     let mut state = cluster(REBUILDS_MAX as u128 + 1);
     let volumes = 1..=REBUILDS_MAX as u128 + 1;
