@@ -34,6 +34,7 @@ use crate::environment::{Environment, OpenScope};
 use crate::error::AgentError;
 use crate::history::listings::{ChangeQuery, ChangedRanges, ViewSpace, changed_ranges, view_usage};
 use crate::history::transfers::{DataRequest, transfer};
+use crate::monitors::blocked_links::BlockedLinks;
 use crate::monitors::corruption_log::CorruptionMonitor;
 use crate::monitors::damage_notices::send_damage_notices;
 use crate::monitors::gray_monitor::GrayMonitor;
@@ -71,6 +72,7 @@ pub struct Agent<E: Environment> {
     registration: Rc<Registration<E>>,
     keys: Rc<MasterKeys<E>>,
     host_paths: Rc<HostPaths<E>>,
+    blocked_links: Rc<BlockedLinks<E>>,
     calls: Rc<AgentCalls<E>>,
     reservations: Rc<ReservationExecutor<E>>,
     devices: Rc<DeviceAdmin<E>>,
@@ -92,6 +94,7 @@ impl<E: Environment> Agent<E> {
         let registration = Rc::new(Registration::new(&node));
         let host_paths = Rc::new(HostPaths::new(&node, &dispatched, &volumes));
         let isolation = Rc::new(IsolationMonitor::new(&node, &volumes));
+        let blocked_links = Rc::new(BlockedLinks::new(&node, &dispatched));
         let histories = Rc::new(HistoryStore::new(&node, &volumes));
         let calls = Rc::new(AgentCalls::new(&node, &volumes, &histories));
         let keys = Rc::new(MasterKeys::new(&node, &dispatched, &volumes, &reporter));
@@ -106,7 +109,7 @@ impl<E: Environment> Agent<E> {
             histories,
             calls: Rc::clone(&calls),
             reservations: Rc::clone(&reservations),
-            takeover: Takeover::new(&node, &locator, &calls, &reservations, &host_paths),
+            takeover: Takeover::new(&node, &locator, &calls, &reservations, &host_paths, &blocked_links),
             unlocker: Unlocker::new(&node, &keys, &reporter, &calls),
         });
         let dispatcher =
@@ -133,6 +136,7 @@ impl<E: Environment> Agent<E> {
             registration,
             keys,
             host_paths,
+            blocked_links,
             calls,
             reservations,
         });
@@ -191,8 +195,10 @@ impl<E: Environment> Agent<E> {
 
     /// Starts registering and measuring the node. Call this once hosts can connect.
     pub fn start_registration(&self, info: NodeInfo) {
-        let gray_monitor = GrayMonitor::new(&self.node, &self.dispatched, &self.reporter);
-        self.node.spawn(gray_monitor.run(info.slow_threshold));
+        let gray_monitor =
+            GrayMonitor::new(&self.node, &self.dispatched, &self.reporter, &self.blocked_links);
+        self.node.spawn(gray_monitor.run(info.latency_limits.slow));
+        self.dispatched.set_latency_limits(info.latency_limits);
         self.node.spawn(Rc::clone(&self.registration).run(info, Rc::clone(&self.failures)));
     }
 

@@ -68,3 +68,4 @@ pub use history::listings::{ChangeQuery, ChangedRanges, ViewSpace};
 pub use history::transfers::{DataRequest, TRANSFER_BYTES_MAX, TRANSFER_RANGES_MAX, TRANSFER_SPAN_MAX};
 pub use node::roster::StoredCluster;
 pub use reservation_client::{ReservationClient, ReservationServer};
+pub use state::slow_pools::LatencyLimits;

@@ -223,10 +223,11 @@ impl<E: Environment> Reconciler<'_, E> {
     async fn maintain(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
         let Role::Primary(primary) = &mut self.role else { return Ok(Progress::Pending) };
         let Some(state) = self.parts.dispatched.get() else { return Ok(Progress::Pending) };
+        let Some(limits) = self.parts.dispatched.latency_limits() else { return Ok(Progress::Pending) };
         let slow = self.parts.dispatched.slow_pools();
         let is_enforced = volume.is_hidden()
             || self.parts.reservations.reconcile(self.id, primary.epoch(), &volume.reservations);
-        match primary.maintain(volume, &state, &slow, &self.parts.reporter).await? {
+        match primary.maintain(volume, &state, &slow, limits, &self.parts.reporter).await? {
             Convergence::Converged if is_enforced => Ok(Progress::Converged),
             Convergence::Converged | Convergence::Pending => Ok(Progress::Pending),
         }

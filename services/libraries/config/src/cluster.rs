@@ -24,6 +24,9 @@ const SLOW_THRESHOLD_MS: u32 = 10;
 /// Maximum gray failure threshold. It exceeds every timeout, and so disables the detection.
 const SLOW_THRESHOLD_MS_MAX: u32 = 60_000;
 
+/// Default write latency from which a mirror gives up its slow replica. A slow disk under ordinary load stays below it.
+const SINGLE_COPY_LATENCY_MS: u32 = 500;
+
 /// Default wait for absent replicas after an outage. Servers that regain power together boot within this time of each
 /// other, and hosts keep retrying for longer.
 const REPLICA_WAIT: Duration = Duration::from_secs(60);
@@ -42,6 +45,8 @@ pub struct ClusterSettings {
     pub seeds: Vec<String>,
     /// The latency below which the node, its devices and its links never count as slow.
     pub slow_threshold: Duration,
+    /// The mean write latency from which a primary on this node drops a slow replica that has only one good peer.
+    pub single_copy_latency: Duration,
     /// How long replicas that may have lost their write cache wait for absent ones, or `None` for no limit.
     pub replica_wait: Option<Duration>,
     /// Whether replication traffic is encrypted.
@@ -83,6 +88,11 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
     let threshold_ms =
         validator.integer(table.slow_threshold_ms.as_ref(), 1..=SLOW_THRESHOLD_MS_MAX, SLOW_THRESHOLD_MS);
     let slow_threshold = Duration::from_millis(threshold_ms.into());
+    let single_copy_ms = validator.integer(
+        table.single_copy_latency_ms.as_ref(),
+        1..=SLOW_THRESHOLD_MS_MAX,
+        SINGLE_COPY_LATENCY_MS,
+    );
     let replica_wait = match &table.replica_wait_s {
         Some(value) => replica_wait(validator, value),
         None => Some(REPLICA_WAIT),
@@ -92,6 +102,7 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
         advertise,
         seeds,
         slow_threshold,
+        single_copy_latency: Duration::from_millis(single_copy_ms.into()),
         replica_wait,
         data,
         authenticate_discovery: table.authenticate_discovery,

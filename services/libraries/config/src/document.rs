@@ -169,6 +169,7 @@ pub(super) struct ClusterTable {
     #[serde(default)]
     pub(super) seeds: Vec<Spanned<String>>,
     pub(super) slow_threshold_ms: Option<Spanned<i64>>,
+    pub(super) single_copy_latency_ms: Option<Spanned<i64>>,
     pub(super) replica_wait_s: Option<Spanned<toml::Value>>,
     pub(super) insecure: Option<Spanned<toml::Value>>,
     #[serde(default)]

@@ -181,6 +181,10 @@ fn validates_cluster_table() {
         let safe = cluster(&format!("listen = \"192.0.2.1\"\n{safe}"));
         assert_eq!(safe.data, LinkSecurity::Encrypted);
     }
+    for (key, latency_ms) in [("", 500), ("single_copy_latency_ms = 20", 20)] {
+        let latency = cluster(&format!("listen = \"192.0.2.1\"\n{key}\n")).single_copy_latency;
+        assert_eq!(latency.as_millis(), latency_ms);
+    }
     for (key, wait_s) in
         [("", Some(60)), ("replica_wait_s = 0", Some(0)), ("replica_wait_s = \"forever\"", None)]
     {

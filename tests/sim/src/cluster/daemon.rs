@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, Environment, NodeInfo, VersionedState};
+use ashlar_agent::{Agent, Environment, LatencyLimits, NodeInfo, VersionedState};
 use ashlar_cipher::{Keyring, MasterKey};
 use ashlar_control::Command;
 use ashlar_control::ids::{NodeId, StartToken};
@@ -108,7 +108,11 @@ impl Cluster {
             name: machine.name.clone(),
             addresses: Vec::new(),
             topology,
-            slow_threshold: Duration::from_millis(10),
+            // Gray faults exceed both limits.
+            latency_limits: LatencyLimits {
+                slow: Duration::from_millis(10),
+                single_copy: Duration::from_millis(60),
+            },
         });
         machine.instances.borrow_mut().push(agent.local().instance);
         let node = process.agent.get_or_init(|| agent).local().node;

@@ -18,6 +18,7 @@ use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
 use crate::node::failures::{FailureLog, Task};
 use crate::node::local_node::LocalNode;
+use crate::state::slow_pools::LatencyLimits;
 
 /// Interval for checking the registration when nothing has changed locally.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -33,8 +34,8 @@ pub struct NodeInfo {
     pub addresses: Vec<String>,
     /// Topology labels.
     pub topology: BTreeMap<String, String>,
-    /// The latency below which the node, its devices and its links never count as slow.
-    pub slow_threshold: Duration,
+    /// What counts as slow on this node.
+    pub latency_limits: LatencyLimits,
 }
 
 pub(crate) struct Registration<E: Environment> {

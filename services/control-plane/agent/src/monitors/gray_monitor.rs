@@ -20,6 +20,7 @@ use ashlar_volume::{PROBE_OPERATION_TIMEOUT, Platform, ProbeResult};
 use futures_util::future::{join, join_all};
 
 use crate::environment::Environment;
+use crate::monitors::blocked_links::BlockedLinks;
 use crate::node::local_node::LocalNode;
 use crate::node::report::Reporter;
 use crate::state::dispatched::DispatchedState;
@@ -115,6 +116,7 @@ pub(crate) struct GrayMonitor<E: Environment> {
     node: Rc<LocalNode<E>>,
     dispatched: Rc<DispatchedState>,
     reporter: Rc<Reporter<E>>,
+    blocked_links: Rc<BlockedLinks<E>>,
 }
 
 impl<E: Environment> GrayMonitor<E> {
@@ -122,8 +124,14 @@ impl<E: Environment> GrayMonitor<E> {
         node: &Rc<LocalNode<E>>,
         dispatched: &Rc<DispatchedState>,
         reporter: &Rc<Reporter<E>>,
+        blocked_links: &Rc<BlockedLinks<E>>,
     ) -> Self {
-        Self { node: Rc::clone(node), dispatched: Rc::clone(dispatched), reporter: Rc::clone(reporter) }
+        Self {
+            node: Rc::clone(node),
+            dispatched: Rc::clone(dispatched),
+            reporter: Rc::clone(reporter),
+            blocked_links: Rc::clone(blocked_links),
+        }
     }
 
     /// Measures the node forever. Latency below `threshold` is never slow.
@@ -142,8 +150,9 @@ impl<E: Environment> GrayMonitor<E> {
             let elapsed = platform.now().since(sampled_at);
             sampled_at = platform.now();
             let Some(state) = self.dispatched.get() else { continue };
-            let measured =
-                suspects.measure(&self.node, &state, Sample::new(&state, &cores, elapsed, threshold)).await;
+            let mut sample = Sample::new(&state, &cores, elapsed, threshold);
+            sample.timed_out.extend(self.blocked_links.take_found().into_iter().map(Subject::Link));
+            let measured = suspects.measure(&self.node, &state, sample).await;
             if self.node.bug(Bug::AgentHidesFullStateDisk) {
                 state_disk_error = None;
             }

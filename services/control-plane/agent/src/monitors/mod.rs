@@ -6,9 +6,11 @@
 //! | `symptoms` | `SymptomMonitor`: finds suspended, fenced and blocked volumes on the data cores |
 //! | `isolation` | `IsolationMonitor`: withdraws the paths of a primary that is cut off from the cluster |
 //! | `gray_monitor` | `GrayMonitor`: measures the node for gray failure detection |
+//! | `blocked_links` | `BlockedLinks`: holds back removals of replicas while the node's own links are blocked |
 //! | `corruption_log` | `CorruptionMonitor`: logs corrupt and lost blocks |
 //! | `damage_notices` | tells primaries that replicas on this node have lost metadata |
 
+pub(crate) mod blocked_links;
 pub(crate) mod corruption_log;
 pub(crate) mod damage_notices;
 pub(crate) mod gray_monitor;

@@ -1,7 +1,8 @@
 //! Proposes the in-sync set changes that the data cores request for an open volume (PROTOCOL R2, R3, R15).
 //!
-//! A removal is proposed immediately. An addition is proposed once every core with shards of the segment has resynced
-//! them against the same instance and on the basis of the same in-sync set.
+//! A removal is proposed immediately, unless this node's own links are to blame (CONTROL C53). An addition is proposed
+//! once every core with shards of the segment has resynced them against the same instance and on the basis of the same
+//! in-sync set.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::environment::{ControlError, Environment};
 use crate::error::AgentError;
+use crate::monitors::blocked_links::BlockedLinks;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::{check_incarnation, save_records};
 
@@ -122,6 +124,7 @@ impl ProposerHandle {
     /// Starts the proposer for one primary epoch of a volume.
     pub(crate) fn start<E: Environment>(
         node: &Rc<LocalNode<E>>,
+        blocked_links: &Rc<BlockedLinks<E>>,
         volume: VolumeId,
         epoch: PrimaryEpoch,
         route: ShardRoute,
@@ -130,7 +133,14 @@ impl ProposerHandle {
         let closed = Rc::<CancelSignal>::default();
         let route = Rc::new(RefCell::new(route));
         let handle = Self { requests, route: Rc::clone(&route), closed: Rc::clone(&closed) };
-        let proposer = Proposer { node: Rc::clone(node), volume, epoch, route, ballots: RefCell::default() };
+        let proposer = Proposer {
+            node: Rc::clone(node),
+            blocked_links: Rc::clone(blocked_links),
+            volume,
+            epoch,
+            route,
+            ballots: RefCell::default(),
+        };
         node.spawn(async move {
             let requests = stream::poll_fn(|context| receiver.poll_recv(context));
             closed.run(requests.for_each_concurrent(REQUESTS_MAX, |request| proposer.handle(request))).await;
@@ -155,6 +165,7 @@ impl Drop for ProposerHandle {
 
 struct Proposer<E: Environment> {
     node: Rc<LocalNode<E>>,
+    blocked_links: Rc<BlockedLinks<E>>,
     volume: VolumeId,
     epoch: PrimaryEpoch,
     route: Rc<RefCell<ShardRoute>>,
@@ -187,6 +198,9 @@ impl<E: Environment> Proposer<E> {
             joins,
             is_incomplete: matches!(change, MemberChange::Remove(RemovalReason::Incomplete(_))),
         };
+        if matches!(change, MemberChange::Remove(RemovalReason::Failed(_))) {
+            self.blocked_links.wait_while_to_blame(proposal.segment, replica).await;
+        }
         let result = self.propose(proposal).await;
         tracing::debug!(volume = %self.volume, %segment, %replica, ?change, ?result, "proposed in-sync set change");
         if let Ok(set) | Err(MembershipError::Stale(set)) = &result {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `takeover` | `Takeover`: opens a volume in a new epoch, or resigns |
 //! | `primary_volume` | `PrimaryVolume`: the result of a takeover, which runs the following in each pass |
-//! | `resync`, `slow_replicas` | starting resyncs; avoiding slow replicas |
+//! | `resync`, `slow_replicas` | starting resyncs; `SlowReplicas`: decides which slow replicas are dropped |
 //! | `missing_devices` | `MissingDevices`: evicts the replicas on missing remote devices |
 //! | `unwritten` | `UnwrittenSegments`: the segments that open on their first write |
 //! | `open_volume` | `OpenVolume`: the record and the route that are in effect on the data cores |

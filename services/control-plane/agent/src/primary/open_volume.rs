@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::environment::Environment;
 use crate::error::AgentError;
+use crate::monitors::blocked_links::BlockedLinks;
 use crate::node::local_node::LocalNode;
 use crate::primary::in_sync_set::{ProposerHandle, in_sync_set_of};
 use crate::primary::shard_owners::set_owners;
@@ -69,9 +70,15 @@ pub(crate) struct OpenVolume<E: Environment> {
 
 impl<E: Environment> OpenVolume<E> {
     /// Starts the proposer for the current epoch of `volume`.
-    pub(crate) fn new(node: &Rc<LocalNode<E>>, id: VolumeId, volume: &Rc<Volume>, route: ShardRoute) -> Self {
+    pub(crate) fn new(
+        node: &Rc<LocalNode<E>>,
+        blocked_links: &Rc<BlockedLinks<E>>,
+        id: VolumeId,
+        volume: &Rc<Volume>,
+        route: ShardRoute,
+    ) -> Self {
         let epoch = volume.primary_epoch;
-        let proposer = ProposerHandle::start(node, id, epoch, route.clone());
+        let proposer = ProposerHandle::start(node, blocked_links, id, epoch, route.clone());
         Self { node: Rc::clone(node), id, epoch, route, spec: Rc::clone(volume), proposer }
     }
 

@@ -16,10 +16,10 @@ use crate::node::report::Reporter;
 use crate::primary::missing_devices::{MissingDevices, MissingStorage};
 use crate::primary::open_volume::{Convergence, OpenVolume};
 use crate::primary::resync::start_resyncs;
-use crate::primary::slow_replicas::avoid_slow_replicas;
+use crate::primary::slow_replicas::{SlowReplicas, drop_replicas};
 use crate::primary::unwritten::UnwrittenSegments;
 use crate::replicas::locator::ReplicaLocator;
-use crate::state::slow_pools::SlowPools;
+use crate::state::slow_pools::{LatencyLimits, SlowPools};
 
 /// A volume that this node has taken over.
 pub(crate) struct PrimaryVolume<E: Environment> {
@@ -28,6 +28,7 @@ pub(crate) struct PrimaryVolume<E: Environment> {
     open: OpenVolume<E>,
     unwritten: UnwrittenSegments<E>,
     missing_devices: MissingDevices,
+    slow_replicas: SlowReplicas,
 }
 
 impl<E: Environment> PrimaryVolume<E> {
@@ -43,6 +44,7 @@ impl<E: Environment> PrimaryVolume<E> {
             open,
             unwritten,
             missing_devices: MissingDevices::default(),
+            slow_replicas: SlowReplicas::default(),
         }
     }
 
@@ -66,9 +68,10 @@ impl<E: Environment> PrimaryVolume<E> {
         volume: &Rc<Volume>,
         state: &State,
         slow: &SlowPools,
+        limits: LatencyLimits,
         reporter: &Reporter<E>,
     ) -> Result<Convergence, AgentError> {
-        let Self { node, locator, open, unwritten, missing_devices } = self;
+        let Self { node, locator, open, unwritten, missing_devices, slow_replicas } = self;
         if open.spec().bytes != volume.bytes {
             if !node.bug(Bug::AgentIgnoresResize) {
                 open.request_reopen().await?;
@@ -83,7 +86,9 @@ impl<E: Environment> PrimaryVolume<E> {
         let unwritten_sets = unwritten.reconcile(open, state).await;
         let missing = MissingStorage::from_state(state, node.id());
         let evictions = missing_devices.evict_incomplete(locator, open, unwritten, state, &missing).await?;
-        let avoided = avoid_slow_replicas(node, locator, open, unwritten, state, slow).await?;
+        slow_replicas.measure(node, open, slow, limits).await?;
+        let avoided = slow_replicas.avoided(state, volume, slow);
+        drop_replicas(node, locator, open, unwritten, state, slow, &avoided).await?;
         let can_resync = missing.can_resync(volume, &avoided);
         if can_resync {
             start_resyncs(node, locator, open, unwritten, &avoided).await?;
@@ -91,7 +96,7 @@ impl<E: Environment> PrimaryVolume<E> {
         if unwritten_sets? == Convergence::Converged
             && evictions == Convergence::Converged
             && !can_resync
-            && avoided.is_empty()
+            && slow_replicas.is_empty()
         {
             Ok(Convergence::Converged)
         } else {

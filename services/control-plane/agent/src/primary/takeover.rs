@@ -49,6 +49,7 @@ use crate::calls::agent_calls::AgentCalls;
 use crate::conversions::{initial_history, layout};
 use crate::environment::{Environment, VersionedState};
 use crate::error::AgentError;
+use crate::monitors::blocked_links::BlockedLinks;
 use crate::monitors::host_paths::HostPaths;
 use crate::node::local_node::LocalNode;
 use crate::node::volume_records::save_records;
@@ -70,6 +71,7 @@ pub(crate) struct Takeover<E: Environment> {
     calls: Rc<AgentCalls<E>>,
     reservations: Rc<ReservationExecutor<E>>,
     host_paths: Rc<HostPaths<E>>,
+    blocked_links: Rc<BlockedLinks<E>>,
     /// The highest primary epoch in which this process has tried to open each volume. An entry outlives its volume,
     /// because a control plane restore can undo the deletion (PROTOCOL R1).
     used_epochs: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
@@ -84,6 +86,7 @@ impl<E: Environment> Takeover<E> {
         calls: &Rc<AgentCalls<E>>,
         reservations: &Rc<ReservationExecutor<E>>,
         host_paths: &Rc<HostPaths<E>>,
+        blocked_links: &Rc<BlockedLinks<E>>,
     ) -> Self {
         Self {
             node: Rc::clone(node),
@@ -91,6 +94,7 @@ impl<E: Environment> Takeover<E> {
             calls: Rc::clone(calls),
             reservations: Rc::clone(reservations),
             host_paths: Rc::clone(host_paths),
+            blocked_links: Rc::clone(blocked_links),
             used_epochs: RefCell::default(),
             permits: Semaphore::new(CONCURRENT_OPENS_MAX),
         }
@@ -150,7 +154,7 @@ impl<E: Environment> Takeover<E> {
         if layout.segments() > 1 {
             route.add_spare_owners(cores);
         }
-        let primary = OpenVolume::new(&self.node, id, volume, route);
+        let primary = OpenVolume::new(&self.node, &self.blocked_links, id, volume, route);
         if let Err(error) = self.open(&primary, &mut unwritten, plans, &locations).await {
             primary.close().await?;
             return Err(error);

@@ -1,19 +1,20 @@
 //! The cluster state that was last dispatched to the volume tasks.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use ashlar_control::ids::NodeId;
 use ashlar_control::state::State;
 
-use crate::state::slow_pools::SlowPools;
+use crate::state::slow_pools::{LatencyLimits, SlowPools};
 
-/// Written only by the dispatcher. Unlike the local member's state, it can be read without waiting, and remains while
-/// the member is down.
+/// The state is written only by the dispatcher. Unlike the local member's state, it can be read without waiting, and
+/// remains while the member is down.
 #[derive(Default)]
 pub(crate) struct DispatchedState {
     state: RefCell<Option<Rc<State>>>,
     slow_pools: RefCell<Rc<SlowPools>>,
+    latency_limits: Cell<Option<LatencyLimits>>,
 }
 
 impl DispatchedState {
@@ -25,6 +26,15 @@ impl DispatchedState {
     /// Returns the pools that are slow in the state, as seen from this node.
     pub(crate) fn slow_pools(&self) -> Rc<SlowPools> {
         Rc::clone(&self.slow_pools.borrow())
+    }
+
+    /// Returns `None` until the registration starts, before which the node is no primary.
+    pub(crate) fn latency_limits(&self) -> Option<LatencyLimits> {
+        self.latency_limits.get()
+    }
+
+    pub(crate) fn set_latency_limits(&self, limits: LatencyLimits) {
+        self.latency_limits.set(Some(limits));
     }
 
     pub(crate) fn publish(&self, state: &Rc<State>, local: NodeId) {

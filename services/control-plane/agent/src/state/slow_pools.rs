@@ -1,13 +1,32 @@
 //! The pools whose replicas a primary avoids (CONTROL C19).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
 use ashlar_control::state::{Impairment, Segment, State, Volume};
 
-/// The pools that are slow as seen from one primary.
+/// The configured latencies from which something counts as slow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LatencyLimits {
+    /// The latency below which the node, its devices and its links never count as slow.
+    pub slow: Duration,
+    /// The mean write latency from which a slow replica is dropped even if that leaves a single good one.
+    pub single_copy: Duration,
+}
+
+/// When the replicas in a pool leave the I/O path. None does unless its segment has a good replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Avoidance {
+    /// If they delay writes.
+    WhenDelaying,
+    /// At once, because they are about to fail.
+    Always,
+}
+
+/// The pools that are avoided, as seen from one primary.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SlowPools(BTreeSet<PoolId>);
+pub(crate) struct SlowPools(BTreeMap<PoolId, Avoidance>);
 
 impl SlowPools {
     pub(crate) fn new(state: &State, primary: NodeId) -> Self {
@@ -15,18 +34,23 @@ impl SlowPools {
         if matches!(state.impairment(primary), Some(Impairment::CpuStarved | Impairment::Network)) {
             return Self::default();
         }
-        let mut pools = state.slow_pools();
+        let slow = state.slow_pools().into_iter();
+        let mut pools: BTreeMap<_, _> = slow.map(|pool| (pool, Avoidance::WhenDelaying)).collect();
         let has_slow_link = |from, to| state.impairment(from) == Some(Impairment::Link(to));
         let is_stopping = |node| state.nodes.get(&node).is_some_and(|node| node.is_stopping && !node.is_down);
-        let is_avoided =
-            |node| has_slow_link(node, primary) || has_slow_link(primary, node) || is_stopping(node);
-        let remote = state.pools.iter().filter(|(_, pool)| pool.node != primary && is_avoided(pool.node));
-        pools.extend(remote.map(|(id, _)| *id));
+        for (&id, pool) in state.pools.iter().filter(|(_, pool)| pool.node != primary) {
+            if is_stopping(pool.node) {
+                pools.insert(id, Avoidance::Always);
+            } else if has_slow_link(pool.node, primary) || has_slow_link(primary, pool.node) {
+                pools.insert(id, Avoidance::WhenDelaying);
+            }
+        }
         Self(pools)
     }
 
-    pub(crate) fn contains(&self, pool: PoolId) -> bool {
-        self.0.contains(&pool)
+    /// Returns `None` for a pool that is not avoided.
+    pub(crate) fn avoidance(&self, pool: PoolId) -> Option<Avoidance> {
+        self.0.get(&pool).copied()
     }
 
     /// Returns the in-sync replicas that are not slow and are expected to stay.
@@ -38,17 +62,16 @@ impl SlowPools {
                 return None;
             }
             let is_in_sync = replica.in_sync == Some(node.instance);
-            (is_in_sync && !self.0.contains(&replica.pool)).then_some(*id)
+            (is_in_sync && !self.0.contains_key(&replica.pool)).then_some(*id)
         })
     }
 
-    /// Returns the replicas that must be neither written nor resynced.
-    pub(crate) fn avoided(&self, state: &State, volume: &Volume) -> BTreeSet<ReplicaId> {
+    /// Returns a volume's replicas in these pools.
+    pub(crate) fn replicas(&self, volume: &Volume) -> BTreeSet<ReplicaId> {
         if self.0.is_empty() {
             return BTreeSet::new();
         }
-        let segments = volume.segments.iter().filter(|segment| self.good(state, segment).next().is_some());
-        let replicas = segments.flat_map(|segment| &segment.replicas);
-        replicas.filter(|(_, replica)| self.0.contains(&replica.pool)).map(|(id, _)| *id).collect()
+        let replicas = volume.segments.iter().flat_map(|segment| &segment.replicas);
+        replicas.filter(|(_, replica)| self.0.contains_key(&replica.pool)).map(|(id, _)| *id).collect()
     }
 }

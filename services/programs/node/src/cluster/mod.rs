@@ -28,7 +28,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_agent::{Agent, AgentHandle, NodeInfo, ReservationClient};
+use ashlar_agent::{Agent, AgentHandle, LatencyLimits, NodeInfo, ReservationClient};
 use ashlar_api::{Api, Listeners, RequestMetrics};
 use ashlar_control::raft::StorageFailure;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
@@ -308,7 +308,10 @@ impl Cluster {
             name,
             addresses,
             topology: settings.topology.clone(),
-            slow_threshold: settings.slow_threshold,
+            latency_limits: LatencyLimits {
+                slow: settings.slow_threshold,
+                single_copy: settings.single_copy_latency,
+            },
         });
     }
 
