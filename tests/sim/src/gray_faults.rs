@@ -15,6 +15,9 @@ const STARVATION_PERIOD: Duration = Duration::from_millis(200);
 
 const DRIVE_DELAY: Duration = Duration::from_millis(100);
 
+/// Slow, but below the latency at which a mirror drops a replica.
+const MILD_DRIVE_DELAY: Duration = Duration::from_millis(15);
+
 const LOSS_PERCENT: u64 = 40;
 
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +26,8 @@ pub(crate) enum GrayFault {
     SlowReads,
     /// The first drive writes slowly.
     SlowWrites,
+    /// The same, to a lesser degree.
+    MildlySlowWrites,
     CpuStarvation,
     /// Packets to all machines are lost.
     LossyInterface,
@@ -62,6 +67,9 @@ impl GrayFault {
             match self {
                 Self::SlowReads => drive.device.set_slowdown(delay, Duration::ZERO),
                 Self::SlowWrites => drive.device.set_slowdown(Duration::ZERO, delay),
+                Self::MildlySlowWrites => {
+                    drive.device.set_slowdown(Duration::ZERO, delay.min(MILD_DRIVE_DELAY))
+                }
                 Self::CpuStarvation if is_active => starve(cluster, Rc::clone(&machine)),
                 Self::CpuStarvation => machine.is_starved.set(false),
                 Self::LossyInterface | Self::LossyLink(_) => {

@@ -6,11 +6,14 @@ use ashlar_control::health::{Kind, Object};
 use ashlar_control::state::Impairment;
 use ashlar_io::World;
 
+use super::setup::{PAIR, Setup};
 use crate::database::StateDisk;
 use crate::faults::shut_down;
 use crate::gray_faults::GrayFault;
 use crate::harness::Harness;
 use crate::health::conditions;
+use crate::host;
+use crate::rpc::timeout;
 
 /// Time within which a gray failure must be routed around.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -29,12 +32,26 @@ impl Harness {
         }
     }
 
+    /// Waits for `condition` while a host writes, because only a replica that delays writes is dropped.
+    async fn write_until(&self, what: &str, condition: impl Fn() -> bool) {
+        let world = &self.cluster.world;
+        let deadline = world.now() + 2 * DEADLINE;
+        while !condition() {
+            self.ensure(world.now() < deadline, &format!("timed out waiting for {what}")).await;
+            if let Some(path) = host::path_to(&self.cluster, self.volume_id()) {
+                // A write fails if the primary moves meanwhile.
+                let _ = path.write(0..1, self.value()).await;
+            }
+            self.sleep_ms(130).await;
+        }
+    }
+
     /// Checks that `condition` holds within the deadline, and that I/O is fast from then on.
     async fn ensure_routed_around(&self, what: &str, condition: impl Fn() -> bool) {
         let world = &self.cluster.world;
         let mut slow_requests = 0;
         let deadline = world.now() + DEADLINE;
-        self.wait(what, || condition() && self.serving().is_some()).await;
+        self.write_until(what, || condition() && self.serving().is_some()).await;
         self.ensure(world.now() < deadline, &format!("{what} took too long")).await;
         for _ in 0..20 {
             self.sleep_ms(130).await;
@@ -110,20 +127,77 @@ pub(super) async fn all_drives_slow(h: &Harness) {
     h.with_fault(GrayFault::SlowWrites, &[0, 1, 2], body).await;
 }
 
+/// A drive is slow under another volume's writes. The idle volume keeps its replica there, and is served from it after
+/// the other one has failed.
+pub(super) async fn idle_volume_keeps_slow_replica(h: &Harness) {
+    let [good, slow] = h.roles().await;
+    let idle = h.volume_id();
+    h.write(good, 0).await;
+    let busy = h.create_volume(Setup { replicas: 3, ..PAIR }).await;
+    h.settle().await;
+    let body = async {
+        h.select(busy);
+        h.write_until("the eviction", || h.has_slow_drive(slow) && !h.is_in_sync(slow)).await;
+        h.select(idle);
+        h.sleep_ms(5_000).await;
+        h.ensure(h.is_in_sync(slow), "a replica that has missed no write was dropped").await;
+        h.kill(good);
+        h.read(h.wait_for_failover(good).await, 0).await;
+    };
+    h.with_fault(GrayFault::SlowWrites, &[slow], body).await;
+}
+
+/// One drive of a mirror delays the writes, but by less than the limit for a single copy.
+pub(super) async fn mirror_keeps_mildly_slow_replica(h: &Harness) {
+    let [primary, slow] = h.roles().await;
+    let body = async {
+        h.write_until("the slow drive", || h.has_slow_drive(slow)).await;
+        for _ in 0..50 {
+            h.write(primary, 0).await;
+            h.sleep_ms(130).await;
+            h.ensure(h.is_in_sync(slow), "a mirror was reduced to one copy").await;
+        }
+    };
+    h.with_fault(GrayFault::MildlySlowWrites, &[slow], body).await;
+}
+
+/// The primary's drive reads slowly. It delays no write, so it stays in sync, and the reads go elsewhere.
+pub(super) async fn slow_reader_stays_in_sync(h: &Harness) {
+    let primary = h.primary().await;
+    h.write(primary, 0).await;
+    let body = async {
+        let reads = async {
+            while !h.has_slow_drive(primary) {
+                h.read(primary, 0).await;
+                h.sleep_ms(130).await;
+            }
+        };
+        h.ensure(timeout(&h.cluster.world, DEADLINE, reads).await.is_some(), "the drive is not named").await;
+        h.sleep_ms(2_000).await;
+        let start = h.cluster.world.now();
+        for _ in 0..10 {
+            h.read(primary, 0).await;
+        }
+        h.ensure(h.cluster.world.now().since(start) < 5 * FAST, "reads are still slow").await;
+        h.ensure(h.is_in_sync(primary), "a replica that has missed no write was dropped").await;
+    };
+    h.with_fault(GrayFault::SlowReads, &[primary], body).await;
+}
+
 /// The last good replica becomes slow too. It stays in sync, and the evicted one returns for redundancy.
 pub(super) async fn last_good_drive_slows_down(h: &Harness) {
     let [first, last] = h.roles().await;
     let both_slow = async {
-        h.wait("both replicas", || (h.has_slow_drive(last) && h.is_in_sync(first)) || !h.is_in_sync(last))
-            .await;
+        let has_changed = || (h.has_slow_drive(last) && h.is_in_sync(first)) || !h.is_in_sync(last);
+        h.write_until("both replicas", has_changed).await;
         h.sleep_ms(5_000).await;
         h.ensure(h.is_in_sync(first) && h.is_in_sync(last), "a replica was evicted without a good one").await;
     };
     let body = async {
         h.ensure_routed_around("the eviction", || !h.is_in_sync(first)).await;
-        h.with_fault(GrayFault::SlowReads, &[last], both_slow).await;
+        h.with_fault(GrayFault::SlowWrites, &[last], both_slow).await;
     };
-    h.with_fault(GrayFault::SlowReads, &[first], body).await;
+    h.with_fault(GrayFault::SlowWrites, &[first], body).await;
 }
 
 /// The node that is both primary and leader gets 5% of a CPU.
@@ -188,21 +262,31 @@ pub(super) async fn all_links_lossy(h: &Harness) {
     h.with_fault(GrayFault::LossyInterface, &[0, 1, 2], body).await;
 }
 
-/// The primary's large packets are dropped. It is named, but keeps the volume, because its data cannot be copied.
+/// The primary's large packets are dropped. It is named and replaced, and the other replicas stay in sync (CONTROL C53).
 pub(super) async fn primary_drops_large_packets(h: &Harness) {
-    let primary = h.primary().await;
-    let world = &h.cluster.world;
+    let [primary, first, second] = h.roles().await;
     h.write(primary, 0).await;
+    let has_others = || h.is_in_sync(first) && h.is_in_sync(second);
     let body = async {
-        let deadline = world.now() + DEADLINE;
-        h.write(primary, 0).await;
-        h.wait("the impairment", || h.impairment(primary) == Some(Impairment::Network)).await;
-        h.ensure(world.now() < deadline, "the detection took too long").await;
-        h.sleep_ms(5_000).await;
-        h.ensure(h.serving() == Some(primary), "the primary left the only in-sync replica").await;
-        h.read(primary, 0).await;
+        let has_moved = || h.serving().is_some_and(|node| node != primary) && !h.is_in_sync(primary);
+        h.ensure_routed_around("the switchover", || has_moved() || !has_others()).await;
+        h.ensure(has_others(), "a replica was evicted for the primary's fault").await;
+        h.ensure(h.impairment(primary) == Some(Impairment::Network), "the primary is not named").await;
     };
     h.with_fault(GrayFault::MtuMismatch, &[primary], body).await;
+}
+
+/// A replica's node drops large packets. The primary stays, and does not wait for a verdict (CONTROL C53).
+pub(super) async fn replica_drops_large_packets(h: &Harness) {
+    let [primary, faulty, other] = h.roles().await;
+    h.write(primary, 0).await;
+    let network = &h.cluster.network;
+    network.set_payload_loss(primary, faulty, true);
+    let start = h.cluster.world.now();
+    h.write(primary, 0).await;
+    h.ensure(h.cluster.world.now().since(start) < DEADLINE / 4, "the eviction was held back").await;
+    h.ensure(h.is_in_sync(other) && !h.is_in_sync(faulty), "the wrong replica was evicted").await;
+    network.set_payload_loss(primary, faulty, false);
 }
 
 /// The primary and leader cannot write its metadata, and then the next primary stops.
