@@ -262,7 +262,7 @@ pub(super) async fn all_links_lossy(h: &Harness) {
     h.with_fault(GrayFault::LossyInterface, &[0, 1, 2], body).await;
 }
 
-/// The primary's large packets are dropped. It is named and replaced, and the other replicas stay in sync (CONTROL C53).
+/// The primary's large packets are dropped. It is replaced, and the other replicas stay in sync (CONTROL C53).
 pub(super) async fn primary_drops_large_packets(h: &Harness) {
     let [primary, first, second] = h.roles().await;
     h.write(primary, 0).await;

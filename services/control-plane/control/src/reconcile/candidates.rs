@@ -1,7 +1,7 @@
 //! The one ranking of a volume's possible primaries (CONTROL C18).
 //!
-//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Three rules keep them from undoing each
-//! other's work:
+//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Three rules keep them from undoing
+//! each other's work:
 //!
 //! 1. A switchover never disconnects a host from the primary. Of hosts that have no node in common, the ones that are
 //!    being served keep the volume.
