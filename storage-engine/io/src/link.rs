@@ -28,6 +28,20 @@ impl LinkError {
     }
 }
 
+/// `SO_PRIORITY` of the connections that carry leases and heartbeats: the highest that needs no privilege.
+pub const URGENT_SOCKET_PRIORITY: u32 = 6;
+
+/// What a connection is tuned for. It affects only timing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkMode {
+    /// Large batches and send queues, which cost the least CPU time. Every connection starts with these.
+    Throughput,
+    /// A short send queue, so that the caller decides what goes next on a link that is full.
+    ShortQueue,
+    /// Precedence over other connections in the queues of this machine.
+    Urgent,
+}
+
 /// A connection to another node. A message is a short header and an optional payload of whole blocks. Messages are
 /// delivered intact, in order and exactly once, or the connection fails.
 pub trait Link: 'static {
@@ -45,6 +59,9 @@ pub trait Link: 'static {
     /// Receives the next message: replaces the contents of `header` and returns the payload. Only one task may call
     /// this at a time, and canceling it makes the connection unusable.
     fn receive(&self, header: &mut Vec<u8>) -> impl Future<Output = Result<Option<Self::Buffer>, LinkError>>;
+
+    /// Tunes the sending direction, as far as the transport can.
+    fn set_mode(&self, _mode: LinkMode) {}
 
     /// Closes the connection in both directions.
     fn close(&self);

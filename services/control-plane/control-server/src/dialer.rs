@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
+use ashlar_io::URGENT_SOCKET_PRIORITY;
 use ashlar_proto::SERVER_NAME;
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
@@ -108,6 +109,8 @@ impl Dialer {
         let stream = TcpStream::connect(&address).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
+        // Heartbeats must not wait behind replication (PROTOCOL R36).
+        socket.set_priority(URGENT_SOCKET_PRIORITY)?;
         socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
         // Unlike a ping, this checks an idle connection without waking either process.
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PEER_TIMEOUT).with_interval(PEER_TIMEOUT))?;

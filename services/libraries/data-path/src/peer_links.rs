@@ -83,27 +83,18 @@ pub struct CoreDialer {
     was_encrypted: Cell<bool>,
     /// False if the last connection was established but never delivered a message.
     mode_accepted: RefCell<Rc<Cell<bool>>>,
-    /// Lets the PKI close the latest connection. A session uses one connection at a time.
-    guard: RefCell<Option<PeerGuard>>,
 }
 
 impl CoreDialer {
     pub(crate) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
         let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
-        Self {
-            address,
-            key,
-            connector,
-            was_encrypted: Cell::new(false),
-            mode_accepted,
-            guard: RefCell::default(),
-        }
+        Self { address, key, connector, was_encrypted: Cell::new(false), mode_accepted }
     }
 
     async fn dial_encrypted(&self) -> io::Result<TcpLink> {
         let (link, guard) = self.connector.connect_encrypted(self.address, self.key).await?;
-        self.guard.replace(Some(guard));
-        Ok(link)
+        // Lets the PKI close the connection.
+        Ok(link.with_guard(guard))
     }
 
     /// Returns whether the next attempt should use encryption.

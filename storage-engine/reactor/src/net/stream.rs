@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_io::URGENT_SOCKET_PRIORITY;
 use io_uring::{cqueue, opcode, squeue, types};
 use socket2::{SockAddr, SockRef, TcpKeepalive};
 
@@ -85,6 +86,16 @@ impl Stream {
         let idle = (timeout / 2).max(Duration::from_secs(1));
         let interval = (timeout / 6).max(Duration::from_secs(1));
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(idle).with_interval(interval))
+    }
+
+    /// Makes sends wait while the kernel has `bytes` that it has not transmitted yet. `None` restores the default.
+    pub fn limit_unsent(&self, bytes: Option<u32>) -> io::Result<()> {
+        self.socket().set_tcp_notsent_lowat(bytes.unwrap_or(0))
+    }
+
+    /// Puts this connection's packets ahead of others, if the interface's queueing discipline has priorities.
+    pub fn prioritize(&self) -> io::Result<()> {
+        self.socket().set_priority(URGENT_SOCKET_PRIORITY)
     }
 
     fn socket(&self) -> SockRef<'_> {

@@ -3,11 +3,12 @@
 //! Messages are framed on the byte stream of the record layer (see `records`), which batches and protects them. A
 //! message consists of the header length and the data length as little-endian `u32` values, the header, and the data.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, LinkMode, World};
 use ashlar_tls::{Decryptor, Encryptor, Session};
 
 use super::ReactorWorld;
@@ -29,6 +30,7 @@ pub struct TcpLink {
     /// `None` during a receive, and after one has failed or was canceled.
     reader: Cell<Option<Box<RecordReader>>>,
     has_received: Rc<Cell<bool>>,
+    _guard: Option<Box<dyn Any>>,
 }
 
 impl std::fmt::Debug for TcpLink {
@@ -57,7 +59,15 @@ impl TcpLink {
             writer: RecordWriter::new(stream.clone(), sent),
             reader: Cell::new(Some(Box::new(RecordReader::new(stream, received)))),
             has_received: Rc::default(),
+            _guard: None,
         }
+    }
+
+    /// Keeps `guard` for as long as the link exists.
+    #[must_use]
+    pub fn with_guard(mut self, guard: impl Any) -> Self {
+        self._guard = Some(Box::new(guard));
+        self
     }
 
     /// Returns a flag that is set when the first valid message arrives.
@@ -166,6 +176,10 @@ impl Link for TcpLink {
         self.reader.set(Some(reader));
         self.has_received.set(true);
         Ok(data)
+    }
+
+    fn set_mode(&self, mode: LinkMode) {
+        self.writer.set_mode(mode);
     }
 
     fn close(&self) {

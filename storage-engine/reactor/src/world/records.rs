@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Instant, LinkError};
+use ashlar_io::{Instant, LinkError, LinkMode};
 use ashlar_tls::{Decryptor, Encryptor};
 
 use super::framing::{Framing, Layout, tls_error};
@@ -24,6 +24,8 @@ use crate::sync::Notify;
 
 /// Batch size at which writers wait, and the maximum size of the receive buffer. Larger batches leave the CPU cache.
 const BATCH_BYTES_MAX: usize = 512 << 10;
+/// Limits both a batch and the kernel's unsent bytes in [`LinkMode::ShortQueue`]: 5 ms at 100 Mbit/s.
+const SHORT_QUEUE_BYTES: u32 = 64 << 10;
 /// Time after which a buffer that has stayed mostly empty is replaced by a small one. This happens on its next use,
 /// which on an idle session is a lease renewal.
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
@@ -153,6 +155,8 @@ impl Batch {
 pub(super) struct RecordWriter {
     stream: Stream,
     batch: RefCell<Batch>,
+    /// Batch size at which writers wait.
+    batch_limit: Cell<usize>,
     /// The buffer that alternates with the batch's. `None` while the send task is running.
     spare: Cell<Option<WireBuffer>>,
     /// Notified when a new batch starts or the connection breaks.
@@ -166,16 +170,34 @@ impl RecordWriter {
         Rc::new(Self {
             stream,
             batch: RefCell::new(Batch { framing, layout, buffer: WireBuffer::new(), open_bytes: 0 }),
+            batch_limit: Cell::new(BATCH_BYTES_MAX),
             spare: Cell::new(Some(WireBuffer::new())),
             progress: Notify::new(),
             is_broken: Cell::new(false),
         })
     }
 
+    pub(super) fn set_mode(&self, mode: LinkMode) {
+        let result = match mode {
+            LinkMode::Throughput => {
+                self.batch_limit.set(BATCH_BYTES_MAX);
+                self.stream.limit_unsent(None)
+            }
+            LinkMode::ShortQueue => {
+                self.batch_limit.set(SHORT_QUEUE_BYTES as usize);
+                self.stream.limit_unsent(Some(SHORT_QUEUE_BYTES))
+            }
+            LinkMode::Urgent => self.stream.prioritize(),
+        };
+        if let Err(error) = result {
+            tracing::debug!(%error, ?mode, "failed to tune connection to peer");
+        }
+    }
+
     /// Returns whether writers must wait for the next batch.
     #[inline]
     pub(super) fn is_full(&self) -> bool {
-        self.batch.borrow().buffer.filled >= BATCH_BYTES_MAX && !self.is_broken.get()
+        self.batch.borrow().buffer.filled >= self.batch_limit.get() && !self.is_broken.get()
     }
 
     pub(super) async fn wait_for_space(&self) {
