@@ -199,6 +199,10 @@ bugs! {
     ReadWithoutLease = "R12",
     /// A lease is timed from the arrival of the grant instead of from the request.
     CountLeaseFromResponse = "R12",
+    /// A request times out while it is queued or in transit on a connection that makes progress.
+    TimeOutInTransit = "R35",
+    /// A renewal on the lease connection counts although another process has granted it.
+    AcceptLeaseOfOtherProcess = "R36",
     /// A fence is acknowledged before the previous primary's lease has expired.
     FenceBeforeLeaseEnds = "R13",
     /// A replica that can still reach the previous primary rejects the new one.

@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_io::{Buffer, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
@@ -473,6 +474,12 @@ pub trait Peer<W: World>: 'static {
 
     /// Returns where the replica is stored. Only a shard move within the node changes that.
     fn location(&self) -> Location;
+
+    /// Returns whether a full link explains why a request has not completed within `timeout` (PROTOCOL R35). The
+    /// replica has then neither failed nor been slow. Takes time proportional to the requests in flight to its node.
+    fn is_in_transit(&self, _timeout: Duration) -> bool {
+        false
+    }
 
     /// Returns whether the lease granted by this replica is valid at `now` (PROTOCOL R12). A read completes only with a
     /// valid lease from every in-sync replica.

@@ -11,16 +11,21 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Instance, World};
+use ashlar_io::{Instance, Instant, LinkMode, World};
 use ashlar_store::Version;
 use slab::Slab;
 
+use super::backlog::Backlog;
 use super::message::{
     Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_header,
 };
 use crate::peer::{DataOf, PeerError};
+
+/// Approximate size of a request without its payload, for sharing a congested connection.
+const HEADER_BYTES: usize = 128;
 
 /// A response and its optional payload, or the failure of the call.
 pub(super) type CallResult<W> = Result<(Response, Option<<W as World>::Buffer>), PeerError>;
@@ -47,6 +52,15 @@ impl Recipient {
 /// The rest of a message whose header [`Calls::next_message`] has encoded.
 pub(super) struct Message<W: World> {
     pub(super) payload: Option<DataOf<W>>,
+    /// How long the request was queued for the current connection.
+    pub(super) waited: Duration,
+}
+
+/// How far a call has come on the current connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Stage {
+    Queued { since: Instant },
+    Sent { at: Instant },
 }
 
 /// An outstanding request.
@@ -56,6 +70,7 @@ struct Call<W: World> {
     data: Option<DataOf<W>>,
     /// See [`PendingCall::after_watermark`].
     watermark: Option<Rc<ShardWatermark>>,
+    stage: Stage,
     result: Option<CallResult<W>>,
     waker: Option<Waker>,
 }
@@ -67,13 +82,6 @@ impl<W: World> Call<W> {
         self.result.get_or_insert(result);
         if let Some(waker) = self.waker.take() {
             waker.wake();
-        }
-    }
-
-    fn addresses(&self, shard: ShardKey) -> bool {
-        match &self.request.body {
-            Request::Shard { address, .. } | Request::Apply { address, .. } => address.key() == shard,
-            Request::Renew | Request::Ping | Request::TakeOver { .. } | Request::Release { .. } => false,
         }
     }
 }
@@ -97,10 +105,12 @@ pub(super) struct Calls<W: World> {
     next_sequence: Cell<CallSequence>,
     /// Notified when a call is removed from `slots`.
     removed: Notify,
-    /// The process instance at the other end of the current connection. Without one, both queues are empty.
+    /// The process instance at the other end of the current connection. Without one, all queues are empty.
     connected_to: Cell<Option<Instance>>,
     /// Calls that have not been sent on the current connection, oldest first.
     unsent: RefCell<VecDeque<CallId>>,
+    /// Calls that were moved out of `unsent` while the connection was congested. They precede those that remain.
+    backlog: RefCell<Backlog>,
     /// Watermarks that have advanced since they were last sent, at most one per peer.
     watermarks: RefCell<Vec<Rc<ShardWatermark>>>,
     /// Whether `watermarks` must be sent even without a request.
@@ -119,6 +129,7 @@ impl<W: World> Calls<W> {
             removed: Notify::new(),
             connected_to: Cell::default(),
             unsent: RefCell::default(),
+            backlog: RefCell::default(),
             watermarks: RefCell::default(),
             are_watermarks_due: Cell::default(),
             message_queued: Notify::new(),
@@ -128,7 +139,13 @@ impl<W: World> Calls<W> {
 
     /// Adds a call and queues it for sending.
     #[inline]
-    pub(super) fn start(&self, to: Recipient, body: Request, data: Option<DataOf<W>>) -> PendingCall<'_, W> {
+    pub(super) fn start(
+        &self,
+        to: Recipient,
+        body: Request,
+        data: Option<DataOf<W>>,
+        now: Instant,
+    ) -> PendingCall<'_, W> {
         let mut slots = self.slots.borrow_mut();
         let sequence = self.next_sequence.get();
         self.next_sequence.set(CallSequence(sequence.0 + 1));
@@ -138,6 +155,7 @@ impl<W: World> Calls<W> {
             request: Envelope { id, body },
             data,
             watermark: None,
+            stage: Stage::Queued { since: now },
             result: None,
             waker: None,
         });
@@ -171,7 +189,7 @@ impl<W: World> Calls<W> {
 
     /// Queues all calls for a new connection to `instance` in their original order, and fails those addressed to a
     /// different process instance.
-    pub(super) fn connect(&self, instance: Instance) {
+    pub(super) fn connect(&self, instance: Instance, now: Instant) {
         let previous = self.connected_to.replace(Some(instance));
         debug_assert!(previous.is_none(), "a session has one connection at a time");
         debug_assert!(!self.has_watermarks(), "no watermark outlasts its connection");
@@ -179,6 +197,7 @@ impl<W: World> Calls<W> {
         assert!(unsent.is_empty(), "a call is sent at most once on each connection");
         for (_, call) in self.slots.borrow_mut().iter_mut() {
             if call.to.allows(Some(instance)) {
+                call.stage = Stage::Queued { since: now };
                 unsent.push_back(call.request.id);
             } else {
                 call.complete(Err(restarted()));
@@ -192,6 +211,7 @@ impl<W: World> Calls<W> {
     pub(super) fn disconnect(&self) {
         self.connected_to.set(None);
         self.unsent.borrow_mut().clear();
+        self.backlog.take();
         for watermark in self.watermarks.borrow_mut().drain(..) {
             watermark.is_queued.set(false);
         }
@@ -222,21 +242,54 @@ impl<W: World> Calls<W> {
         self.message_queued.notify_waiter();
     }
 
-    /// Dequeues the next message, if there is one, and replaces `header` with its header.
-    pub(super) fn next_message(&self, header: &mut Vec<u8>) -> Option<Message<W>> {
+    /// Lets the volumes of all unsent calls take turns.
+    #[inline(never)]
+    fn share_connection(&self) {
         let slots = self.slots.borrow();
-        let mut unsent = self.unsent.borrow_mut();
-        let mut call = None;
+        let mut backlog = self.backlog.borrow_mut();
+        for id in self.unsent.borrow_mut().drain(..) {
+            if let Some(call) = slots.get(id.slot as usize)
+                && call.request.id == id
+            {
+                let bytes = HEADER_BYTES + call.data.as_deref().map_or(0, <[u8]>::len);
+                backlog.push(id, call.request.body.volume(), bytes as u64);
+            }
+        }
+    }
+
+    #[inline]
+    fn next_unsent(&self) -> Option<CallId> {
+        self.backlog.borrow_mut().pop().or_else(|| self.unsent.borrow_mut().pop_front())
+    }
+
+    /// Dequeues the next message, if there is one, and replaces `header` with its header. Requests go in the order of
+    /// their calls, except that volumes take turns in [`LinkMode::ShortQueue`].
+    pub(super) fn next_message(
+        &self,
+        header: &mut Vec<u8>,
+        mode: LinkMode,
+        now: Instant,
+    ) -> Option<Message<W>> {
+        if mode == LinkMode::ShortQueue {
+            self.share_connection();
+        }
+        let mut slots = self.slots.borrow_mut();
+        let mut slot = None;
+        let mut waited = Duration::ZERO;
         // Skip the calls that were canceled or completed while they were queued.
-        while let Some(id) = unsent.pop_front() {
-            if let Some(queued) = slots.get(id.slot as usize)
+        while let Some(id) = self.next_unsent() {
+            if let Some(queued) = slots.get_mut(id.slot as usize)
                 && queued.request.id == id
                 && queued.result.is_none()
+                && let Stage::Queued { since } = queued.stage
             {
-                call = Some(queued);
+                queued.stage = Stage::Sent { at: now };
+                waited = now.since(since);
+                slot = Some(id.slot as usize);
                 break;
             }
         }
+        let call = slot.map(|slot| &slots[slot]);
         debug_assert!(
             call.is_none_or(|call| call.to.allows(self.connected_to.get())),
             "a restarted node receives no call for its earlier process"
@@ -255,7 +308,7 @@ impl<W: World> Calls<W> {
         });
         header.clear();
         encode_header(watermarks, call.map(|call| &call.request), header);
-        Some(Message { payload: call.and_then(|call| call.data.clone()) })
+        Some(Message { payload: call.and_then(|call| call.data.clone()), waited })
     }
 
     /// Returns the sequence number that the next call will use.
@@ -268,10 +321,19 @@ impl<W: World> Calls<W> {
         self.slots.borrow().iter().any(|(_, call)| call.request.id.sequence < before)
     }
 
+    /// Returns the stage of the oldest unanswered call whose request `matches`.
+    pub(super) fn oldest(&self, matches: impl Fn(&Request) -> bool) -> Option<Stage> {
+        let slots = self.slots.borrow();
+        let unanswered = slots.iter().map(|(_, call)| call).filter(|call| call.result.is_none());
+        let matching = unanswered.filter(|call| matches(&call.request.body));
+        matching.min_by_key(|call| call.request.id.sequence).map(|call| call.stage)
+    }
+
     /// Waits for all calls to `shard` with a sequence number below `before`. Calls that the shard has stopped waiting
     /// for can still be resent and take effect (PROTOCOL R6).
     pub(super) async fn drain(&self, shard: ShardKey, before: CallSequence) {
-        let is_earlier = |call: &Call<W>| call.request.id.sequence < before && call.addresses(shard);
+        let is_earlier =
+            |call: &Call<W>| call.request.id.sequence < before && call.request.body.addresses(shard);
         while self.slots.borrow().iter().any(|(_, call)| is_earlier(call)) {
             self.removed.notified().await;
         }

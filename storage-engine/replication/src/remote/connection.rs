@@ -11,15 +11,16 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{CoreId, Link, World};
+use ashlar_io::{CoreId, Instant, Link, LinkMode, World};
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
 use super::fencing::{LeaseHolder, ProcessId, RequestGuard};
 use super::message::{
     Address, CallId, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, UpdateHeader, Watermark,
-    decode_header, encode_header, to_bytes,
+    decode_header, encode_header, is_auxiliary, to_bytes,
 };
+use super::progress::QUEUE_DELAY;
 use super::server::{ReplicaServer, ServerNode, checked_update};
 use crate::peer::{DataOf, Peer as _, PeerError};
 
@@ -47,6 +48,10 @@ struct ResponseQueue<W: World> {
     others: RefCell<VecDeque<QueuedResponse<W>>>,
     /// Number of requests whose response has not been sent.
     reserved: Cell<u32>,
+    /// When the first request arrived that no message has followed.
+    silent_since: Cell<Option<Instant>>,
+    /// Whether a message must be sent even without a response.
+    is_receipt_due: Cell<bool>,
     queued: Notify,
     sent: Notify,
 }
@@ -57,6 +62,8 @@ impl<W: World> ResponseQueue<W> {
             done: RefCell::default(),
             others: RefCell::default(),
             reserved: Cell::new(0),
+            silent_since: Cell::new(None),
+            is_receipt_due: Cell::new(false),
             queued: Notify::new(),
             sent: Notify::new(),
         })
@@ -70,16 +77,32 @@ impl<W: World> ResponseQueue<W> {
         Responder { id, queue: Rc::downgrade(self), _in_flight: in_flight }
     }
 
+    /// Queues a receipt if requests keep arriving and none completes. The client could otherwise not tell a full
+    /// link to a slow device from a link that has failed (PROTOCOL R35).
+    #[inline]
+    fn record_arrival(&self, now: Instant) {
+        match self.silent_since.get() {
+            None => self.silent_since.set(Some(now)),
+            Some(since) if now.since(since) >= QUEUE_DELAY => {
+                self.is_receipt_due.set(true);
+                self.queued.notify_waiter();
+            }
+            Some(_) => {}
+        }
+    }
+
     /// Sends queued responses. Never returns.
     async fn send(&self, link: &impl Link<Buffer = W::Buffer>) {
         let mut header = Vec::new();
         loop {
             let other = self.others.borrow_mut().pop_front();
             let count = self.done.borrow().len() as u32 + u32::from(other.is_some());
-            if count == 0 {
+            let is_receipt_due = self.is_receipt_due.take();
+            if count == 0 && !is_receipt_due {
                 self.queued.notified().await;
                 continue;
             }
+            self.silent_since.set(None);
             let envelope = other.as_ref().map(|other| &other.envelope);
             encode_header(self.done.borrow_mut().drain(..), envelope, &mut header);
             // If the connection fails, the client resends the requests.
@@ -148,6 +171,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             }
         };
         let Some((client, session)) = lease_holder.begin_session(core).await else { return };
+        if is_auxiliary(core) {
+            link.set_mode(LinkMode::Urgent);
+        }
         let welcome = to_bytes(&HelloResponse::Accepted { instance: self.identity.instance });
         if link.send(&welcome, None).await.is_err() {
             return;
@@ -164,6 +190,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     break;
                 };
                 let Some(Envelope { id, body }) = request else { continue };
+                responses.record_arrival(self.world.now());
                 while responses.reserved.get() >= REQUESTS_MAX {
                     responses.sent.notified().await;
                 }

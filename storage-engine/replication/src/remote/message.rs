@@ -28,6 +28,22 @@ pub(crate) struct Hello {
     pub(crate) core: CoreId,
 }
 
+/// Set in [`Hello::core`] for a connection that a core has in addition to its session, and that carries only small
+/// messages. With the index of a real core, the server would end the session of that core.
+const AUXILIARY_CORE: u16 = 1 << 15;
+
+impl Hello {
+    /// Returns the handshake for the lease connection of the same session (PROTOCOL R36).
+    pub(crate) fn for_leases(self) -> Self {
+        Self { core: CoreId(self.core.0 | AUXILIARY_CORE), ..self }
+    }
+}
+
+/// Returns whether the connection of [`Hello::core`] carries only leases or probes.
+pub(crate) fn is_auxiliary(core: CoreId) -> bool {
+    core.0 & AUXILIARY_CORE != 0
+}
+
 /// The response to [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HelloResponse {
@@ -98,6 +114,24 @@ pub(crate) enum Request {
     Shard { address: Address, scope: Scope, request: ShardRequest },
     /// Applies an update to one replica shard. Write data is sent as the message payload.
     Apply { address: Address, update: UpdateHeader },
+}
+
+impl Request {
+    /// Returns `None` for a request that concerns the whole session.
+    pub(crate) fn volume(&self) -> Option<VolumeId> {
+        match self {
+            Self::Renew | Self::Ping => None,
+            Self::TakeOver { volume, .. } | Self::Release { volume, .. } => Some(*volume),
+            Self::Shard { address, .. } | Self::Apply { address, .. } => Some(address.volume),
+        }
+    }
+
+    pub(crate) fn addresses(&self, shard: ShardKey) -> bool {
+        match self {
+            Self::Shard { address, .. } | Self::Apply { address, .. } => address.key() == shard,
+            Self::Renew | Self::Ping | Self::TakeOver { .. } | Self::Release { .. } => false,
+        }
+    }
 }
 
 /// Wire form of the [`crate::Peer`] operations other than updates.
@@ -357,7 +391,8 @@ impl<T: Codec> Codec for Envelope<T> {
 /// Appends the header of a message that follows the handshake: a list of notices, then an optional request or response.
 ///
 /// A primary's notices are [`Watermark`]s. A server's are the [`CallId`]s of the calls whose response is
-/// [`Response::Done`], so that one message acknowledges a whole batch of updates.
+/// [`Response::Done`], so that one message acknowledges a whole batch of updates. A server's message with neither is a
+/// *receipt*, which only shows that requests are arriving (PROTOCOL R35).
 #[inline]
 pub(crate) fn encode_header<Notice: Codec, Body: Codec>(
     notices: impl ExactSizeIterator<Item = Notice>,

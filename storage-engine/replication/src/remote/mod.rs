@@ -9,12 +9,16 @@
 //! | `route` | a core's way to a lane, which a shard move redirects |
 //! | `route_cache` | finds the route of a received request without a search |
 //! | `cross_core` | forwards requests to a lane on another core |
-//! | `session` | the primary's connection to a replica server, and lease renewal |
+//! | `session` | the primary's connection to a replica server |
+//! | `lease` | a session's lease, and its renewal beside a congested connection |
+//! | `progress` | tells a full connection from a failed one |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
+//! | `backlog` | shares a congested connection among volumes |
 //! | `peer` | client for a replica on another node |
 //! | `node_peer` | dispatch between local and remote replicas |
 //! | `message`, `codec`, `layer_codec` | wire messages and their encoding |
 
+mod backlog;
 mod calls;
 mod codec;
 mod connection;
@@ -22,10 +26,12 @@ mod cross_core;
 mod fenced_peer;
 mod fencing;
 mod layer_codec;
+mod lease;
 mod message;
 mod mtu_check;
 mod node_peer;
 mod peer;
+mod progress;
 mod route;
 mod route_cache;
 mod server;
@@ -41,6 +47,8 @@ pub use peer::{RemotePeer, fence};
 pub use server::{Identity, ReplicaServer, ServerNode};
 pub use session::{Session, SessionActivity};
 
+#[cfg(test)]
+mod congestion_tests;
 #[cfg(test)]
 mod cross_core_tests;
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Dispatch between local and remote replicas.
 
+use std::time::Duration;
+
 use ashlar_io::{Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
 use ashlar_store::qos::{Reservation, Urgency};
@@ -156,6 +158,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
     #[inline]
     fn volatile(&self) -> bool {
         either!(self, peer => peer.volatile())
+    }
+
+    fn is_in_transit(&self, timeout: Duration) -> bool {
+        either!(self, peer => peer.is_in_transit(timeout))
     }
 
     #[inline]

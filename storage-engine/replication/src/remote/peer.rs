@@ -1,6 +1,7 @@
 //! A replica on another node.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Dial, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
@@ -78,6 +79,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
     /// Returns whether the replica's node has closed the connection and refuses a new one.
     pub fn is_refused(&self) -> bool {
         self.session.is_refused()
+    }
+
+    /// Returns the time since the replica's node last answered any request of this core.
+    pub fn silent_for(&self) -> Duration {
+        self.session.silent_for()
     }
 
     fn call(&self, request: ShardRequest) -> PendingCall<'_, W> {
@@ -306,6 +312,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
 
     fn volatile(&self) -> bool {
         self.is_volatile
+    }
+
+    fn is_in_transit(&self, timeout: Duration) -> bool {
+        self.session.is_in_transit(timeout, |request| request.addresses(self.address.key()))
     }
 
     fn has_lease(&self, now: Instant) -> bool {

@@ -3,6 +3,9 @@
 //! Unanswered requests are resent after a reconnect, provided that the remote process has not restarted. This is safe
 //! because a shard never has overlapping updates in flight, and the server drains the old connection before accepting a
 //! new one (PROTOCOL R6). A resent update therefore cannot overwrite a newer one.
+//!
+//! A full link is not a failure. While the connection is congested (see `progress`), its volumes take turns, requests
+//! in transit do not time out, and the lease is also renewed on a second connection (R35, R36).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,33 +16,30 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{
-    BLOCK_BYTES, Buffer, Bug, CoreId, Dial, Instance, Instant, Link, LinkError, PrimaryEpoch, VolumeId, World,
+    BLOCK_BYTES, Buffer, Bug, CoreId, Dial, Instance, Instant, Link, LinkError, LinkMode, PrimaryEpoch,
+    VolumeId, World,
 };
 use futures_util::future::{Either, join, join_all, select};
 use futures_util::task::AtomicWaker;
 
-use super::calls::{Calls, Message, PendingCall, Recipient, restarted};
+use super::calls::{Calls, Message, PendingCall, Recipient, Stage, restarted};
 use super::codec;
-use super::fencing::{LEASE, PRIMARY_LEASE};
+use super::lease::{Lease, RENEW_INTERVAL, RENEW_TIMEOUT};
 use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_header, to_bytes};
+use super::progress::Progress;
 use super::server::Identity;
 use crate::peer::{DataOf, PeerError};
 
 /// Delay before a reconnect. It doubles with each failed attempt.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Lease renewal interval, short enough that one missed renewal does not let the lease expire.
-const RENEW_INTERVAL: Duration = LEASE.checked_div(4).expect("divisor is nonzero");
-/// Time without a renewal response after which the session reconnects.
-const RENEW_TIMEOUT: Duration = LEASE.saturating_mul(2);
+/// How long the lease connection outlasts the congestion, so that a load in bursts does not open one for each.
+const LEASE_CONNECTION_LINGER: Duration = Duration::from_secs(30);
 /// Time without a new request after which commit watermarks are sent on their own. Far longer than the gap between the
 /// writes of a busy host, and far shorter than the second that an idle lane takes to journal them (PROTOCOL S1).
 pub(super) const WATERMARK_DELAY: Duration = Duration::from_millis(5);
 /// Duration of a sampled call that counts as a stall.
 const STALL_TIME: Duration = Duration::from_millis(10);
-
-const _: () =
-    assert!(2 * RENEW_INTERVAL.as_nanos() < PRIMARY_LEASE.as_nanos(), "a lease survives one missed renewal");
 
 /// A session's traffic over some period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ pub struct SessionActivity {
     pub blocks: u64,
     /// Number of samples that found a call taking 10 ms or more. A session in use takes up to eight per second.
     pub stalls: u32,
-    /// Whether the connection was closed because a lease renewal got no response.
+    /// Whether the connection was closed because nothing arrived while a lease renewal was outstanding.
     pub has_timed_out: bool,
 }
 
@@ -60,13 +60,9 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     /// Index of the local core.
     core: CoreId,
     link: RefCell<Option<Rc<D::Link>>>,
-    /// The remote process instance, as of the last handshake.
-    remote_instance: Cell<Option<Instance>>,
     pub(super) calls: Calls<W>,
-    /// Expiry of the lease granted by the remote side.
-    lease_expiry: Cell<Instant>,
-    /// Volumes excluded from the lease, with the epochs that fenced them.
-    fenced: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
+    progress: Progress,
+    lease: Lease,
     /// Volumes that were closed while the session had no connection, with their last epochs.
     unreleased: RefCell<BTreeMap<VolumeId, PrimaryEpoch>>,
     /// Number of peers that use this session.
@@ -95,10 +91,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             identity,
             core,
             link: RefCell::default(),
-            remote_instance: Cell::default(),
             calls: Calls::new(),
-            lease_expiry: Cell::default(),
-            fenced: RefCell::default(),
+            progress: Progress::default(),
+            lease: Lease::default(),
             unreleased: RefCell::default(),
             peers: Cell::default(),
             payload_bytes: Cell::default(),
@@ -114,11 +109,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         });
         let connecting = Rc::clone(&session);
         let renewing = Rc::clone(&session);
+        let bypassing = Rc::clone(&session);
         let flushing = Rc::clone(&session);
         world.spawn(async move { connecting.run_until_closed(connecting.connect()).await });
         world.spawn(async move {
             renewing.run_until_closed(join(renewing.renew_leases(), renewing.follow_route())).await
         });
+        world.spawn(async move { bypassing.run_until_closed(bypassing.renew_beside_congestion()).await });
         world.spawn(async move { flushing.run_until_closed(flushing.flush_idle_watermarks()).await });
         session
     }
@@ -145,7 +142,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Closes the session because the remote process has exited. Its peers fail permanently.
     pub fn close_after_restart(&self) {
-        self.remote_instance.set(None);
+        self.lease.set_grantor(None);
         self.close();
     }
 
@@ -155,7 +152,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Returns the remote process instance, as of the last handshake.
     pub fn instance(&self) -> Option<Instance> {
-        self.remote_instance.get()
+        self.lease.grantor()
     }
 
     /// Returns the traffic since the previous call.
@@ -199,7 +196,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "failed to connect to replica server");
-                    let was_connected = self.remote_instance.get().is_some();
+                    let was_connected = self.instance().is_some();
                     if matches!(error, LinkError::Refused(_)) && was_connected && !self.is_refused.get() {
                         self.is_refused.set(true);
                         self.is_refusal_new.set(true);
@@ -232,37 +229,42 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         }
     }
 
+    fn hello(&self) -> Hello {
+        let Identity { cluster, node, instance } = self.identity;
+        Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core }
+    }
+
     async fn handshake(&self) -> Result<Rc<D::Link>, LinkError> {
         let link = self.dial.dial().await?;
-        let Identity { cluster, node, instance } = self.identity;
-        let hello = to_bytes(&Hello { protocol: PROTOCOL, cluster, node, instance, core: self.core });
-        link.send(&hello, None).await?;
-        let mut response = Vec::new();
-        link.receive(&mut response).await?;
-        let instance = match codec::decode_exact(&response) {
-            Some(HelloResponse::Accepted { instance }) => instance,
-            Some(HelloResponse::Rejected { reason }) => return Err(LinkError::Failed(reason)),
-            None => return Err(LinkError::Failed("invalid handshake response".to_owned())),
-        };
-        if self.remote_instance.replace(Some(instance)) != Some(instance) {
-            self.lease_expiry.set(Instant::default());
-        }
+        let instance = greet(&link, self.hello()).await?;
+        self.lease.set_grantor(Some(instance));
         let link = Rc::new(link);
         *self.link.borrow_mut() = Some(Rc::clone(&link));
-        self.calls.connect(instance);
+        self.progress.reconnect(self.world.now());
+        self.calls.connect(instance, self.world.now());
         Ok(link)
     }
 
     /// Sends queued messages. Never returns.
     async fn send_requests(&self, link: &D::Link) {
         let mut header = Vec::new();
+        let mut mode = LinkMode::Throughput;
         loop {
-            while let Some(Message { payload }) = self.calls.next_message(&mut header) {
-                self.count_payload(payload.as_deref());
-                // If the send fails, the request is resent after the reconnect.
-                let _sent = link.send(&header, payload).await;
+            let now = self.world.now();
+            let is_congested = self.progress.was_congested(RENEW_TIMEOUT, now);
+            let wanted = if is_congested { LinkMode::ShortQueue } else { LinkMode::Throughput };
+            if mode != wanted {
+                mode = wanted;
+                link.set_mode(mode);
             }
-            self.calls.message_queued.notified().await;
+            let Some(Message { payload, waited }) = self.calls.next_message(&mut header, mode, now) else {
+                self.calls.message_queued.notified().await;
+                continue;
+            };
+            self.progress.record_sent(waited);
+            self.count_payload(payload.as_deref());
+            // If the send fails, the request is resent after the reconnect.
+            let _sent = link.send(&header, payload).await;
         }
     }
 
@@ -284,6 +286,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn receive_responses(&self, link: &D::Link) {
         let mut header = Vec::new();
         while let Ok(data) = link.receive(&mut header).await {
+            self.progress.record_received(self.world.now());
             let acknowledge = |id| self.calls.complete(id, Ok((Response::Done, None)));
             let Ok(response) = decode_header(&header, acknowledge) else {
                 tracing::warn!("received malformed replication response");
@@ -307,8 +310,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         request: Request,
         data: Option<DataOf<W>>,
     ) -> PendingCall<'_, W> {
-        let call = self.calls.start(to, request, data);
-        if !to.allows(self.remote_instance.get()) {
+        let call = self.calls.start(to, request, data, self.world.now());
+        if !to.allows(self.instance()) {
             self.calls.complete(call.id, Err(restarted()));
         } else if self.is_closed.get() {
             self.calls.complete(call.id, Err(PeerError::Detached));
@@ -316,27 +319,62 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         call
     }
 
-    /// Renews the lease, measured from when the request was sent rather than when the response arrived (PROTOCOL R12).
+    /// Waits for a renewal of the lease, on either connection.
     pub(super) async fn renew(&self) -> Result<(), PeerError> {
+        match select(pin!(self.call_renew()), pin!(self.lease.separate_renewal())).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Ok(()),
+        }
+    }
+
+    /// Renews the lease on the session's own connection.
+    async fn call_renew(&self) -> Result<(), PeerError> {
         let sent_at = self.world.now();
-        let to = self.remote_instance.get().map_or(Recipient::AnyInstance, Recipient::Instance);
+        let to = self.instance().map_or(Recipient::AnyInstance, Recipient::Instance);
         let (response, _) = self.call(to, Request::Renew, None).await?;
         let Response::Renewed { fenced } = response else { return Err(unexpected_response()) };
-        // Record exclusions first, so that the extended lease never appears to cover a fenced volume.
-        self.fenced.borrow_mut().extend(fenced);
-        let from = if self.world.bug(Bug::CountLeaseFromResponse) { self.world.now() } else { sent_at };
-        self.lease_expiry.set(self.lease_expiry.get().max(from + PRIMARY_LEASE));
-        debug_assert!(
-            self.lease_expiry.get() <= self.world.now() + PRIMARY_LEASE,
-            "renewals do not add up to a longer lease"
-        );
+        self.lease.extend(&self.world, sent_at, fenced);
         Ok(())
+    }
+
+    /// Renews the lease on a connection of its own whenever the session's is congested (PROTOCOL R36).
+    async fn renew_beside_congestion(&self) {
+        let is_needed =
+            || self.peers.get() > 0 && self.progress.was_congested(LEASE_CONNECTION_LINGER, self.world.now());
+        loop {
+            self.progress.congested.notified().await;
+            if is_needed() {
+                // Boxed, because most sessions never need it.
+                Box::pin(self.unless_rerouted(self.run_lease_connection(is_needed))).await;
+            }
+            self.world.sleep(RENEW_INTERVAL).await;
+        }
+    }
+
+    async fn run_lease_connection(&self, is_needed: impl Fn() -> bool) {
+        let open = async {
+            let link = self.dial.dial().await?;
+            link.set_mode(LinkMode::Urgent);
+            let instance = greet(&link, self.hello().for_leases()).await?;
+            Ok::<_, LinkError>((link, instance))
+        };
+        let opened = match select(pin!(open), pin!(self.world.sleep(RENEW_TIMEOUT))).await {
+            Either::Left((opened, _)) => opened,
+            Either::Right(_) => return,
+        };
+        match opened {
+            Ok((link, instance)) => {
+                self.lease.renew_on(&self.world, &link, instance, is_needed).await;
+                link.close();
+            }
+            Err(error) => tracing::debug!(%error, "failed to open lease connection"),
+        }
     }
 
     /// Releases the lease on a volume that this process has stopped serving in `epoch` and has not reopened (PROTOCOL
     /// R13, R16). Without a connection, returns immediately and sends the release later.
     pub async fn release(&self, volume: VolumeId, epoch: PrimaryEpoch) {
-        self.fenced.borrow_mut().remove(&volume);
+        self.lease.forget(volume);
         if self.is_connected() {
             // Best effort: an unreleased lease only delays the next takeover.
             let _ = self.call(Recipient::AnyInstance, Request::Release { volume, epoch }, None).await;
@@ -361,11 +399,25 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.stalls.update(|stalls| stalls.saturating_add(1));
     }
 
-    /// Closes `link` unless `call` finishes within [`RENEW_TIMEOUT`]. Returns whether it has closed it.
+    /// Waits until nothing has arrived on the session's own connection for [`RENEW_TIMEOUT`].
+    async fn silence(&self) {
+        let mut remaining = RENEW_TIMEOUT;
+        while !remaining.is_zero() {
+            self.world.sleep(remaining).await;
+            remaining = (self.progress.received_at() + RENEW_TIMEOUT).since(self.world.now());
+        }
+    }
+
+    /// Waits for `call` as a marker (see `progress`), and closes `link` if it falls silent. Returns whether it has.
     async fn close_on_timeout(&self, link: &D::Link, call: impl Future) -> bool {
-        match select(pin!(call), pin!(self.world.sleep(RENEW_TIMEOUT))).await {
-            Either::Left(_) => false,
+        self.progress.start_marker(self.world.now());
+        match select(pin!(call), pin!(self.silence())).await {
+            Either::Left(_) => {
+                self.progress.record_marker_answer(self.world.now());
+                false
+            }
             Either::Right(_) => {
+                self.progress.abandon_marker();
                 link.close();
                 true
             }
@@ -394,7 +446,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                 continue;
             }
             let stalled_at = self.world.now() + STALL_TIME;
-            if self.close_on_timeout(&link, self.renew()).await {
+            if self.close_on_timeout(&link, self.call_renew()).await {
                 self.has_timed_out.set(true);
             }
             if self.world.now() >= stalled_at {
@@ -411,8 +463,37 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         instance: Instance,
         now: Instant,
     ) -> bool {
-        let is_held = self.remote_instance.get() == Some(instance) && now < self.lease_expiry.get();
+        let is_held = self.instance() == Some(instance) && self.lease.is_valid(now);
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
+    }
+
+    /// Returns the time since the remote process last answered, on either connection.
+    pub(super) fn silent_for(&self) -> Duration {
+        self.world.now().since(self.progress.received_at().max(self.lease.renewed_at()))
+    }
+
+    /// Returns whether a full link explains why the requests that `matches` selects have not completed within
+    /// `timeout`, or why the lease has expired (PROTOCOL R35).
+    pub(super) fn is_in_transit(&self, timeout: Duration, matches: impl Fn(&Request) -> bool) -> bool {
+        let now = self.world.now();
+        if !self.progress.was_congested(timeout, now) || self.world.bug(Bug::TimeOutInTransit) {
+            return false;
+        }
+        match self.calls.oldest(matches) {
+            Some(Stage::Queued { .. }) => true,
+            Some(Stage::Sent { at }) => self.progress.time_at_replica(at) < timeout,
+            None => !self.lease.is_valid(now),
+        }
+    }
+
+    /// Sleeps for `timeout`, and then for as long as a takeover of `volume` is in transit.
+    pub async fn takeover_timeout(&self, volume: VolumeId, timeout: Duration) {
+        let is_takeover =
+            |request: &Request| matches!(request, Request::TakeOver { volume: id, .. } if *id == volume);
+        self.world.sleep(timeout).await;
+        while self.is_in_transit(timeout, is_takeover) {
+            self.world.sleep(RENEW_INTERVAL).await;
+        }
     }
 
     /// Returns whether the connection has ended and a new one was refused, as after the remote process has died.
@@ -429,12 +510,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     /// Returns whether the session is in use, and is refused or its lease has expired.
     pub fn is_unreachable(&self, now: Instant) -> bool {
-        self.peers.get() > 0 && (self.is_refused.get() || now >= self.lease_expiry.get())
+        self.peers.get() > 0 && (self.is_refused.get() || !self.lease.is_valid(now))
     }
 
     /// Returns the newer epoch that fenced `epoch` of `volume`, if one is known.
     pub(super) fn fenced_by(&self, volume: VolumeId, epoch: PrimaryEpoch) -> Option<PrimaryEpoch> {
-        self.fenced.borrow().get(&volume).copied().filter(|newer| *newer > epoch)
+        self.lease.fenced_by(volume, epoch)
     }
 
     pub(super) fn add_peer(&self) {
@@ -444,6 +525,18 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     pub(super) fn remove_peer(&self) {
         debug_assert!(self.peers.get() > 0, "each peer was counted when it was created");
         self.peers.set(self.peers.get() - 1);
+    }
+}
+
+/// Performs the handshake on a new connection, and returns the process that has accepted it.
+async fn greet(link: &impl Link, hello: Hello) -> Result<Instance, LinkError> {
+    link.send(&to_bytes(&hello), None).await?;
+    let mut response = Vec::new();
+    link.receive(&mut response).await?;
+    match codec::decode_exact(&response) {
+        Some(HelloResponse::Accepted { instance }) => Ok(instance),
+        Some(HelloResponse::Rejected { reason }) => Err(LinkError::Failed(reason)),
+        None => Err(LinkError::Failed("invalid handshake response".to_owned())),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Detects replica timeouts (design §7).
 //!
 //! While requests are in flight, one task per shard group checks the age of the oldest. This avoids a timer per
-//! request.
+//! request. A replica is not late while its requests are in transit on a full link (PROTOCOL R35).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -79,7 +79,7 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
-        self.for_each_member(late, visit);
+        self.for_each_member(late, timeout, visit);
     }
 
     /// Visits every replica that has kept a range locked for at least `age`, even if each of its requests
@@ -92,20 +92,23 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         let now = self.world.now();
         let late = self.locks.pending_under_old_locks(now, age);
         if now.since(self.watchdog_clock.resumed_at(now)) >= age {
-            self.for_each_member(late, visit);
+            self.for_each_member(late, age, visit);
         }
     }
 
     fn for_each_member(
         &self,
         late: BTreeMap<GroupSlot, MemberSet>,
+        timeout: Duration,
         mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
             let members = shard.members.all();
             for member in members.iter().filter(|member| late.contains(member.slot)) {
-                visit(&shard, member);
+                if !member.peer.is_in_transit(timeout) {
+                    visit(&shard, member);
+                }
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Evicts remote replicas whose lease has expired, or whose node refuses connections. Host I/O stalls until that
 //! happens (design D7, PROTOCOL R12).
 //!
+//! A node that still answers other requests is not evicted: its renewals are only late, because the link is full (R35).
+//!
 //! A refusal only starts the removal sooner. It proves nothing, because a firewall can cause it, so writes still wait
 //! for the commit (R2) and no lease ends early.
 
@@ -28,6 +30,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout of a last renewal attempt before eviction. The lease may have expired only because this process stalled.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a node must have been silent when that attempt times out. For one that has failed, this has passed by then:
+/// it is less than the lease and [`RENEW_TIMEOUT`], minus the interval between renewals.
+const SILENCE_MIN: Duration = Duration::from_millis(1_200);
 
 impl<C: CoreCalls> DataCore<C> {
     /// Closes the broken sessions of instances that are not `registered`, which fails their requests. A session cannot
@@ -87,6 +93,10 @@ fn is_refused<C: CoreCalls>(peer: &Peer<C>) -> bool {
     matches!(peer, NodePeer::Remote(remote) if remote.is_refused())
 }
 
+fn is_responding<C: CoreCalls>(peer: &Peer<C>) -> bool {
+    matches!(peer, NodePeer::Remote(remote) if remote.silent_for() < SILENCE_MIN)
+}
+
 async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
     let now = volume.world.now();
     // One shard represents each replica.
@@ -108,6 +118,7 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
         // Fencing is not a replica failure. The agent notices the demotion.
         match renewed.unwrap_or(Err(PeerError::TimedOut)) {
             Ok(_) | Err(PeerError::Fenced { .. }) => None,
+            Err(PeerError::TimedOut) if is_responding::<C>(&peer) => None,
             Err(error) => Some((Eviction { segment, replica, shards, reason: error.to_string() }, error)),
         }
     });

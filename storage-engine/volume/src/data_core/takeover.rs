@@ -111,7 +111,9 @@ impl<C: CoreCalls> DataCore<C> {
         let core = shards.first().map_or(self.id, |shard| shard.core);
         let session = self.session(identity, CoreAddress { address: to, core });
         let call = RemotePeer::take_over(&session, volume, epoch, shards);
-        let peers = until(self.world().sleep(FENCE_TIMEOUT), call).await.ok_or(PeerError::TimedOut)??;
+        let peers = until(session.takeover_timeout(volume, FENCE_TIMEOUT), call)
+            .await
+            .ok_or(PeerError::TimedOut)??;
         Ok(peers.into_iter().map(|peer| peer.map(|peer| (peer.instance(), NodePeer::Remote(peer)))).collect())
     }
 
@@ -175,7 +177,7 @@ impl<C: CoreCalls> DataCore<C> {
             return server.take_over(volume, epoch).await.map(|()| identity.instance);
         };
         let session = self.session(identity, CoreAddress { address: to, core: self.id });
-        until(self.world().sleep(FENCE_TIMEOUT), remote::fence(&session, volume, epoch))
+        until(session.takeover_timeout(volume, FENCE_TIMEOUT), remote::fence(&session, volume, epoch))
             .await
             .ok_or(PeerError::TimedOut)?
     }
