@@ -16,6 +16,7 @@
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
+//! | `network_faults` | full and flapping links, and the loss of one of two networks |
 //! | `fault_classes` | the optional faults, of which each seed enables a subset |
 //! | `media_faults`, `inventory` | faults that destroy stored data, and the blocks at which they aim |
 //! | `oracle` | which reads may fail after these faults |
@@ -66,6 +67,7 @@ mod lane;
 mod liveness;
 mod media_faults;
 mod multipath;
+mod network_faults;
 mod operator;
 mod oracle;
 mod platform;
@@ -106,6 +108,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
         &ClusterScenario::new(Profile::Restore),
         &ClusterScenario::new(Profile::Backup),
         &ClusterScenario::new(Profile::Encryption),
+        &ClusterScenario::new(Profile::Network),
         &scripts::AllScripts,
     ];
     ALL.iter().copied()

@@ -100,9 +100,15 @@ fn run(out: &mut impl Write, arguments: &Arguments) -> io::Result<ExitCode> {
     plan.events = arguments.events;
     plan.failures_max = arguments.failures;
     let mut all_passed = true;
-    let clusters =
-        [Profile::Operations, Profile::Failover, Profile::Restore, Profile::Backup, Profile::Encryption]
-            .map(|profile| ClusterScenario { profile, faults: arguments.fault_selection() });
+    let clusters = [
+        Profile::Operations,
+        Profile::Failover,
+        Profile::Restore,
+        Profile::Backup,
+        Profile::Encryption,
+        Profile::Network,
+    ]
+    .map(|profile| ClusterScenario { profile, faults: arguments.fault_selection() });
     for scenario in selected {
         let configured = clusters.iter().find(|cluster| cluster.name() == scenario.name());
         let scenario = configured.map_or(scenario, |cluster| cluster as &dyn Scenario);

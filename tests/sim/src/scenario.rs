@@ -9,6 +9,7 @@ use ashlar_sim::scenario::Scenario;
 use ashlar_sim::{Random, RunError, Simulation};
 use ashlar_volume::ScrubSettings;
 use ashlar_volume::task::until;
+use futures_util::future::join;
 
 use crate::drive::Drive;
 use crate::fault_classes::{FaultClass, FaultSelection};
@@ -17,6 +18,7 @@ use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::media_faults::Media;
 use crate::multipath;
+use crate::network_faults::{self, NetworkFaults};
 use crate::operator::{DRIVE_SETS, EAGER_REBALANCE, NODES_MAX};
 use crate::oracle::Oracle;
 use crate::rpc::{timeout, wait_until};
@@ -43,6 +45,8 @@ pub enum Profile {
     Backup,
     /// Like `Backup`, with mostly encrypted volumes, missing keys and rotations.
     Encryption,
+    /// Three to five nodes on one or two slow networks, whose links are full, fail and flap.
+    Network,
 }
 
 impl Profile {
@@ -68,6 +72,7 @@ impl Scenario for ClusterScenario {
             Profile::Restore => "restore",
             Profile::Backup => "backup",
             Profile::Encryption => "encryption",
+            Profile::Network => "network",
         }
     }
 
@@ -80,6 +85,7 @@ impl Scenario for ClusterScenario {
             Profile::Restore => "like cluster, with more snapshot operations and control plane restores",
             Profile::Backup => "like cluster, with backups to a faulty object store, restores and images",
             Profile::Encryption => "like backup, with encrypted volumes, missing keys and rotations",
+            Profile::Network => "full and flapping links on one or two networks: D1-D5, no needless failover",
         }
     }
 
@@ -90,7 +96,7 @@ impl Scenario for ClusterScenario {
         settings.replica_wait.set(random.pick(&[Some(0), Some(4), Some(60), None]).map(Duration::from_secs));
         let has_snapshots = match self.profile {
             Profile::Operations => !random.one_in(5),
-            Profile::Failover => false,
+            Profile::Failover | Profile::Network => false,
             Profile::Restore | Profile::Backup | Profile::Encryption => true,
         };
         if has_snapshots {
@@ -105,6 +111,10 @@ impl Scenario for ClusterScenario {
             let fills_extents = !has_snapshots && random.one_in(4);
             settings.blocks = if fills_extents { NEARLY_FULL_BLOCKS } else { DENSE_BLOCKS };
         }
+        if self.profile == Profile::Network {
+            settings.faults = settings.faults.without_damage();
+            settings.blocks = network_faults::BLOCKS;
+        }
         // Most runs are scrubbed only at the end, so that damage accumulates.
         let interval = random.one_in(4).then_some(Duration::from_secs(20));
         settings.scrub = Some(ScrubSettings { bytes_per_s: 1 << 30, interval });
@@ -115,7 +125,9 @@ impl Scenario for ClusterScenario {
         if self.profile.has_backups() {
             harness.cluster.enable_backups(self.profile == Profile::Encryption, &mut random);
         }
+        let has_slow_network = self.profile == Profile::Network;
         let run = Run {
+            network: has_slow_network.then(|| NetworkFaults::new(&harness.cluster, &mut random)),
             media: Media::new(&harness.cluster),
             harness,
             profile: self.profile,
@@ -136,6 +148,8 @@ impl ClusterScenario {
 struct Run {
     harness: Harness,
     media: Rc<Media>,
+    /// `None` if there is one network with unlimited bandwidth.
+    network: Option<NetworkFaults>,
     profile: Profile,
     has_snapshots: bool,
     random: Random,
@@ -147,9 +161,15 @@ impl Run {
         let cluster = Rc::clone(&self.harness.cluster);
         let mut random = self.random.fork();
         // Some runs have almost no I/O, so that failures must be detected without it.
-        let interval_ms =
-            if self.profile == Profile::Failover { 60 } else { *random.pick(&[100, 300, 5_000]) };
+        let interval_ms = match self.profile {
+            Profile::Failover => 60,
+            Profile::Network => 1_000,
+            _ => *random.pick(&[100, 300, 5_000]),
+        };
         let faults = async {
+            if let Some(network) = self.network.clone() {
+                return self.disturb_network(&network).await;
+            }
             self.strike_last_writes().await?;
             self.disturb().await;
             self.strike_last_writes().await
@@ -187,6 +207,7 @@ impl Run {
                 (random.between(1, NODES_MAX as u64), &DRIVE_SETS[..], 2)
             }
             Profile::Failover => (3, &DRIVE_SETS[..1], 1),
+            Profile::Network => (*random.pick(&[3, 3, 4, 5]), &DRIVE_SETS[..1], random.between(1, 2)),
         };
         harness.boot(&Vec::from_iter((0..nodes).map(|_| *random.pick(drive_sets)))).await?;
         if *profile == Profile::Encryption {
@@ -234,13 +255,30 @@ impl Run {
         Ok(())
     }
 
+    /// Limits the bandwidth, and injects either faults that must have no effect, or faults of all kinds.
+    async fn disturb_network(&mut self, network: &NetworkFaults) -> Result<(), String> {
+        network.limit_bandwidth();
+        if self.random.coin() {
+            network.check_tolerance(&self.harness, &mut self.random).await?;
+        } else {
+            join(network.disturb(self.random.fork()), self.disturb()).await;
+            multipath::heal(&self.harness.cluster);
+            self.harness.converge(Duration::ZERO).await?;
+        }
+        network.remove_limits();
+        Ok(())
+    }
+
     /// Starts random faults and operations, and waits until the faults have cleared.
     async fn disturb(&mut self) {
-        let Self { harness: Harness { cluster, operator, .. }, media, random, profile, has_snapshots } = self;
+        let Self {
+            harness: Harness { cluster, operator, .. }, media, random, profile, has_snapshots, ..
+        } = self;
         let faults = Faults::new(cluster, media);
         let has_schedules = *has_snapshots && cluster.settings.faults.has(FaultClass::Schedules);
         let has_policy = profile.has_backups() && random.one_in(3);
-        for event in 0..random.between(5, 25) {
+        let events = if *profile == Profile::Network { random.below(8) } else { random.between(5, 25) };
+        for event in 0..events {
             if has_policy && [1, 4, 9].contains(&event) {
                 operator.run_backup_policy(random).await;
             }
@@ -299,7 +337,7 @@ impl Run {
                 }
                 (Profile::Operations, 0..10)
                 | (Profile::Restore | Profile::Backup | Profile::Encryption, 8..12) => operator.act(random),
-                (Profile::Failover, 0..5) => operator.move_volume(random),
+                (Profile::Failover | Profile::Network, 0..5) => operator.move_volume(random),
                 (Profile::Failover, 5) | (Profile::Restore, 0..8) => operator.back_up_or_restore(random),
                 _ => faults.inject(random.fork()),
             }

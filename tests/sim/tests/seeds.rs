@@ -58,6 +58,27 @@ fn encrypted_volumes_survive_missing_keys_and_rotations() {
     assert!(coverage.contains_key("rotations of the master key"), "{coverage:?}");
 }
 
+#[test]
+fn volumes_survive_full_and_flapping_links() {
+    assert_passes(&ClusterScenario::new(Profile::Network), 3);
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn network_seeds_reach_every_kind_of_run() {
+    let Summary { coverage, .. } = assert_passes(&ClusterScenario::new(Profile::Network), 60);
+    for name in [
+        "bursts that kept a link full for over 4 s",
+        "runs that lose one of two networks under a light load",
+        "runs that lose one of two networks with full links",
+        "runs with flapping links and other faults",
+        "flapping cables",
+        "flapping switches",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
+}
+
 /// `ops/scripts/check-bugs` relies on these runs.
 #[test]
 fn every_script_passes() {
