@@ -148,8 +148,7 @@ impl Server {
     }
 
     fn endpoint(&self, volume: &Value) -> Endpoint {
-        let subsystem = volume["subsystem_nqn"].as_str().expect("volume has an NQN").to_owned();
-        let endpoint = Endpoint { portal: self.portal, subsystem, options: String::new() };
+        let endpoint = Endpoint::new(self.portal, volume);
         endpoint.wait_until_readable();
         endpoint
     }
@@ -216,6 +215,13 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the namespace at `portal` of the volume with this JSON description.
+    #[must_use]
+    pub fn new(portal: SocketAddr, volume: &Value) -> Self {
+        let subsystem = volume["subsystem_nqn"].as_str().expect("volume has an NQN").to_owned();
+        Self { portal, subsystem, options: String::new() }
+    }
+
     /// Returns the same namespace with connection options for `ashlar perf`, separated by spaces.
     #[must_use]
     pub fn with_options(&self, options: String) -> Self {

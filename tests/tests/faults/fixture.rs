@@ -5,11 +5,11 @@ use std::thread;
 
 use ashlar_nvme::Nqn;
 use ashlar_tests::cluster::{Cluster, NAMES, configuration, device};
+use ashlar_tests::namespaces::Network;
 use ashlar_tests::node::Node;
 use ashlar_tests::replicas::assert_intact_and_identical;
 
 use crate::faults::hosts::EXTENTS;
-use crate::faults::network::Network;
 use crate::faults::schedule::{Fault, Injection, Victim};
 
 pub(crate) const NODES: usize = 3;

@@ -7,3 +7,4 @@ mod linearizability;
 mod network;
 mod run;
 mod schedule;
+mod shaped_links;

@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ashlar_tests::namespaces::run_isolated;
+
 use crate::faults::fixture::{Fixture, HOSTS, NODES, VOLUMES};
 use crate::faults::hosts::{Host, Workload};
 use crate::faults::linearizability::{NEVER, Operation, check};
-use crate::faults::network::run_isolated;
 use crate::faults::schedule::{Rest, Schedule};
 
 /// Environment variable that sets the seed. Every run prints the seed it used.
