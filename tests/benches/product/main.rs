@@ -15,6 +15,7 @@ mod isolation;
 mod large;
 mod md;
 mod measure;
+mod network;
 mod plot;
 mod reference_server;
 mod replication;
@@ -29,6 +30,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use ashlar_tests::guest::Kernel;
+use ashlar_tests::namespaces;
 use ashlar_tests::testbed::Build;
 use clap::{Parser, ValueEnum, value_parser};
 
@@ -50,6 +52,8 @@ enum Suite {
     Replication,
     /// Rebuilds, moves, scrubs and reclamation beside hosts (needs root and the cgroup v1 blkio controller)
     Background,
+    /// Full links, failures and rebuilds on three nodes with shaped links, and pauses against the baseline
+    Network,
     /// A mirror with authentication and with TLS, against one with neither
     Security,
     /// The CPU time of encryption at rest, and unencrypted volumes against the baseline
@@ -84,6 +88,9 @@ struct Settings {
     /// Duration of each measurement
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Duration of each saturating load of the network suite
+    #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..))]
+    saturation_seconds: u64,
     /// Directory with the binaries of the baseline
     #[arg(long, env = "ASHLAR_BASELINE_DIR")]
     baseline: Option<PathBuf>,
@@ -120,7 +127,9 @@ fn main() -> ExitCode {
         eprintln!("bench: {error}");
         return ExitCode::FAILURE;
     }
-    report::header();
+    if !namespaces::is_isolated() {
+        report::header();
+    }
     let mut status = ExitCode::SUCCESS;
     let suites =
         if settings.suites.is_empty() { Suite::value_variants() } else { settings.suites.as_slice() };
@@ -136,6 +145,7 @@ fn main() -> ExitCode {
             Suite::Remote => cpu_cost::remote(&settings),
             Suite::Replication => report::or_skipped("two nodes", replication::run(&settings)),
             Suite::Background => report::or_skipped("background I/O", background::run(&settings)),
+            Suite::Network => network::run(&settings),
             Suite::Security => security::run(&settings),
             Suite::Encryption => encryption::run(&settings),
             Suite::Large => report::or_skipped("4 TiB devices", large::run(&settings)),

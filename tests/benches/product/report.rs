@@ -22,7 +22,8 @@ pub(crate) fn row(figure: &str, value: f64, goal: Goal, details: &str) {
     print_row(figure, value, value..=value, goal, details);
 }
 
-fn ratio(figure: &str, ratios: &Samples, goal: Goal, details: &str) {
+/// Prints the median of per-round ratios.
+pub(crate) fn ratio(figure: &str, ratios: &Samples, goal: Goal, details: &str) {
     let interval = ratios.interval();
     let details = format!("{:.2}–{:.2}; {details}", interval.start(), interval.end());
     print_row(figure, ratios.median(), interval, goal, &details);
