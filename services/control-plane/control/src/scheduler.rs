@@ -176,7 +176,9 @@ pub struct CapacityTracker<'a> {
 impl<'a> CapacityTracker<'a> {
     /// Creates a tracker for the schedulable pools on live nodes.
     pub fn new(view: ClusterView<'a>, is_live: impl Fn(NodeId) -> bool) -> Self {
-        let candidates = candidates(view).filter(|candidate| is_live(candidate.pool.node)).collect();
+        let is_usable =
+            |candidate: &Candidate<'_>| candidate.node.is_schedulable() && is_live(candidate.pool.node);
+        let candidates = candidates(view).filter(is_usable).collect();
         Self { view, candidates, device_limits: view.state.device_limits(), planned: BTreeMap::new() }
     }
 
@@ -396,6 +398,7 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
 fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<Candidate<'a>> {
     let mut candidates: Vec<Candidate<'_>> = candidates(view)
         .filter(|candidate| request.class.as_ref().is_none_or(|class| *class == candidate.pool.class))
+        .filter(|candidate| request.replica_count > 1 || candidate.node.maintenance.is_none())
         .collect();
     for candidate in &mut candidates {
         candidate.free_bytes += request.offline_pools.get(&candidate.id).unwrap_or(&0);
@@ -407,9 +410,8 @@ fn candidates_for<'a>(view: ClusterView<'a>, request: &PlacementRequest) -> Vec<
 fn candidates(view: ClusterView<'_>) -> impl Iterator<Item = Candidate<'_>> {
     let slow = view.state.slow_pools();
     let all = view.state.pools.keys().filter_map(move |id| Candidate::new(view, *id));
-    all.filter(|candidate| candidate.node.is_schedulable()).map(move |candidate| Candidate {
-        is_impaired: candidate.is_impaired || slow.contains(&candidate.id),
-        ..candidate
+    all.filter(|candidate| candidate.node.scheduling == SchedulingState::Ready).map(move |candidate| {
+        Candidate { is_impaired: candidate.is_impaired || slow.contains(&candidate.id), ..candidate }
     })
 }
 
@@ -421,26 +423,40 @@ fn place_segment(
     let mut chosen = Vec::<PoolId>::new();
     let mut taken = BTreeSet::new();
     let is_online = |pool| !request.offline_pools.contains_key(&pool);
+    let stays_up = |node: &Node| !node.is_down && node.maintenance.is_none();
+    // A node in maintenance may stop at any time, so the segment must not depend on it (CONTROL C51).
+    let mut survives_maintenance = false;
     for _ in 0..request.replica_count {
         let free = |candidate: &&mut Candidate<'_>| {
             let domain = candidate.domain_name(&request.required);
             candidate.free_bytes >= bytes
                 && domain.is_some_and(|domain| !taken.contains(&domain))
                 && (is_online(candidate.id) || !chosen.is_empty())
+                && (candidate.node.maintenance.is_none() || survives_maintenance)
         };
         let rank = |candidate: &&mut Candidate<'_>| {
             let affinity =
                 if chosen.is_empty() { candidate.node.affinity(&request.preferred_topology) } else { 0 };
             let free_ppm = candidate.free_ppm(bytes);
             let id = std::cmp::Reverse(candidate.id);
-            // Avoid nodes that are down: a replica there would be out of sync from the first write.
-            (is_online(candidate.id), !candidate.node.is_down, !candidate.is_impaired, affinity, free_ppm, id)
+            // Avoid nodes that are down or about to be: a replica there would soon be out of sync.
+            let node = candidate.node;
+            (
+                is_online(candidate.id),
+                stays_up(node),
+                !node.is_down,
+                !candidate.is_impaired,
+                affinity,
+                free_ppm,
+                id,
+            )
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
             return Err(shortage(candidates, request, bytes, &chosen));
         };
         best.provision(bytes);
         taken.extend(best.domain_name(&request.required));
+        survives_maintenance |= stays_up(best.node);
         chosen.push(best.id);
     }
     Ok(chosen)
@@ -682,6 +698,27 @@ mod tests {
         };
         assert_eq!(placed(2), BTreeSet::from([2, 3]));
         assert_eq!(placed(3), BTreeSet::from([1, 2, 3]));
+    }
+
+    #[test]
+    fn nodes_in_maintenance_are_a_last_resort_and_never_hold_the_only_working_replica() {
+        let mut state = cluster(&[("a", 80), ("b", 40), ("c", 40)]);
+        let node = |number| NodeId(Uuid::from_u128(number));
+        let placed = |state: &State, replica_count| {
+            let placed = place(state, &request(replica_count, 1, FailureDomain::Node)).ok()?;
+            Some(numbers(&placed).concat())
+        };
+        state.nodes.get_mut(&node(1)).expect("node exists").maintenance = Some("reboot".to_owned());
+        assert_eq!(placed(&state, 2), Some(vec![2, 3]));
+        assert_eq!(placed(&state, 3), Some(vec![2, 3, 1]));
+        assert_eq!(
+            capacity(view(&state, &NO_NODES), &request(1, 100, FailureDomain::Node)).total_bytes,
+            80 * GIB
+        );
+        for number in [2, 3] {
+            state.nodes.get_mut(&node(number)).expect("node exists").is_down = true;
+        }
+        assert_eq!(placed(&state, 3), None);
     }
 
     #[test]

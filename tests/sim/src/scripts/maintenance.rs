@@ -3,6 +3,7 @@
 use ashlar_control::Command;
 use futures_util::future::join_all;
 
+use super::setup::{PAIR, Setup};
 use crate::harness::Harness;
 use crate::health::observe;
 
@@ -49,4 +50,19 @@ pub(super) async fn concurrent_maintenance(h: &Harness) {
 /// The same in a cluster of two, whose only vote has to move before each crash (CONTROL C7).
 pub(super) async fn maintenance_moves_the_only_vote(h: &Harness) {
     concurrent_maintenance(h).await;
+}
+
+/// A volume with a replica on every node is grown, and another one created, while a node is stopped for maintenance.
+pub(super) async fn volumes_change_during_maintenance(h: &Harness) {
+    let [_, index] = h.roles().await;
+    enter(h, index).await;
+    h.crash(index);
+    h.wait("the replica's removal", || !h.is_in_sync(index)).await;
+    h.grow().await;
+    h.create_volume(Setup { replicas: 3, ..PAIR }).await;
+    h.write(h.primary().await, 0).await;
+    h.start(index);
+    while !h.operator.propose(Command::SetMaintenance { node: h.node_id(index), start: None }).await {
+        h.sleep_ms(RETRY_INTERVAL_MS).await;
+    }
 }

@@ -273,6 +273,7 @@ scripts! {
     encryption::restore_keeps_the_newer_master_key: PAIR,
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
+    maintenance::volumes_change_during_maintenance: Setup { replicas: 3, ..PAIR },
     recovery::new_name_survives_a_restore: PAIR,
     halt::io_continues_after_violated_invariant: DURABLE_PAIR,
     remedies::backups_follow_accepted_blocks: Setup { cache: Cache::Durable, ..FAMILY },

@@ -68,7 +68,7 @@ impl Node {
         first..first + CONTROLLER_IDS_PER_NODE
     }
 
-    /// Returns whether new replicas can be placed on the node.
+    /// Returns whether replicas can be moved to the node. Those of new segments may also use one in maintenance.
     pub fn is_schedulable(&self) -> bool {
         self.scheduling == SchedulingState::Ready && self.maintenance.is_none()
     }
