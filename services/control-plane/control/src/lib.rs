@@ -19,6 +19,7 @@
 //! | [`reconcile`] | the leader's reconcilers: failover, rebuild, drain |
 //! | [`leader`] | runs the reconcilers and records health events |
 //! | [`report`] | volatile observations of nodes |
+//! | [`rebuild_outlook`] | the leader's report on future rebuilds |
 //! | [`health`] | health conditions |
 //! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
@@ -41,6 +42,7 @@ pub mod membership;
 pub mod operator;
 pub mod pki;
 pub mod raft;
+pub mod rebuild_outlook;
 pub mod reconcile;
 pub mod report;
 pub mod revision;

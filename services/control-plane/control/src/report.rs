@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::gray_failure::Measurements;
 use crate::ids::{DeviceId, Instance, MemberId, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
 use crate::revision::{ReportsRevision, StateRevision};
 
 /// Maximum time between two reports of a node. Large clusters do not send all unchanged ones.
@@ -46,6 +47,9 @@ pub struct NodeSummary {
     pub clock_offset_ms: i64,
     /// The members that are unreachable, lagging or diverged, if this node is the leader.
     pub followers: BTreeMap<MemberId, FollowerStatus>,
+    /// The future rebuilds, if this node is the leader.
+    #[serde(skip_serializing_if = "RebuildOutlook::is_empty")]
+    pub rebuild_outlook: RebuildOutlook,
     /// The attached and the missing devices.
     pub devices: BTreeMap<DeviceId, DeviceReport>,
     /// The pools that have volumes with thin snapshots.
@@ -152,6 +156,9 @@ pub struct DeviceReport {
     pub damaged_shards: u64,
     /// The shard moves off the device, if any are due.
     pub moves: Option<MoveReport>,
+    /// When the node gives up the device, if it is missing and still awaited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rebuild_start: Option<RebuildStart>,
 }
 
 /// Progress of the shard moves off a device (PROTOCOL V7).

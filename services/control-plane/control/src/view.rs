@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::ids::{NodeId, PoolId};
+use crate::rebuild_outlook::RebuildOutlook;
 use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
 use crate::state::{State, Volume};
 
@@ -25,6 +26,12 @@ impl<'a> ClusterView<'a> {
         let (report, age) = self.reports.latest(node)?;
         let node = self.state.nodes.get(&node)?;
         (age < STALE_AFTER && report.summary.instance == Some(node.instance)).then_some(report)
+    }
+
+    /// Returns the leader's outlook, unless it is empty or unknown.
+    pub(crate) fn rebuild_outlook(&self) -> Option<&'a RebuildOutlook> {
+        let reports = self.live_nodes.iter().filter_map(|node| self.report(*node));
+        reports.map(|report| &report.summary.rebuild_outlook).find(|outlook| !outlook.is_empty())
     }
 
     /// Returns whether a node has the master key of a volume, if that is known. An unencrypted volume needs none.

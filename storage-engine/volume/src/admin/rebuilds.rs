@@ -37,19 +37,25 @@ impl<P: Platform> Rebuilds<P> {
         Self { platform, metadata, devices, placement, backups, rebuild_after, started }
     }
 
+    /// Returns what is left of the rebuild delay, or `None` if the device is not missing or rebuilds are disabled.
+    pub fn remaining_delay(&self, device: &DeviceState) -> Option<Duration> {
+        let Presence::Missing { since_s } = device.presence else { return None };
+        // A time in the future was taken from a wrong clock, and would otherwise delay the rebuild until then.
+        let missing_for = Duration::from_secs(self.platform.unix_time_s().abs_diff(since_s));
+        // Also require enough uptime: during boot, the wall clock can jump and devices can appear late.
+        let uptime = self.platform.now().since(self.started);
+        Some(self.rebuild_after?.saturating_sub(missing_for.min(uptime)))
+    }
+
     /// Returns the missing devices whose rebuild delay has expired or whose path now holds a different device.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
     pub fn overdue_devices(&self) -> Result<Vec<DeviceId>, StateError> {
         let is_overdue = |device: &DeviceState| {
-            let Presence::Missing { since_s } = device.presence else { return false };
-            let Some(delay) = self.rebuild_after else { return false };
-            // Also require enough uptime: during boot, the wall clock can jump and devices can appear late.
-            // A time in the future was taken from a wrong clock, and would otherwise delay the rebuild until then.
-            let has_expired = self.platform.unix_time_s().abs_diff(since_s) >= delay.as_secs()
-                && self.platform.now().since(self.started) >= delay;
-            has_expired || self.devices.device_at(&device.path).is_some()
+            self.remaining_delay(device).is_some_and(|remaining| {
+                remaining.is_zero() || self.devices.device_at(&device.path).is_some()
+            })
         };
         let state = self.metadata.state()?;
         let overdue = state.devices.iter().filter(|(_, device)| is_overdue(device));

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::ids::{DeviceId, PoolId, VolumeId};
+use ashlar_control::rebuild_outlook::RebuildStart;
 use ashlar_control::report::{DeviceReport, MoveReport, NodeReport, REPORT_INTERVAL};
 use ashlar_io::Instant;
 use ashlar_io::sync::Notify;
@@ -19,7 +20,11 @@ use crate::node::local_node::LocalNode;
 /// Minimum time between submissions, which batches a burst of changes.
 const SUBMIT_DELAY: Duration = Duration::from_millis(20);
 
-fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
+fn device_report(
+    status: &DeviceStatus,
+    rebuild_starts: &BTreeMap<DeviceId, RebuildStart>,
+) -> Option<(DeviceId, DeviceReport)> {
+    let id = DeviceId(status.id.parse().ok()?);
     let smart = status.drive.as_ref().and_then(|drive| drive.smart).unwrap_or_default();
     let report = DeviceReport {
         warnings: smart.warnings().into_iter().map(str::to_owned).collect(),
@@ -34,8 +39,9 @@ fn device_report(status: &DeviceStatus) -> Option<(DeviceId, DeviceReport)> {
             bytes_per_s: moves.bytes_per_s,
             blocked: moves.blocked.clone(),
         }),
+        rebuild_start: rebuild_starts.get(&id).copied(),
     };
-    Some((DeviceId(status.id.parse().ok()?), report))
+    Some((id, report))
 }
 
 /// Owns the report, to which the other parts add their observations.
@@ -125,9 +131,15 @@ impl<E: Environment> Reporter<E> {
         }
         let local = self.node.engine().state()?;
         let mut missing = BTreeMap::<VolumeId, BTreeSet<_>>::new();
-        for device in local.devices.keys() {
+        let mut rebuild_starts = BTreeMap::new();
+        for (device, record) in local.devices.iter() {
             if self.node.engine().devices().is_attached(*device) {
                 continue;
+            }
+            if let Some(remaining) = self.node.engine().rebuilds().remaining_delay(record)
+                && !remaining.is_zero()
+            {
+                rebuild_starts.insert(*device, RebuildStart::after(Some(remaining)));
             }
             for (segment, replica) in local.replicas_on(*device) {
                 missing.entry(segment.volume).or_default().insert(replica);
@@ -140,7 +152,8 @@ impl<E: Environment> Reporter<E> {
             report.summary.upgrade_blockers.clear();
             report.summary.index_percent = index_percent;
             report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();
-            report.summary.devices = devices.iter().filter_map(device_report).collect();
+            report.summary.devices =
+                devices.iter().filter_map(|status| device_report(status, &rebuild_starts)).collect();
             report.replace_field(
                 black_holes,
                 |volume| &volume.black_holes,

@@ -86,12 +86,13 @@ impl Observation {
     /// depend on the size of the cluster.
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
         let slow_pools = self.state.slow_pools();
+        let outlook = self.view().rebuild_outlook();
         move |id| {
             let mut found = Vec::new();
             match self.state.volumes.get(&id) {
                 Some(volume) => {
                     hosts::check(self.view(), id, volume, &mut found);
-                    volumes::check(self, id, volume, &slow_pools, &mut found);
+                    volumes::check(self, id, volume, &slow_pools, outlook, &mut found);
                 }
                 None => found.extend(adoption_condition(&self.state, id)),
             }

@@ -8,6 +8,7 @@ use crate::state::SchedulingState;
 
 pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
     let view = observation.view();
+    let outlook = view.rebuild_outlook();
     for (&id, node) in &view.state.nodes {
         let mut raise =
             |kind: Kind, cause: &str, remedy: &str| found.push(kind.on(Object::Node(id), cause, remedy));
@@ -17,10 +18,15 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             let remedy = format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}");
             raise(Kind::NodeDown, "no longer a member", &remedy);
         } else if !view.is_live(id) {
-            let cause = match view.state.address(id) {
+            let mut cause = match view.state.address(id) {
                 Some(address) if !address.is_empty() => format!("unreachable at {address}"),
                 _ => "unreachable".to_owned(),
             };
+            let pending = outlook.into_iter().flat_map(|outlook| &outlook.pending);
+            let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
+            if let Some(start) = local.map(|(_, start)| start).min() {
+                cause += &format!("; for replicas that fit elsewhere, {start}");
+            }
             raise(
                 Kind::NodeDown,
                 &cause,

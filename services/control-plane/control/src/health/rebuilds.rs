@@ -1,12 +1,14 @@
-//! The condition for redundancy that takes too long to restore.
+//! Conditions for redundancy that is restored late, slowly or not at all.
 
 use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
+use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
 use crate::report::ResyncReport;
+use crate::scheduler::is_separate;
 use crate::size::Size;
-use crate::state::{BackgroundPriority, Replica};
+use crate::state::{BackgroundPriority, Replica, Volume};
 
 const HOUR_S: u64 = 3600;
 
@@ -42,6 +44,36 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             "{first_step}, raise any `--resync-limit`, and check the network and `ashlar operation list`"
         ),
     ));
+}
+
+/// Returns when the first of a volume's pending rebuilds starts. A replica that has no other failure domain to go to,
+/// such as one of three on three nodes, has none.
+pub(super) fn next_start(
+    view: ClusterView<'_>,
+    outlook: &RebuildOutlook,
+    volume: &Volume,
+) -> Option<RebuildStart> {
+    let state = view.state;
+    let mut earliest = None;
+    for segment in &volume.segments {
+        for replica in segment.replicas.values().filter(|replica| replica.in_sync.is_none()) {
+            let Some(&start) = outlook.pending.get(&replica.pool) else { continue };
+            if earliest.is_some_and(|earliest| earliest <= start) {
+                continue;
+            }
+            let others =
+                || segment.replicas.values().map(|other| other.pool).filter(|pool| *pool != replica.pool);
+            let has_destination = state.pools.keys().any(|&pool| {
+                pool != replica.pool
+                    && view.is_pool_live(pool)
+                    && is_separate(state, &volume.domain, pool, others())
+            });
+            if has_destination {
+                earliest = Some(start);
+            }
+        }
+    }
+    earliest
 }
 
 /// Estimates the rebuilds that have not started. A segment is assumed to be as full as the pool of its source.

@@ -44,7 +44,11 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
                     "; to go back to the old device instead of adding one, run `ashlar device remove --cancel {old}`"
                 );
             }
-            found.push(kind.on(Object::Device(*id), failure.unwrap_or("missing"), remedy));
+            let mut cause = failure.unwrap_or("missing").to_owned();
+            if let Some(start) = report.and_then(|report| report.rebuild_start) {
+                cause += &format!("; for replicas that fit elsewhere, {start}");
+            }
+            found.push(kind.on(Object::Device(*id), cause, remedy));
         }
         let Some(report) = report else { continue };
         if !report.warnings.is_empty() {

@@ -10,6 +10,7 @@ use crate::MissingPath;
 use crate::fixture::{cluster, id, nodes, set_scheduling};
 use crate::ids::{DeviceId, DiskId, Instance, MemberId, NodeId, PoolId, ReplicaId};
 use crate::raft::FollowerStatus;
+use crate::rebuild_outlook::RebuildStart;
 use crate::reconcile::drain::DrainProgress;
 use crate::reconcile::failover::NO_CANDIDATE;
 use crate::report::{BlackHole, NodeReport, Reports, STALE_AFTER, VolumeSymptoms};
@@ -84,6 +85,21 @@ fn stale_reports_are_never_healthy() {
         "Down node n2",
     ];
     expect(&seen.without_leader(), VolumeHealth::Unavailable, &expected);
+}
+
+#[test]
+fn pending_rebuild_is_announced_if_it_has_a_destination() {
+    let mut seen = healthy();
+    seen.live_nodes = nodes([1, 3]);
+    let segment = volume(&mut seen).segments.get_mut(0).expect("segment exists");
+    segment.replicas.get_mut(&ReplicaId(id(12))).expect("replica exists").in_sync = None;
+    report(&mut seen, 3, |report| {
+        report.summary.rebuild_outlook.pending.insert(PoolId(id(2)), RebuildStart::InMinutes(29));
+    });
+    let start = "the rebuild starts in 29 min";
+    expect(&seen, VolumeHealth::Degraded, &["QuorumAtRisk", start, start]);
+    seen.state.pools.remove(&PoolId(id(3)));
+    assert!(!seen.volume_checker()(VOLUME)[0].cause.contains("rebuild"));
 }
 
 #[test]

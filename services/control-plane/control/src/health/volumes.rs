@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::condition::Diagnosis;
-use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks};
+use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
+use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::{Failover, NO_CANDIDATE};
 use crate::reconcile::runner::Reconciler as _;
 use crate::report::{STALE_AFTER, VolumeSymptoms};
@@ -74,6 +75,7 @@ pub(super) fn check(
     id: VolumeId,
     volume: &Volume,
     slow_pools: &BTreeSet<PoolId>,
+    outlook: Option<&RebuildOutlook>,
     found: &mut Vec<Condition>,
 ) {
     let view = observation.view();
@@ -89,7 +91,7 @@ pub(super) fn check(
         Ok(symptoms) => {
             found.extend(encryption::locked(view, id, volume));
             check.io(symptoms, found);
-            found.extend(check.redundancy(symptoms).or_else(|| check.damaged_replicas()));
+            found.extend(check.redundancy(symptoms, outlook).or_else(|| check.damaged_replicas()));
             found.extend(check.slow_replicas(slow_pools));
             found.extend(slow_write_through(view.state, id, volume));
         }
@@ -409,7 +411,7 @@ impl<'a> VolumeCheck<'a> {
     }
 
     /// Counts replicas per segment. One that is being built in addition to the requested number is no problem.
-    fn redundancy(&self, symptoms: &VolumeSymptoms) -> Option<Condition> {
+    fn redundancy(&self, symptoms: &VolumeSymptoms, outlook: Option<&RebuildOutlook>) -> Option<Condition> {
         let state = self.view.state;
         let placed = self.volume.replica_count as usize;
         let desired =
@@ -452,6 +454,14 @@ impl<'a> VolumeCheck<'a> {
             (Kind::VolumeDegraded, restore)
         };
         let summary = format!("{fewest} of {desired} replicas are in sync");
-        Some(self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy))
+        let mut condition =
+            self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy);
+        if !is_recovering
+            && let Some(start) =
+                outlook.and_then(|outlook| rebuilds::next_start(self.view, outlook, self.volume))
+        {
+            condition.cause += &format!("; {start}");
+        }
+        Some(condition)
     }
 }

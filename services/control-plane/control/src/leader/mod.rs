@@ -12,6 +12,7 @@ use self::health_events::HealthEvents;
 use self::voters::VoterSelection;
 use crate::ids::IdGenerator;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
+use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::Failover;
 use crate::reconcile::impairments::{Impairments, relieve_leader};
 use crate::reconcile::policies::Policies;
@@ -56,6 +57,7 @@ impl Reconcilers {
     pub fn tick<S: Storage>(&mut self, member: &mut Member<S>, now_ms: u64) {
         let Some(live_nodes) = member.live_nodes() else {
             self.leadership = None;
+            member.set_rebuild_outlook(RebuildOutlook::default());
             return;
         };
         // A plan could commit only after a node that it takes for down has returned, which would make it wrong.
@@ -94,6 +96,7 @@ impl Reconcilers {
         failover.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         impairments.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         rebuild.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        member.set_rebuild_outlook(rebuild.reconciler().outlook().clone());
         relieve_leader(member, *elapsed);
         replica_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         primary_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);

@@ -11,6 +11,7 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{MemberId, NodeId, VolumeId};
+use crate::rebuild_outlook::RebuildOutlook;
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
 
 /// Minimum time between two identical reports in a large cluster, whose traffic grows with the square of its size.
@@ -43,6 +44,8 @@ pub(super) struct ReportExchange {
     pub(super) reports: Reports,
     /// The local report to send on the next tick.
     pub(super) submitted: Option<(NodeId, NodeReport)>,
+    /// Added to the local report while this member leads.
+    pub(super) rebuild_outlook: RebuildOutlook,
     /// The last local report that was sent, and the number of reports sent.
     sent: NodeReport,
     sent_count: u64,

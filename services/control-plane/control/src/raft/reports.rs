@@ -7,6 +7,7 @@ use super::settings::TICK;
 use super::storage::Storage;
 use super::validation::MessageError;
 use crate::ids::{MemberId, NodeId};
+use crate::rebuild_outlook::RebuildOutlook;
 use crate::report::{NodeReport, Reports};
 
 impl<S: Storage> Member<S> {
@@ -17,8 +18,14 @@ impl<S: Storage> Member<S> {
             .summary
             .followers
             .retain(|_, status| !status.is_reachable || status.diverged || status.lag_entries > 0);
+        report.summary.rebuild_outlook = self.exchange.rebuild_outlook.clone();
         self.exchange.reports.insert(node, report.clone());
         self.exchange.submitted = Some((node, report));
+    }
+
+    /// Sets the outlook that the following local reports carry.
+    pub(crate) fn set_rebuild_outlook(&mut self, outlook: RebuildOutlook) {
+        self.exchange.rebuild_outlook = outlook;
     }
 
     /// Returns the latest report of each node.

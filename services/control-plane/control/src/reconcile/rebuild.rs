@@ -15,6 +15,7 @@ use super::flatten;
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
+use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
 use crate::state::{Replica, Segment, State};
 use crate::{ClusterView, Command};
 
@@ -36,18 +37,50 @@ const UNWRITTEN_CHANGES_MAX: usize = 256;
 /// The rebuild delay and the outages that it applies to.
 #[derive(Debug)]
 pub(crate) struct Rebuild {
-    delay: Duration,
+    /// `None` disables automatic rebuilds.
+    delay: Option<Duration>,
     down_nodes: Timers<NodeId>,
     unusable_pools: Timers<PoolId>,
+    /// As of the last pass.
+    outlook: RebuildOutlook,
 }
 
 impl Rebuild {
     pub(crate) fn new(delay: Option<Duration>) -> Self {
         Self {
-            delay: delay.unwrap_or(Duration::MAX),
+            delay,
             down_nodes: Timers::new(),
             unusable_pools: Timers::new(),
+            outlook: RebuildOutlook::default(),
         }
+    }
+
+    pub(crate) fn outlook(&self) -> &RebuildOutlook {
+        &self.outlook
+    }
+
+    /// Returns when the delay ends for each pool with an outage that has not expired.
+    fn pending(
+        &self,
+        state: &State,
+        expired: &ExpiredOutages,
+        elapsed: Duration,
+    ) -> BTreeMap<PoolId, RebuildStart> {
+        let mut pending = BTreeMap::new();
+        for (&id, pool) in &state.pools {
+            if pool.provisioned_bytes == 0
+                || expired.pools.contains(&id)
+                || expired.nodes.contains(&pool.node)
+            {
+                continue;
+            }
+            if let Some(age) =
+                self.down_nodes.age(pool.node, elapsed).max(self.unusable_pools.age(id, elapsed))
+            {
+                pending.insert(id, RebuildStart::after(self.delay.map(|delay| delay.saturating_sub(age))));
+            }
+        }
+        pending
     }
 }
 
@@ -63,10 +96,12 @@ impl Reconciler for Rebuild {
         // A pool without devices has nothing that could return, so the delay does not apply.
         let mut empty = undersized;
         empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
+        let delay = self.delay.unwrap_or(Duration::MAX);
         let expired = ExpiredOutages {
-            nodes: self.down_nodes.update(down, elapsed, self.delay),
-            pools: &self.unusable_pools.update(unusable, elapsed, self.delay) | &empty,
+            nodes: self.down_nodes.update(down, elapsed, delay),
+            pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
         };
+        self.outlook.pending = self.pending(view.state, &expired, elapsed);
         let plan = plan_replicas(view, expired, ids);
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
     }

@@ -101,6 +101,21 @@ fn replicas_of_lost_node_are_rebuilt_with_limited_concurrency() {
 }
 
 #[test]
+fn outlook_counts_down_to_the_rebuild() {
+    let state = cluster(1);
+    let live_nodes = nodes([1, 3]);
+    let start_at = |rebuild: &mut Rebuild, elapsed_s| {
+        rebuild.plan(view(&state, &live_nodes), Duration::from_secs(elapsed_s), &mut IdGenerator::new(0));
+        rebuild.outlook().pending.get(&PoolId(id(2))).copied()
+    };
+    let mut rebuild = Rebuild::new(Some(Duration::from_secs(1800)));
+    assert_eq!(start_at(&mut rebuild, 100), Some(RebuildStart::InMinutes(30)));
+    assert_eq!(start_at(&mut rebuild, 1830), Some(RebuildStart::InMinutes(2)));
+    assert_eq!(start_at(&mut rebuild, 1900), None);
+    assert_eq!(start_at(&mut Rebuild::new(None), 0), Some(RebuildStart::Never));
+}
+
+#[test]
 fn absent_replica_stays_until_lost_blocks_are_gone() {
     let mut state = cluster(1);
     set_primary(&mut state, 1, 1);

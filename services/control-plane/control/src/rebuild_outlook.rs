@@ -1,0 +1,50 @@
+//! What only the leader knows about future rebuilds. It travels in the leader's node report, so that every member can
+//! show it in its health conditions (CONTROL C11, C15).
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::PoolId;
+
+/// The leader's expectations. Empty on all other nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RebuildOutlook {
+    /// The pools whose out-of-sync replicas are waiting for the rebuild delay.
+    pub pending: BTreeMap<PoolId, RebuildStart>,
+}
+
+impl RebuildOutlook {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// When a rebuild starts unless its cause ends. Earlier is less.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RebuildStart {
+    /// Rounded up, so that the report changes only once a minute.
+    InMinutes(u64),
+    /// Automatic rebuilds are disabled.
+    Never,
+}
+
+impl RebuildStart {
+    /// Converts the rest of the rebuild delay, which is `None` if automatic rebuilds are disabled.
+    pub fn after(remaining: Option<Duration>) -> Self {
+        remaining.map_or(Self::Never, |remaining| Self::InMinutes(remaining.as_secs().div_ceil(60).max(1)))
+    }
+}
+
+impl fmt::Display for RebuildStart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InMinutes(minutes) => write!(f, "the rebuild starts in {minutes} min"),
+            Self::Never => f.write_str("no rebuild starts, because `rebuild.enabled` is false"),
+        }
+    }
+}
