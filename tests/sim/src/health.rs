@@ -139,9 +139,17 @@ pub(crate) fn false_alarm(cluster: &Cluster) -> Option<String> {
     };
     let members = state.nodes.values().filter(|node| state.members.contains_key(&node.member));
     let has_two_zones = BTreeSet::from_iter(members.map(|node| &node.topology)).len() == 2;
+    let lacks_spare_capacity = state.nodes.keys().any(|node| {
+        let (own, others): (Vec<_>, Vec<_>) = state.pools.values().partition(|pool| pool.node == *node);
+        let bytes: u64 = own.iter().map(|pool| pool.provisioned_bytes).sum();
+        others
+            .iter()
+            .any(|pool| pool.capacity_bytes > 0 && pool.provisioned_bytes + bytes > pool.capacity_bytes)
+    });
     let (key, cause) = all.find(|(key, _)| {
         let is_justified = key.kind == Kind::PoolNearFull.name()
             || (key.kind == Kind::SnapshotIndexLarge.name() && cluster.settings.index_bytes == Some(0))
+            || (key.kind == Kind::SpareCapacityLow.name() && lacks_spare_capacity)
             || (key.kind == Kind::QuorumInOneDomain.name() && has_two_zones)
             || (key.kind == Kind::WriteThroughSlow.name() && is_write_through_on_cache(&key.object))
             || (key.kind == Kind::SnapshotSpaceLow.name() && is_half_provisioned(&key.object));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::PoolId;
+use crate::ids::{NodeId, PoolId};
 
 /// The leader's expectations. Empty on all other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -15,6 +15,8 @@ use crate::ids::PoolId;
 pub struct RebuildOutlook {
     /// The pools whose out-of-sync replicas are waiting for the rebuild delay.
     pub pending: BTreeMap<PoolId, RebuildStart>,
+    /// The provisioned bytes that could not be rebuilt for lack of space if each of these nodes were lost.
+    pub shortfalls: BTreeMap<NodeId, u64>,
 }
 
 impl RebuildOutlook {

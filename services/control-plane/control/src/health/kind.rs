@@ -96,6 +96,9 @@ kinds! {
     VolumeResyncing: Warning,
     /// At the current rate, the resyncs and rebuilds of degraded volumes will take more than 12 hours.
     RebuildSlow: Warning,
+    /// If a node were lost, the others would lack the space to rebuild its replicas. Replicas that have no other
+    /// failure domain to go to, such as three on three nodes, do not count.
+    SpareCapacityLow: Warning,
     /// An in-sync replica is on a slow device or node, so writes are slow. It stays for redundancy.
     VolumeSlow: Warning,
     /// A write-through volume has an in-sync replica in a pool with a volatile write cache. Its data is safe, but every
@@ -199,6 +202,7 @@ impl Kind {
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
             | Self::RebuildSlow
+            | Self::SpareCapacityLow
             | Self::VolumeSlow
             | Self::WriteThroughSlow
             | Self::DeviceMissing

@@ -51,6 +51,7 @@ const RULES: &[Rule] = &[
     impairments::check,
     policies::check,
     rebuilds::check,
+    rebuilds::check_spare_capacity,
     snapshots::check,
     stopped_backups::check,
     storage::check,

@@ -1,5 +1,6 @@
 //! Conditions for redundancy that is restored late, slowly or not at all.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object};
@@ -17,6 +18,9 @@ const ETA_MAX_S: u64 = 12 * HOUR_S;
 
 /// Rates are not judged until a resync has been running for this long.
 const AGE_MIN_S: u64 = 30;
+
+/// Maximum number of nodes that one condition names.
+const NAMED_NODES_MAX: usize = 5;
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     let reports = view.state.nodes.keys().filter_map(|node| view.report(*node));
@@ -43,6 +47,30 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         format!(
             "{first_step}, raise any `--resync-limit`, and check the network and `ashlar operation list`"
         ),
+    ));
+}
+
+pub(super) fn check_spare_capacity(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let mut shortfalls =
+        Vec::from_iter(view.rebuild_outlook().into_iter().flat_map(|outlook| &outlook.shortfalls));
+    if shortfalls.is_empty() {
+        return;
+    }
+    shortfalls.sort_by_key(|(_, bytes)| Reverse(**bytes));
+    let named = shortfalls.iter().take(NAMED_NODES_MAX);
+    let mut parts = Vec::from_iter(
+        named.map(|(node, bytes)| format!("{} of node {}", Size(**bytes), view.state.node_name(**node))),
+    );
+    if shortfalls.len() > parts.len() {
+        parts.push(format!("and those of {} more", shortfalls.len() - parts.len()));
+    }
+    found.push(Kind::SpareCapacityLow.on(
+        Object::Cluster,
+        format!(
+            "if their node were lost, replicas could not be rebuilt for lack of space: {}",
+            parts.join(", ")
+        ),
+        "add devices or nodes, or delete volumes or snapshots; `ashlar pool list` shows the available space",
     ));
 }
 

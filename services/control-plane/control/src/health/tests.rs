@@ -103,6 +103,15 @@ fn pending_rebuild_is_announced_if_it_has_a_destination() {
 }
 
 #[test]
+fn lack_of_spare_capacity_names_the_node() {
+    let mut seen = healthy();
+    report(&mut seen, 3, |report| {
+        report.summary.rebuild_outlook.shortfalls.insert(NodeId(id(2)), 64 << 20);
+    });
+    expect(&seen, VolumeHealth::Healthy, &["lack of space: 64 MiB of node n2"]);
+}
+
+#[test]
 fn silent_node_is_blamed_for_an_outage_before_it_is_declared_down() {
     let mut seen = healthy();
     volume(&mut seen).primary = None;

@@ -20,7 +20,8 @@ use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
 use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Runner;
 use crate::reconcile::snapshots::Snapshots;
-use crate::{Command, Entry};
+use crate::reconcile::spare_capacity::SpareCapacity;
+use crate::{ClusterView, Command, Entry};
 
 /// All reconcilers of one member. They are active only while it is the leader.
 #[derive(Debug)]
@@ -40,6 +41,7 @@ struct Leadership {
     failover: Runner<Failover>,
     impairments: Runner<Impairments>,
     rebuild: Runner<Rebuild>,
+    spare_capacity: SpareCapacity,
     replica_balancer: Runner<ReplicaBalancer>,
     primary_balancer: Runner<PrimaryBalancer>,
     snapshots: Runner<Snapshots>,
@@ -73,6 +75,7 @@ impl Reconcilers {
             failover,
             impairments,
             rebuild,
+            spare_capacity,
             replica_balancer,
             primary_balancer,
             snapshots,
@@ -86,6 +89,7 @@ impl Reconcilers {
             failover: Runner::new(Failover::default()),
             impairments: Runner::new(Impairments::default()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
+            spare_capacity: SpareCapacity::default(),
             replica_balancer: Runner::new(ReplicaBalancer::default()),
             primary_balancer: Runner::new(PrimaryBalancer::default()),
             snapshots: Runner::new(Snapshots::default()),
@@ -96,7 +100,10 @@ impl Reconcilers {
         failover.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         impairments.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         rebuild.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
-        member.set_rebuild_outlook(rebuild.reconciler().outlook().clone());
+        let view =
+            ClusterView { state: member.state(), live_nodes: &live_nodes, reports: member.reports(), now_ms };
+        let shortfalls = spare_capacity.update(view, *elapsed).clone();
+        member.set_rebuild_outlook(RebuildOutlook { shortfalls, ..rebuild.reconciler().outlook().clone() });
         relieve_leader(member, *elapsed);
         replica_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         primary_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);

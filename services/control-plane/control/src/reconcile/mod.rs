@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`failover`] | node liveness, failover and switchover |
 //! | `rebuild` | adding and removing replicas |
+//! | `spare_capacity` | whether the loss of a node could be repaired |
 //! | [`rebalance`] | evening out pool utilization and the number of primaries |
 //! | [`drain`] | capacity checks and progress of node and device drains |
 //! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
@@ -41,5 +42,6 @@ pub(crate) mod rebuild;
 pub(crate) mod runner;
 mod snapshot_copies;
 pub(crate) mod snapshots;
+pub(crate) mod spare_capacity;
 
 pub use classifier::PlacementError;
