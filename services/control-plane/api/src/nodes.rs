@@ -10,9 +10,9 @@ use ashlar_proto::v1::node_service_server::NodeService;
 use ashlar_proto::v1::{
     CheckStopRequest, CheckStopResponse, CordonNodeRequest, CordonNodeResponse, DrainNodeRequest,
     DrainNodeResponse, EndMaintenanceRequest, EndMaintenanceResponse, ListNodesRequest, ListNodesResponse,
-    MarkNodeLostRequest, MarkNodeLostResponse, RemoveNodeRequest, RemoveNodeResponse,
-    StartMaintenanceRequest, StartMaintenanceResponse, UncordonNodeRequest, UncordonNodeResponse,
-    UpdatePoolRequest, UpdatePoolResponse,
+    MarkNodeLostRequest, MarkNodeLostResponse, RebuildNodeRequest, RebuildNodeResponse, RemoveNodeRequest,
+    RemoveNodeResponse, StartMaintenanceRequest, StartMaintenanceResponse, UncordonNodeRequest,
+    UncordonNodeResponse, UpdatePoolRequest, UpdatePoolResponse,
 };
 use ashlar_workflows::lookup::resource_id;
 use tonic::{Request, Response, Status};
@@ -26,6 +26,15 @@ impl Api {
         let name_or_id = resource_id("nodes", name)?;
         let node = self.plane.read(State::clone).await?.find_node(name_or_id);
         node.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
+    }
+
+    /// Commits a command that members of version 0.4 would halt at.
+    async fn commit_after_upgrade(&self, command: Command) -> Result<(), Status> {
+        if !self.plane.read(|state| state.feature_level.allows_io()).await? {
+            let text = "the upgrade from version 0.4 is not finalized; run `ashlar cluster finalize-upgrade`";
+            return Err(Reason::NotReady.status(text));
+        }
+        self.commit(command).await.map(drop)
     }
 
     async fn set_scheduling(&self, name: &str, scheduling: SchedulingState) -> Result<(), Status> {
@@ -106,6 +115,16 @@ impl NodeService for Api {
         let node = self.resolve_node(&request.get_ref().name).await?;
         self.commit(Command::SetMaintenance { node, start: None }).await?;
         Ok(Response::new(EndMaintenanceResponse {}))
+    }
+
+    async fn rebuild_node(
+        &self,
+        request: Request<RebuildNodeRequest>,
+    ) -> Result<Response<RebuildNodeResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let node = self.resolve_node(&request.get_ref().name).await?;
+        self.commit_after_upgrade(Command::RebuildNode { node }).await?;
+        Ok(Response::new(RebuildNodeResponse {}))
     }
 
     async fn update_pool(

@@ -79,6 +79,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("NodeService/EndMaintenance", &[Admin]),
     ("NodeService/MarkNodeLost", &[Admin]),
     ("NodeService/ListNodes", &[Admin, Viewer, CsiController]),
+    ("NodeService/RebuildNode", &[Admin]),
     ("NodeService/RemoveNode", &[Admin]),
     ("NodeService/StartMaintenance", &[Admin]),
     ("NodeService/UncordonNode", &[Admin]),

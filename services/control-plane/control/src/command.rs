@@ -276,6 +276,8 @@ pub enum Command {
         /// Whether the node is down.
         is_down: bool,
     },
+    /// Rebuilds the replicas of a node that is down, without delay or limit (CONTROL C55). Needs feature level 14.
+    RebuildNode { node: NodeId },
     /// Makes primaries stop using the replicas of a node that is about to exit, until it registers a new instance.
     AnnounceShutdown {
         node: NodeId,
@@ -581,6 +583,7 @@ impl Command {
             | Self::SetScheduling { .. }
             | Self::SetMaintenance { .. }
             | Self::SetNodeDown { .. }
+            | Self::RebuildNode { .. }
             | Self::AnnounceShutdown { .. }
             | Self::SetImpairment { .. }
             | Self::SetDeviceSlow { .. }

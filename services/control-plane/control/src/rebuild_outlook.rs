@@ -9,12 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, PoolId};
 
+/// How far rebuilds may fill a pool while several nodes are down (CONTROL C55).
+pub(crate) const MASS_FAILURE_FILL_PERCENT_MAX: u64 = 80;
+
 /// The leader's expectations. Empty on all other nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RebuildOutlook {
     /// The pools whose out-of-sync replicas are waiting for the rebuild delay.
     pub pending: BTreeMap<PoolId, RebuildStart>,
+    /// The provisioned bytes of the rebuilds that are due, but would fill a pool while several nodes are down.
+    pub withheld_bytes: u64,
     /// The provisioned bytes that could not be rebuilt for lack of space if each of these nodes were lost.
     pub shortfalls: BTreeMap<NodeId, u64>,
 }

@@ -182,6 +182,13 @@ impl<'a> CapacityTracker<'a> {
         Self { view, candidates, device_limits: view.state.device_limits(), planned: BTreeMap::new() }
     }
 
+    /// Lowers the free bytes of each pool to at most its `room`.
+    pub(crate) fn restrict(&mut self, room: impl Fn(PoolId) -> u64) {
+        for candidate in &mut self.candidates {
+            candidate.free_bytes = candidate.free_bytes.min(room(candidate.id));
+        }
+    }
+
     /// Returns the pools whose devices are too small for a family.
     pub(crate) fn too_small_for(&self, family: FamilySize) -> Vec<PoolId> {
         let pools = self.candidates.iter().map(|candidate| candidate.id);
@@ -525,6 +532,7 @@ mod tests {
                     topology,
                     scheduling: SchedulingState::Ready,
                     is_down: false,
+                    is_given_up: false,
                     is_stopping: false,
                     maintenance: None,
                     impairment: None,

@@ -308,6 +308,7 @@ mod tests {
             topology: BTreeMap::new(),
             scheduling: SchedulingState::Ready,
             is_down: false,
+            is_given_up: false,
             is_stopping: false,
             maintenance: None,
             impairment: None,

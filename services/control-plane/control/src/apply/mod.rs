@@ -158,6 +158,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetScheduling { node, scheduling } => nodes::set_scheduling(state, *node, *scheduling)?,
         Command::SetMaintenance { node, start } => nodes::set_maintenance(state, *node, start.as_ref())?,
         Command::SetNodeDown { node, is_down } => nodes::set_down(state, *node, *is_down)?,
+        Command::RebuildNode { node } => nodes::give_up(state, *node)?,
         Command::AnnounceShutdown { node, instance } => nodes::announce_shutdown(state, *node, *instance)?,
         Command::SetImpairment { node, impairment } => nodes::set_impairment(state, *node, *impairment)?,
         Command::SetDeviceSlow { device, is_slow } => devices::set_slow(state, *device, *is_slow)?,

@@ -67,6 +67,7 @@ pub(super) fn register(
             scheduling,
             maintenance,
             is_down,
+            is_given_up: false,
             is_stopping,
             impairment,
             controller_slot,
@@ -183,12 +184,26 @@ pub(super) fn set_maintenance(
 
 pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(), Rejection> {
     let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    node.is_given_up &= is_down;
     if std::mem::replace(&mut node.is_down, is_down) != is_down {
         state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
         if !is_down {
             state.unblock_volumes(id);
         }
     }
+    Ok(())
+}
+
+/// Gives up a node that is down, which makes the leader rebuild its replicas.
+pub(super) fn give_up(state: &mut State, id: NodeId) -> Result<(), Rejection> {
+    let node = state.nodes.get_mut(&id).ok_or_else(|| Rejection::NotFound(format!("node {id}")))?;
+    if !node.is_down {
+        let name = &node.name;
+        return Err(Rejection::InUse(format!(
+            "node {name} is up; to move its replicas, run `ashlar node drain {name}`"
+        )));
+    }
+    node.is_given_up = true;
     Ok(())
 }
 

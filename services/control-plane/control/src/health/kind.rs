@@ -96,6 +96,8 @@ kinds! {
     VolumeResyncing: Warning,
     /// At the current rate, the resyncs and rebuilds of degraded volumes will take more than 12 hours.
     RebuildSlow: Warning,
+    /// Several nodes are down, and some of their replicas are not rebuilt because that would fill a pool beyond 80%.
+    RebuildWithheld: Warning,
     /// If a node were lost, the others would lack the space to rebuild its replicas. Replicas that have no other
     /// failure domain to go to, such as three on three nodes, do not count.
     SpareCapacityLow: Warning,
@@ -202,6 +204,7 @@ impl Kind {
             | Self::VolumeIoErrors
             | Self::VolumeDataLost
             | Self::RebuildSlow
+            | Self::RebuildWithheld
             | Self::SpareCapacityLow
             | Self::VolumeSlow
             | Self::WriteThroughSlow

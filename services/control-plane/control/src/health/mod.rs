@@ -52,6 +52,7 @@ const RULES: &[Rule] = &[
     policies::check,
     rebuilds::check,
     rebuilds::check_spare_capacity,
+    rebuilds::check_withheld,
     snapshots::check,
     stopped_backups::check,
     storage::check,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
-use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
+use crate::rebuild_outlook::{MASS_FAILURE_FILL_PERCENT_MAX, RebuildOutlook, RebuildStart};
 use crate::report::ResyncReport;
 use crate::scheduler::is_separate;
 use crate::size::Size;
@@ -72,6 +72,27 @@ pub(super) fn check_spare_capacity(view: ClusterView<'_>, found: &mut Vec<Condit
         ),
         "add devices or nodes, or delete volumes or snapshots; `ashlar pool list` shows the available space",
     ));
+}
+
+pub(super) fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let bytes = view.rebuild_outlook().map_or(0, |outlook| outlook.withheld_bytes);
+    if bytes == 0 {
+        return;
+    }
+    let down = view.down_nodes();
+    let cause = format!(
+        "{} nodes are down, and rebuilding another {} of their replicas would fill pools beyond \
+         {MASS_FAILURE_FILL_PERCENT_MAX}%",
+        down.len(),
+        Size(bytes)
+    );
+    let remedy =
+        "restore the nodes or add capacity; to use the remaining space, run `ashlar node rebuild NAME`";
+    found.push(
+        Kind::RebuildWithheld
+            .on(Object::Cluster, cause, remedy)
+            .caused_by(down.into_iter().map(Object::Node)),
+    );
 }
 
 /// Returns when the first of a volume's pending rebuilds starts. A replica that has no other failure domain to go to,

@@ -112,6 +112,14 @@ fn lack_of_spare_capacity_names_the_node() {
 }
 
 #[test]
+fn withheld_rebuilds_name_the_override() {
+    let mut seen = healthy();
+    report(&mut seen, 3, |report| report.summary.rebuild_outlook.withheld_bytes = 64 << 20);
+    expect(&seen, VolumeHealth::Healthy, &["another 64 MiB of their replicas would fill pools beyond 80%"]);
+    assert!(seen.conditions()[0].remedy.contains("`ashlar node rebuild NAME`"));
+}
+
+#[test]
 fn silent_node_is_blamed_for_an_outage_before_it_is_declared_down() {
     let mut seen = healthy();
     volume(&mut seen).primary = None;

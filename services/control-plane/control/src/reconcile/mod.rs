@@ -11,6 +11,7 @@
 //! |---|---|
 //! | [`failover`] | node liveness, failover and switchover |
 //! | `rebuild` | adding and removing replicas |
+//! | `mass_failure` | the limit on rebuilds while several nodes are down |
 //! | `spare_capacity` | whether the loss of a node could be repaired |
 //! | [`rebalance`] | evening out pool utilization and the number of primaries |
 //! | [`drain`] | capacity checks and progress of node and device drains |
@@ -37,6 +38,7 @@ mod family;
 mod flatten;
 pub(crate) mod impairments;
 mod link_quality;
+mod mass_failure;
 pub(crate) mod policies;
 pub(crate) mod rebuild;
 pub(crate) mod runner;

@@ -12,6 +12,7 @@ use ashlar_io::Bug;
 use super::candidates::Candidates;
 use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
 use super::flatten;
+use super::mass_failure::{MassFailure, Reservation};
 use super::runner::{Plan, Reconciler, Timers};
 use crate::command::Placement;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
@@ -97,12 +98,14 @@ impl Reconciler for Rebuild {
         let mut empty = undersized;
         empty.retain(|pool| view.state.devices.values().all(|device| device.pool != *pool));
         let delay = self.delay.unwrap_or(Duration::MAX);
+        let given_up = BTreeSet::from_iter(down.iter().copied().filter(|node| view.state.is_given_up(*node)));
         let expired = ExpiredOutages {
-            nodes: self.down_nodes.update(down, elapsed, delay),
+            nodes: &self.down_nodes.update(down, elapsed, delay) | &given_up,
             pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
         };
         self.outlook.pending = self.pending(view.state, &expired, elapsed);
-        let plan = plan_replicas(view, expired, ids);
+        let ReplicaPlan { plan, withheld_bytes } = plan_replicas(view, expired, ids);
+        self.outlook.withheld_bytes = withheld_bytes;
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
     }
 }
@@ -123,19 +126,35 @@ impl UnwrittenBudget {
     }
 }
 
+/// The result of one pass.
+struct ReplicaPlan {
+    plan: Plan,
+    /// See [`RebuildOutlook::withheld_bytes`].
+    withheld_bytes: u64,
+}
+
+/// The segments for which a pass has placed no replica.
+#[derive(Default)]
+struct Unplaced {
+    /// The clones that cannot follow their parents.
+    stranded: BTreeSet<VolumeId>,
+    withheld_bytes: u64,
+}
+
 /// Plans at most one command per segment, because each changes the membership epoch.
-fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> Plan {
+fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGenerator) -> ReplicaPlan {
     let mut classifier = Classifier::new(view);
     classifier.expired = expired;
     let mut plan = Plan::default();
     let mut budget = UnwrittenBudget { remaining: UNWRITTEN_CHANGES_MAX };
     let incomplete = plan_removals(&classifier, &mut budget, &mut plan);
     if incomplete.is_empty() || view.state.has_bug(Bug::SkipRebuild) {
-        return plan;
+        return ReplicaPlan { plan, withheld_bytes: 0 };
     }
-    let stranded = plan_placements(&classifier, incomplete, &mut budget, ids, &mut plan);
+    let Unplaced { stranded, withheld_bytes } =
+        plan_placements(&classifier, incomplete, &mut budget, ids, &mut plan);
     plan_flattens(view, stranded, &mut plan);
-    plan
+    ReplicaPlan { plan, withheld_bytes }
 }
 
 fn rebuilds_max(view: ClusterView<'_>) -> usize {
@@ -193,15 +212,14 @@ fn plan_removals<'a>(
     incomplete
 }
 
-/// Adds new replicas to `plan`, the least redundant segments first. Returns the clones that cannot follow their
-/// parents.
+/// Adds new replicas to `plan`, the least redundant segments first.
 fn plan_placements(
     classifier: &Classifier<'_>,
     mut incomplete: Vec<ClassifiedSegment<'_>>,
     budget: &mut UnwrittenBudget,
     ids: &mut IdGenerator,
     plan: &mut Plan,
-) -> BTreeSet<VolumeId> {
+) -> Unplaced {
     let view = classifier.view;
     let state = view.state;
     let slow = state.slow_pools();
@@ -215,16 +233,24 @@ fn plan_placements(
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let mut capacity = classifier.capacity();
     let mut active = rebuilds.len() - suspended;
-    let mut stranded = BTreeSet::new();
+    let mut mass_failure = MassFailure::detect(classifier);
+    let mut unplaced = Unplaced::default();
     for segment in incomplete {
-        let reserved = segment.reserve(view, &mut capacity);
+        let (reservation, capacity) = match &mut mass_failure {
+            Some(failure) if failure.limits(&segment) => (failure.reserve(&segment), failure.capacity()),
+            _ => (Reservation::Decided(segment.reserve(view, &mut capacity)), &mut capacity),
+        };
+        let Reservation::Decided(reserved) = reservation else {
+            unplaced.withheld_bytes += segment.volume.segment_space(segment.id.index.into());
+            continue;
+        };
         let is_stranded = segment.all.parent().is_some_and(|parent| match reserved {
             Ok(Some(_)) => false,
             Ok(None) => Rebuild::is_blocked(state, parent),
             Err(_) => true,
         });
-        if is_stranded && segment.reserve_flattened(state, &mut capacity).is_some() {
-            stranded.insert(segment.id.volume);
+        if is_stranded && segment.reserve_flattened(state, capacity).is_some() {
+            unplaced.stranded.insert(segment.id.volume);
             continue;
         }
         match reserved {
@@ -243,7 +269,7 @@ fn plan_placements(
             }
         }
     }
-    stranded
+    unplaced
 }
 
 /// Picks the lost replica that a new one in `pool` replaces.

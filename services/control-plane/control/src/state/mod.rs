@@ -353,6 +353,11 @@ impl State {
         self.nodes.get(&node).is_none_or(|node| node.is_down)
     }
 
+    /// See [`Node::is_given_up`].
+    pub(crate) fn is_given_up(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_given_up)
+    }
+
     /// Returns the number of primaries on each node that has any.
     pub(crate) fn primary_counts(&self) -> BTreeMap<NodeId, u32> {
         let mut counts = BTreeMap::new();

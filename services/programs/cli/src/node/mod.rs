@@ -10,7 +10,9 @@ use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::end_maintenance;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
-use ashlar_proto::v1::{CordonNodeRequest, MarkNodeLostRequest, RemoveNodeRequest, UncordonNodeRequest};
+use ashlar_proto::v1::{
+    CordonNodeRequest, MarkNodeLostRequest, RebuildNodeRequest, RemoveNodeRequest, UncordonNodeRequest,
+};
 use clap::{Args, Subcommand};
 
 use crate::watch::ListArgs;
@@ -34,6 +36,8 @@ pub(crate) enum NodeCommand {
     StartMaintenance(maintenance::StartArgs),
     /// Return a node to service after its maintenance
     EndMaintenance(NamedArgs),
+    /// Rebuild the replicas of a node that is down now, even if that fills the other nodes
+    Rebuild(NamedArgs),
     /// Declare a node permanently lost, so that control plane recovery stops waiting for it
     MarkLost(MarkLostArgs),
     /// Remove a node that is no longer a control plane member
@@ -84,6 +88,13 @@ pub(crate) fn run(command: &NodeCommand, format: Format) -> Outcome {
         NodeCommand::EndMaintenance(args) => {
             end_maintenance(&args.node, &args.name)?;
             output::print_success(&format!("maintenance of node {} ended", args.name))
+        }
+        NodeCommand::Rebuild(args) => {
+            let name = format!("nodes/{}", args.name);
+            args.node.call(&format!("starting the rebuild of node {}", args.name), async |channel| {
+                NodeServiceClient::new(channel).rebuild_node(RebuildNodeRequest { name }).await
+            })?;
+            output::print_success(&format!("rebuilding the replicas of node {} where they fit", args.name))
         }
         NodeCommand::MarkLost(MarkLostArgs { named: args, replaced }) => {
             let name = format!("nodes/{}", args.name);

@@ -6,7 +6,7 @@ use ashlar_io::PrimaryEpoch;
 
 use super::*;
 use crate::command::{InSyncChange, PrimaryChange};
-use crate::fixture::{add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
+use crate::fixture::{SEGMENT_BYTES, add_pool, apply_ok, cluster, id, nodes, set_scheduling, start, view};
 use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::operator::{self, PlanError, Request, VolumeUpdate};
 use crate::reconcile::drain::{self, DrainSet};
@@ -36,7 +36,9 @@ fn change(state: &mut State, volume: u128, replica: ReplicaId, joins: Option<u12
 }
 
 fn plan_pass(state: &State, live_nodes: &BTreeSet<NodeId>, expired: &ExpiredOutages) -> Vec<Command> {
-    plan_replicas(view(state, live_nodes), expired.clone(), &mut IdGenerator::new(state.revision.0)).commands
+    plan_replicas(view(state, live_nodes), expired.clone(), &mut IdGenerator::new(state.revision.0))
+        .plan
+        .commands
 }
 
 fn check_update(
@@ -113,6 +115,39 @@ fn outlook_counts_down_to_the_rebuild() {
     assert_eq!(start_at(&mut rebuild, 1830), Some(RebuildStart::InMinutes(2)));
     assert_eq!(start_at(&mut rebuild, 1900), None);
     assert_eq!(start_at(&mut Rebuild::new(None), 0), Some(RebuildStart::Never));
+}
+
+/// Ten volumes lose their replica on node 2, and node 3 has space for exactly these.
+#[test]
+fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
+    let mut state = cluster(10);
+    state.bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("names of bugs");
+    start(&mut state, 4, 4);
+    add_pool(&mut state, 4, 4);
+    state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 10 * SEGMENT_BYTES;
+    for volume in 1..=10 {
+        set_primary(&mut state, volume, 1);
+        change(&mut state, volume, ReplicaId(id(volume * 10 + 2)), None);
+    }
+    let live_nodes = nodes([1, 3]);
+    let mut rebuild = Rebuild::new(Some(Duration::ZERO));
+    let mut plan = |state: &State| {
+        let plan = rebuild.plan(view(state, &live_nodes), Duration::ZERO, &mut IdGenerator::new(0));
+        (plan.commands.len(), rebuild.outlook().withheld_bytes / SEGMENT_BYTES)
+    };
+    assert_eq!(plan(&state), (10, 0), "node 4 is empty, so only one node counts");
+    let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
+    let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
+    let new = Placement { replica: ReplicaId(id(999)), pool: PoolId(id(4)) };
+    apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
+    assert_eq!(plan(&state), (8, 2), "the survivors are filled (C55)");
+    for node in nodes([2, 4]) {
+        apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
+        apply_ok(&mut state, Command::RebuildNode { node });
+    }
+    assert_eq!(plan(&state), (10, 0));
+    apply_ok(&mut state, Command::SetNodeDown { node: NodeId(id(2)), is_down: false });
+    assert!(!state.is_given_up(NodeId(id(2))));
 }
 
 #[test]
