@@ -501,6 +501,8 @@ bugs! {
     RecoverGrantWithoutKeys = "B20",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
+    /// The dropouts of a node are not counted.
+    IgnoreFlapping = "C54",
     /// Rebuilds use all capacity although several nodes are down.
     RebuildFillsSurvivors = "C55",
     /// A resize does not add the new space to the provisioned bytes of its pools.

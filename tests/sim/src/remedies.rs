@@ -6,6 +6,7 @@
 //! | `DeviceMissing`, after a lane has lost both roots or an import was undone | replace the drive as if it were dead |
 //! | `VolumeUnavailable`, waiting forever for dead replicas | the `volume recover` command that it suggests |
 //! | `RecoveryPending`, for the pools of a removed node | mark them as lost |
+//! | `NodeFlapping`, with a hold that has grown beyond the time for convergence | release the node |
 //! | any critical one, with the latest data on dead hardware | recover from a stale replica, or delete the volume |
 //!
 //! The operator gives up a volume's latest data only if the injected faults have destroyed it. Any other outage must
@@ -62,6 +63,7 @@ impl Operator {
             return;
         }
         let state = self.cluster.state();
+        self.release_nodes(&state).await;
         self.replace_unusable_drives(&state);
         self.give_up_removed_pools(&state).await;
         let dead = self.dead_pools(&state);
@@ -92,6 +94,15 @@ impl Operator {
                 self.propose(Command::ChangeIntegrity { change: IntegrityChange::StartScrub { volume: id } })
                     .await;
             }
+        }
+    }
+
+    /// The first two holds of a node must end by themselves.
+    async fn release_nodes(&self, state: &State) {
+        for (&node, _) in
+            state.nodes.iter().filter(|(_, node)| node.dropouts.is_held && node.dropouts.holds > 2)
+        {
+            self.propose(Command::ReleaseNode { node }).await;
         }
     }
 

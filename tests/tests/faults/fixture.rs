@@ -5,6 +5,7 @@ use std::thread;
 
 use ashlar_nvme::Nqn;
 use ashlar_tests::cluster::{Cluster, NAMES, configuration, device};
+use ashlar_tests::command::wait_until;
 use ashlar_tests::namespaces::Network;
 use ashlar_tests::node::Node;
 use ashlar_tests::replicas::assert_intact_and_identical;
@@ -47,6 +48,17 @@ impl Fixture {
     }
 
     pub(crate) fn wait_until_healthy(&self) {
+        // The faults recur, so the hold of a flapping node would outgrow the wait (CONTROL C54).
+        for name in &NAMES[..NODES] {
+            wait_until("the node is released", || {
+                self.cluster
+                    .command(&["node", "release", name])
+                    .output()
+                    .expect("run command")
+                    .status
+                    .success()
+            });
+        }
         for (name, _) in VOLUMES {
             self.cluster.wait_until_healthy(name);
         }

@@ -10,9 +10,10 @@ use ashlar_proto::v1::node_service_server::NodeService;
 use ashlar_proto::v1::{
     CheckStopRequest, CheckStopResponse, CordonNodeRequest, CordonNodeResponse, DrainNodeRequest,
     DrainNodeResponse, EndMaintenanceRequest, EndMaintenanceResponse, ListNodesRequest, ListNodesResponse,
-    MarkNodeLostRequest, MarkNodeLostResponse, RebuildNodeRequest, RebuildNodeResponse, RemoveNodeRequest,
-    RemoveNodeResponse, StartMaintenanceRequest, StartMaintenanceResponse, UncordonNodeRequest,
-    UncordonNodeResponse, UpdatePoolRequest, UpdatePoolResponse,
+    MarkNodeLostRequest, MarkNodeLostResponse, RebuildNodeRequest, RebuildNodeResponse, ReleaseNodeRequest,
+    ReleaseNodeResponse, RemoveNodeRequest, RemoveNodeResponse, StartMaintenanceRequest,
+    StartMaintenanceResponse, UncordonNodeRequest, UncordonNodeResponse, UpdatePoolRequest,
+    UpdatePoolResponse,
 };
 use ashlar_workflows::lookup::resource_id;
 use tonic::{Request, Response, Status};
@@ -115,6 +116,16 @@ impl NodeService for Api {
         let node = self.resolve_node(&request.get_ref().name).await?;
         self.commit(Command::SetMaintenance { node, start: None }).await?;
         Ok(Response::new(EndMaintenanceResponse {}))
+    }
+
+    async fn release_node(
+        &self,
+        request: Request<ReleaseNodeRequest>,
+    ) -> Result<Response<ReleaseNodeResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let node = self.resolve_node(&request.get_ref().name).await?;
+        self.commit_after_upgrade(Command::ReleaseNode { node }).await?;
+        Ok(Response::new(ReleaseNodeResponse {}))
     }
 
     async fn rebuild_node(

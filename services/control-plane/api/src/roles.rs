@@ -80,6 +80,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("NodeService/MarkNodeLost", &[Admin]),
     ("NodeService/ListNodes", &[Admin, Viewer, CsiController]),
     ("NodeService/RebuildNode", &[Admin]),
+    ("NodeService/ReleaseNode", &[Admin]),
     ("NodeService/RemoveNode", &[Admin]),
     ("NodeService/StartMaintenance", &[Admin]),
     ("NodeService/UncordonNode", &[Admin]),

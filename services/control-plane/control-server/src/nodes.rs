@@ -58,6 +58,7 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         topology: node.topology.clone().into_iter().collect(),
         cordoned: node.scheduling != SchedulingState::Ready,
         maintenance_reason: node.maintenance.clone().unwrap_or_default(),
+        flapping: node.dropouts.is_held,
         member_id: node.member.0,
         conditions: Vec::new(),
         unreachable: node.member != member.identity().id

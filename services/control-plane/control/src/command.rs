@@ -290,6 +290,10 @@ pub enum Command {
         /// The cause, or `None` if the node has recovered.
         impairment: Option<Impairment>,
     },
+    /// Ends the hold of a node that has stopped flapping (CONTROL C54). Needs feature level 14.
+    EndHold { node: NodeId },
+    /// Ends any hold of a node, and forgets its dropouts. Needs feature level 14.
+    ReleaseNode { node: NodeId },
     /// Records that a device has become slow or has recovered (CONTROL C19).
     SetDeviceSlow {
         device: DeviceId,
@@ -586,6 +590,8 @@ impl Command {
             | Self::RebuildNode { .. }
             | Self::AnnounceShutdown { .. }
             | Self::SetImpairment { .. }
+            | Self::EndHold { .. }
+            | Self::ReleaseNode { .. }
             | Self::SetDeviceSlow { .. }
             | Self::ChangePki { .. }
             | Self::SetReplicaCount { .. }

@@ -536,6 +536,7 @@ mod tests {
                     is_stopping: false,
                     maintenance: None,
                     impairment: None,
+                    dropouts: Default::default(),
                     controller_slot: 0,
                 },
             );

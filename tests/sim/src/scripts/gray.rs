@@ -85,7 +85,7 @@ impl Harness {
     }
 
     /// Makes the leader the primary, and returns it.
-    async fn leading_primary(&self) -> usize {
+    pub(super) async fn leading_primary(&self) -> usize {
         let leader = self.cluster.leader().expect("the cluster has converged").environment.machine;
         if self.primary().await != leader {
             self.switch_over(leader).await;

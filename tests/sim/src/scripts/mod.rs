@@ -10,6 +10,7 @@ mod devices;
 mod encryption;
 mod failover;
 mod family_moves;
+mod flapping;
 mod flush;
 mod gray;
 mod halt;
@@ -271,6 +272,8 @@ scripts! {
     encryption::keys_wait_for_the_drives: ONE_SHARD,
     encryption::drives_recover_during_a_rotation: PAIR,
     encryption::restore_keeps_the_newer_master_key: PAIR,
+    flapping::flapping_leader_is_held_out: Setup { replicas: 3, ..PAIR },
+    flapping::flapping_replication_link: Setup { replicas: 3, ..PAIR },
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },
     maintenance::volumes_change_during_maintenance: Setup { replicas: 3, ..PAIR },

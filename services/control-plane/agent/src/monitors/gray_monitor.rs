@@ -312,6 +312,7 @@ mod tests {
             is_stopping: false,
             maintenance: None,
             impairment: None,
+            dropouts: Default::default(),
             controller_slot: 0,
         };
         state.nodes.insert(NodeId(id), peer);

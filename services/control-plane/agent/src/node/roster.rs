@@ -33,7 +33,10 @@ fn roster_of(state: &State) -> State {
     roster.members = state.members.clone();
     roster.encryption = state.encryption;
     for (id, node) in &state.nodes {
-        roster.nodes.insert(*id, Node { is_down: false, is_given_up: false, ..node.clone() });
+        roster.nodes.insert(
+            *id,
+            Node { is_down: false, is_given_up: false, dropouts: Default::default(), ..node.clone() },
+        );
     }
     for (id, pool) in &state.pools {
         roster.pools.insert(*id, Pool { provisioned_bytes: 0, cache: None, ..pool.clone() });

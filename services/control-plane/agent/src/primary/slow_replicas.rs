@@ -41,7 +41,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Time after which a segment with a single good replica tries its slow one again. The load may have ended by then.
 const EXCESSIVE_RETRY: Duration = Duration::from_secs(300);
 
-const REASON: &str = "the replica's device, node or link is slow, or its node is stopping";
+const REASON: &str = "the replica's device, node or link is slow, or its node is flapping or stopping";
 
 /// Returns whether some primary is about to remove a replica on `node` from an in-sync set. A volume's first segment
 /// stands for all, since it is the only one that is never unwritten.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::batches::check_count;
-use super::{Rejection, family};
+use super::{Rejection, dropouts, family};
 use crate::ids::{DeviceId, PoolId, ReplicaId, SegmentId};
 use crate::state::{Device, DeviceChange, State};
 
@@ -33,8 +33,10 @@ pub(super) fn set(
     if let Some(change) = change {
         state.record_device_event(id, change);
     }
-    if !is_missing && let Some(node) = state.node_of(pool) {
-        state.unblock_volumes(node);
+    match state.node_of(pool) {
+        Some(node) if is_missing => dropouts::on_device_failure(state, node),
+        Some(node) => state.unblock_volumes(node),
+        None => {}
     }
     Ok(())
 }

@@ -14,6 +14,7 @@ mod conditions;
 mod credentials;
 mod data_loss;
 mod devices;
+mod dropouts;
 mod encryption;
 mod failures;
 mod family;
@@ -161,6 +162,8 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::RebuildNode { node } => nodes::give_up(state, *node)?,
         Command::AnnounceShutdown { node, instance } => nodes::announce_shutdown(state, *node, *instance)?,
         Command::SetImpairment { node, impairment } => nodes::set_impairment(state, *node, *impairment)?,
+        Command::EndHold { node } => dropouts::end_hold(state, *node),
+        Command::ReleaseNode { node } => dropouts::release(state, *node)?,
         Command::SetDeviceSlow { device, is_slow } => devices::set_slow(state, *device, *is_slow)?,
         Command::RemoveNode { node } => nodes::remove(state, *node)?,
         Command::CreateVolume { volume, .. } => volumes::create(state, *volume, command)?,

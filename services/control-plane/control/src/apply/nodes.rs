@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::replicas::check_instance;
-use super::{Rejection, adoption, paths, records};
+use super::{Rejection, adoption, dropouts, paths, records};
 use crate::command::MaintenanceStart;
 use crate::ids::{Instance, MemberId, NodeId, PoolId};
 use crate::size::Size;
@@ -48,6 +48,7 @@ pub(super) fn register(
     let is_down = before.is_some_and(|node| node.is_down);
     let is_stopping = before.is_some_and(|node| node.is_stopping && node.instance == instance);
     let impairment = before.and_then(|node| node.impairment);
+    let dropouts = before.map(|node| node.dropouts).unwrap_or_default();
     let maintenance = before.and_then(|node| node.maintenance.clone());
     let change = match before {
         None => Some(NodeChange::Added),
@@ -70,12 +71,14 @@ pub(super) fn register(
             is_given_up: false,
             is_stopping,
             impairment,
+            dropouts,
             controller_slot,
         },
     );
     if let Some(change) = change {
         state.record_node_event(id, change);
         state.unblock_volumes(id);
+        dropouts::forget(state, id);
         state.failures.retain(|key, _| key.node != Some(id));
     }
     Ok(())
@@ -187,8 +190,11 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
     node.is_given_up &= is_down;
     if std::mem::replace(&mut node.is_down, is_down) != is_down {
         state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
-        if !is_down {
+        if is_down {
+            dropouts::on_down(state, id);
+        } else {
             state.unblock_volumes(id);
+            dropouts::on_return(state, id);
         }
     }
     Ok(())

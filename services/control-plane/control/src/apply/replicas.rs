@@ -6,7 +6,7 @@ use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::batches::apply_batch;
 use super::records::{self, CapacityDemand, add_tombstone};
-use super::{Outcome, Rejection, family, paths, population, snapshots};
+use super::{Outcome, Rejection, dropouts, family, paths, population, snapshots};
 use crate::command::{InSyncChange, Placement, PrimaryChange};
 use crate::ids::{Instance, NodeId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -184,6 +184,13 @@ fn change_in_sync(
     let epoch = segment.membership_epoch;
     if leaves {
         population::on_out_of_sync(state, id, request.replica);
+        if !request.is_incomplete {
+            dropouts::on_eviction(state, primary.node, &replica);
+        }
+    } else if request.joins.is_some()
+        && let Some(node) = state.node_of(replica.pool)
+    {
+        dropouts::on_return(state, node);
     }
     match (replica.in_sync, request.joins) {
         (None, Some(_)) => state.record_replica_event(id.volume, replica.pool, ReplicaChange::InSync),

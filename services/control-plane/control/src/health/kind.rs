@@ -64,6 +64,9 @@ kinds! {
     CaKeyUnavailable: Warning,
     /// A node is unreachable from the leader or, if there is no leader, from the contacted node.
     NodeDown: Warning,
+    /// A node keeps losing contact for short times. Until it is stable, it is avoided as leader and as primary, and its
+    /// replicas are resynced only if their volumes need them.
+    NodeFlapping: Warning,
     /// A node's Raft member is running, but the contacted node has no report from it that is less than 5 s old.
     NodeStatusUnknown: Warning,
     /// A node is cordoned, draining, drained or in maintenance.
@@ -195,6 +198,7 @@ impl Kind {
             | Self::CaRotationStalled
             | Self::CaKeyUnavailable
             | Self::NodeDown
+            | Self::NodeFlapping
             | Self::NodeCordoned
             | Self::ClockSkew
             | Self::ReconcileFailing

@@ -53,6 +53,19 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
                 "resolve NoLeader first",
             );
         }
+        if node.dropouts.is_held {
+            let count = node.dropouts.count + u32::from(node.dropouts.current.is_some());
+            let stable_s = node.dropouts.hold_time().as_secs();
+            raise(
+                Kind::NodeFlapping,
+                &format!(
+                    "has dropped out {count} times, and is held out until it has been stable for {stable_s} s"
+                ),
+                &format!(
+                    "check its cables, switch ports and load; after a repair, run `ashlar node release {name}`"
+                ),
+            );
+        }
         if let Some(reason) = &node.maintenance {
             let remedy = format!("afterward, run `ashlar node end-maintenance {name}` or `kubectl uncordon`");
             raise(Kind::NodeCordoned, &format!("in maintenance: {reason}"), &remedy);

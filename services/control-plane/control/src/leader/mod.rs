@@ -14,6 +14,7 @@ use crate::ids::IdGenerator;
 use crate::raft::{Completion, Member, Storage, TICK, Ticket};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::reconcile::failover::Failover;
+use crate::reconcile::flapping::Flapping;
 use crate::reconcile::impairments::{Impairments, relieve_leader};
 use crate::reconcile::policies::Policies;
 use crate::reconcile::rebalance::{PrimaryBalancer, ReplicaBalancer};
@@ -40,6 +41,7 @@ struct Leadership {
     voters: VoterSelection,
     failover: Runner<Failover>,
     impairments: Runner<Impairments>,
+    flapping: Runner<Flapping>,
     rebuild: Runner<Rebuild>,
     spare_capacity: SpareCapacity,
     replica_balancer: Runner<ReplicaBalancer>,
@@ -74,6 +76,7 @@ impl Reconcilers {
             voters,
             failover,
             impairments,
+            flapping,
             rebuild,
             spare_capacity,
             replica_balancer,
@@ -88,6 +91,7 @@ impl Reconcilers {
             voters: VoterSelection::new(),
             failover: Runner::new(Failover::default()),
             impairments: Runner::new(Impairments::default()),
+            flapping: Runner::new(Flapping::new()),
             rebuild: Runner::new(Rebuild::new(self.rebuild_after)),
             spare_capacity: SpareCapacity::default(),
             replica_balancer: Runner::new(ReplicaBalancer::default()),
@@ -99,6 +103,7 @@ impl Reconcilers {
         rewind_time(member, now_ms);
         failover.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         impairments.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        flapping.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         rebuild.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         let view =
             ClusterView { state: member.state(), live_nodes: &live_nodes, reports: member.reports(), now_ms };
@@ -118,6 +123,7 @@ impl Reconcilers {
         if let Some(Leadership {
             failover,
             impairments,
+            flapping,
             rebuild,
             replica_balancer,
             primary_balancer,
@@ -128,6 +134,7 @@ impl Reconcilers {
         {
             failover.on_completion(ticket, completion);
             impairments.on_completion(ticket, completion);
+            flapping.on_completion(ticket, completion);
             rebuild.on_completion(ticket, completion);
             replica_balancer.on_completion(ticket, completion);
             primary_balancer.on_completion(ticket, completion);

@@ -37,7 +37,7 @@ pub(super) struct VoterSelection {
 struct Candidates {
     leader: MemberId,
     voters: BTreeSet<MemberId>,
-    /// The voters that have been unreachable for [`REPLACE_AFTER`].
+    /// The voters that have been unreachable for [`REPLACE_AFTER`], or are flapping.
     lost: BTreeSet<MemberId>,
     /// The learners that have caught up.
     learners: BTreeSet<MemberId>,
@@ -52,13 +52,17 @@ impl VoterSelection {
         let voters = member.voters();
         let followers = member.followers();
         let unreachable = followers.iter().filter(|(id, status)| !status.is_reachable && voters.contains(id));
-        let lost = self.unreachable.update(unreachable.map(|(id, _)| *id), elapsed, REPLACE_AFTER);
+        let mut lost = self.unreachable.update(unreachable.map(|(id, _)| *id), elapsed, REPLACE_AFTER);
         if member.is_transferring_vote() || member.state().has_bug(Bug::SkipLearnerPromotion) {
             return;
         }
+        let state = member.state();
+        let held = state.nodes.values().filter(|node| node.dropouts.is_held);
+        let flapping = BTreeSet::from_iter(held.map(|node| node.member));
+        lost.extend(&flapping & &voters);
         let is_ready = |status: &FollowerStatus| status.is_reachable && status.lag_entries < LAG_ENTRIES_MAX;
         let learners = followers.iter().filter(|(id, status)| is_ready(status) && !voters.contains(id));
-        let learners = learners.map(|(id, _)| *id).collect();
+        let learners = learners.map(|(id, _)| *id).filter(|id| !flapping.contains(id)).collect();
         let candidates = Candidates { leader: member.identity().id, voters, lost, learners };
         let revision = member.state().revision;
         if let Some((settled_revision, settled_candidates)) = &self.settled

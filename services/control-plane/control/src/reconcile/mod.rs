@@ -21,6 +21,7 @@
 //! | `flatten`, `snapshot_copies` | which clones are flattened, and which snapshots are copied for their clones |
 //! | `diagnosis`, `impairments` | gray failures of nodes and devices |
 //! | `candidates`, `link_quality` | the ranking of possible primaries, and their links to the data |
+//! | `flapping` | the holds of nodes that keep dropping out |
 //! | `classifier` | which replicas stay, must move or are lost |
 //! | `dependents`, `family` | the order in which clones and their ancestors move |
 //! | `runner` | scheduling, backoff and failure reports |
@@ -35,6 +36,7 @@ pub(crate) mod classifier;
 mod dependents;
 mod diagnosis;
 mod family;
+pub(crate) mod flapping;
 mod flatten;
 pub(crate) mod impairments;
 mod link_quality;

@@ -8,6 +8,7 @@ mod backup_job;
 mod cache;
 mod condition;
 mod credential;
+mod dropouts;
 mod encryption;
 mod event;
 mod event_log;
@@ -63,6 +64,7 @@ pub use backup_job::{JobFailure, RunLink};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
 pub use credential::{Credential, CredentialRole, Secret};
+pub use dropouts::{Dropouts, LostBy};
 pub use encryption::{EncryptionSettings, KeyUsage, VolumeEncryption};
 pub use event::{
     ClusterChange, DeviceChange, EVENTS_MAX, Event, EventKind, HostKeyChange, NodeChange, PrimaryChangeCause,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CacheRecord, Impairment};
+use super::{CacheRecord, Dropouts, Impairment};
 use crate::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
 
 /// Maximum number of nodes. Together, their controller ID ranges stay below the reserved IDs from 0xFFF0 on.
@@ -61,6 +61,9 @@ pub struct Node {
     /// The node's gray failure, if the leader has found one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub impairment: Option<Impairment>,
+    /// The recent short outages of the current instance.
+    #[serde(default, skip_serializing_if = "super::snapshot::is_default")]
+    pub dropouts: Dropouts,
     /// Index of the node's controller ID range. Unique in the cluster, and reused only after the node is removed.
     pub controller_slot: u16,
 }

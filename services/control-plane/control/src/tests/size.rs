@@ -146,5 +146,5 @@ fn state_of_largest_volume_is_compact() {
     assert_eq!(apply(&mut state, &change), Ok(Outcome::Items(vec![Ok(2)])));
     let changes = timed("serialize one segment change", || state.take_changes().expect("serialize rows"));
     println!("change size: {} bytes", bytes(&changes.put));
-    assert_eq!(changes.put.len(), 4, "only the segment, volume, event and header rows are written");
+    assert_eq!(changes.put.len(), 5, "only the segment, volume, node, event and header rows are written");
 }

@@ -49,6 +49,7 @@ pub(super) fn state(node: &Node) -> &'static str {
         Some(drain) if drain.done => "drained",
         Some(_) => "draining",
         None if node.cordoned => "cordoned",
+        None if node.flapping => "flapping",
         None => "ready",
     }
 }

@@ -11,7 +11,8 @@ use ashlar_client::output::{self, Format};
 use ashlar_client::requests::end_maintenance;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
 use ashlar_proto::v1::{
-    CordonNodeRequest, MarkNodeLostRequest, RebuildNodeRequest, RemoveNodeRequest, UncordonNodeRequest,
+    CordonNodeRequest, MarkNodeLostRequest, RebuildNodeRequest, ReleaseNodeRequest, RemoveNodeRequest,
+    UncordonNodeRequest,
 };
 use clap::{Args, Subcommand};
 
@@ -36,6 +37,8 @@ pub(crate) enum NodeCommand {
     StartMaintenance(maintenance::StartArgs),
     /// Return a node to service after its maintenance
     EndMaintenance(NamedArgs),
+    /// Use a node again at once that is held out for flapping
+    Release(NamedArgs),
     /// Rebuild the replicas of a node that is down now, even if that fills the other nodes
     Rebuild(NamedArgs),
     /// Declare a node permanently lost, so that control plane recovery stops waiting for it
@@ -88,6 +91,13 @@ pub(crate) fn run(command: &NodeCommand, format: Format) -> Outcome {
         NodeCommand::EndMaintenance(args) => {
             end_maintenance(&args.node, &args.name)?;
             output::print_success(&format!("maintenance of node {} ended", args.name))
+        }
+        NodeCommand::Release(args) => {
+            let name = format!("nodes/{}", args.name);
+            args.node.call(&format!("releasing node {}", args.name), async |channel| {
+                NodeServiceClient::new(channel).release_node(ReleaseNodeRequest { name }).await
+            })?;
+            output::print_success(&format!("node {} released", args.name))
         }
         NodeCommand::Rebuild(args) => {
             let name = format!("nodes/{}", args.name);

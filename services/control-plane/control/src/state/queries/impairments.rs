@@ -1,4 +1,4 @@
-//! The nodes and pools with a gray failure on record (CONTROL C19).
+//! The nodes and pools with a gray failure on record (CONTROL C19), or that are flapping (C54).
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,22 @@ impl State {
 
     /// Returns whether a node should be neither a primary nor the leader.
     pub fn is_impaired(&self, node: NodeId) -> bool {
-        self.impairment(node).is_some()
+        self.impairment(node).is_some() || self.is_flapping(node)
+    }
+
+    /// Returns whether a node is held out because it keeps dropping out.
+    pub fn is_flapping(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
     }
 
     /// Returns the pools that are slow for every primary. One slow device is enough, because the shards of a replica
-    /// are spread over the devices of its pool.
+    /// are spread over the devices of its pool. The pools of a flapping node count as slow, because each of its
+    /// dropouts pauses the writes.
     pub fn slow_pools(&self) -> BTreeSet<PoolId> {
-        let is_slow =
-            |node| matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network));
+        let is_slow = |node| {
+            matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network))
+                || self.is_flapping(node)
+        };
         let on_slow_nodes = self.pools.iter().filter(|(_, pool)| is_slow(pool.node)).map(|(id, _)| *id);
         let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
         on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
