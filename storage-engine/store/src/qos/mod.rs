@@ -6,6 +6,7 @@
 //! | `contention` | how the queues of different cores learn that they compete |
 //! | `window` | how much a contended queue keeps in flight |
 //! | `token_bucket` | a configured rate that all cores share |
+//! | `schedule` | how background I/O is spaced at a rate |
 //! | `throttle` | the rate of background I/O on one device |
 //!
 //! State that is shared between cores is in atomics with relaxed ordering. It affects only timing, so a lost update is
@@ -13,6 +14,7 @@
 
 mod contention;
 mod fair_queue;
+mod schedule;
 #[cfg(test)]
 mod tests;
 mod throttle;
@@ -23,7 +25,8 @@ mod window;
 
 pub use contention::{Contention, FlowId};
 pub use fair_queue::{Cost, FairQueue, Permit, Scope};
-pub use throttle::{BackgroundShare, BackgroundThrottle, Reservation, Urgency};
+pub use schedule::{Reservation, Urgency};
+pub use throttle::{BackgroundShare, BackgroundThrottle};
 pub use token_bucket::TokenBucket;
 
 /// Times are in nanoseconds, because `Duration` arithmetic is too slow for the request path.

@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use ashlar_io::{Instant, World};
 
+use super::schedule::{Reservation, Schedule, Urgency};
 use super::{MILLISECOND_NS, SECOND_NS};
 
 /// Lowest rate in bytes per second.
@@ -61,15 +62,6 @@ const ACTIVE_NS: u64 = SECOND_NS;
 /// After this long without hosts or paced I/O, the rate and the baseline are measured again.
 const STALE_NS: u64 = 5 * SECOND_NS;
 
-/// How far ahead time can be reserved.
-const HORIZON_NS: u64 = 100 * MILLISECOND_NS;
-
-/// A caller that is scheduled this late loses no time.
-const SLACK_NS: u64 = MILLISECOND_NS;
-
-/// While more urgent work is waiting, other work is paced at the rate divided by this.
-const YIELD_DIVISOR: u64 = 8;
-
 /// Mean number of outstanding host requests from which hosts count as limited by the device.
 const DEEP_QUEUE: f64 = 16.0;
 
@@ -79,7 +71,7 @@ const CONSTANT_LATENCY: f64 = 1.1;
 /// Mean number of background requests in flight from which hosts must keep the device's queue short.
 const DEVICE_BOUND: f64 = 0.5;
 
-/// How a device is divided between hosts and background I/O.
+/// How a device or a network link is divided between hosts and background I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum BackgroundShare {
     /// About a quarter of a saturated device.
@@ -107,45 +99,6 @@ const ALLOWANCES: [Allowance; 3] = [
     Allowance { saturated: 1.12, light: 1.2, floor: 1.0 / 32.0 },
     Allowance { saturated: 3.0, light: 4.0, floor: 1.0 / 2.0 },
 ];
-
-/// The purpose of background I/O, most urgent first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
-    /// A resync or rebuild of a segment that has only one in-sync replica.
-    LastReplica,
-    /// Any other resync or rebuild.
-    Resync,
-    /// Scrub, verification, reclamation, flattening and shard moves.
-    Maintenance,
-}
-
-/// The response to a request for background I/O.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reservation {
-    /// The caller may continue after a delay.
-    Granted {
-        /// The delay in microseconds.
-        delay_us: u32,
-    },
-    /// The near future is fully reserved. The caller must try again.
-    Denied,
-}
-
-impl Reservation {
-    /// A reservation without delay.
-    pub const IMMEDIATE: Self = Self::Granted { delay_us: 0 };
-
-    /// Waits until the caller may continue or try again. Returns whether it may continue.
-    pub async fn wait(self, world: &impl World) -> bool {
-        match self {
-            Self::IMMEDIATE => world.yield_now().await,
-            Self::Granted { delay_us } => world.sleep(Duration::from_micros(delay_us.into())).await,
-            // Random, so that no caller loses every time.
-            Self::Denied => world.sleep(Duration::from_nanos(world.random() % (2 * HORIZON_NS))).await,
-        }
-        self != Self::Denied
-    }
-}
 
 /// Totals of completed requests.
 #[derive(Debug, Clone, Copy, Default)]
@@ -270,16 +223,6 @@ impl Baseline {
     }
 }
 
-/// The reservations of one [`Urgency`].
-#[derive(Debug, Default)]
-struct Class {
-    active_until_ns: AtomicU64,
-    /// Less urgent work yields until this time.
-    waiting_until_ns: AtomicU64,
-    /// End of the last reservation that was made while yielding.
-    reserved_until_ns: AtomicU64,
-}
-
 /// See the module documentation. All lanes of a device share one throttle.
 #[derive(Debug, Default)]
 pub struct BackgroundThrottle {
@@ -303,9 +246,9 @@ pub struct BackgroundThrottle {
     probe_end_ns: AtomicU64,
     /// Before this time, a change of workload does not start a probe.
     next_early_probe_ns: AtomicU64,
-    reserved_until_ns: AtomicU64,
-    /// Indexed by [`Urgency`].
-    classes: [Class; 3],
+    schedule: Schedule,
+    /// Until when each [`Urgency`] counts as a user of the device.
+    active_until_ns: [AtomicU64; 3],
 }
 
 impl BackgroundThrottle {
@@ -344,55 +287,32 @@ impl BackgroundThrottle {
     /// Requests time for `bytes` of background I/O.
     pub fn reserve(&self, bytes: u32, urgency: Urgency, now: Instant) -> Reservation {
         let now_ns = now.as_ns();
-        let class = &self.classes[urgency as usize];
         let is_ahead = |time_ns: &AtomicU64| now_ns < time_ns.load(Relaxed);
-        let was_idle = !self.classes.iter().any(|class| is_ahead(&class.active_until_ns));
+        let was_idle = !self.active_until_ns.iter().any(is_ahead);
         if was_idle && self.rate.get().is_nan() {
             // The unpaced slot measures the rate, so it must not start before the background I/O.
             self.slot_end_ns.store(0, Relaxed);
         }
-        class.active_until_ns.store(now_ns + ACTIVE_NS, Relaxed);
-        let active_classes = self.classes.iter().filter(|class| is_ahead(&class.active_until_ns)).count();
+        self.active_until_ns[urgency as usize].store(now_ns + ACTIVE_NS, Relaxed);
+        let active_classes = self.active_until_ns.iter().filter(|until_ns| is_ahead(until_ns)).count();
         if active_classes == 1 && !is_ahead(&self.hosts_active_until_ns) {
             self.was_unrestricted.store(true, Relaxed);
             return Reservation::IMMEDIATE;
         }
         self.advance(now_ns);
-        let yields = self.classes[..urgency as usize].iter().any(|class| is_ahead(&class.waiting_until_ns));
-        let start_ns = if yields {
-            let start_ns =
-                self.reserve_on(&class.reserved_until_ns, u64::from(bytes) * YIELD_DIVISOR, now_ns);
-            if start_ns.is_some() {
-                // The bytes also count against the rate that all classes share.
-                self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns);
+        // A running probe may be extended, so its rate also applies beyond its end.
+        let rate_at = |start_ns| {
+            if self.is_probe(start_ns) || self.is_probe(now_ns) {
+                self.probe_rate.get()
+            } else {
+                self.rate.get()
             }
-            start_ns
-        } else {
-            self.reserve_on(&self.reserved_until_ns, bytes.into(), now_ns)
         };
-        if start_ns != Some(now_ns) {
-            let waiting_until_ns = start_ns.unwrap_or(now_ns + HORIZON_NS) + SLACK_NS;
-            class.waiting_until_ns.fetch_max(waiting_until_ns, Relaxed);
+        let reservation = self.schedule.reserve(bytes, urgency, now_ns, rate_at);
+        if reservation != Reservation::Denied {
+            self.background.add(Traffic { bytes: bytes.into(), ..Traffic::default() });
         }
-        let Some(start_ns) = start_ns else { return Reservation::Denied };
-        self.background.add(Traffic { bytes: bytes.into(), ..Traffic::default() });
-        debug_assert!(start_ns <= now_ns + HORIZON_NS, "time is reserved only within the horizon");
-        Reservation::Granted { delay_us: ((start_ns - now_ns) / 1000) as u32 }
-    }
-
-    /// Extends a schedule by the time for `bytes`, and returns the start of that time.
-    fn reserve_on(&self, reserved_until_ns: &AtomicU64, bytes: u64, now_ns: u64) -> Option<u64> {
-        let extend = |end_ns: u64| {
-            let start_ns = end_ns.max(now_ns.saturating_sub(SLACK_NS));
-            // A running probe may be extended, so its rate also applies beyond its end.
-            let rate =
-                if self.is_probe(start_ns) || self.is_probe(now_ns) { &self.probe_rate } else { &self.rate };
-            // An unknown rate converts to no time.
-            let duration_ns = (bytes as f64 * SECOND_NS as f64 / rate.get()) as u64;
-            (start_ns <= now_ns + HORIZON_NS).then_some(start_ns + duration_ns)
-        };
-        let previous_end_ns = reserved_until_ns.fetch_update(Relaxed, Relaxed, extend).ok()?;
-        Some(previous_end_ns.max(now_ns))
+        reservation
     }
 
     fn is_probe(&self, time_ns: u64) -> bool {
@@ -430,7 +350,7 @@ impl BackgroundThrottle {
         if slot.has_background_depth(DEVICE_BOUND) {
             self.short_queue_until_ns.store(now_ns + 2 * CYCLE_NS, Relaxed);
         }
-        if self.classes.iter().all(|class| class.active_until_ns.load(Relaxed) <= end_ns) {
+        if self.active_until_ns.iter().all(|until_ns| until_ns.load(Relaxed) <= end_ns) {
             self.end_idle_slot(&slot);
         } else if self.is_probe(end_ns - 1) {
             self.end_probe_slot(&slot, now_ns);
@@ -472,7 +392,7 @@ impl BackgroundThrottle {
             self.rate.set(self.initial_rate(slot));
         }
         self.baseline.update(slot);
-        self.reserved_until_ns.fetch_min(now_ns, Relaxed);
+        self.schedule.restart(now_ns);
     }
 
     /// Schedules a probe if one is needed, and otherwise adjusts the rate. The next slot ends at `next_end_ns`.
