@@ -1,4 +1,4 @@
-//! Quality of service: decides when I/O may start (PROTOCOL Q1–Q3, docs/design/qos.md).
+//! Quality of service: decides when I/O may start (PROTOCOL Q1–Q4, docs/design/qos.md).
 //!
 //! | module | contents |
 //! |---|---|
@@ -8,12 +8,18 @@
 //! | `token_bucket` | a configured rate that all cores share |
 //! | `schedule` | how background I/O is spaced at a rate |
 //! | `throttle` | the rate of background I/O on one device |
+//! | `network` | a node's traffic, and the throttle of its background part |
+//! | `link_rate` | the rate of background traffic in one direction |
 //!
 //! State that is shared between cores is in atomics with relaxed ordering. It affects only timing, so a lost update is
 //! harmless.
 
 mod contention;
 mod fair_queue;
+mod link_rate;
+mod network;
+#[cfg(test)]
+mod network_tests;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -25,6 +31,7 @@ mod window;
 
 pub use contention::{Contention, FlowId};
 pub use fair_queue::{Cost, FairQueue, Permit, Scope};
+pub use network::{Direction, NetworkThrottle, TrafficClass};
 pub use schedule::{Reservation, Urgency};
 pub use throttle::{BackgroundShare, BackgroundThrottle};
 pub use token_bucket::TokenBucket;

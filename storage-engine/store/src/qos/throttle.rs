@@ -83,6 +83,11 @@ pub enum BackgroundShare {
     High,
 }
 
+impl BackgroundShare {
+    /// In the order of their discriminants.
+    pub(super) const ALL: [Self; 3] = [Self::Balanced, Self::Low, Self::High];
+}
+
 /// The parameters of a [`BackgroundShare`].
 struct Allowance {
     /// The slowdown beside hosts with deep queues.
