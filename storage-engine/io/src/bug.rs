@@ -325,6 +325,8 @@ bugs! {
     UnthrottledBackground = "Q3",
     /// The writes of imports and restores reserve no time on their devices.
     UnpacedTransfer = "Q3",
+    /// Background traffic ignores the load on the network.
+    UnthrottledNetwork = "Q4",
     /// A new primary admits I/O without enforcing the volume's reservations.
     TakeoverIgnoresReservations = "R24",
     /// A reservation command completes before the target enforces its result.

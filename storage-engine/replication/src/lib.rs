@@ -62,7 +62,7 @@ pub use in_sync_set::ReplicaFailure;
 pub use layout::{ByteRange, Layout, LayoutError, Piece};
 pub use local::LocalPeer;
 pub use membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
-pub use peer::{Ancestor, ChangedBlocks, Location, Peer, PeerError, ReplicaReport, Scope, Update};
+pub use peer::{Ancestor, ChangedBlocks, LinkEnd, Location, Peer, PeerError, ReplicaReport, Scope, Update};
 pub use recovery::OpenError;
 pub use resync::ResyncError;
 pub use shard::{CoreResources, Shard, ShardError, WriteDelay};

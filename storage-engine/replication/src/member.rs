@@ -96,6 +96,10 @@ impl<P> Member<P> {
         self.role.get()
     }
 
+    pub(crate) fn is_remote(&self) -> bool {
+        matches!(self.location, Location::Remote { .. })
+    }
+
     /// Changes the role. A replica can leave at any time, but returns only through each step of a resync.
     pub(crate) fn set_role(&self, role: Role) {
         let previous = self.role.replace(role);

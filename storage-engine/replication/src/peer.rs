@@ -13,7 +13,7 @@ use ashlar_store::lane::{
     BufferSource, ExtentReport, Footprint, LayerUpdate, Origin, ReadData, Reclaimed, Retention, TailKind,
     TailRecord, ViewUsage,
 };
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, Urgency};
 use ashlar_store::{Blocks, COUNTER_MAX, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, Version};
 use smallvec::SmallVec;
 
@@ -130,6 +130,13 @@ pub enum Location {
         /// ID of the process instance that serves the replica.
         instance: Instance,
     },
+}
+
+/// One of the two nodes between which the data of a remote replica travels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkEnd {
+    Primary,
+    Replica,
 }
 
 /// Integrity of a replica, which determines whether its report can be trusted.
@@ -392,6 +399,18 @@ pub trait Peer<W: World>: 'static {
     /// Requests time for `bytes` of background I/O on the replica's device (PROTOCOL Q3). Responds immediately.
     fn reserve_background(
         &self,
+        _bytes: u32,
+        _urgency: Urgency,
+    ) -> impl Future<Output = Result<Reservation, PeerError>> {
+        async { Ok(Reservation::IMMEDIATE) }
+    }
+
+    /// Requests time for `bytes` of background traffic on the link of one node (PROTOCOL Q4). `direction` is that which
+    /// the primary sees. Responds immediately.
+    fn reserve_network(
+        &self,
+        _end: LinkEnd,
+        _direction: Direction,
         _bytes: u32,
         _urgency: Urgency,
     ) -> impl Future<Output = Result<Reservation, PeerError>> {

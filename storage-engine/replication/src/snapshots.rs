@@ -308,9 +308,10 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
 }
 
 impl<W: World, P: Peer<W>> Shard<W, P> {
-    /// Waits until the in-sync replicas have time for background I/O on `blocks` (PROTOCOL Q3).
+    /// Waits until the in-sync replicas have time for a background read of `blocks` (PROTOCOL Q3, Q4).
     pub async fn pace_transfer(&self, blocks: Blocks) {
         self.0.pace_in_sync(blocks.count()).await;
+        self.0.pace_reading(blocks.count()).await;
     }
 
     /// Like [`Self::read`], for the ready snapshot that ended `layer`.

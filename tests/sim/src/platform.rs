@@ -14,7 +14,7 @@ use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
 use ashlar_sim::network::{Network, SimDial, SimLink};
 use ashlar_store::format::Superblock;
-use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, OperationCounts};
+use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
 use uuid::Uuid;
 
@@ -144,7 +144,9 @@ impl SimPlatform {
         let registry = Rc::new(RefCell::new(Vec::new()));
         let platform =
             |id| SimCore { node: node.clone(), id, cores: Rc::clone(&registry), queues: Rc::clone(&queues) };
-        let cores: Rc<[_]> = CoreId::all(cores).map(|id| DataCore::new(id, platform(id))).collect();
+        let throttle = NetworkThrottle::new(cores);
+        let cores: Rc<[_]> =
+            CoreId::all(cores).map(|id| DataCore::new(id, platform(id), &throttle)).collect();
         registry.replace(cores.iter().map(Rc::downgrade).collect());
         let listener = node.network.listen(node.machine, &node.world);
         let allocator = CoreAllocator::new(cores.iter().map(|_| None), |bug| node.world.bug(bug));

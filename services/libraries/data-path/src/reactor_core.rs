@@ -13,7 +13,8 @@ use ashlar_reactor::world::{AnyDevice, AnyDisk, DiskCounts, ReactorWorld};
 use ashlar_replication::remote::{Identity, Session};
 use ashlar_volume::ConnectionKey;
 use ashlar_volume::data_core::{
-    CoreCalls, CorePlatform, DataCore, OperationCounts, RequestOf, RequestStage, ShardRequest,
+    CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts, RequestOf, RequestStage,
+    ShardRequest,
 };
 use futures_util::future::{FutureExt as _, OptionFuture};
 
@@ -118,8 +119,8 @@ pub fn current_core() -> Option<Rc<DataCore<ReactorCore>>> {
 }
 
 /// Creates the calling core's state. A task owns it, so that it is dropped while the reactor is still running.
-pub fn start(id: CoreId, connector: PeerConnector) {
-    let core = DataCore::new(id, ReactorCore(connector));
+pub fn start(id: CoreId, connector: PeerConnector, network: &NetworkThrottle) {
+    let core = DataCore::new(id, ReactorCore(connector), network);
     CURRENT.set(Rc::downgrade(&core));
     ashlar_reactor::spawn(async move {
         ashlar_reactor::stop_requested().await;

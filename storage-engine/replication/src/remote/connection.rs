@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use ashlar_io::sync::Notify;
 use ashlar_io::{CoreId, Instant, Link, LinkMode, World};
+use ashlar_store::qos::Direction;
 use futures_util::future::{Either, select};
 
 use super::codec::{self, Codec};
@@ -22,6 +23,7 @@ use super::message::{
 };
 use super::progress::QUEUE_DELAY;
 use super::server::{ReplicaServer, ServerNode, checked_update};
+use super::sharing::class_of;
 use crate::peer::{DataOf, Peer as _, PeerError};
 
 /// Maximum number of requests per connection that are running or have an unsent response. Further requests wait in the
@@ -245,6 +247,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 responder.acknowledge();
             }
             Request::Ping => responder.acknowledge(),
+            Request::Probe { previous_delay_us } => {
+                responder.respond(self.handle_probe(previous_delay_us), None)
+            }
         }
     }
 
@@ -256,6 +261,11 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         data: Option<W::Buffer>,
         responder: Responder<W>,
     ) {
+        self.record_traffic(
+            Direction::Received,
+            class_of(header.origin),
+            data.as_deref().map_or(0, <[u8]>::len),
+        );
         let peer = match self.peer(address) {
             Ok(peer) => peer,
             Err(error) => return responder.fail(error),

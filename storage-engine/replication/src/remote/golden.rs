@@ -12,7 +12,7 @@ use ashlar_store::lane::{
     ExtentReport, Footprint, Head, LayerUpdate, Lineage, Origin, Reclaimed, Retention, TailKind, TailRecord,
     Verdict, ViewUsage,
 };
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer, ShardIndex, Version};
 use uuid::Uuid;
 
@@ -83,6 +83,14 @@ fn shard_requests() -> Vec<(&'static str, ShardRequest)> {
         ("forget", ShardRequest::Delete),
         ("read-internal", ShardRequest::ReadInternal { extent: ExtentIndex(7), blocks: blocks() }),
         ("reserve-background", ShardRequest::ReserveBackground { bytes: 9, urgency: Urgency::Resync }),
+        (
+            "reserve-network",
+            ShardRequest::ReserveNetwork {
+                direction: Direction::Received,
+                bytes: 9,
+                urgency: Urgency::Resync,
+            },
+        ),
     ]
 }
 
@@ -121,6 +129,7 @@ fn responses() -> Vec<(&'static str, Response)> {
         ("digest", Response::Digest { digest: Digest([6; 16]) }),
         ("granted", Response::Reserved { reservation: Reservation::Granted { delay_us: 9 } }),
         ("denied", Response::Reserved { reservation: Reservation::Denied }),
+        ("probed", Response::Probed { is_limiting: true }),
     ]
 }
 
@@ -209,6 +218,7 @@ fn encoding_matches_golden_file() {
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request("ping", Request::Ping);
+    add_request("probe", Request::Probe { previous_delay_us: Some(9) });
     add_request(
         "take-over",
         Request::TakeOver {

@@ -2,7 +2,7 @@
 
 use ashlar_io::{CoreId, Instance, NodeId, PrimaryEpoch, VolumeId};
 use ashlar_store::lane::{Footprint, Origin, Retention, ViewUsage};
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, ShardId, ShardIndex, Version};
 use uuid::Uuid;
 
@@ -106,6 +106,8 @@ pub(crate) enum Request {
     Renew,
     /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
     Ping,
+    /// Measures the queues on the way, and reports what the previous probe has found (PROTOCOL Q4).
+    Probe { previous_delay_us: Option<u32> },
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
     TakeOver { volume: VolumeId, epoch: PrimaryEpoch, shards: Vec<ShardLocation> },
     /// Releases the lease on a volume that the primary of `epoch` has stopped serving (PROTOCOL R13, R16).
@@ -120,7 +122,7 @@ impl Request {
     /// Returns `None` for a request that concerns the whole session.
     pub(crate) fn volume(&self) -> Option<VolumeId> {
         match self {
-            Self::Renew | Self::Ping => None,
+            Self::Renew | Self::Ping | Self::Probe { .. } => None,
             Self::TakeOver { volume, .. } | Self::Release { volume, .. } => Some(*volume),
             Self::Shard { address, .. } | Self::Apply { address, .. } => Some(address.volume),
         }
@@ -129,7 +131,9 @@ impl Request {
     pub(crate) fn addresses(&self, shard: ShardKey) -> bool {
         match self {
             Self::Shard { address, .. } | Self::Apply { address, .. } => address.key() == shard,
-            Self::Renew | Self::Ping | Self::TakeOver { .. } | Self::Release { .. } => false,
+            Self::Renew | Self::Ping | Self::Probe { .. } | Self::TakeOver { .. } | Self::Release { .. } => {
+                false
+            }
         }
     }
 }
@@ -148,6 +152,7 @@ pub(crate) enum ShardRequest {
     Delete,
     ReadInternal { extent: ExtentIndex, blocks: Blocks },
     ReserveBackground { bytes: u32, urgency: Urgency },
+    ReserveNetwork { direction: Direction, bytes: u32, urgency: Urgency },
     Inventory,
     Settle,
     Reclaim { retention: Retention, from: ReclaimFrom },
@@ -174,6 +179,7 @@ impl ShardRequest {
             | Self::Flush
             | Self::Delete
             | Self::ReserveBackground { .. }
+            | Self::ReserveNetwork { .. }
             | Self::TrackChanges { .. }
             | Self::Inventory
             | Self::Settle
@@ -266,6 +272,10 @@ pub(crate) enum Response {
     ChangedBlocks {
         changes: Option<Box<ChangedBlocks>>,
     },
+    Probed {
+        /// Whether the node limits background traffic.
+        is_limiting: bool,
+    },
 }
 
 /// The commit watermark of a replica shard (PROTOCOL S1). It has no response.
@@ -308,6 +318,7 @@ impl_codec!(enum Request {
     3 => Shard { address, scope, request },
     4 => Ping,
     5 => Apply { address, update },
+    10 => Probe { previous_delay_us },
 });
 // Tags from 128 on are reserved for the scope that precedes the request.
 impl_codec!(enum ShardRequest {
@@ -330,6 +341,7 @@ impl_codec!(enum ShardRequest {
     27 => Footprint { head },
     30 => TrackChanges { tracking },
     31 => ChangedBlocks { extent },
+    32 => ReserveNetwork { direction, bytes, urgency },
 });
 impl_codec!(struct UpdateHeader { extent, delta, version, origin, change });
 impl_codec!(enum Change {
@@ -341,6 +353,7 @@ impl_codec!(enum Change {
 });
 impl_codec!(enum Tracking { 0 => Off, 1 => On });
 impl_codec!(enum WriteCache { 0 => Durable, 1 => Volatile });
+impl_codec!(enum Direction { 0 => Sent, 1 => Received });
 impl_codec!(enum Urgency { 0 => LastReplica, 1 => Resync, 2 => Maintenance });
 impl_codec!(enum Reservation { 0 => Granted { delay_us }, 1 => Denied });
 impl_codec!(enum Response {
@@ -361,6 +374,7 @@ impl_codec!(enum Response {
     24 => Usage { usage },
     25 => Footprint { footprint },
     27 => ChangedBlocks { changes },
+    28 => Probed { is_limiting },
 });
 
 impl Codec for CallSequence {

@@ -14,6 +14,7 @@
 //! | `progress` | tells a full connection from a failed one |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
 //! | `backlog` | shares a congested connection among volumes |
+//! | `sharing` | a session's probes for the throttles of background traffic |
 //! | `peer` | client for a replica on another node |
 //! | `node_peer` | dispatch between local and remote replicas |
 //! | `message`, `codec`, `layer_codec` | wire messages and their encoding |
@@ -36,6 +37,7 @@ mod route;
 mod route_cache;
 mod server;
 mod session;
+mod sharing;
 
 pub use cross_core::{LaneCaller, RegistrationId};
 pub use fenced_peer::FencedPeer;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_io::{Dial, Instant, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
 
 use super::fenced_peer::FencedPeer;
@@ -12,8 +12,8 @@ use super::peer::RemotePeer;
 use super::server::ServerNode;
 use crate::digest::Digest;
 use crate::peer::{
-    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
-    Scope, Tracking, Update,
+    ChangedBlocks, DataOf, Inventory, LinkEnd, Location, Peer, PeerError, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Tracking, Update,
 };
 
 /// A replica on this node or on another one.
@@ -75,6 +75,16 @@ impl<W: World, D: Dial<Buffer = W::Buffer>, N: ServerNode<W>> Peer<W> for NodePe
 
     async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
         either!(self, peer => peer.reserve_background(bytes, urgency).await)
+    }
+
+    async fn reserve_network(
+        &self,
+        end: LinkEnd,
+        direction: Direction,
+        bytes: u32,
+        urgency: Urgency,
+    ) -> Result<Reservation, PeerError> {
+        either!(self, peer => peer.reserve_network(end, direction, bytes, urgency).await)
     }
 
     async fn read_unverified(

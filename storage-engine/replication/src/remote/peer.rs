@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{BLOCK_BYTES, Dial, Instance, Instant, PrimaryEpoch, VolumeId, World};
+use ashlar_io::{BLOCK_BYTES, Bug, Dial, Instance, Instant, PrimaryEpoch, VolumeId, World};
 use ashlar_store::lane::{BufferSource, Footprint, ReadData, Retention, ViewUsage};
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, TrafficClass, Urgency};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Version};
 
 use super::calls::{CallResult, PendingCall, Recipient, ShardWatermark};
@@ -14,10 +14,11 @@ use super::message::{
 };
 use super::server::shard_not_found;
 use super::session::{Session, unexpected_response};
+use super::sharing::class_of;
 use crate::digest::Digest;
 use crate::peer::{
-    ChangedBlocks, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep, ReplicaReport,
-    Scope, Tracking, Update, UpdateKind,
+    ChangedBlocks, DataOf, Inventory, LinkEnd, Location, Peer, PeerError, ReclaimFrom, ReclaimStep,
+    ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
 
 /// A [`Peer`] that forwards requests over a [`Session`].
@@ -95,6 +96,23 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> RemotePeer<W, D> {
         self.session.call(Recipient::Instance(self.instance), request, None)
     }
 
+    fn read_data(
+        &self,
+        result: CallResult<W>,
+        blocks: Blocks,
+        class: TrafficClass,
+    ) -> Result<ReadData<W::Buffer>, PeerError> {
+        match result? {
+            (Response::Zeroes, _) => Ok(ReadData::Zeroes),
+            (Response::Bytes, data) => {
+                let buffer = checked_payload(data, blocks)?;
+                self.session.sharing.record(Direction::Received, class, buffer.len());
+                Ok(ReadData::Buffer(buffer))
+            }
+            _ => Err(unexpected_response()),
+        }
+    }
+
     /// Queues an update. Not part of [`Peer::apply`], so that its future does not have to store the request.
     fn call_apply(&self, update: &Update<DataOf<W>>) -> PendingCall<'_, W> {
         let Update { extent, delta, version, origin, ref kind } = *update;
@@ -143,10 +161,19 @@ pub async fn fence<W: World, D: Dial<Buffer = W::Buffer>>(
     }
 }
 
-fn read_data<W: World>(result: CallResult<W>, blocks: Blocks) -> Result<ReadData<W::Buffer>, PeerError> {
+/// Probes the network while the session has background traffic.
+async fn probe<W: World, D: Dial<Buffer = W::Buffer>>(session: Rc<Session<W, D>>) {
+    let session = &*session;
+    let call = move |request| async move {
+        let (response, _) = session.call(Recipient::AnyInstance, request, None).await.ok()?;
+        Some(response)
+    };
+    session.sharing.probe(&session.world, call).await;
+}
+
+fn reservation<W: World>(result: CallResult<W>) -> Result<Reservation, PeerError> {
     match result? {
-        (Response::Zeroes, _) => Ok(ReadData::Zeroes),
-        (Response::Bytes, data) => Ok(ReadData::Buffer(checked_payload(data, blocks)?)),
+        (Response::Reserved { reservation }, _) => Ok(reservation),
         _ => Err(unexpected_response()),
     }
 }
@@ -173,7 +200,12 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     }
 
     async fn apply(&self, update: &Update<DataOf<W>>) -> Result<(), PeerError> {
-        check_done::<W>(self.call_apply(update).await)
+        check_done::<W>(self.call_apply(update).await)?;
+        // Only now, because the throttle needs what the link has carried rather than what it was offered.
+        if let UpdateKind::Write { data, .. } = &update.kind {
+            self.session.sharing.record(Direction::Sent, class_of(update.origin), data.len());
+        }
+        Ok(())
     }
 
     async fn read(
@@ -185,7 +217,8 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
     ) -> Result<ReadData<W::Buffer>, PeerError> {
         // The response has its own buffer. Holding the caller's buffer limits the number of reads in flight.
         let _reservation = memory;
-        read_data::<W>(self.call_in(scope, ShardRequest::Read { extent, blocks }).await, blocks)
+        let result = self.call_in(scope, ShardRequest::Read { extent, blocks }).await;
+        self.read_data(result, blocks, TrafficClass::Hosts)
     }
 
     async fn read_internal(
@@ -194,13 +227,36 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Peer<W> for RemotePeer<W, D> {
         extent: ExtentIndex,
         blocks: Blocks,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
-        read_data::<W>(self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }).await, blocks)
+        let result = self.call_in(scope, ShardRequest::ReadInternal { extent, blocks }).await;
+        self.read_data(result, blocks, TrafficClass::Background)
     }
 
     async fn reserve_background(&self, bytes: u32, urgency: Urgency) -> Result<Reservation, PeerError> {
-        match self.call(ShardRequest::ReserveBackground { bytes, urgency }).await? {
-            (Response::Reserved { reservation }, _) => Ok(reservation),
-            _ => Err(unexpected_response()),
+        reservation::<W>(self.call(ShardRequest::ReserveBackground { bytes, urgency }).await)
+    }
+
+    async fn reserve_network(
+        &self,
+        end: LinkEnd,
+        direction: Direction,
+        bytes: u32,
+        urgency: Urgency,
+    ) -> Result<Reservation, PeerError> {
+        let Session { world, sharing, .. } = &*self.session;
+        let Some(throttle) = sharing.throttle.get() else { return Ok(Reservation::IMMEDIATE) };
+        if world.bug(Bug::UnthrottledNetwork) {
+            return Ok(Reservation::IMMEDIATE);
+        }
+        if sharing.extend_probes(world.now()) {
+            world.spawn(probe(Rc::clone(&self.session)));
+        }
+        match end {
+            LinkEnd::Primary => Ok(throttle.reserve(direction, bytes, urgency, world.now())),
+            LinkEnd::Replica if sharing.is_remote_limiting.get() => {
+                let direction = direction.reversed();
+                reservation::<W>(self.call(ShardRequest::ReserveNetwork { direction, bytes, urgency }).await)
+            }
+            LinkEnd::Replica => Ok(Reservation::IMMEDIATE),
         }
     }
 

@@ -11,11 +11,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_io::sync::{FifoMutex, Notify};
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instance, Instant, NodeId, PrimaryEpoch, VolumeId, World};
 use ashlar_store::format::DeviceId;
 use ashlar_store::lane::{BufferSource, ReadData};
+use ashlar_store::qos::{Direction, NetworkThrottle, Reservation, TrafficClass};
 use ashlar_store::{ExtentIndex, ShardId, ShardIndex, Version};
 use futures_util::future::{FutureExt as _, OptionFuture, join_all, try_join_all};
 use uuid::Uuid;
@@ -58,6 +60,11 @@ pub trait ServerNode<W: World>: TakeoverLedger + Clone {
 
     /// Returns the number of cores, which is at least 1.
     fn core_count(&self) -> u16;
+
+    /// Returns this core's handle to the throttle of background traffic, if the node has one (PROTOCOL Q4).
+    fn network_throttle(&self) -> Option<&NetworkThrottle> {
+        None
+    }
 
     /// Queues a task for the server of `core`. Tasks for one core are first polled in order, and finish even if the
     /// returned future is dropped. Resolves to `None` if that server is not running.
@@ -534,6 +541,30 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
     }
 
+    #[inline]
+    pub(super) fn record_traffic(&self, direction: Direction, class: TrafficClass, bytes: usize) {
+        if let Some(throttle) = self.node.network_throttle() {
+            throttle.record(direction, class, bytes);
+        }
+    }
+
+    pub(super) fn handle_probe(&self, previous_delay_us: Option<u32>) -> Response {
+        let Some(throttle) = self.node.network_throttle() else {
+            return Response::Probed { is_limiting: false };
+        };
+        if let Some(delay_us) = previous_delay_us {
+            throttle.record_probe(Duration::from_micros(delay_us.into()), self.world.now());
+        }
+        Response::Probed { is_limiting: throttle.is_limiting() }
+    }
+
+    /// Returns the response to a read.
+    fn read_response(&self, data: ReadData<W::Buffer>, class: TrafficClass) -> (Response, Option<DataOf<W>>) {
+        let ReadData::Buffer(buffer) = data else { return (Response::Zeroes, None) };
+        self.record_traffic(Direction::Sent, class, buffer.len());
+        (Response::Bytes, Some(buffer.freeze()))
+    }
+
     /// Executes a request to a shard other than an update. Returns the response and its payload.
     pub(super) async fn handle_shard_request(
         &self,
@@ -558,16 +589,19 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             // Use spare memory, so that the primary does not time out while local hosts hold the buffer pool.
             // `REQUESTS_MAX` bounds the usage.
             ShardRequest::Read { extent, blocks } => {
-                match peer.read(scope, extent, blocks, BufferSource::Spare).await? {
-                    ReadData::Zeroes => Response::Zeroes,
-                    ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
-                }
+                let data = peer.read(scope, extent, blocks, BufferSource::Spare).await?;
+                return Ok(self.read_response(data, TrafficClass::Hosts));
             }
             ShardRequest::ReadInternal { extent, blocks } => {
-                match peer.read_internal(scope, extent, blocks).await? {
-                    ReadData::Zeroes => Response::Zeroes,
-                    ReadData::Buffer(buffer) => return Ok((Response::Bytes, Some(buffer.freeze()))),
-                }
+                let data = peer.read_internal(scope, extent, blocks).await?;
+                return Ok(self.read_response(data, TrafficClass::Background));
+            }
+            ShardRequest::ReserveNetwork { direction, bytes, urgency } => {
+                let reservation = match self.node.network_throttle() {
+                    Some(throttle) => throttle.reserve(direction, bytes, urgency, self.world.now()),
+                    None => Reservation::IMMEDIATE,
+                };
+                Response::Reserved { reservation }
             }
             ShardRequest::ReserveBackground { bytes, urgency } => {
                 Response::Reserved { reservation: peer.reserve_background(bytes, urgency).await? }

@@ -19,6 +19,7 @@ use ashlar_io::{
     BLOCK_BYTES, Buffer, Bug, CoreId, Dial, Instance, Instant, Link, LinkError, LinkMode, PrimaryEpoch,
     VolumeId, World,
 };
+use ashlar_store::qos::NetworkThrottle;
 use futures_util::future::{Either, join, join_all, select};
 use futures_util::task::AtomicWaker;
 
@@ -28,6 +29,7 @@ use super::lease::{Lease, RENEW_INTERVAL, RENEW_TIMEOUT};
 use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_header, to_bytes};
 use super::progress::Progress;
 use super::server::Identity;
+use super::sharing::Sharing;
 use crate::peer::{DataOf, PeerError};
 
 /// Delay before a reconnect. It doubles with each failed attempt.
@@ -54,13 +56,14 @@ pub struct SessionActivity {
 
 /// A session from one local core to one remote core. Reconnects automatically until closed.
 pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
-    world: W,
+    pub(super) world: W,
     dial: D,
     identity: Identity,
     /// Index of the local core.
     core: CoreId,
     link: RefCell<Option<Rc<D::Link>>>,
     pub(super) calls: Calls<W>,
+    pub(super) sharing: Sharing,
     progress: Progress,
     lease: Lease,
     /// Volumes that were closed while the session had no connection, with their last epochs.
@@ -92,6 +95,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             core,
             link: RefCell::default(),
             calls: Calls::new(),
+            sharing: Sharing::default(),
             progress: Progress::default(),
             lease: Lease::default(),
             unreleased: RefCell::default(),
@@ -144,6 +148,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     pub fn close_after_restart(&self) {
         self.lease.set_grantor(None);
         self.close();
+    }
+
+    /// Puts the session's traffic under its node's throttle (PROTOCOL Q4). Only the first call has an effect.
+    pub fn set_throttle(&self, throttle: &NetworkThrottle) {
+        self.sharing.throttle.get_or_init(|| throttle.clone());
     }
 
     pub fn is_connected(&self) -> bool {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Buffer, Bug, World};
 use ashlar_store::lane::ReadData;
-use ashlar_store::qos::Urgency;
+use ashlar_store::qos::{Direction, Urgency};
 use ashlar_store::{Blocks, Checksum, EXTENT_BLOCKS, ExtentIndex, Layer};
 use futures_util::future::{Either, join, join_all, select};
 
@@ -128,7 +128,11 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     }
     // Most deltas are sparse, and so are tracked changes. New updates reach both sides, so a run that has nothing to do
     // now needs no lock.
-    let found = if extent.extent.get().delta.is_some() || extent.changed.is_some() {
+    let is_sparse = extent.extent.get().delta.is_some() || extent.changed.is_some();
+    // The checksums also tell which blocks will cross the network.
+    let uses_network =
+        member.is_remote() || extent.sources().first().is_some_and(|source| source.is_remote());
+    let destination = if is_sparse || uses_network {
         shard.checksums(member, &lock, extent.extent.get()).await.ok()
     } else {
         None
@@ -143,9 +147,10 @@ pub(super) async fn resync_extent<W: World, P: Peer<W>>(
     let parts = chunks(Blocks::ALL, EXTENT_BLOCKS / PARALLEL_RUNS).map(|blocks| {
         let part = extent.clone();
         let source = checksums.as_ref();
-        let found = found.as_ref();
+        let destination = destination.as_ref();
+        let found = if is_sparse { destination } else { None };
         async move {
-            part.resync_part(blocks, source, found).await?;
+            part.resync_part(blocks, source, found, destination).await?;
             Ok::<_, ResyncError>(part.is_modified.get())
         }
     });
@@ -199,11 +204,13 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
     }
 
     /// Resyncs the runs of `part` that need it according to the checksums, which were read without an exclusive lock.
+    /// `found` are those of the destination that allow skipping a run, and `destination` those that predict the copies.
     async fn resync_part(
         &self,
         part: Blocks,
         source: Option<&ExtentChecksums>,
         found: Option<&ExtentChecksums>,
+        destination: Option<&ExtentChecksums>,
     ) -> Result<(), ResyncError> {
         for blocks in chunks(part, RUN_BLOCKS) {
             let bytes = u64::from(blocks.count()) * BLOCK_BYTES as u64;
@@ -216,8 +223,10 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                     .iter()
                     .filter(|&&block| matches!(action(block), Action::Copy | Action::CompareDigest))
                     .count();
+                let copies =
+                    due.iter().filter(|&&block| self.action(block, source, destination) == Action::Copy);
                 // One block stands for the checksum page.
-                self.pace(reads as u32 + 1).await;
+                self.pace(reads as u32 + 1, copies.count() as u32).await;
                 let _slot = self.shard.group.core.resync_slots.acquire().await;
                 check_attached(self.member)?;
                 let Some(lock) = self.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
@@ -275,14 +284,25 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         }
     }
 
-    /// Reserves time for `blocks` on both devices (PROTOCOL Q3).
-    async fn pace(&self, blocks: u32) {
-        let sources = self.shard.members.in_sync();
+    /// Returns the in-sync replicas, best source first. Data from another node would cross the network once more.
+    fn sources(&self) -> Vec<Rc<Member<P>>> {
+        let mut sources = self.shard.members.in_sync();
+        sources.sort_by_key(|source| (source.is_slow.get(), source.is_remote()));
+        sources
+    }
+
+    /// Reserves time for `blocks` on both devices, and for `copies` blocks on the network (PROTOCOL Q3, Q4).
+    async fn pace(&self, blocks: u32, copies: u32) {
+        let sources = self.sources();
         let urgency = if sources.len() == 1 { Urgency::LastReplica } else { Urgency::Resync };
         if let Some(source) = sources.first() {
             self.shard.pace(source, blocks, urgency).await;
         }
         self.shard.pace(self.member, blocks, urgency).await;
+        if let Some(source) = sources.first() {
+            self.shard.pace_network(source, Direction::Received, copies, urgency).await;
+        }
+        self.shard.pace_network(self.member, Direction::Sent, copies, urgency).await;
     }
 
     /// Frees an extent that the source does not have.
@@ -368,7 +388,7 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     async fn source_digest(&self, range: Blocks) -> Option<Digest> {
         let lock = self.shard.lock(self.index, range, LockMode::Optimistic).await;
-        for source in self.shard.members.in_sync() {
+        for source in self.sources() {
             let digest = source.peer.digest(self.extent.get().scope(), self.index, range);
             if let Ok(digest) = self.shard.call(&source, &lock, digest).await {
                 return Some(digest);
@@ -400,7 +420,8 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
 
     /// Copies blocks from any in-sync replica that has valid data.
     async fn copy(&self, lock: RangeLock, range: Blocks) -> Result<RangeLock, ResyncError> {
-        let (mut lock, data) = self.shard.read_and_repair(lock, self.extent.get(), range, None).await;
+        let source = self.sources().into_iter().next();
+        let (mut lock, data) = self.shard.read_and_repair(lock, self.extent.get(), range, source).await;
         match data {
             Ok(data) => {
                 if self.shard.world.bug(Bug::CopyOvertakesWrite) {

@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::ReadData;
+use ashlar_store::lane::{Origin, ReadData};
 use ashlar_store::{Blocks, Checksum, Delta, EXTENT_BLOCKS, ExtentIndex, Layer};
 
 use super::content::{Content, ExtentChecksums};
@@ -190,9 +190,11 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let inherited = inventory.map(|inventory| inventory.inherited).unwrap_or_default();
         for index in inherited {
             for chunk in chunks(Blocks::ALL, max_read_blocks::<W>()) {
+                let blocks = self.flatten_blocks(index, chunk).await?;
                 // One block stands for the checksums.
-                let cost = self.flatten_blocks(index, chunk).await? + 1;
-                self.pace_in_sync(cost).await;
+                self.pace_in_sync(blocks + 1).await;
+                self.pace_reading(blocks).await;
+                self.pace_replication(blocks).await;
             }
         }
         self.settle().await
@@ -217,7 +219,7 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         }
         for run in selected_runs(blocks, |block| missing[(block - blocks.first()) as usize]) {
             let kind = self.write_update(index, run, self.copy_range(blocks, &buffer, run));
-            lock = self.replicate(lock, extent, kind).await?.lock;
+            lock = self.replicate_as(Origin::Transfer, lock, extent, kind).await?.lock;
         }
         Ok(blocks.count())
     }

@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
 use ashlar_store::lane::{BufferSource, ReadData};
-use ashlar_store::qos::{Reservation, Urgency};
+use ashlar_store::qos::{Direction, Reservation, Urgency};
 use ashlar_store::{Blocks, ExtentIndex};
 
 use super::error::ShardError;
 use super::state::{Shard, ShardState};
 use crate::member::{Member, Role};
-use crate::peer::{Peer, PeerError, ReplicaReport, Scope};
+use crate::peer::{LinkEnd, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
 
 /// The outcome of an optimistic read that cannot complete immediately.
@@ -87,18 +87,61 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         Poll::Ready(response)
     }
 
-    /// Waits until `member`'s device has time for background I/O on `blocks` blocks (PROTOCOL Q3). The caller must hold
-    /// no lock. A failure is left for the I/O to report.
-    pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
-        let bytes = blocks * BLOCK_BYTES as u32;
+    /// Repeats `reserve`, a request to `member`, until it is granted, and waits for the granted time. A failure is left
+    /// for the I/O to report.
+    async fn wait_for_grant<F>(self: &Rc<Self>, member: &Member<P>, reserve: impl Fn() -> F)
+    where
+        F: Future<Output = Result<Reservation, PeerError>>,
+    {
         loop {
             let lock = self.watch_lock();
-            let reservation = self.call(member, &lock, member.peer.reserve_background(bytes, urgency)).await;
+            let reservation = self.call(member, &lock, reserve()).await;
             drop(lock);
             let is_granted = reservation.unwrap_or(Reservation::IMMEDIATE).wait(&self.world).await;
             if is_granted {
                 return;
             }
+        }
+    }
+
+    /// Waits until `member`'s device has time for background I/O on `blocks` blocks (PROTOCOL Q3). The caller must hold
+    /// no lock.
+    pub(crate) async fn pace(self: &Rc<Self>, member: &Member<P>, blocks: u32, urgency: Urgency) {
+        let bytes = blocks * BLOCK_BYTES as u32;
+        self.wait_for_grant(member, || member.peer.reserve_background(bytes, urgency)).await;
+    }
+
+    /// Like [`Self::pace`], for the network between this node and `member` (PROTOCOL Q4). Must be the last wait before
+    /// the I/O, which would otherwise leave in bursts.
+    pub(crate) async fn pace_network(
+        self: &Rc<Self>,
+        member: &Member<P>,
+        direction: Direction,
+        blocks: u32,
+        urgency: Urgency,
+    ) {
+        if blocks == 0 || !member.is_remote() {
+            return;
+        }
+        let bytes = blocks * BLOCK_BYTES as u32;
+        for end in [LinkEnd::Replica, LinkEnd::Primary] {
+            self.wait_for_grant(member, || member.peer.reserve_network(end, direction, bytes, urgency)).await;
+        }
+    }
+
+    /// Like [`Self::pace_network`], for maintenance that writes `blocks` blocks to all replicas.
+    pub(crate) async fn pace_replication(self: &Rc<Self>, blocks: u32) {
+        for member in self.members.all() {
+            if member.role().receives_writes() {
+                self.pace_network(&member, Direction::Sent, blocks, Urgency::Maintenance).await;
+            }
+        }
+    }
+
+    /// Like [`Self::pace_network`], for maintenance that reads `blocks` blocks from the first in-sync replica.
+    pub(crate) async fn pace_reading(self: &Rc<Self>, blocks: u32) {
+        if let Some(source) = self.members.readers(None).first() {
+            self.pace_network(source, Direction::Received, blocks, Urgency::Maintenance).await;
         }
     }
 

@@ -18,7 +18,7 @@
 use std::rc::Rc;
 
 use ashlar_io::{BLOCK_BYTES, Bug, World};
-use ashlar_store::lane::{Head, ReadData};
+use ashlar_store::lane::{Head, Origin, ReadData};
 use ashlar_store::{Blocks, Checksum, Delta, ExtentIndex, Layer};
 
 use super::content::ExtentChecksums;
@@ -67,6 +67,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             for blocks in runs.into_iter().flat_map(|run| chunks(run, max_read_blocks::<W>())) {
                 let cost = self.revert_blocks(layer, head, index, blocks, &changes).await?;
                 self.pace_in_sync(cost).await;
+                self.pace_reading(cost).await;
+                self.pace_replication(cost).await;
             }
         }
         self.settle().await
@@ -116,7 +118,8 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
                 }
                 _ => UpdateKind::Zero(run),
             };
-            lock = self.replicate(lock, DeltaExtent { delta: Some(head), index }, kind).await?.lock;
+            let extent = DeltaExtent { delta: Some(head), index };
+            lock = self.replicate_as(Origin::Transfer, lock, extent, kind).await?.lock;
         }
         Ok(if matches!(wanted, ReadData::Buffer(_)) { blocks.count() } else { 1 })
     }

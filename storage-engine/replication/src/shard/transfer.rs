@@ -52,6 +52,7 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
     ) -> Result<(), ShardError> {
         let shard = &self.0;
         self.pace_update(blocks.count()).await;
+        shard.pace_replication(blocks.count()).await;
         let lock = shard.lock(extent, blocks, LockMode::Exclusive).await;
         let head = shard.writable_head(extent).await?;
         let kind = shard.write_update(extent, blocks, data);

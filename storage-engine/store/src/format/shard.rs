@@ -25,8 +25,8 @@ pub enum Origin {
     /// A copy that may restore an acknowledged write during a takeover, and so may exceed the space limit (SNAPSHOTS
     /// H6). The journal records it as a [`Self::Copy`].
     Equalization,
-    /// A replicated change of an import or restore, which is background I/O (PROTOCOL Q3). Lanes get it as a
-    /// [`Self::Shard`].
+    /// A replicated change of an import, restore, revert or flattening, which is background I/O (PROTOCOL Q3). Lanes
+    /// get it as a [`Self::Shard`].
     Transfer,
 }
 

@@ -1,9 +1,9 @@
 //! Chooses the rate of background traffic in one direction of a node's link (PROTOCOL Q4).
 //!
 //! A link on which every probe of a slot was delayed has had a queue all the time, so the bytes that it has carried are
-//! its capacity. Background traffic is then *held* at a part of what hosts leave of that, which empties the queue, or at
-//! its guaranteed share. After some seconds, a *test* offers the link a little more than its capacity, until there is a
-//! queue again. On a link that carries 24 MB/s beside a light load:
+//! its capacity. Background traffic is then *held* at a part of what hosts leave of that, which empties the queue, or
+//! at its guaranteed share. After some seconds, a *test* offers the link a little more than its capacity, until there
+//! is a queue again. On a link that carries 24 MB/s beside a light load:
 //!
 //! ```text
 //! slots   phase       MB/s offered   carried   queue

@@ -1,7 +1,7 @@
 //! Shares a node's network link between hosts and background traffic (PROTOCOL Q4).
 //!
 //! Each core counts the payload that it sends and receives. Sessions with background traffic send *probes*, which touch
-//! no device, and report how long each was delayed. A probe that finds the current slot over evaluates it (`link_rate`).
+//! no device, and report how long each was delayed. The first probe after a slot evaluates it (`link_rate`).
 //!
 //! The probes of all peers count together. A queue in front of this node delays all of them, whereas a single slow peer
 //! is left to its own throttle.

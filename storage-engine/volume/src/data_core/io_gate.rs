@@ -16,7 +16,7 @@ use ashlar_io::{BLOCK_BYTES, Buffer, Bug, CoreId, Instant, SegmentIndex, VolumeI
 use ashlar_replication::layout::Piece;
 use ashlar_replication::{Layout, PeerError, ShardError, VolumeError};
 use ashlar_store::lane::ReadData;
-use ashlar_store::qos::{Cost, FairQueue, FlowId, Permit, Scope};
+use ashlar_store::qos::{Cost, Direction, FairQueue, FlowId, NetworkThrottle, Permit, Scope, TrafficClass};
 use smallvec::SmallVec;
 
 use super::encryption::{GateCipher, Protection};
@@ -117,6 +117,7 @@ pub struct IoGate<C: GateCalls> {
     generation: Cell<u64>,
     changed: Notify,
     queue: FairQueue,
+    network: NetworkThrottle,
     limiter: RefCell<Option<RateLimiter>>,
     is_write_through: Cell<bool>,
     /// `None` unless the volume is encrypted.
@@ -127,6 +128,7 @@ impl<C: GateCalls> IoGate<C> {
     pub(super) fn new(
         platform: Rc<C>,
         core_id: CoreId,
+        network: NetworkThrottle,
         id: VolumeId,
         route: ShardRoute,
         protection: Protection,
@@ -143,6 +145,7 @@ impl<C: GateCalls> IoGate<C> {
             generation: Cell::new(0),
             changed: Notify::new(),
             queue,
+            network,
             limiter: RefCell::default(),
             is_write_through: Cell::new(false),
             cipher: (protection == Protection::Encrypted).then(GateCipher::default),
@@ -275,6 +278,17 @@ impl<C: GateCalls> IoGate<C> {
         self.queue.enter(FlowId(queue), cost, self.world.now())
     }
 
+    /// Counts the data that a piece moves between the host and this node (PROTOCOL Q4).
+    #[inline]
+    fn record_traffic(&self, piece: &Piece, request: &RequestOf<C>) {
+        let direction = match request {
+            ShardRequest::Read => Direction::Sent,
+            ShardRequest::Write(..) | ShardRequest::PartialWrite(..) => Direction::Received,
+            ShardRequest::Clear(_) => return,
+        };
+        self.network.record(direction, TrafficClass::Hosts, piece.range.len);
+    }
+
     /// Waits until the volume is open in a generation later than `generation`.
     async fn wait_for_open(&self, generation: u64) -> Result<Rc<OpenVolume<C>>, IoError> {
         debug_assert!(generation <= self.generation.get(), "the generation of a gate never decreases");
@@ -361,6 +375,7 @@ impl<C: GateCalls> IoGate<C> {
                     self.forward(owner, piece, request, cancel).await
                 };
                 permit.complete(self.world.now());
+                self.record_traffic(piece, request);
                 let error = match result {
                     Err(error @ (IoError::NotReady | IoError::AwaitingSpace)) => error,
                     Ok(ShardResponse::Blocks(mut blocks)) => {

@@ -180,6 +180,7 @@ impl<C: CoreCalls> DataCore<C> {
     }
 
     pub(crate) fn set_background_share(&self, share: BackgroundShare) {
+        self.network.set_share(share);
         for lane in self.lanes.borrow().values() {
             lane.throttle().set_share(share);
         }

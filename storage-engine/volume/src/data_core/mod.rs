@@ -41,6 +41,7 @@ mod takeover;
 mod unwritten;
 
 pub use activity::{CoreActivity, LaneActivity};
+pub use ashlar_store::qos::NetworkThrottle;
 pub use encryption::Protection;
 pub use io_gate::{GateCalls, IoGate};
 pub(crate) use lanes::{Deletion, LaneStatus, ShardSize};

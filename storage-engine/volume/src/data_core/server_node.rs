@@ -6,6 +6,7 @@ use std::rc::Rc;
 use ashlar_io::{CoreId, PrimaryEpoch, VolumeId};
 use ashlar_replication::PeerError;
 use ashlar_replication::remote::{ReplicaServer, ServerNode, TakeoverLedger, TakeoverRecord};
+use ashlar_store::qos::NetworkThrottle;
 
 use super::platform::CorePlatform;
 use crate::state::{MetadataStore, TakeoverState};
@@ -33,11 +34,17 @@ pub struct CoreNode<C> {
     pub(super) id: CoreId,
     pub(super) platform: Rc<C>,
     pub(super) metadata: Rc<MetadataStore>,
+    pub(super) network: NetworkThrottle,
 }
 
 impl<C> Clone for CoreNode<C> {
     fn clone(&self) -> Self {
-        Self { id: self.id, platform: Rc::clone(&self.platform), metadata: Rc::clone(&self.metadata) }
+        Self {
+            id: self.id,
+            platform: Rc::clone(&self.platform),
+            metadata: Rc::clone(&self.metadata),
+            network: self.network.clone(),
+        }
     }
 }
 
@@ -48,6 +55,11 @@ impl<C: ServerCalls> ServerNode<C::World> for CoreNode<C> {
 
     fn core_count(&self) -> u16 {
         self.platform.core_count()
+    }
+
+    #[inline]
+    fn network_throttle(&self) -> Option<&NetworkThrottle> {
+        Some(&self.network)
     }
 
     fn call<T, F, Fut>(

@@ -11,6 +11,7 @@ use ashlar_io::{CoreId, Link, ReplicaId, SegmentIndex, VolumeId, World};
 use ashlar_replication::remote::{Identity, ReplicaServer, Session};
 use ashlar_replication::{CoreResources, Layout, OpenError, PeerError, ResyncError};
 use ashlar_store::lane::Lane;
+use ashlar_store::qos::NetworkThrottle;
 use ashlar_store::{ShardId, ShardIndex};
 use futures_util::FutureExt as _;
 use futures_util::future::{OptionFuture, join_all};
@@ -128,14 +129,15 @@ pub struct DataCore<C: CoreCalls> {
     pub(super) sessions: RefCell<BTreeMap<SocketAddr, PeerSession<C>>>,
     /// Wakes the lease monitor, which runs less often while there are no sessions.
     pub(super) session_added: Notify,
+    pub(super) network: NetworkThrottle,
     pub(super) baseline: RefCell<Baseline>,
     server: RefCell<Option<(Identity, Server<C>)>>,
     pub(super) stopped: CancelSignal,
 }
 
 impl<C: CoreCalls> DataCore<C> {
-    /// Creates the state of core `id`. Must be called on that core.
-    pub fn new(id: CoreId, platform: C) -> Rc<Self> {
+    /// Creates the state of core `id`. Must be called on that core. All cores of a node must get the same `network`.
+    pub fn new(id: CoreId, platform: C, network: &NetworkThrottle) -> Rc<Self> {
         let platform = Rc::new(platform);
         let core = Rc::new(Self {
             id,
@@ -146,6 +148,7 @@ impl<C: CoreCalls> DataCore<C> {
             takeovers: Default::default(),
             sessions: Default::default(),
             session_added: Notify::new(),
+            network: network.for_core(id),
             baseline: Default::default(),
             server: Default::default(),
             stopped: Default::default(),
@@ -211,7 +214,12 @@ impl<C: CoreCalls> DataCore<C> {
         }
         // Existing sessions carry the identity from the previous cluster.
         self.close_sessions();
-        let node = CoreNode { id: self.id, platform: Rc::clone(&self.platform), metadata: Rc::new(metadata) };
+        let node = CoreNode {
+            id: self.id,
+            platform: Rc::clone(&self.platform),
+            metadata: Rc::new(metadata),
+            network: self.network.clone(),
+        };
         let server = ReplicaServer::new(self.world().clone(), node, identity);
         self.server.replace(Some((identity, server)));
     }
@@ -244,8 +252,10 @@ impl<C: CoreCalls> DataCore<C> {
     /// Creates the gate of a volume that is not open, or updates its size.
     pub fn create_gate(&self, volume: VolumeId, layout: Layout, protection: Protection) {
         let route = ShardRoute::new(layout, Vec::new());
-        let new =
-            || Rc::new(IoGate::new(Rc::clone(&self.platform), self.id, volume, route.clone(), protection));
+        let new = || {
+            let platform = Rc::clone(&self.platform);
+            Rc::new(IoGate::new(platform, self.id, self.network.clone(), volume, route.clone(), protection))
+        };
         let mut gates = self.gates.borrow_mut();
         let gate = gates.entry(volume).or_insert_with(new);
         gate.route.replace(route);

@@ -187,7 +187,10 @@ impl<C: CoreCalls> DataCore<C> {
         let key = ConnectionKey::new(identity.node, self.id, to.core);
         let new = || {
             self.session_added.notify_one();
-            self.platform.start_session(self.platform.dialer(to.address, key), identity, self.id)
+            let session =
+                self.platform.start_session(self.platform.dialer(to.address, key), identity, self.id);
+            session.set_throttle(&self.network);
+            session
         };
         Rc::clone(self.sessions.borrow_mut().entry(to.address).or_insert_with(new))
     }

@@ -149,7 +149,7 @@ impl<P: Platform> Lanes<P> {
         Ok(())
     }
 
-    /// Sets the share of background I/O on the devices that are attached now.
+    /// Sets the share of background I/O on the network, and on the devices that are attached now.
     ///
     /// # Errors
     /// Fails if the node is shutting down.

@@ -221,6 +221,7 @@ scripts! {
     qos::heavy_writer_on_secondary: Setup { replicas: 3, nodes: PAIR.nodes, ..TIMED },
     qos::io_limits: Setup { nodes: PAIR.nodes, ..TIMED },
     qos::rebuild_beside_busy_volume: Setup { nodes: &[ONE_DRIVE; 2], ..TIMED },
+    qos::rebuild_on_slow_network: Setup { nodes: &[ONE_DRIVE; 2], ..TIMED },
     qos::restore_beside_busy_volume: Setup { nodes: &[ONE_DRIVE; 2], ..TIMED },
     recovery::restore_after_resize: BUSY_PAIR,
     recovery::restore_after_replica_failure: PAIR,

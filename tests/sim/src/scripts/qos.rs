@@ -1,4 +1,4 @@
-//! Isolation between host queues, volumes and background work (PROTOCOL Q1–Q3), measured in simulated time.
+//! Isolation between host queues, volumes and background work (PROTOCOL Q1–Q4), measured in simulated time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,6 +10,7 @@ use ashlar_control::operator::{Request, VolumeUpdate};
 use ashlar_control::state::{EXTENT_BYTES, IoLimits, RebalanceUpdate};
 use ashlar_io::{BLOCK_BYTES, Buffer, World};
 use ashlar_sim::disk::{DeviceSettings, Latency};
+use ashlar_sim::network::{Bandwidth, Subnet};
 use ashlar_volume::data_core::{Durability, ShardRequest};
 use ashlar_volume::{DataRange, Transfer};
 use futures_util::{StreamExt as _, stream};
@@ -214,33 +215,51 @@ pub(super) async fn io_limits(h: &Harness) {
     expect(&loads, 100.0).await;
 }
 
-/// An idle volume is rebuilt on the drives of a busy one. Its 120 MiB take about 2 s on idle drives.
-pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
-    // The reader does not follow a switchover.
+/// The duration of a rebuild, and the median latency of a load before and during it.
+#[derive(Debug)]
+struct Rebuild {
+    elapsed: Duration,
+    alone: Duration,
+    during: Duration,
+}
+
+/// Rebuilds 120 MiB of an idle volume beside `load` on another one.
+async fn rebuild_beside(h: &Harness, load: Load, bandwidth: Option<Bandwidth>) -> Rebuild {
+    // The load does not follow a switchover.
     let update = RebalanceUpdate { is_paused: Some(true), ..RebalanceUpdate::default() };
     let is_paused = h.operator.propose(Command::UpdateRebalance { update }).await;
     h.ensure(is_paused, "failed to pause rebalancing").await;
     let busy = h.volume_id();
     fill(h, busy).await;
     let volume = create_volume(h, 1, 32).await;
-    let reader = start(h, busy, Load { depth: 1, ..READER });
+    for machine in 0..h.cluster.processes().len() {
+        h.cluster.network.set_bandwidth(machine, Subnet::First, bandwidth);
+    }
+    let latencies = start(h, busy, load);
     h.sleep_ms(1000).await;
-    let alone = percentile(&reader, 50);
+    let alone = percentile(&latencies, 50);
     let update = VolumeUpdate { replica_count: Some(2), ..VolumeUpdate::default() };
     h.execute(Request::UpdateVolume { volume, update }).await;
     let segment = || h.cluster.state().volumes[&volume].segments[0].clone();
     h.wait("the new replica", || segment().replicas.len() == 2).await;
-    reader.take();
+    latencies.take();
     let started = h.cluster.world.now();
     h.wait("the rebuild", || segment().replicas.values().all(|replica| replica.in_sync.is_some())).await;
-    let during = percentile(&reader, 50);
-    let elapsed = h.cluster.world.now().since(started);
-    check(
-        h,
-        during <= 2 * alone && elapsed <= Duration::from_secs(6),
-        format!("median {alone:?} alone, {during:?} in a {elapsed:?} rebuild (Q3)"),
-    )
-    .await;
+    Rebuild { elapsed: h.cluster.world.now().since(started), alone, during: percentile(&latencies, 50) }
+}
+
+/// An idle volume is rebuilt on the drives of a busy one, which takes about 2 s on idle drives.
+pub(super) async fn rebuild_beside_busy_volume(h: &Harness) {
+    let rebuild = rebuild_beside(h, Load { depth: 1, ..READER }, None).await;
+    let is_met = rebuild.during <= 2 * rebuild.alone && rebuild.elapsed <= Duration::from_secs(6);
+    check(h, is_met, format!("{rebuild:?} (Q3)")).await;
+}
+
+/// A rebuild beside a light writer gets half of a link of 200 Mbit/s, which needs 5 s for its data.
+pub(super) async fn rebuild_on_slow_network(h: &Harness) {
+    let rebuild = rebuild_beside(h, Load { depth: 1, ..WRITER }, Some(Bandwidth::new(25_000_000))).await;
+    let is_met = rebuild.during <= 3 * rebuild.alone && rebuild.elapsed <= Duration::from_secs(10);
+    check(h, is_met, format!("{rebuild:?} (Q4)")).await;
 }
 
 /// Writes the blocks that loads use as a restore does, and returns how long that took.

@@ -21,7 +21,7 @@ use ashlar_io::{DriveInfo, Instant};
 use ashlar_reactor::world::AnyDevice;
 use ashlar_reactor::{BufferCounts, CoreId, CoresHandle, Error as ReactorError};
 use ashlar_store::format::Superblock;
-use ashlar_volume::data_core::DataCore;
+use ashlar_volume::data_core::{DataCore, NetworkThrottle};
 use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
@@ -57,9 +57,11 @@ impl NodePlatform {
         state_directory: &Path,
         memory_devices: BTreeMap<PathBuf, AnyDevice>,
     ) -> Result<Self, ReactorError> {
+        let network = NetworkThrottle::new(cores.count() as u16);
         for core in cores.ids() {
             let connector = connector.clone();
-            cores.run_on(core, move || async move { reactor_core::start(core, connector) }).await?;
+            let network = network.clone();
+            cores.run_on(core, move || async move { reactor_core::start(core, connector, &network) }).await?;
         }
         let allocator = CoreAllocator::new(cores.ids().map(|core| Some(cores.numa_node(core)?.0)), |_| false);
         let cache_bytes =

@@ -11,7 +11,7 @@ use ashlar_reactor::{CoreId, Cores, CoresConfig};
 use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
 use ashlar_store::lane::{LaneConfig, LaneLocation, SlabMap};
-use ashlar_volume::data_core::{CoreAddress, ReplicaLocation, ShardPlan};
+use ashlar_volume::data_core::{CoreAddress, NetworkThrottle, ReplicaLocation, ShardPlan};
 use uuid::Uuid;
 
 use super::devices::format_unowned;
@@ -23,7 +23,7 @@ async fn lane_open_and_takeover_during_shutdown_leak_no_tasks() {
     let superblock = format_unowned(&cores.handle(), device.clone()).await.expect("format device");
     let connector = PeerConnector::new(LinkSecurity::Encrypted);
     let run = move || async move {
-        start(CoreId(0), connector);
+        start(CoreId(0), connector, &NetworkThrottle::new(1));
         let core = current_core().expect("core is running");
         let disk = device.open().expect("open device");
         let id = superblock.device;
