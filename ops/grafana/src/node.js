@@ -133,6 +133,18 @@ export default board(
         queries: { '{{node_name}} core {{core}}': top(20, 'ashlar_core_tasks') },
       }),
     ],
+    Network: ['sent', 'received'].map((direction) =>
+      graphPanel({
+        title: `Data ${direction}`,
+        description: 'Volume data for hosts, including its replication, and for rebuilds and other background work.',
+        unit: 'Bps',
+        queries: {
+          '{{class}}':
+            `sum by (class) (rate(ashlar_network_payload_bytes_total{direction="${direction}"}[$__rate_interval]))`,
+        },
+        span: 12,
+      }),
+    ),
     'Transfer processes': [
       graphPanel({
         title: 'Transfer processes',

@@ -9,6 +9,7 @@ use ashlar_api::RequestMetrics;
 use ashlar_control::health::Observation;
 use ashlar_control_server::ControlPlane;
 use ashlar_data_path::volume_opener::VolumeOpener;
+use ashlar_store::qos::NetworkThrottle;
 use ashlar_target::Target;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
@@ -19,7 +20,7 @@ use crate::cluster::status::{ClusterStatus, cluster_status};
 use crate::core_monitor::CoreMonitor;
 use crate::health_check::{HealthCheck, Phase};
 use crate::metrics::server::Source;
-use crate::metrics::{HealthMetrics, LastReload, NodeCounts, Snapshot};
+use crate::metrics::{HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
 use crate::traces;
 
 /// How long a scrape waits for the agent or the Raft thread. It then omits their metrics.
@@ -35,6 +36,7 @@ pub struct Observer {
     agent: AgentHandle,
     calls: RequestMetrics,
     transfers: TransferStatus,
+    network: NetworkThrottle,
     counts: Mutex<NodeCounts>,
     events: Mutex<EventCounts>,
     /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
@@ -67,6 +69,7 @@ impl Observer {
             agent: cluster.handle.clone(),
             calls,
             transfers: cluster.transfers.clone(),
+            network: cluster.network.clone(),
             counts: Mutex::new(NodeCounts { start_s, ..NodeCounts::default() }),
             events: Mutex::default(),
             hidden_names: Mutex::default(),
@@ -133,7 +136,8 @@ impl Source for Observer {
         for id in self.cores.cores().ids() {
             cores.push(self.cores.snapshot(id).await);
         }
-        let node = NodeCounts { transfers: self.transfers.counts(), ..*self.counts.lock() };
+        let payload = PayloadCounts::of(&self.network);
+        let node = NodeCounts { transfers: self.transfers.counts(), payload, ..*self.counts.lock() };
         // Unresponsive cores are reported by /healthz.
         let (mut volumes, devices) = self.volumes().await.unwrap_or_default();
         let (health, cluster) = self.cluster().await;

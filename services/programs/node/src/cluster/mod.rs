@@ -41,6 +41,7 @@ use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_reactor::CoresHandle;
 use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
+use ashlar_store::qos::NetworkThrottle;
 use ashlar_target::Target;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::{
@@ -122,6 +123,7 @@ pub(crate) struct Cluster {
     pub(crate) handle: AgentHandle,
     pub(crate) listen_address: SocketAddr,
     pub(crate) transfers: TransferStatus,
+    pub(crate) network: NetworkThrottle,
     agent: Rc<Agent<NodeEnvironment>>,
 }
 
@@ -129,6 +131,7 @@ async fn start_engine(
     config: &Config,
     cores: &CoresHandle,
     connector: &PeerConnector,
+    network: &NetworkThrottle,
     restore: RestoreSettings,
 ) -> Result<Rc<Engine<NodePlatform>>, ClusterError> {
     let directory = StateDirectory::lock(&config.state_directory)?;
@@ -161,7 +164,8 @@ async fn start_engine(
     }
     let buffers = config.cores.buffers;
     let directory = &config.state_directory;
-    let platform = NodePlatform::start(cores.clone(), buffers, connector, directory, memory_devices).await?;
+    let platform =
+        NodePlatform::start(cores.clone(), buffers, connector, network, directory, memory_devices).await?;
     let settings = EngineSettings {
         pools,
         scrub: config.scrub,
@@ -213,7 +217,8 @@ impl Cluster {
     ) -> Result<Self, ClusterError> {
         let settings = &config.cluster;
         let connector = PeerConnector::new(settings.data);
-        let engine = start_engine(config, &cores, &connector, restore).await?;
+        let network = NetworkThrottle::new(cores.count() as u16);
+        let engine = start_engine(config, &cores, &connector, &network, restore).await?;
         let listen_error = |error| ClusterError::Listen(settings.listen, error);
         let listener = TcpListener::bind(settings.listen).await.map_err(listen_error)?;
         let listen_address = listener.local_addr().map_err(listen_error)?;
@@ -251,7 +256,7 @@ impl Cluster {
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
-        let cluster = Self { plane, handle, listen_address, transfers, agent };
+        let cluster = Self { plane, handle, listen_address, transfers, network, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);

@@ -47,7 +47,7 @@ mod volumes;
 
 pub use exemplars::Exemplar;
 pub use health::HealthMetrics;
-pub use node::{LastReload, NodeCounts};
+pub use node::{LastReload, NodeCounts, PayloadCounts};
 
 use crate::cluster::status::ClusterStatus;
 

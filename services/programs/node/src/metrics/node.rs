@@ -5,6 +5,7 @@ use std::fmt;
 
 use ashlar_api::RequestCounts;
 use ashlar_nvme::Status;
+use ashlar_store::qos::{Direction, NetworkThrottle, TrafficClass};
 use ashlar_target::target::Metrics;
 use ashlar_transfer::TransferCounts;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -24,6 +25,11 @@ const TRANSFER_PROCESSES: Descriptor =
     Descriptor::count("transfer_processes", "Processes that access backup targets.");
 const TRANSFER_FAILURES: Descriptor =
     Descriptor::count("transfer_process_failures", "Transfer processes that had to be replaced, by reason.");
+
+const PAYLOAD: Descriptor = Descriptor::bytes(
+    "network_payload",
+    "Volume data exchanged with hosts and nodes, by direction and class.",
+);
 
 const CONNECTIONS: Descriptor = Descriptor::count(
     "connections",
@@ -56,6 +62,27 @@ pub struct NodeCounts {
     /// Result of the most recent reload.
     pub last_reload: LastReload,
     pub transfers: TransferCounts,
+    pub payload: PayloadCounts,
+}
+
+/// Bytes of volume data that have crossed the network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct PayloadCounts {
+    pub hosts_sent: u64,
+    pub hosts_received: u64,
+    pub background_sent: u64,
+    pub background_received: u64,
+}
+
+impl PayloadCounts {
+    pub(crate) fn of(network: &NetworkThrottle) -> Self {
+        Self {
+            hosts_sent: network.total_bytes(Direction::Sent, TrafficClass::Hosts),
+            hosts_received: network.total_bytes(Direction::Received, TrafficClass::Hosts),
+            background_sent: network.total_bytes(Direction::Sent, TrafficClass::Background),
+            background_received: network.total_bytes(Direction::Received, TrafficClass::Background),
+        }
+    }
 }
 
 /// Result of the most recent configuration load.
@@ -85,6 +112,14 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, node: &NodeCounts) -> 
     counters(encoder, &RELOADS, reloads.map(|(result, count)| (Labels([("result", result)]), count)))?;
     let applied = u64::from(node.last_reload == LastReload::Applied);
     gauge(encoder, &VALID, applied)?;
+    let labels = |class, direction| Labels([("class", class), ("direction", direction)]);
+    let payload = [
+        (labels("hosts", "sent"), node.payload.hosts_sent),
+        (labels("hosts", "received"), node.payload.hosts_received),
+        (labels("background", "sent"), node.payload.background_sent),
+        (labels("background", "received"), node.payload.background_received),
+    ];
+    counters(encoder, &PAYLOAD, payload)?;
     let TransferCounts { processes, crashes, hangs } = node.transfers;
     gauge(encoder, &TRANSFER_PROCESSES, processes)?;
     let failures = [("crashed", crashes), ("hung", hangs)];

@@ -54,10 +54,10 @@ impl NodePlatform {
         cores: CoresHandle,
         buffers: BufferCounts,
         connector: &PeerConnector,
+        network: &NetworkThrottle,
         state_directory: &Path,
         memory_devices: BTreeMap<PathBuf, AnyDevice>,
     ) -> Result<Self, ReactorError> {
-        let network = NetworkThrottle::new(cores.count() as u16);
         for core in cores.ids() {
             let connector = connector.clone();
             let network = network.clone();

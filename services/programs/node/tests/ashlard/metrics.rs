@@ -48,6 +48,7 @@ fn node_metrics_have_the_expected_values() {
             vec![("stage", "cross_core"), ("operation", "write"), ("size", "64KiB")],
             10.0,
         ),
+        ("ashlar_network_payload_bytes_total", vec![("class", "background"), ("direction", "sent")], 4096.0),
         ("ashlar_connections", vec![], 11.0),
         ("ashlar_connections_refused_total", vec![], 5.0),
         ("ashlar_host_authentications_total", vec![], 6.0),

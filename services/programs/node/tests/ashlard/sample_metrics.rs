@@ -12,7 +12,7 @@ use ashlar_control::state::Pool;
 use ashlar_control_server::metrics::{MemberMetrics, RaftMetrics};
 use ashlar_io::{DiskOperation, PrimaryEpoch};
 use ashlar_node::cluster::status::{BackupSummary, ClusterStatus, NodeCount, SnapshotSummary};
-use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, Snapshot};
+use ashlar_node::metrics::{CoreSnapshot, HealthMetrics, LastReload, NodeCounts, PayloadCounts, Snapshot};
 use ashlar_nvme::Status;
 use ashlar_nvme::ids::{Nqn, Nsid};
 use ashlar_proto::VolumeClaim;
@@ -253,6 +253,7 @@ pub(crate) fn snapshot() -> Snapshot {
             reloads_failed: 1,
             last_reload: LastReload::Failed,
             transfers: TransferCounts { processes: 1, crashes: 3, hangs: 2 },
+            payload: PayloadCounts { background_sent: 4096, ..PayloadCounts::default() },
         },
     }
 }
