@@ -20,6 +20,7 @@
 //! | [`leader`] | runs the reconcilers and records health events |
 //! | [`report`] | volatile observations of nodes |
 //! | [`rebuild_outlook`] | the leader's report on future rebuilds |
+//! | [`routes`] | the choice between the addresses of another member |
 //! | [`health`] | health conditions |
 //! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
@@ -46,6 +47,7 @@ pub mod rebuild_outlook;
 pub mod reconcile;
 pub mod report;
 pub mod revision;
+pub mod routes;
 pub mod scheduler;
 pub mod state;
 pub mod takeover;
