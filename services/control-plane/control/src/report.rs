@@ -67,6 +67,25 @@ pub struct NodeSummary {
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfined_transfers: bool,
+    /// The addresses that do not work.
+    #[serde(skip_serializing_if = "AddressReport::is_empty")]
+    pub addresses: AddressReport,
+}
+
+/// The network addresses that a node cannot use (CONTROL C52).
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AddressReport {
+    /// Its own listen addresses that no interface has had since it started.
+    pub missing: BTreeSet<String>,
+    /// Addresses of other members, which it reaches at another one.
+    pub failed: BTreeSet<String>,
+}
+
+impl AddressReport {
+    fn is_empty(&self) -> bool {
+        self.missing.is_empty() && self.failed.is_empty()
+    }
 }
 
 /// The master keys of a node (ENCRYPTION E9–E12).

@@ -135,6 +135,10 @@ kinds! {
     /// Links between nodes are slow, lose packets or drop large packets. They are avoided if other links are much
     /// faster. Otherwise the condition is on the cluster.
     NetworkSlow: Warning,
+    /// One of a node's cluster addresses is unreachable, or has not been stable since. Traffic uses another one.
+    NetworkPathDown: Warning,
+    /// A node is configured to listen on an address that none of its interfaces has.
+    AddressMissing: Warning,
     /// A node's state directory is full or cannot be written. The node is avoided as primary.
     StateDiskFull: Warning,
     /// Less than 10% of a pool is physically free.
@@ -220,6 +224,8 @@ impl Kind {
             | Self::DeviceSlow
             | Self::NodeSlow
             | Self::NetworkSlow
+            | Self::NetworkPathDown
+            | Self::AddressMissing
             | Self::StateDiskFull
             | Self::PoolNearFull
             | Self::PoolFull

@@ -4,6 +4,7 @@
 //! the result without adding logic of their own. Any member can evaluate its own [`Observation`], with or without a
 //! leader. Whatever it cannot observe is a condition too, so an empty list always means a healthy cluster.
 
+mod addresses;
 mod backup_damage;
 mod backups;
 mod condition;
@@ -45,6 +46,7 @@ pub const LISTED_PER_KIND_MAX: usize = 100;
 type Rule = fn(ClusterView<'_>, &mut Vec<Condition>);
 
 const RULES: &[Rule] = &[
+    addresses::check,
     backup_damage::check,
     backups::check,
     encryption::check,

@@ -72,6 +72,30 @@ fn expect(seen: &Observation, health: VolumeHealth, expected: &[&str]) {
 }
 
 #[test]
+fn failed_link_is_attributed_to_the_node_that_nobody_reaches() {
+    let mut seen = healthy();
+    for node in 1..=3 {
+        let member = seen.state.members.get_mut(&MemberId(node)).expect("member exists");
+        member.address = format!("a{node}");
+        member.fallback_addresses = vec![format!("b{node}")];
+    }
+    let fail = |seen: &mut Observation, node, address: &str| {
+        report(seen, node, |report| _ = report.summary.addresses.failed.insert(address.to_owned()));
+    };
+    fail(&mut seen, 2, "a1");
+    expect(&seen, VolumeHealth::Healthy, &["NetworkPathDown node n1: link to a1 is down from n2"]);
+    for (node, address) in [(3, "a1"), (1, "a2"), (1, "a3")] {
+        fail(&mut seen, node, address);
+    }
+    let cable = "n1: link to a1 is down from all other nodes";
+    expect(&seen, VolumeHealth::Healthy, &[cable]);
+    fail(&mut seen, 1, "b2");
+    report(&mut seen, 3, |report| _ = report.summary.addresses.missing.insert("c3".to_owned()));
+    let missing = "AddressMissing node n3: no interface has the listen address c3";
+    expect(&seen, VolumeHealth::Healthy, &[cable, "n2: link to b2 is down from n1", missing]);
+}
+
+#[test]
 fn stale_reports_are_never_healthy() {
     let mut seen = healthy();
     seen.reports.advance(STALE_AFTER, |_| true);

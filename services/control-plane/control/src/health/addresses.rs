@@ -1,0 +1,84 @@
+//! Conditions of the network addresses of nodes (CONTROL C52).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Condition, Kind, Object};
+use crate::ClusterView;
+use crate::ids::NodeId;
+
+/// Maximum number of nodes that one cause names.
+const NAMED_NODES_MAX: usize = 3;
+
+pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let mut reporters = BTreeMap::<&str, BTreeSet<NodeId>>::new();
+    let mut reporting_count = 0;
+    for &id in view.live_nodes {
+        let Some(report) = view.report(id) else { continue };
+        reporting_count += 1;
+        for address in &report.summary.addresses.failed {
+            reporters.entry(address).or_default().insert(id);
+        }
+        let missing = Vec::from_iter(report.summary.addresses.missing.iter().map(String::as_str));
+        if !missing.is_empty() {
+            found.push(Kind::AddressMissing.on(
+                Object::Node(id),
+                format!("no interface has the listen address {}", missing.join(", ")),
+                "bring the interface up, which needs no restart; or correct `listen` and restart ashlard",
+            ));
+        }
+    }
+    let mut failures = Vec::new();
+    for (&node, info) in view.state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
+        let Some(member) = view.state.members.get(&info.member) else { continue };
+        for (position, address) in member.addresses().enumerate() {
+            let Some(from) = reporters.remove(address.as_str()) else { continue };
+            let is_total = from.len() + usize::from(view.report(node).is_some()) >= reporting_count;
+            failures.push(FailedAddress { node, position, address, from, is_total });
+        }
+    }
+    raise_failures(view, &failures, found);
+}
+
+/// An address that some nodes cannot reach.
+struct FailedAddress<'a> {
+    node: NodeId,
+    /// Its position among the node's addresses, which stands for the network.
+    position: usize,
+    address: &'a str,
+    from: BTreeSet<NodeId>,
+    /// Whether no other node reaches it.
+    is_total: bool,
+}
+
+fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: &mut Vec<Condition>) {
+    let total = failures.iter().filter(|failure| failure.is_total);
+    let disconnected = BTreeSet::from_iter(total.map(|failure| (failure.node, failure.position)));
+    let mut causes = BTreeMap::<NodeId, Vec<String>>::new();
+    for failure in failures {
+        // A node whose own cable has failed reaches nobody on that network, which says nothing about the others.
+        let witnesses =
+            failure.from.iter().filter(|node| !disconnected.contains(&(**node, failure.position)));
+        let names = Vec::from_iter(witnesses.map(|node| view.state.node_name(*node)));
+        let from = if failure.is_total {
+            "all other nodes".to_owned()
+        } else if names.is_empty() {
+            continue;
+        } else if names.len() > NAMED_NODES_MAX {
+            format!("{} and {} more", names[..NAMED_NODES_MAX].join(", "), names.len() - NAMED_NODES_MAX)
+        } else {
+            names.join(", ")
+        };
+        causes
+            .entry(failure.node)
+            .or_default()
+            .push(format!("link to {} is down from {from}", failure.address));
+    }
+    for (node, causes) in causes {
+        found.push(Kind::NetworkPathDown.on(
+            Object::Node(node),
+            causes.join("; "),
+            "check the cable, switch, MTU and firewall of that network; traffic uses another address until this one \
+             is stable",
+        ));
+    }
+}
