@@ -16,6 +16,7 @@
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
+//! | `routes` | the choice between the two addresses of each machine |
 //! | `network_faults` | full and flapping links, and the loss of one of two networks |
 //! | `fault_classes` | the optional faults, of which each seed enables a subset |
 //! | `media_faults`, `inventory` | faults that destroy stored data, and the blocks at which they aim |
@@ -74,6 +75,7 @@ mod platform;
 mod raft;
 mod remedies;
 mod reservations;
+mod routes;
 mod rpc;
 mod scenario;
 mod scripts;

@@ -12,7 +12,7 @@ use ashlar_sim::SimWorld;
 use ashlar_sim::buffer::SimBuffer;
 use ashlar_sim::cores::CoreQueues;
 use ashlar_sim::disk::{DeviceLock, SimDisk};
-use ashlar_sim::network::{Network, SimDial, SimLink};
+use ashlar_sim::network::{Network, SimLink};
 use ashlar_store::format::Superblock;
 use ashlar_volume::data_core::{CoreCalls, CorePlatform, DataCore, NetworkThrottle, OperationCounts};
 use ashlar_volume::{ConnectionKey, CoreAllocator, CoreStopped, Platform};
@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use crate::controller::Controller;
 use crate::drive::Drive;
+use crate::routes::RouteTable;
 use crate::rpc::{new_id, now_ms, run_in};
 
 /// The drives of a machine. While its process runs, drives are only appended.
@@ -38,6 +39,7 @@ pub(crate) struct SimNode {
     pub(crate) world: SimWorld,
     pub(crate) machine: usize,
     pub(crate) network: Network,
+    pub(crate) routes: Rc<RouteTable>,
     pub(crate) drives: Drives,
     pub(crate) journal_positions: Rc<RefCell<Option<Vec<u8>>>>,
     /// See [`crate::settings::ClusterSettings::shifts_connections`].
@@ -87,8 +89,7 @@ impl CorePlatform for SimCore {
     }
 
     fn dialer(&self, address: SocketAddr, key: ConnectionKey) -> CoreDialer {
-        let dialer = self.node.network.dialer(self.node.machine, &self.node.world, address.port().into());
-        CoreDialer { dialer, key }
+        CoreDialer { node: self.node.clone(), address, dialed: Cell::default(), key }
     }
 }
 
@@ -110,7 +111,11 @@ impl CoreCalls for SimCore {
 
 /// Connects to a machine and sends the connection key in the first message.
 pub(crate) struct CoreDialer {
-    dialer: SimDial,
+    node: SimNode,
+    /// The machine's first address.
+    address: SocketAddr,
+    /// The network address of the latest attempt.
+    dialed: Cell<Option<usize>>,
     key: ConnectionKey,
 }
 
@@ -119,9 +124,22 @@ impl Dial for CoreDialer {
     type Link = SimLink;
 
     async fn dial(&self) -> Result<SimLink, LinkError> {
-        let link = self.dialer.dial().await?;
+        let SimNode { network, machine, world, routes, .. } = &self.node;
+        let selected = routes.select(self.address);
+        self.dialed.set(Some(selected));
+        let link = network.dialer(*machine, world, selected).dial().await?;
         link.send(&self.key.0.to_le_bytes(), None).await?;
         Ok(link)
+    }
+
+    async fn rerouted(&self) {
+        let routes = &self.node.routes;
+        loop {
+            routes.changed.notified().await;
+            if self.dialed.get().is_some_and(|dialed| dialed != routes.select(self.address)) {
+                return;
+            }
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_io::World;
 use ashlar_sim::SimWorld;
-use ashlar_sim::network::Network;
+use ashlar_sim::network::{Network, Subnet};
 use ashlar_volume::task::until;
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -37,9 +37,13 @@ pub(crate) async fn timeout<T>(
     until(world.sleep(limit), future).await
 }
 
-/// Returns the cluster address of a machine. The port is its address on the simulated network.
+/// Returns the first cluster address of a machine. The port is its address on the simulated network.
 pub(crate) fn address(network: &Network, machine: usize) -> SocketAddr {
-    ([10, 0, 0, 1], network.address(machine) as u16).into()
+    address_on(network, machine, Subnet::First)
+}
+
+pub(crate) fn address_on(network: &Network, machine: usize, subnet: Subnet) -> SocketAddr {
+    ([10, 0, 0, 1], network.address_on(machine, subnet) as u16).into()
 }
 
 /// Returns a UUID derived from the seed.

@@ -11,7 +11,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, ReplicaId, VolumeId};
 use ashlar_control::raft::Identity;
-use ashlar_control::report::{BlackHole, NodeReport, Reports};
+use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Admission, BlockSize, Revision, State, WriteCache};
 use ashlar_io::SegmentIndex;
 use ashlar_nvme::reservation::{Effects, Reservations};
@@ -136,6 +136,9 @@ pub trait Environment: 'static {
 
     /// Returns whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     fn has_unconfined_transfers(&self) -> bool;
+
+    /// Returns the network addresses that this node cannot use (CONTROL C52).
+    fn address_report(&self) -> AddressReport;
 
     /// Selects the node's range of NVMe controller IDs. Called before any volume is exported.
     fn set_controller_ids(&self, ids: Range<u16>);

@@ -20,6 +20,7 @@ use ashlar_control_server::metrics::tolerated_failures;
 use ashlar_control_server::pki::{PublicKey, fingerprint};
 use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
 use ashlar_proto::BACKUP_BYTES_MAX;
+use ashlar_proto::CLUSTER_ADDRESSES_MAX;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::cluster_service_server::ClusterService;
@@ -146,8 +147,10 @@ impl ClusterService for Api {
         let secret = self.plane.generate_join_secret().await?;
         let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
         self.commit(Command::AddToken { hash: fingerprint(secret.as_bytes()), expires_at_ms }).await?;
+        let mut addresses = self.plane.fallback_addresses();
+        addresses.insert(0, self.plane.address().to_owned());
         Ok(Response::new(CreateJoinTokenResponse {
-            token: format!("{}/{secret}", self.plane.address()),
+            token: format!("{}/{secret}", addresses.join(",")),
             expire_time: Some(Timestamp {
                 seconds: i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX),
                 nanos: 0,
@@ -168,11 +171,7 @@ impl ClusterService for Api {
         let request = request.into_inner();
         let disk =
             Uuid::parse_str(&request.disk).map_err(|_| Reason::InvalidField.status("disk: invalid UUID"))?;
-        if endpoint(&request.address).is_err() || !request.address.contains(':') {
-            return Err(
-                Reason::InvalidField.status(format!("address: {:?} is not HOST:PORT", request.address))
-            );
-        }
+        check_addresses(&request)?;
         let disk = DiskId(disk);
         let key = PublicKey::parse(&request.public_key);
         if delivery == Delivery::Direct {
@@ -192,11 +191,15 @@ impl ClusterService for Api {
             self.plane.check_joining_node(request.feature_level).await?;
         }
         let response = self.plane.call_leader(delivery, |leader| {
-            let address = request.address.clone();
+            let member = ControlMember {
+                disk,
+                address: request.address.clone(),
+                fallback_addresses: request.fallback_addresses.clone(),
+            };
             let request = self.plane.peer_request(request.clone());
             Box::pin(async move {
                 match leader {
-                    Leader::Local(raft) => add_learner(&raft, ControlMember::new(disk, address)).await,
+                    Leader::Local(raft) => add_learner(&raft, member).await,
                     Leader::Remote(_, channel) => {
                         Ok(ClusterServiceClient::new(channel).add_member(request).await?.into_inner())
                     }
@@ -267,7 +270,11 @@ impl Api {
     }
 }
 
-async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemberResponse, Status> {
+async fn add_learner(raft: &RaftHandle, mut member: ControlMember) -> Result<AddMemberResponse, Status> {
+    // Version 0.4 could not read the entry. The member registers these addresses after the upgrade.
+    if !raft.read_local(|leader| leader.state().feature_level.allows_io()).await.map_err(raft_error_status)? {
+        member.fallback_addresses.clear();
+    }
     let id = match raft.change(MemberChange::Add(vec![member])).await {
         Ok(new) => new.first().copied(),
         // This is a retry after a lost response.
@@ -280,6 +287,19 @@ async fn add_learner(raft: &RaftHandle, member: ControlMember) -> Result<AddMemb
         AddMemberResponse { cluster: uid, incarnation, member_id: id.0, members, ..Default::default() }
     });
     response.await.map_err(raft_error_status)
+}
+
+fn check_addresses(request: &AddMemberRequest) -> Result<(), Status> {
+    if request.fallback_addresses.len() >= CLUSTER_ADDRESSES_MAX {
+        let text = format!("fallback_addresses: a node has at most {CLUSTER_ADDRESSES_MAX} addresses in all");
+        return Err(Reason::InvalidField.status(text));
+    }
+    for address in std::iter::once(&request.address).chain(&request.fallback_addresses) {
+        if endpoint(address).is_err() || !address.contains(':') {
+            return Err(Reason::InvalidField.status(format!("address: {address:?} is not HOST:PORT")));
+        }
+    }
+    Ok(())
 }
 
 fn membership_status(error: MembershipError) -> Status {
@@ -337,6 +357,7 @@ fn cluster_status(member: &LocalMember) -> Cluster {
     let to_proto = |(id, known): (&MemberId, &ControlMember)| Member {
         id: id.0,
         address: known.address.clone(),
+        fallback_addresses: known.fallback_addresses.clone(),
         role: if voters.contains(id) { MemberRole::Voter } else { MemberRole::Learner }.into(),
         lag_entries: followers.get(id).map(|follower| follower.lag_entries),
         unreachable: followers.get(id).is_some_and(|follower| !follower.is_reachable),

@@ -100,7 +100,10 @@ impl CredentialService for Api {
         let created = to_proto(&request.display_name, &credential);
         self.workflows().submit(Command::AddCredential { name, credential }).await?;
         let read = self.plane.read(|state| {
-            (state.ca_bundle(), state.members.values().map(|member| member.address.clone()).collect())
+            (
+                state.ca_bundle(),
+                state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
+            )
         });
         let (ca_certificate, addresses) = read.await?;
         Ok(Response::new(CreateCredentialResponse { credential: Some(created), ca_certificate, addresses }))

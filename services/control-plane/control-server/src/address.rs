@@ -45,30 +45,34 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
         timers::tick(if is_registered { POLL_INTERVAL } else { RETRY_DELAY }).await;
         let (Some(plane), Some(raft)) = (plane.upgrade(), raft.upgrade()) else { return };
         let observed = raft.read_local(|member| {
-            let addresses = member.state().members.iter().map(|(id, member)| (*id, member.address.clone()));
-            (BTreeMap::from_iter(addresses), member.status().leader.is_some())
+            (member.state().members.clone(), member.state().feature_level, member.status().leader.is_some())
         });
-        let Ok((mut addresses, has_leader)) = observed.await else { continue };
+        let Ok((members, level, has_leader)) = observed.await else { continue };
         // A new member has no entry until it has applied its own addition.
-        let Some(registered) = addresses.remove(&identity.id) else { continue };
+        let Some(local) = members.get(&identity.id) else { continue };
+        let registered = local.address.as_str();
+        let fallbacks = if level.allows_io() { plane.fallback_addresses() } else { Vec::new() };
         leaderless_polls = if has_leader { 0 } else { leaderless_polls + 1 };
         let has_moved = registered != plane.address();
         if has_moved {
-            if has_duplicate(&plane, identity, &registered).await {
+            if has_duplicate(&plane, identity, registered).await {
                 let evidence = format!("the node at {registered} has a copy of the same control directory");
                 plane.stop_duplicate(&evidence).await;
                 return;
             }
             tracing::info!(previous = registered, current = plane.address(), "member address has changed");
         }
-        if has_moved || !is_registered || leaderless_polls >= LEADERLESS_POLLS_MAX {
+        let is_outdated = has_moved || fallbacks != local.fallback_addresses;
+        if is_outdated || !is_registered || leaderless_polls >= LEADERLESS_POLLS_MAX {
             leaderless_polls = 0;
+            let others = members.iter().filter(|(id, _)| **id != identity.id);
+            let mut addresses = BTreeMap::from_iter(others.map(|(id, member)| (*id, member.address.clone())));
             // Hints come first, because each outdated address can cost a timeout.
             let mut peers =
                 Vec::from_iter(addresses.keys().filter_map(|id| raft.address_book.lock().hint(*id)));
             addresses.retain(|_, address| !peers.contains(address));
             peers.extend(addresses.into_values());
-            match register(&plane, &raft, identity, peers).await {
+            match register(&plane, &raft, identity, fallbacks, peers).await {
                 Some(Err(Rejection::StaleInstance)) => {
                     plane.stop_duplicate("the cluster has seen a newer copy of this control directory").await;
                     return;
@@ -107,11 +111,12 @@ async fn probe_duplicate(plane: &ControlPlane, identity: Identity, previous_addr
     response.disk == identity.disk.0.as_bytes() && response.process != plane.process.as_bytes()
 }
 
-/// Commits this member's address with a new start token. Returns `None` if the outcome is unknown.
+/// Commits this member's addresses with a new start token. Returns `None` if the outcome is unknown.
 async fn register(
     plane: &ControlPlane,
     raft: &RaftHandle,
     identity: Identity,
+    fallback_addresses: Vec<String>,
     peers: Vec<String>,
 ) -> Option<Result<Outcome, Rejection>> {
     // Persist the token first, and reuse one that is in doubt, so that a crash cannot make this member look stale.
@@ -125,7 +130,7 @@ async fn register(
         member: identity.id,
         disk: identity.disk,
         address: plane.address().to_owned(),
-        fallback_addresses: Vec::new(),
+        fallback_addresses,
         previous: tokens.committed,
         token: tokens.proposed?,
     };

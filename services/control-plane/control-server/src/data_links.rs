@@ -9,9 +9,12 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
+use ashlar_control::ids::DiskId;
+use ashlar_io::URGENT_SOCKET_PRIORITY;
 use ashlar_proto::SERVER_NAME;
 use ashlar_tls::{CipherSuite, KeyLimit, Role, Session, TrafficSecret};
 use parking_lot::Mutex;
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{
@@ -31,6 +34,9 @@ const PREAMBLE_PREFIX: &[u8] = b"ashlar link, core ";
 
 /// Length of the preamble, including the connection key as six hexadecimal digits.
 pub(crate) const PREAMBLE_BYTES: usize = 24;
+
+/// The key of a connection that only carries probes (CONTROL C52). It names a core that no node has.
+pub const PROBE_KEY: u32 = 0xff_ffff;
 
 /// An accepted connection for one of this node's data cores.
 #[derive(Debug)]
@@ -164,6 +170,22 @@ pub async fn connect(
         Ok((stream, session, guard))
     };
     tokio::time::timeout(HANDSHAKE_MAX, connecting).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))
+}
+
+/// Opens a non-blocking connection for probes to the member with this disk ID. The peer discards what it receives.
+///
+/// # Errors
+/// Fails like [`connect`], and if another member has the address.
+pub async fn connect_for_probes(
+    plane: &ControlPlane,
+    address: SocketAddr,
+    disk: DiskId,
+) -> io::Result<(TcpStream, PeerGuard)> {
+    let (stream, _, guard) = connect(plane, address, PROBE_KEY).await?;
+    plane.check_peer(guard.peer(), disk).map_err(|status| io::Error::other(status.message().to_owned()))?;
+    stream.set_nonblocking(true)?;
+    SockRef::from(&stream).set_priority(URGENT_SOCKET_PRIORITY)?;
+    Ok((stream, guard))
 }
 
 /// Accepts a data link on an authenticated TLS connection.

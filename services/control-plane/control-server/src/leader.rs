@@ -16,7 +16,6 @@ use ashlar_control::{Command, Entry};
 use ashlar_proto::control::v1::ProposeRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::root_cause;
 use ashlar_telemetry::SpanKind;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -57,6 +56,15 @@ pub enum Leader {
     Local(Arc<RaftHandle>),
     /// Another member, and a channel to it.
     Remote(MemberId, Channel),
+}
+
+enum LeaderLocation {
+    Local(Arc<RaftHandle>),
+    Remote { id: MemberId, address: String },
+}
+
+fn invalid_leader_address(address: &str) -> Status {
+    no_leader(format!("address of the leader is invalid: {address}"))
 }
 
 /// A call in progress on the leader.
@@ -137,6 +145,16 @@ impl ControlPlane {
 
     /// Waits for a leader.
     pub async fn leader(&self, deadline: Instant, delivery: Delivery) -> Result<Leader, Status> {
+        match self.locate_leader(deadline, delivery).await? {
+            LeaderLocation::Local(raft) => Ok(Leader::Local(raft)),
+            LeaderLocation::Remote { id, address } => {
+                let channel = self.channel(&address).ok_or_else(|| invalid_leader_address(&address))?;
+                Ok(Leader::Remote(id, channel))
+            }
+        }
+    }
+
+    async fn locate_leader(&self, deadline: Instant, delivery: Delivery) -> Result<LeaderLocation, Status> {
         let raft = self.member()?;
         let leader = raft.leader(deadline).await.map_err(raft_error_status)?;
         let leader = leader.ok_or_else(|| {
@@ -150,15 +168,14 @@ impl ControlPlane {
         });
         let (local, address) = known.await.map_err(raft_error_status)?;
         if local == leader {
-            return Ok(Leader::Local(raft));
+            return Ok(LeaderLocation::Local(raft));
         }
         if delivery == Delivery::Forwarded {
             return Err(no_leader("the control plane leader has changed; try again"));
         }
         let address = address
             .ok_or_else(|| no_leader(format!("address of the leader (member {leader}) is unknown")))?;
-        let channel = self.channels.get(&address).map_err(|error| no_leader(root_cause(&error)))?;
-        Ok(Leader::Remote(leader, channel))
+        Ok(LeaderLocation::Remote { id: leader, address })
     }
 
     /// Runs an idempotent call on the leader, retrying across leader changes.
@@ -169,18 +186,19 @@ impl ControlPlane {
     ) -> Result<T, Status> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
-            let outcome = match self.leader(deadline, delivery).await {
-                Ok(Leader::Remote(leader, channel)) => {
+            let outcome = match self.locate_leader(deadline, delivery).await {
+                Ok(LeaderLocation::Remote { id: leader, address }) => {
                     // A leader with a stalled disk keeps the connection open but never responds.
                     let raft = self.member()?;
+                    let call = self.call_peer(&address, |channel| work(Leader::Remote(leader, channel)));
                     tokio::select! {
-                        outcome = work(Leader::Remote(leader, channel)) => outcome,
+                        outcome = call => outcome.unwrap_or_else(|| Err(invalid_leader_address(&address))),
                         () = raft.wait_for_leader_change(leader) => {
                             Err(no_leader(format!("member {leader} is no longer the leader")))
                         }
                     }
                 }
-                Ok(local_leader) => work(local_leader).await,
+                Ok(LeaderLocation::Local(raft)) => work(Leader::Local(raft)).await,
                 Err(status) => Err(status),
             };
             match outcome {
@@ -322,9 +340,26 @@ impl ControlPlane {
         }
     }
 
-    /// Returns a gRPC channel to another node.
+    /// Returns a gRPC channel to the node whose first address is `address`.
     pub fn channel(&self, address: &str) -> Option<Channel> {
-        self.channels.get(address).ok()
+        self.channels.get(&self.routes.select(address)).ok()
+    }
+
+    /// Runs an idempotent call on [`Self::channel`], and starts it again whenever another address of the node is
+    /// selected. Returns `None` if the address is invalid.
+    pub async fn call_peer<F: Future>(
+        &self,
+        address: &str,
+        call: impl Fn(Channel) -> F,
+    ) -> Option<F::Output> {
+        loop {
+            let selected = self.routes.select(address);
+            let channel = self.channels.get(&selected).ok()?;
+            tokio::select! {
+                output = call(channel) => return Some(output),
+                () = self.routes.wait_for_switch(address, &selected) => {}
+            }
+        }
     }
 
     /// Returns the Raft handle, or a status that explains why there is no running member.

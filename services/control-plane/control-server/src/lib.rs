@@ -26,6 +26,7 @@
 //! | [`data_links`] | handshake for connections between data cores |
 //! | `dialer`, `channels` | outgoing gRPC connections |
 //! | `address`, `peer_discovery` | address changes of this and other members |
+//! | [`route_table`] | which address of each other member is in use |
 //! | `peers`, `wire` | Raft message transport and encoding |
 //! | [`metrics`], `raft_counters` | Raft metrics |
 
@@ -43,6 +44,7 @@ pub mod pki;
 pub mod plane;
 pub mod raft_driver;
 pub mod recovery;
+pub mod route_table;
 pub mod split_brain;
 pub mod timers;
 pub mod wire;

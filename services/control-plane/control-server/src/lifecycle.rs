@@ -128,6 +128,7 @@ impl ControlPlane {
             reconcilers: Reconcilers::new(self.settings.rebuild_after, random_seed()),
             address: self.address(),
             dialer: self.dialer.clone(),
+            routes: Arc::clone(&self.routes),
             seed_peers,
             rollback_guard,
             counters: Arc::clone(&self.counters),
@@ -214,7 +215,8 @@ fn open_member(
             return Err(FatalError::DataLoss("the databases are empty").into());
         }
     } else if membership.is_first_member {
-        let first_member = ControlMember::new(identity.disk, address);
+        let fallback_addresses = settings.fallback_addresses.clone();
+        let first_member = ControlMember { disk: identity.disk, address, fallback_addresses };
         bootstrap(&mut disk, identity, &[(identity.id, first_member)].into())?;
     }
     let (seed, _) = identity.disk.0.as_u64_pair();

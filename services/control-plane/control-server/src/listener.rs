@@ -1,10 +1,15 @@
 //! Accepts connections on the cluster port, enforces connection limits, and routes each by its first bytes.
 
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_io::LinkSecurity;
-use tokio::net::{TcpListener, TcpStream};
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
 use crate::connection::Connection;
@@ -20,6 +25,9 @@ const TLS_PREFIX: &[u8] = &[0x16, 0x03];
 /// Delay after a failed accept, and between peeks at an incomplete preamble.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
+/// Length of the kernel's accept queue.
+const BACKLOG: u32 = 1024;
+
 /// Destinations for accepted connections, by protocol.
 #[derive(Debug, Clone)]
 pub struct Acceptor {
@@ -31,14 +39,35 @@ pub struct Acceptor {
     pub tls: mpsc::Sender<Connection>,
 }
 
-/// Accepts connections until the receiver for TLS connections is dropped.
-pub async fn accept_loop(listener: TcpListener, acceptor: Acceptor) {
+/// Listens on `address`. If no interface has it yet, connections arrive once one does.
+///
+/// # Errors
+/// Fails if the address is in use, or its port is privileged.
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    // Linux applies this option to IPv6 too.
+    SockRef::from(&socket).set_freebind_v4(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Accepts connections until the receiver for TLS connections is dropped. The listeners share the connection limits.
+pub async fn accept_loop(mut listeners: Vec<TcpListener>, acceptor: Acceptor) {
     let limits = Arc::<ConnectionLimits>::default();
     loop {
         // Further connections wait in the accept backlog.
         limits.wait_for_handshake_slot().await;
+        // A flood on one network must not starve the others.
+        if !listeners.is_empty() {
+            listeners.rotate_left(1);
+        }
+        let accept = poll_fn(|context| {
+            let mut polls = listeners.iter().map(|listener| listener.poll_accept(context));
+            polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+        });
         let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+            accepted = accept => accepted,
             () = acceptor.tls.closed() => return,
         };
         let Ok((stream, from)) = accepted else {
@@ -109,7 +138,10 @@ mod tests {
         let address = listener.local_addr().expect("get listen address");
         let (links, mut accepted) = mpsc::channel(1);
         let (tls, mut handshakes) = mpsc::channel(1);
-        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: LinkSecurity::Plaintext, tls }));
+        tokio::spawn(accept_loop(
+            vec![listener],
+            Acceptor { links, link_security: LinkSecurity::Plaintext, tls },
+        ));
         let connect = async |bytes: &[u8]| {
             let mut stream = TcpStream::connect(address).await.expect("connect");
             stream.write_all(bytes).await.expect("send first bytes");

@@ -8,10 +8,12 @@ use ashlar_control::ids::{DiskId, MemberId};
 use ashlar_control::raft::Identity;
 use ashlar_control::state::CaGeneration;
 use ashlar_proto::reason::Reason;
-use ashlar_proto::root_cause;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse};
+use ashlar_proto::v1::{AddMemberRequest, AddMemberResponse, Member};
+use ashlar_proto::{CLUSTER_ADDRESSES_MAX, root_cause};
+use tokio::task::JoinSet;
 use tonic::Status;
+use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::control_directory::{archive_path, check_not_interrupted, rename_durably, staging_path};
@@ -20,6 +22,7 @@ use crate::error::ControlPlaneError;
 use crate::member_record::{ClusterMembership, MemberRecord};
 use crate::pki::{self, Keyring, PublicKey};
 use crate::plane::ControlPlane;
+use crate::split_brain::first_reachable;
 
 impl ControlPlane {
     /// Loads or creates the member record. Fails if the node already belongs to a cluster.
@@ -71,7 +74,7 @@ impl ControlPlane {
     ) -> Result<MemberId, ControlPlaneError> {
         let _guard = self.membership_lock.lock().await;
         let previous_disk = if leave_current { self.disk_to_abandon() } else { None };
-        let TokenParts { address, secret } = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
+        let TokenParts { addresses, secret } = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
         let mut record = match previous_disk {
             Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
             None => {
@@ -81,11 +84,8 @@ impl ControlPlane {
                 record
             }
         };
-        let unreachable =
-            |reason: String| ControlPlaneError::Unreachable { address: address.to_owned(), reason };
         let fingerprint = pki::ca_fingerprint_in(secret).ok_or(ControlPlaneError::InvalidToken)?;
-        let channel =
-            connect_to_join(address, fingerprint).await.map_err(|error| unreachable(root_cause(&*error)))?;
+        let (address, channel) = connect_to_any(&addresses, fingerprint).await?;
         // Until the node has left its current cluster, the control directory belongs to that one.
         let key_file = self.settings.directory.with_extension("key");
         let node_key = pki::join_key(&key_file, record.disk)?;
@@ -94,6 +94,7 @@ impl ControlPlane {
             secret: secret.to_owned(),
             disk: record.disk.to_string(),
             address: self.settings.address.clone(),
+            fallback_addresses: self.fallback_addresses(),
             node_name: self.settings.name.clone(),
             node_uid: self.settings.node.unwrap_or(record.disk.0).to_string(),
             feature_level: FeatureLevel::NEWEST.0,
@@ -105,8 +106,9 @@ impl ControlPlane {
             MemberRecord::new().save(&self.settings.directory)?;
         }
         let response = response.map_err(|status| join_error(address, status))?.into_inner();
-        let membership = parse_membership(record.disk, &response)
+        let mut membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
+        prefer_reachable(&mut membership.seed_peers, &response.members).await;
         let Identity { id, cluster, disk, .. } = membership.identity;
         let mut keyring = Keyring::new(cluster, disk, node_key);
         keyring.enroll(
@@ -174,19 +176,53 @@ fn join_error(address: &str, status: Status) -> ControlPlaneError {
     }
 }
 
-/// A join token, which has the form `HOST:PORT/SECRET`.
+/// Connects to the first address of a token that works, and returns that address too.
+async fn connect_to_any<'a>(
+    addresses: &[&'a str],
+    ca_fingerprint: &str,
+) -> Result<(&'a str, Channel), ControlPlaneError> {
+    let mut reasons = Vec::new();
+    for &address in addresses {
+        match connect_to_join(address, ca_fingerprint).await {
+            Ok(channel) => return Ok((address, channel)),
+            Err(error) => reasons.push(root_cause(&*error)),
+        }
+    }
+    reasons.dedup();
+    Err(ControlPlaneError::Unreachable { address: addresses.join(" or "), reason: reasons.join(", ") })
+}
+
+/// Gives a new member an address that works for each peer. It selects routes only once it has received the state.
+async fn prefer_reachable(peers: &mut BTreeMap<MemberId, String>, members: &[Member]) {
+    let mut checks = JoinSet::new();
+    for member in members.iter().filter(|member| !member.fallback_addresses.is_empty()) {
+        let id = MemberId(member.id);
+        let addresses =
+            Vec::from_iter(std::iter::once(&member.address).chain(&member.fallback_addresses).cloned());
+        checks.spawn(async move { Some((id, first_reachable(addresses).await?)) });
+    }
+    for (id, address) in checks.join_all().await.into_iter().flatten() {
+        if let Some(known) = peers.get_mut(&id) {
+            *known = address;
+        }
+    }
+}
+
+/// A join token, which has the form `HOST:PORT/SECRET`. A member with several addresses separates them with commas.
 struct TokenParts<'a> {
-    address: &'a str,
+    addresses: Vec<&'a str>,
     secret: &'a str,
 }
 
 fn parse_token(token: &str) -> Option<TokenParts<'_>> {
-    let (address, secret) = token.trim().split_once('/')?;
-    let (_, port) = address.rsplit_once(':')?;
-    if port.parse::<u16>().is_err() || secret.is_empty() {
+    let (addresses, secret) = token.trim().split_once('/')?;
+    let addresses = Vec::from_iter(addresses.split(','));
+    let has_port =
+        |address: &&str| address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if !addresses.iter().all(has_port) || addresses.len() > CLUSTER_ADDRESSES_MAX || secret.is_empty() {
         return None;
     }
-    Some(TokenParts { address, secret })
+    Some(TokenParts { addresses, secret })
 }
 
 /// Parses the membership from a join response.

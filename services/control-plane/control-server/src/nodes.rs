@@ -55,6 +55,13 @@ fn nodes(member: &LocalMember) -> Vec<Node> {
         uid: id.to_string(),
         display_name: node.name.clone(),
         addresses: node.addresses.clone(),
+        cluster_addresses: state
+            .members
+            .get(&node.member)
+            .into_iter()
+            .flat_map(state::ControlMember::addresses)
+            .cloned()
+            .collect(),
         topology: node.topology.clone().into_iter().collect(),
         cordoned: node.scheduling != SchedulingState::Ready,
         maintenance_reason: node.maintenance.clone().unwrap_or_default(),

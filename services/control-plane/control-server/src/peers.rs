@@ -4,6 +4,7 @@
 //! Each stream names its sender's address. That address is the fallback if the registered one is unknown or fails: a
 //! member that missed an address change can learn of it only by answering the leader.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -11,19 +12,21 @@ use std::time::{Duration, Instant};
 
 use ashlar_control::ids::MemberId;
 use ashlar_control::raft::{AddressBook, Envelope, Outgoing, Priority};
+use ashlar_control::routes::Routes;
 use ashlar_proto::control::v1::DeliverRequest;
 use ashlar_proto::control::v1::member_service_client::MemberServiceClient;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::root_cause;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::dialer::Dialer;
+use crate::route_table::RouteTable;
 use crate::wire;
 
 /// Queue capacity, which matches Raft's limit of 64 in-flight messages of about 1 MiB each.
@@ -64,6 +67,7 @@ type Hints = Arc<Mutex<AddressBook>>;
 pub(crate) struct Peers {
     runtime: Handle,
     dialer: Dialer,
+    routes: Arc<RouteTable>,
     notify: EventCallback,
     addresses: BTreeMap<MemberId, String>,
     queues: BTreeMap<(MemberId, Priority), Queue>,
@@ -76,6 +80,10 @@ pub(crate) struct Peers {
 
 struct Queue {
     messages: mpsc::Sender<Envelope>,
+    /// The peer's first address.
+    address: String,
+    /// The address that was selected in its place when the queue was created.
+    selected: String,
     task: JoinHandle<()>,
 }
 
@@ -89,11 +97,13 @@ impl Peers {
     pub(crate) fn new(
         runtime: Handle,
         dialer: Dialer,
+        routes: Arc<RouteTable>,
         notify: impl Fn(PeerEvent) + Send + Sync + 'static,
     ) -> Self {
         Self {
             runtime,
             dialer,
+            routes,
             notify: Arc::new(notify),
             addresses: BTreeMap::new(),
             queues: BTreeMap::new(),
@@ -135,6 +145,20 @@ impl Peers {
         self.queues.retain(|(member, _), _| old.get(member) == self.addresses.get(member));
     }
 
+    /// Drops the queues whose address is no longer selected.
+    fn reroute(&mut self) {
+        let outdated =
+            self.queues.extract_if(.., |_, queue| self.routes.select(&queue.address) != queue.selected);
+        let members = BTreeSet::from_iter(outdated.map(|((member, _), _)| member));
+        for to in members {
+            (self.notify)(PeerEvent::Unreachable(to));
+            // Half of the peer's failure timeout has passed, so contact cannot wait for the next heartbeat.
+            if let Some((_, keepalive)) = self.progress.clone() {
+                self.send(Outgoing { priority: Priority::Urgent, envelope: Envelope { to, ..keepalive } });
+            }
+        }
+    }
+
     /// Queues a message. Returns false if it was dropped.
     pub(crate) fn send(&mut self, outgoing: Outgoing) -> bool {
         let Outgoing { priority, envelope } = outgoing;
@@ -145,18 +169,18 @@ impl Peers {
                 let hint = || self.hints.lock().hint(member);
                 let Some(address) = self.addresses.get(&member).cloned().or_else(hint) else { return false };
                 let (messages, receiver) = mpsc::channel(QUEUE_MAX);
-                let from = self.local_address.clone();
-                let hints = Arc::clone(&self.hints);
-                let sender = send_loop(
-                    self.dialer.clone(),
-                    from,
+                let selected = self.routes.select(&address);
+                let sender = Sender {
+                    dialer: self.dialer.clone(),
+                    local_address: self.local_address.clone(),
                     member,
-                    address,
-                    hints,
-                    receiver,
-                    Arc::clone(&self.notify),
-                );
-                entry.insert(Queue { messages, task: self.runtime.spawn(sender) })
+                    selected: selected.clone(),
+                    hints: Arc::clone(&self.hints),
+                    routes: Arc::clone(&self.routes),
+                    notify: Arc::clone(&self.notify),
+                };
+                let task = self.runtime.spawn(send_loop(sender, receiver));
+                entry.insert(Queue { messages, address, selected, task })
             }
         };
         queue.messages.try_send(envelope).is_ok()
@@ -185,17 +209,30 @@ pub(crate) async fn keep_alive(peers: Weak<Mutex<Peers>>) {
     }
 }
 
-/// Drains one queue, connecting and reconnecting on demand.
-async fn send_loop(
+/// Moves the queues to another address as soon as it is selected (CONTROL C52).
+pub(crate) async fn follow_routes(peers: Weak<Mutex<Peers>>, mut changes: watch::Receiver<Routes>) {
+    while changes.changed().await.is_ok() {
+        let Some(peers) = peers.upgrade() else { return };
+        peers.lock().reroute();
+    }
+}
+
+/// What the task of one queue needs.
+struct Sender {
     dialer: Dialer,
     local_address: Option<String>,
     member: MemberId,
-    registered: String,
+    /// The registered address that is in use.
+    selected: String,
     hints: Hints,
-    mut receiver: mpsc::Receiver<Envelope>,
+    routes: Arc<RouteTable>,
     notify: EventCallback,
-) {
-    let mut address = registered.clone();
+}
+
+/// Drains one queue, connecting and reconnecting on demand.
+async fn send_loop(sender: Sender, mut receiver: mpsc::Receiver<Envelope>) {
+    let Sender { dialer, local_address, member, selected, hints, routes, notify } = sender;
+    let mut address = selected.clone();
     let mut last_warning: Option<Instant> = None;
     while let Some(first) = receiver.recv().await {
         let mut is_unjoined = false;
@@ -224,8 +261,8 @@ async fn send_loop(
         while receiver.try_recv().is_ok() {}
         // Alternate between the registered address and the one that the peer has named.
         address = match hints.lock().hint(member) {
-            Some(hint) if address == registered => hint,
-            _ => registered.clone(),
+            Some(hint) if address == selected => routes.select(&hint),
+            _ => selected.clone(),
         };
     }
 }

@@ -1,6 +1,8 @@
 //! A node's handle on the control plane, and the state of its member.
 
 use std::fmt;
+use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,7 @@ use crate::dialer::Dialer;
 use crate::pki::Pki;
 use crate::raft_counters::RaftCounters;
 use crate::raft_driver::RaftHandle;
+use crate::route_table::RouteTable;
 use crate::storage::OpenStorage;
 
 /// Configuration of a node's control plane member.
@@ -23,6 +26,8 @@ pub struct Settings {
     pub directory: PathBuf,
     /// The advertised peer address, as `HOST:PORT`.
     pub address: String,
+    /// The addresses that peers use while that one fails, in order of preference, as far as they are known at startup.
+    pub fallback_addresses: Vec<String>,
     /// Addresses or DNS names, as `HOST:PORT`, at which to look for members that have moved.
     pub seeds: Vec<String>,
     pub name: String,
@@ -73,6 +78,8 @@ pub struct ControlPlane {
     pub(crate) pki: Arc<Pki>,
     pub(crate) dialer: Dialer,
     pub(crate) channels: ChannelCache,
+    pub(crate) routes: Arc<RouteTable>,
+    fallback_addresses: Mutex<Vec<String>>,
     /// Serializes bootstrap, join, restore and leave.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
 }
@@ -89,6 +96,8 @@ impl ControlPlane {
         let pki = Arc::new(Pki::new(&settings.directory));
         let dialer = Dialer::Member(Arc::clone(&pki));
         Self {
+            routes: Arc::new(RouteTable::new()),
+            fallback_addresses: Mutex::new(settings.fallback_addresses.clone()),
             settings,
             counters: Arc::default(),
             process: Uuid::new_v4(),
@@ -179,6 +188,26 @@ impl ControlPlane {
     /// Returns this node's advertised peer address.
     pub fn address(&self) -> &str {
         &self.settings.address
+    }
+
+    /// Returns the addresses that peers use while [`Self::address`] fails.
+    pub fn fallback_addresses(&self) -> Vec<String> {
+        self.fallback_addresses.lock().clone()
+    }
+
+    /// Replaces the fallback addresses. A running member registers them within about a second.
+    pub fn set_fallback_addresses(&self, addresses: Vec<String>) {
+        *self.fallback_addresses.lock() = addresses;
+    }
+
+    /// Returns the addresses at which other members are reached.
+    pub fn routes(&self) -> &Arc<RouteTable> {
+        &self.routes
+    }
+
+    /// Returns whether `condition` holds for the socket of any TLS connection that this node has opened to `address`.
+    pub fn any_connection_to(&self, address: SocketAddr, condition: impl Fn(BorrowedFd<'_>) -> bool) -> bool {
+        self.pki.any_connection_to(address, condition)
     }
 }
 

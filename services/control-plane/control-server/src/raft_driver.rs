@@ -25,6 +25,7 @@ use crate::dialer::Dialer;
 use crate::peers::{self, PeerEvent, Peers};
 use crate::raft_counters::RaftCounters;
 use crate::rollback_guard::RollbackGuard;
+use crate::route_table::RouteTable;
 use crate::storage::DynStorage;
 
 /// Capacity of the driver's request queue.
@@ -169,6 +170,7 @@ pub(crate) struct DriverSetup<'a> {
     /// The address at which this member is now, which may differ from the registered one.
     pub(crate) address: &'a str,
     pub(crate) dialer: Dialer,
+    pub(crate) routes: Arc<RouteTable>,
     /// Peer addresses at join time, used until the state arrives.
     pub(crate) seed_peers: BTreeMap<MemberId, String>,
     pub(crate) rollback_guard: RollbackGuard,
@@ -182,8 +184,16 @@ impl RaftHandle {
         setup: DriverSetup<'_>,
         on_exit: impl FnOnce(ExitReason) + Send + 'static,
     ) -> std::io::Result<Self> {
-        let DriverSetup { member, reconcilers, address, dialer, seed_peers, rollback_guard, counters } =
-            setup;
+        let DriverSetup {
+            member,
+            reconcilers,
+            address,
+            dialer,
+            routes,
+            seed_peers,
+            rollback_guard,
+            counters,
+        } = setup;
         let runtime = tokio::runtime::Handle::current();
         let (requests, receiver) = mpsc::sync_channel(QUEUE_MAX);
         let (raft_status, status_receiver) = watch::channel(member.status());
@@ -191,12 +201,13 @@ impl RaftHandle {
         let is_stopping = Arc::new(AtomicBool::new(false));
         let sender = requests.clone();
         // Events wait for the next tick. Dropping one on a full queue is safe: the condition will be detected again.
-        let peers = Peers::new(runtime.clone(), dialer, move |event| {
+        let peers = Peers::new(runtime.clone(), dialer, Arc::clone(&routes), move |event| {
             let _ = sender.try_send(DriverRequest::Peer(event));
         });
         let address_book = peers.address_book();
         let peers = Arc::new(Mutex::new(peers));
         runtime.spawn(peers::keep_alive(Arc::downgrade(&peers)));
+        runtime.spawn(peers::follow_routes(Arc::downgrade(&peers), routes.subscribe()));
         let registered = member.state().members.get(&member.identity().id);
         let driver = RaftDriver {
             is_muted: registered.is_some_and(|registered| registered.address != address),

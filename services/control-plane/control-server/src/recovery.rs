@@ -131,7 +131,7 @@ pub async fn check_cluster_down(directory: &Path, salvage: &SalvagedState) -> Re
 /// Checks that no member in `state` has a leader, without any key of their cluster.
 async fn check_no_leader(state: &State) -> Result<(), ControlPlaneError> {
     let dialer = Dialer::Anonymous(Arc::new(anonymous_config(state).map_err(PkiError::from)?));
-    let all = state.members.values().map(|member| member.address.clone()).collect();
+    let all = state.members.values().flat_map(|member| member.addresses().cloned()).collect();
     match split_brain::find_member_with_leader(&dialer, all).await {
         Some(address) => Err(ControlPlaneError::StillRunning(address)),
         None => Ok(()),
@@ -172,8 +172,9 @@ impl ControlPlane {
         let state = &backup.state;
         if state.ca().is_none() {
             // A roster from the devices has no CA with which to authenticate the members.
-            let addresses = state.members.values().map(|member| member.address.clone());
-            for address in addresses.collect::<Vec<_>>() {
+            let addresses =
+                Vec::from_iter(state.members.values().flat_map(ControlMember::addresses).cloned());
+            for address in addresses {
                 if address != self.settings.address && presents_certificate(&address).await {
                     return Err(ControlPlaneError::StillRunning(address));
                 }

@@ -31,7 +31,7 @@ pub async fn first_reachable(addresses: Vec<String>) -> Option<String> {
 /// Returns the addresses of all other members.
 pub(crate) fn peer_addresses(local: Identity, state: &State) -> Vec<String> {
     let others = state.members.iter().filter(|(id, _)| **id != local.id);
-    others.map(|(_, member)| member.address.clone()).collect()
+    others.flat_map(|(_, member)| member.addresses().cloned()).collect()
 }
 
 /// Returns the address of a member that has a leader or no longer recognizes this member. Either shows that the cluster

@@ -91,7 +91,10 @@ pub fn register(
 
 /// Returns `file` with the cluster's current CA certificates and member addresses.
 pub fn refreshed(file: CredentialFile, cluster: &Cluster) -> CredentialFile {
-    let addresses = cluster.members.iter().map(|member| member.address.clone()).collect();
+    let members = cluster.members.iter();
+    let addresses =
+        members.flat_map(|member| std::iter::once(&member.address).chain(&member.fallback_addresses));
+    let addresses = addresses.cloned().collect();
     CredentialFile { addresses, ca_certificate: cluster.ca_certificate.clone(), ..file }
 }
 

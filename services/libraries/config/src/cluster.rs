@@ -1,10 +1,11 @@
 //! Validates the `[cluster]` table.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use ashlar_io::LinkSecurity;
+use ashlar_proto::CLUSTER_ADDRESSES_MAX;
 use ashlar_proto::names::{Name, check_topology};
 use toml::{Spanned, Value};
 
@@ -37,10 +38,10 @@ const REPLICA_WAIT_S_MAX: i64 = 7 * 24 * 3600;
 /// `[cluster]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Listen address for cluster traffic. Port 0 selects an ephemeral port.
-    pub listen: SocketAddr,
-    /// The `HOST:PORT` that other nodes connect to, if different from `listen`.
-    pub advertise: Option<String>,
+    /// Listen addresses for cluster traffic, in order of preference. Never empty. Port 0 selects an ephemeral port.
+    pub listen: Vec<SocketAddr>,
+    /// Each `HOST:PORT` that other nodes connect to, in order of preference. Empty if that is `listen`.
+    pub advertise: Vec<String>,
     /// Addresses or DNS names, as `HOST:PORT`, at which to look for nodes that have moved.
     pub seeds: Vec<String>,
     /// The latency below which the node, its devices and its links never count as slow.
@@ -59,28 +60,29 @@ pub struct ClusterSettings {
     pub topology: BTreeMap<String, String>,
 }
 
+impl ClusterSettings {
+    /// Returns the addresses for other nodes in order of preference, given the sockets that `listen` has resulted in.
+    pub fn advertised(&self, bound: &[SocketAddr]) -> Vec<String> {
+        if !self.advertise.is_empty() {
+            return self.advertise.clone();
+        }
+        // Beside other addresses, a loopback address is meant for local clients.
+        let is_local_cluster = bound.iter().all(|address| address.ip().is_loopback());
+        let reachable = bound.iter().filter(|address| is_local_cluster || !address.ip().is_loopback());
+        reachable.map(SocketAddr::to_string).collect()
+    }
+}
+
 pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> ClusterSettings {
     let table = &document.cluster;
-    let default_listen = SocketAddr::new(DEFAULT_IP, CLUSTER_PORT);
-    let (span, listen) = match &table.listen {
-        Some(text) => (text.span(), address(text.get_ref(), Some(CLUSTER_PORT))),
-        None => (0..0, Ok(default_listen)),
-    };
-    let listen = validator.accept(span.clone(), listen);
+    let listen = listen_addresses(validator, document);
     let data = table
         .insecure
         .as_ref()
         .and_then(|value| insecure(validator, value))
         .unwrap_or(LinkSecurity::Encrypted);
-    if let Some(listen) = listen {
-        portals::reject_conflict(validator, span.clone(), listen, &document.portal, "cluster traffic");
-    }
-    let advertise = table.advertise.as_ref().and_then(|text| peer_address(validator, text));
-    let is_wildcard = listen.is_some_and(|listen| listen.ip().is_unspecified());
-    if is_wildcard && table.advertise.is_none() {
-        validator
-            .reject(span, "other nodes cannot connect to a wildcard address; set advertise = \"HOST:PORT\"");
-    }
+    let advertise = table.advertise.as_ref().map(|value| strings(validator, value)).unwrap_or_default();
+    let advertise = advertise.iter().filter_map(|text| peer_address(validator, text)).collect();
     let name =
         table.name.as_ref().and_then(|name| validator.accept(name.span(), Name::parse(name.get_ref())));
     let topology = topology(validator, &table.topology);
@@ -98,7 +100,7 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
         None => Some(REPLICA_WAIT),
     };
     ClusterSettings {
-        listen: listen.unwrap_or(default_listen),
+        listen,
         advertise,
         seeds,
         slow_threshold,
@@ -109,6 +111,43 @@ pub(super) fn settings(validator: &mut Validator<'_>, document: &Document) -> Cl
         name,
         topology,
     }
+}
+
+fn listen_addresses(validator: &mut Validator<'_>, document: &Document) -> Vec<SocketAddr> {
+    let table = &document.cluster;
+    let texts = match &table.listen {
+        Some(value) => strings(validator, value),
+        None => vec![Spanned::new(0..0, DEFAULT_IP.to_string())],
+    };
+    let mut addresses = Vec::new();
+    for text in texts {
+        let Some(listen) = validator.accept(text.span(), address(text.get_ref(), Some(CLUSTER_PORT))) else {
+            continue;
+        };
+        portals::reject_conflict(validator, text.span(), listen, &document.portal, "cluster traffic");
+        if listen.ip().is_unspecified() && table.advertise.is_none() {
+            let message = "other nodes cannot connect to a wildcard address; set advertise = \"HOST:PORT\"";
+            validator.reject(text.span(), message);
+        }
+        addresses.push(listen);
+    }
+    addresses
+}
+
+/// Returns the items of a setting that is one address or a list of different ones.
+fn strings(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Vec<Spanned<String>> {
+    let items = match value.get_ref() {
+        Value::Array(items) => items.as_slice(),
+        item => std::slice::from_ref(item),
+    };
+    let texts = Vec::from_iter(items.iter().filter_map(Value::as_str));
+    let distinct = BTreeSet::from_iter(&texts).len();
+    if distinct != items.len() || !(1..=CLUSTER_ADDRESSES_MAX).contains(&distinct) {
+        let expected = format!("a string, or a list of 1 to {CLUSTER_ADDRESSES_MAX} different strings");
+        validator.reject(value.span(), format!("invalid value {}: expected {expected}", value.get_ref()));
+        return Vec::new();
+    }
+    texts.into_iter().map(|text| Spanned::new(value.span(), text.to_owned())).collect()
 }
 
 fn replica_wait(validator: &mut Validator<'_>, value: &Spanned<Value>) -> Option<Duration> {

@@ -163,8 +163,8 @@ pub(super) struct SnapshotsTable {
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(super) struct ClusterTable {
-    pub(super) listen: Option<Spanned<String>>,
-    pub(super) advertise: Option<Spanned<String>>,
+    pub(super) listen: Option<Spanned<toml::Value>>,
+    pub(super) advertise: Option<Spanned<toml::Value>>,
     pub(super) name: Option<Spanned<String>>,
     #[serde(default)]
     pub(super) seeds: Vec<Spanned<String>>,

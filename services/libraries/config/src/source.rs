@@ -145,7 +145,7 @@ mod tests {
         let config = load("").expect("load defaults");
         let portals: Vec<_> = config.portals.iter().map(|portal| portal.listen.to_string()).collect();
         assert_eq!(portals, ["127.0.0.1:4420"]);
-        assert_eq!(config.cluster.listen.to_string(), "127.0.0.1:4421");
+        assert_eq!(config.cluster.listen[0].to_string(), "127.0.0.1:4421");
         assert!(config.pools.is_empty());
     }
 
@@ -156,7 +156,7 @@ mod tests {
         assert!(config.state_directory.is_absolute() && config.state_directory.ends_with("a\"b"));
         assert_eq!(config.portals[0].listen.to_string(), "192.0.2.1:4420");
         let cluster = config.cluster;
-        assert_eq!(cluster.listen.port(), 7);
+        assert_eq!(cluster.listen[0].port(), 7);
         assert_eq!(cluster.name.expect("name is set").as_str(), "n1");
     }
 

@@ -49,7 +49,7 @@ fn everything_has_a_default() {
     assert_eq!(config.cores.buffers, ashlar_reactor::BufferCounts::default());
     assert_eq!(config.log, LogSettings { level: LogLevel::Info, format: LogFormat::Text });
     assert_eq!(config.metrics, "127.0.0.1:9420".parse().ok());
-    assert_eq!(config.cluster.listen.to_string(), "127.0.0.1:4421");
+    assert_eq!(config.cluster.listen[0].to_string(), "127.0.0.1:4421");
 }
 
 #[test]
@@ -169,11 +169,15 @@ fn type_error_reports_key_and_expected_type() {
 fn validates_cluster_table() {
     let cluster = |keys: &str| config(&format!("{PORTAL}[cluster]\n{keys}")).cluster;
     let settings = cluster("listen = \"127.0.0.1\"\nname = \"a\"\ntopology = { zone = \"z\" }\n");
-    assert_eq!(settings.listen, "127.0.0.1:4421".parse().expect("parse address"));
+    assert_eq!(settings.advertised(&settings.listen), ["127.0.0.1:4421"]);
     assert_eq!(settings.data, LinkSecurity::Encrypted, "loopback is no exception");
     assert_eq!(settings.topology, [("zone".to_owned(), "z".to_owned())].into());
     let open = cluster("listen = \"0.0.0.0\"\nadvertise = \"n1.example:4421\"\n");
-    assert_eq!(open.advertise.as_deref(), Some("n1.example:4421"));
+    assert_eq!(open.advertised(&open.listen), ["n1.example:4421"]);
+    let several = cluster("listen = [\"127.0.0.1\", \"192.0.2.9\", \"[2001:db8::1]:7\"]\n");
+    assert_eq!(several.advertised(&several.listen), ["192.0.2.9:4421", "[2001:db8::1]:7"]);
+    let named = cluster("listen = \"::\"\nadvertise = [\"b:1\", \"a:1\"]\n");
+    assert_eq!(named.advertised(&named.listen), ["b:1", "a:1"]);
     assert_eq!(open.data, LinkSecurity::Encrypted);
     let closed = cluster("listen = \"192.0.2.1\"\ninsecure = \"data\"\n");
     assert_eq!(closed.data, LinkSecurity::Plaintext);
@@ -196,6 +200,10 @@ fn validates_cluster_table() {
         ("listen = \"127.0.0.1\"\ninsecure = \"a bit\"", "expected false, or"),
         ("listen = \"127.0.0.1\"\ninsecure = true", "expected false, or"),
         ("listen = \"0.0.0.0\"", "set advertise"),
+        ("listen = []", "list of 1 to 4 different strings"),
+        ("listen = [\"192.0.2.1\", 7]", "list of 1 to 4 different strings"),
+        ("advertise = [\"a:1\", \"a:1\"]", "list of 1 to 4 different strings"),
+        ("listen = [\"192.0.2.1\", \"192.0.2\"]", "is not a valid address"),
         ("listen = \"127.0.0.1:4420\"", "choose another port for cluster traffic"),
         ("listen = \"127.0.0.1\"\nadvertise = \"nowhere\"", "expected HOST:PORT"),
         ("listen = \"127.0.0.1\"\nname = \"A b\"", "is not a valid name"),

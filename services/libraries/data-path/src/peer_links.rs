@@ -40,19 +40,44 @@ impl PeerConnector {
         self.plane.get_or_init(|| Arc::downgrade(plane));
     }
 
+    fn plane(&self) -> io::Result<Arc<ControlPlane>> {
+        Ok(self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?)
+    }
+
+    /// Runs `task` on the control runtime, for as long as the caller waits for it.
+    async fn run<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> io::Result<T> {
+        let (mut sender, receiver) = oneshot::channel();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                output = task => drop(sender.send(output)),
+                () = sender.closed() => {}
+            }
+        });
+        receiver.await.map_err(io::Error::other)
+    }
+
+    /// See [`ashlar_control_server::route_table::RouteTable::next_route`], whose lock a data core must not take.
+    async fn next_route(&self, address: SocketAddr, known: Vec<String>) -> io::Result<Vec<String>> {
+        let routes = Arc::clone(self.plane()?.routes());
+        self.run(async move { routes.next_route(address, &known).await }).await
+    }
+
+    async fn resolve(&self, address: &str) -> io::Result<SocketAddr> {
+        if let Ok(address) = address.parse() {
+            return Ok(address);
+        }
+        let mut resolved = self.run(tokio::net::lookup_host(address.to_owned())).await??;
+        Ok(resolved.next().ok_or(ErrorKind::NotFound)?)
+    }
+
     async fn connect_encrypted(
         &self,
         address: SocketAddr,
         key: ConnectionKey,
     ) -> io::Result<(TcpLink, PeerGuard)> {
-        let plane = self.plane.get().and_then(Weak::upgrade).ok_or(ErrorKind::NotConnected)?;
-        let (sender, receiver) = oneshot::channel();
-        // If the core has stopped, the connection is dropped.
-        self.runtime.spawn(async move {
-            let result = data_links::connect(&plane, address, key.0).await;
-            let _ = sender.send(result);
-        });
-        let (stream, session, guard) = receiver.await.map_err(io::Error::other)??;
+        let plane = self.plane()?;
+        let connect = async move { data_links::connect(&plane, address, key.0).await };
+        let (stream, session, guard) = self.run(connect).await??;
         Ok((accept_link(stream.into(), Some(session))?, guard))
     }
 }
@@ -76,7 +101,12 @@ async fn connect_plaintext(address: SocketAddr, key: ConnectionKey) -> io::Resul
 /// Dials another node. The connection is encrypted unless both nodes allow plaintext.
 #[derive(Debug)]
 pub struct CoreDialer {
+    /// The node's first address, which identifies it.
     address: SocketAddr,
+    /// The addresses to try, in order (CONTROL C52). Empty until they are known.
+    route: RefCell<Vec<String>>,
+    /// The address of the latest attempt.
+    dialed: RefCell<Option<String>>,
     key: ConnectionKey,
     connector: PeerConnector,
     /// Whether the last attempt used encryption.
@@ -88,13 +118,50 @@ pub struct CoreDialer {
 impl CoreDialer {
     pub(crate) fn new(address: SocketAddr, key: ConnectionKey, connector: PeerConnector) -> Self {
         let mode_accepted = RefCell::new(Rc::new(Cell::new(true)));
-        Self { address, key, connector, was_encrypted: Cell::new(false), mode_accepted }
+        Self {
+            address,
+            route: RefCell::default(),
+            dialed: RefCell::default(),
+            key,
+            connector,
+            was_encrypted: Cell::new(false),
+            mode_accepted,
+        }
     }
 
-    async fn dial_encrypted(&self) -> io::Result<TcpLink> {
-        let (link, guard) = self.connector.connect_encrypted(self.address, self.key).await?;
+    async fn route(&self) -> io::Result<Vec<String>> {
+        if self.route.borrow().is_empty() {
+            let first = self.connector.next_route(self.address, Vec::new()).await?;
+            // `rerouted` may have stored a newer one meanwhile.
+            if self.route.borrow().is_empty() {
+                self.route.replace(first);
+            }
+        }
+        Ok(self.route.borrow().clone())
+    }
+
+    async fn dial_address(&self, address: &str, should_encrypt: bool) -> io::Result<TcpLink> {
+        self.dialed.replace(Some(address.to_owned()));
+        let address = self.connector.resolve(address).await?;
+        if !should_encrypt {
+            return connect_plaintext(address, self.key).await;
+        }
+        let (link, guard) = self.connector.connect_encrypted(address, self.key).await?;
         // Lets the PKI close the connection.
         Ok(link.with_guard(guard))
+    }
+
+    /// Tries each address that works. A refusal starts an eviction, so that of one network's firewall must not count.
+    async fn dial_route(&self, should_encrypt: bool) -> Result<TcpLink, LinkError> {
+        let route = self.route().await.map_err(|error| LinkError::from_connect(self.address, &error))?;
+        let mut first_error = None;
+        for address in route {
+            match self.dial_address(&address, should_encrypt).await {
+                Ok(link) => return Ok(link),
+                Err(error) => first_error.get_or_insert(LinkError::from_connect(address, &error)),
+            };
+        }
+        Err(first_error.expect("a route has an address"))
     }
 
     /// Returns whether the next attempt should use encryption.
@@ -111,15 +178,26 @@ impl Dial for CoreDialer {
     async fn dial(&self) -> Result<TcpLink, LinkError> {
         let should_encrypt = self.should_encrypt();
         self.was_encrypted.set(should_encrypt);
-        let result = if should_encrypt {
-            self.dial_encrypted().await
-        } else {
-            connect_plaintext(self.address, self.key).await
-        };
+        let result = self.dial_route(should_encrypt).await;
         *self.mode_accepted.borrow_mut() = match &result {
             Ok(link) => link.has_received(),
             Err(_) => Rc::new(Cell::new(true)),
         };
-        result.map_err(|error| LinkError::from_connect(self.address, &error))
+        result
+    }
+
+    async fn rerouted(&self) {
+        loop {
+            let known = self.route.borrow().clone();
+            let Ok(route) = self.connector.next_route(self.address, known).await else {
+                // The node is stopping.
+                return std::future::pending().await;
+            };
+            let has_moved = self.dialed.borrow().as_ref().is_some_and(|dialed| Some(dialed) != route.first());
+            self.route.replace(route);
+            if has_moved {
+                return;
+            }
+        }
     }
 }

@@ -228,7 +228,7 @@ async fn run(
 fn report_ready(addresses: &Addresses, config: &Config) {
     let portals = addresses.portals.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     let metrics = addresses.metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
-    let cluster = addresses.cluster.to_string();
+    let cluster = addresses.cluster.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     let cores = config.cores.cpus.len();
     let version = env!("CARGO_PKG_VERSION");
     tracing::info!(portals, metrics, cluster, cores, version, "ready");

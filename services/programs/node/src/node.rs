@@ -76,8 +76,8 @@ pub struct Addresses {
     pub portals: Vec<SocketAddr>,
     /// The metrics endpoint, if enabled.
     pub metrics: Option<SocketAddr>,
-    /// The endpoint for other nodes and remote API clients.
-    pub cluster: SocketAddr,
+    /// The endpoints for other nodes and remote API clients, in configuration order.
+    pub cluster: Vec<SocketAddr>,
 }
 
 impl Node {
@@ -117,7 +117,7 @@ impl Node {
         let metrics = match config.metrics {
             None => None,
             Some(address) => {
-                let listening = server::listen(address).await;
+                let listening = server::listen(address);
                 let (listener, bound) = listening.map_err(|source| NodeError::Metrics { address, source })?;
                 tokio::spawn(server::serve(listener, Arc::clone(&observer)));
                 Some(bound)
@@ -133,7 +133,7 @@ impl Node {
         observer.set_phase(Phase::Serving);
         let watched = Arc::clone(&observer);
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
-        let addresses = Addresses { portals, metrics, cluster: cluster.listen_address };
+        let addresses = Addresses { portals, metrics, cluster: cluster.listen_addresses.clone() };
         let node =
             Self { source: source.clone(), cores, target, cluster, config: config.clone(), observer, level };
         Ok((node, addresses))
@@ -223,7 +223,8 @@ fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
         return None;
     }
     let portal_ip = settings.advertise.unwrap_or(settings.listen).ip();
-    [portal_ip, config.cluster.listen.ip()].into_iter().find(|ip| !ip.is_unspecified())
+    let cluster_ip = config.cluster.listen.first().map(SocketAddr::ip);
+    std::iter::once(portal_ip).chain(cluster_ip).find(|ip| !ip.is_unspecified())
 }
 
 /// Assigns a PORTID to each portal. Advertised portals count up from 1, which matches how other nodes number them. The

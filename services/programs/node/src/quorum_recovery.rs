@@ -62,7 +62,8 @@ pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
             .map_err(ControlPlaneError::from)?
             .block_on(recovery::check_cluster_down(&directory, &salvage))?;
     }
-    let address = cluster.advertise.clone().unwrap_or_else(|| cluster.listen.to_string());
+    // The member registers its other addresses when it starts.
+    let address = cluster.advertised(&cluster.listen).remove(0);
     let backup = recovery::recover(&directory, open_disk, &address)?;
     Ok(format!(
         "Control plane recovered. Start ashlard on this node, then run `ashlar cluster status` to list \

@@ -29,10 +29,13 @@ impl std::fmt::Debug for Listener {
 }
 
 impl Listener {
-    /// Listens on `address`; port 0 takes a free one, see [`Listener::local_address`].
+    /// Listens on `address`; port 0 takes a free one, see [`Listener::local_address`]. If no interface has
+    /// the address yet, connections arrive once one does.
     pub fn bind(address: &SocketAddr) -> io::Result<Self> {
         let socket = sys::tcp_socket(address)?;
         socket.set_reuse_address(true)?;
+        // Linux applies this option to IPv6 too.
+        socket.set_freebind_v4(true)?;
         if address.is_ipv6() {
             socket.set_only_v6(true)?;
         }

@@ -11,5 +11,5 @@ pub use gather::Gather;
 pub use listener::Listener;
 pub use provided::ReceivedBuf;
 pub use stream::{Stream, StreamOptions};
-pub use tcp_status::{TcpStatus, TcpWatch};
+pub use tcp_status::{TcpStatus, TcpWatch, time_since_last_ack};
 pub use tls::{DetachedStream, MaybeTlsStream};

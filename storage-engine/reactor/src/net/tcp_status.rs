@@ -11,6 +11,7 @@ const TCPI_STATE: usize = 0;
 const TCPI_RETRANSMITS: usize = 2;
 const TCPI_UNACKED: usize = 24;
 const TCPI_LAST_DATA_RECV: usize = 52;
+const TCPI_LAST_ACK_RECV: usize = 56;
 const TCPI_BYTES_ACKED: usize = 120;
 const TCPI_BYTES_RECEIVED: usize = 128;
 const TCPI_NOTSENT_BYTES: usize = 144;
@@ -61,8 +62,21 @@ fn field<const N: usize>(info: &[u8; TCP_INFO_BYTES], offset: usize) -> [u8; N] 
     std::array::from_fn(|index| info[offset + index])
 }
 
+/// Returns the time since the peer last sent an acknowledgment, even a duplicate one. The resolution is at most 10 ms.
+///
+/// # Errors
+/// Fails if `fd` is not a TCP socket.
+pub fn time_since_last_ack(fd: BorrowedFd<'_>) -> io::Result<Duration> {
+    let info = sys::socket_option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
+    Ok(Duration::from_millis(u32::from_ne_bytes(field(&info, TCPI_LAST_ACK_RECV)).into()))
+}
+
 impl TcpStatus {
-    pub(super) fn read(fd: BorrowedFd<'_>) -> io::Result<Self> {
+    /// Samples a socket that need not belong to a core.
+    ///
+    /// # Errors
+    /// Fails if `fd` is not a TCP socket.
+    pub fn read(fd: BorrowedFd<'_>) -> io::Result<Self> {
         let info = sys::socket_option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
         let word = |offset| u32::from_ne_bytes(field(&info, offset));
         // The first entry is SK_MEMINFO_RMEM_ALLOC.

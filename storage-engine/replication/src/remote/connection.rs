@@ -11,7 +11,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{CoreId, Instant, Link, LinkMode, World};
+use ashlar_io::{Bug, CoreId, Instant, Link, LinkMode, World};
 use ashlar_store::qos::Direction;
 use futures_util::future::{Either, select};
 

@@ -24,6 +24,7 @@ use crate::backups;
 use crate::database::{MetadataDatabase, StateDisk};
 use crate::fault_classes::FaultClass;
 use crate::platform::{SimNode, SimPlatform};
+use crate::routes::RouteTable;
 use crate::rpc::{now_ms, wait_until};
 
 const TOKEN_TTL_MS: u64 = 10_000;
@@ -50,7 +51,9 @@ impl Cluster {
         let network = self.network.clone();
         let drives = Rc::clone(&machine.drives);
         let journal_positions = Rc::clone(&machine.journal_positions);
+        let routes = Rc::<RouteTable>::default();
         let node = SimNode {
+            routes: Rc::clone(&routes),
             world: world.clone(),
             machine: machine.index,
             network,
@@ -69,6 +72,7 @@ impl Cluster {
                 entropy: self.keys.entropy.clone(),
                 machine: machine.index,
                 raft: Rc::default(),
+                routes,
                 exports: Rc::default(),
                 fences: Rc::default(),
                 associations: Rc::new(RefCell::new(Associations::new(machine.index))),
@@ -119,6 +123,9 @@ impl Cluster {
         self.supply_keys(&process);
         backups::run_jobs(&self, &process, node);
         world.spawn(Rc::clone(&self).discover_peers(Rc::clone(&process)));
+        if self.network.subnets().len() > 1 {
+            world.spawn(Rc::clone(&self).select_routes(Rc::clone(&process)));
+        }
         world.spawn(Rc::clone(&self).announce_address(Rc::clone(&machine), process.environment.clone()));
         self.run_member(&machine, &process, node).await;
     }
@@ -208,7 +215,10 @@ impl Cluster {
         loop {
             let VersionedState { revision, state } = environment.wait_for_change(seen.take()).await;
             let ControlMember { disk, address, fallback_addresses } = machine.as_member(&self.network);
-            match state.members.iter().find(|(_, known)| known.disk == disk && known.address != address) {
+            let is_outdated = |known: &ControlMember| {
+                known.address != address || known.fallback_addresses != fallback_addresses
+            };
+            match state.members.iter().find(|(_, known)| known.disk == disk && is_outdated(known)) {
                 Some((&member, _)) => {
                     environment.world.sleep(ANNOUNCE_DELAY).await;
                     let token = StartToken(disk.0);

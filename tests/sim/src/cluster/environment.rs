@@ -15,7 +15,7 @@ use ashlar_cipher::Entropy;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::raft::{Completion, Identity};
-use ashlar_control::report::{BlackHole, NodeReport, Reports};
+use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
 use ashlar_control::state::Revision;
 use ashlar_control::{Command, Entry};
 use ashlar_io::World;
@@ -30,6 +30,7 @@ use crate::keys::SimEntropy;
 use crate::platform::SimPlatform;
 use crate::raft::RaftDriver;
 use crate::reservations::Fences;
+use crate::routes::RouteTable;
 use crate::rpc::{now_ms, timeout, wait_until};
 
 /// Returns whether every item of a batch took effect.
@@ -45,6 +46,7 @@ pub(crate) struct SimEnvironment {
     pub(super) entropy: SimEntropy,
     pub(crate) machine: usize,
     pub(crate) raft: Rc<RaftDriver>,
+    pub(crate) routes: Rc<RouteTable>,
     /// Stands in for the NVMe-oF target.
     pub(crate) exports: Rc<RefCell<BTreeMap<VolumeId, Export>>>,
     pub(crate) fences: Rc<Fences>,
@@ -205,6 +207,10 @@ impl Environment for SimEnvironment {
 
     fn has_unconfined_transfers(&self) -> bool {
         false
+    }
+
+    fn address_report(&self) -> AddressReport {
+        AddressReport { failed: self.routes.failed_addresses(), ..AddressReport::default() }
     }
 
     fn set_controller_ids(&self, _ids: Range<u16>) {}

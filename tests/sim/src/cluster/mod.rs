@@ -31,7 +31,7 @@ use crate::keys::Keys;
 use crate::oracle::{Histories, Oracle};
 use crate::platform::{Drives, SimPlatform};
 use crate::raft::{SimMember, revision};
-use crate::rpc::{address, new_id, run_in, timeout, wait_until};
+use crate::rpc::{address, address_on, new_id, run_in, timeout, wait_until};
 use crate::settings::ClusterSettings;
 use crate::snapshot_model::SnapshotModel;
 use crate::trace::describe;
@@ -43,6 +43,9 @@ pub(crate) use self::environment::SimEnvironment;
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How long a Raft message waits for its subnet while another one works.
+const RETRANSMISSION_TIME_MAX: Duration = Duration::from_millis(400);
 
 /// Selects commands.
 pub(crate) type CommandFilter = fn(&Command) -> bool;
@@ -87,7 +90,12 @@ impl Machine {
     }
 
     fn as_member(&self, network: &Network) -> ControlMember {
-        ControlMember::new(self.disk.get(), address(network, self.index).to_string())
+        let fallbacks = network.subnets()[1..].iter().map(|subnet| address_on(network, self.index, *subnet));
+        ControlMember {
+            disk: self.disk.get(),
+            address: address(network, self.index).to_string(),
+            fallback_addresses: fallbacks.map(|address| address.to_string()).collect(),
+        }
     }
 }
 
@@ -418,11 +426,10 @@ impl Cluster {
         from == to || (self.network.is_open(from, to) && !is_blocked)
     }
 
-    /// Draws the delay of one control message. It takes the first subnet that works, and waits in its queues.
-    fn delay(&self, from: usize, to: usize) -> Duration {
+    /// Draws the delay of one control message. It waits in the queues of `subnet`.
+    fn delay(&self, subnet: Subnet, from: usize, to: usize) -> Duration {
         let max_us = if self.world.random().is_multiple_of(100) { 100_000 } else { 500 };
         let latency = Duration::from_micros(self.world.random() % max_us);
-        let subnet = self.network.route(from, to).unwrap_or(Subnet::First);
         latency + self.network.queue_delay(subnet, from, to) + self.network.retransmission_delay(from, to)
     }
 
@@ -432,7 +439,7 @@ impl Cluster {
         self.machines.borrow().iter().find(is_member).cloned()
     }
 
-    fn send(&self, from: usize, envelope: Envelope) {
+    pub(crate) fn send(&self, from: usize, envelope: Envelope) {
         let Some(to) = self.machine_of(envelope.to) else { return };
         if !self.is_open(from, to.index) || !self.knows_address(from, envelope.to, to.index) {
             return;
@@ -440,8 +447,21 @@ impl Cluster {
         let Some(process) = to.process() else { return };
         let raft = Rc::clone(&process.environment.raft);
         raft.address_book.borrow_mut().add_hint(envelope.from, address(&self.network, from).to_string());
-        let delay = self.delay(from, to.index);
-        self.simulation.after(delay, move || raft.receive(envelope));
+        let subnet = self.selected_subnet(from, to.index);
+        if self.network.is_open_on(subnet, from, to.index) {
+            self.simulation.after(self.delay(subnet, from, to.index), move || raft.receive(envelope));
+        } else if let Some(sender) = self.machine(from).process() {
+            // TCP delivers the message after a short failure. A longer one makes the sender give up the connection.
+            let network = self.network.clone();
+            let world = sender.world.clone();
+            let to = to.index;
+            sender.world.spawn(async move {
+                let repaired = wait_until(&world, || network.is_open_on(subnet, from, to));
+                if timeout(&world, RETRANSMISSION_TIME_MAX, repaired).await.is_some() {
+                    raft.receive(envelope);
+                }
+            });
+        }
     }
 
     /// Runs `handler` on another machine. A partition delays the request, which may arrive after the caller has given
@@ -455,9 +475,15 @@ impl Cluster {
         let cluster = Rc::clone(self);
         let process = self.machines.borrow().get(to)?.process()?;
         let exchange = async move {
+            // The response takes the caller's connection, and a call is repeated when that moves to another subnet.
+            let subnet = || cluster.selected_subnet(from, to);
             let transmit = async |from, to| {
-                cluster.world.sleep(cluster.delay(from, to)).await;
-                let opened = wait_until(&cluster.world, || cluster.is_open(from, to));
+                cluster.world.sleep(cluster.delay(subnet(), from, to)).await;
+                let is_open = || {
+                    cluster.is_open(from, to)
+                        && (from == to || cluster.network.is_open_on(subnet(), from, to))
+                };
+                let opened = wait_until(&cluster.world, is_open);
                 timeout(&cluster.world, CALL_TIMEOUT, opened).await
             };
             transmit(from, to).await?;

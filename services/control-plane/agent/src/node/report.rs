@@ -154,6 +154,7 @@ impl<E: Environment> Reporter<E> {
             report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();
             report.summary.devices =
                 devices.iter().filter_map(|status| device_report(status, &rebuild_starts)).collect();
+            report.summary.addresses = self.node.env().address_report();
             report.replace_field(
                 black_holes,
                 |volume| &volume.black_holes,

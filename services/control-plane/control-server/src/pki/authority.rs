@@ -35,9 +35,11 @@ pub(super) fn host_of(address: &str) -> String {
     address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']).to_owned()
 }
 
-/// Returns the names that a member's certificate must cover: its address, and its node's name and portal addresses.
+/// Returns the names that a member's certificate must cover: its addresses, and its node's name and portal addresses.
 pub(super) fn member_names(state: &State, member: MemberId) -> Vec<String> {
-    let mut names = Vec::from_iter(state.members.get(&member).map(|member| host_of(&member.address)));
+    let addresses = state.members.get(&member).into_iter().flat_map(|member| member.addresses());
+    let mut names = Vec::from_iter(addresses.map(|address| host_of(address)));
+    names.dedup();
     if let Some((_, node)) = state.node_of_member(member) {
         let hosts = node.addresses.iter().map(|address| host_of(address));
         for name in [node.name.clone()].into_iter().chain(hosts) {

@@ -4,8 +4,8 @@
 //! owner runs, so data cores check nothing.
 
 use std::io;
-use std::net::{Shutdown, TcpStream};
-use std::os::fd::AsFd;
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,12 +28,20 @@ pub(crate) enum Closing {
 struct Tracked {
     peer: Peer,
     socket: TcpStream,
+    /// `None` if the connection had already ended.
+    remote: Option<SocketAddr>,
     closing: Closing,
 }
 
 /// Keeps a connection tracked. It holds the socket open, so drop it with the connection. Dropping takes no lock.
 #[derive(Debug)]
-pub struct PeerGuard(#[expect(dead_code, reason = "held to keep the weak reference alive")] Arc<Tracked>);
+pub struct PeerGuard(Arc<Tracked>);
+
+impl PeerGuard {
+    pub(crate) fn peer(&self) -> &Peer {
+        &self.0.peer
+    }
+}
 
 /// The established connections with other nodes, in both directions.
 #[derive(Debug, Default)]
@@ -41,14 +49,20 @@ pub(super) struct Connections(Mutex<Vec<Weak<Tracked>>>);
 
 impl Connections {
     pub(super) fn track(&self, peer: Peer, socket: impl AsFd, closing: Closing) -> io::Result<PeerGuard> {
-        let tracked =
-            Arc::new(Tracked { peer, socket: socket.as_fd().try_clone_to_owned()?.into(), closing });
+        let socket = TcpStream::from(socket.as_fd().try_clone_to_owned()?);
+        let tracked = Arc::new(Tracked { peer, remote: socket.peer_addr().ok(), socket, closing });
         let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|other| other.strong_count() > 0);
         }
         all.push(Arc::downgrade(&tracked));
         Ok(PeerGuard(tracked))
+    }
+
+    pub(super) fn any_to(&self, address: SocketAddr, condition: impl Fn(BorrowedFd<'_>) -> bool) -> bool {
+        let all = self.0.lock();
+        let mut open = all.iter().filter_map(Weak::upgrade);
+        open.any(|tracked| tracked.remote == Some(address) && condition(tracked.socket.as_fd()))
     }
 
     /// Closes the connections that `check` refuses. Must be called within a tokio runtime.
@@ -60,7 +74,7 @@ impl Connections {
         self.0.lock().retain(|weak| {
             let Some(tracked) = weak.upgrade() else { return false };
             let Err(reason) = check(&tracked.peer) else { return true };
-            let address = tracked.socket.peer_addr().ok().map(tracing::field::display);
+            let address = tracked.remote.map(tracing::field::display);
             tracing::info!(address, %reason, "closing connection with a node that is no longer trusted");
             match tracked.closing {
                 Closing::Immediate => close(&tracked),

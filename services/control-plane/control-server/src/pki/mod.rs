@@ -27,7 +27,8 @@ mod tls;
 mod trust;
 
 use std::io;
-use std::os::fd::AsFd;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -194,6 +195,15 @@ impl Pki {
         let guard = self.connections.track(peer.clone(), socket, closing)?;
         self.check(&peer).map_err(refusal)?;
         Ok(guard)
+    }
+
+    /// See [`crate::ControlPlane::any_connection_to`].
+    pub(crate) fn any_connection_to(
+        &self,
+        address: SocketAddr,
+        condition: impl Fn(BorrowedFd<'_>) -> bool,
+    ) -> bool {
+        self.connections.any_to(address, condition)
     }
 
     /// Returns whom this node trusts, according to its own state.

@@ -92,7 +92,13 @@ impl ControlPlane {
         }
         let mut deadline = Instant::now() + ROUND_TIMEOUT;
         let book = Arc::clone(&raft.address_book);
-        let known = raft.read_local(move |member| book.lock().known(member));
+        let known = raft.read_local(move |member| {
+            let mut known = book.lock().known(member);
+            // Routes are selected only after a handshake, which waits for this round.
+            let others = member.state().members.iter().filter(|(id, _)| **id != member.identity().id);
+            known.extend(others.flat_map(|(_, other)| other.fallback_addresses.iter().cloned()));
+            known
+        });
         // A stalled state disk must not block data links.
         let Ok(known) = timeout_at(deadline, known).await else { return Some(reports) };
         let known = known.ok()?;

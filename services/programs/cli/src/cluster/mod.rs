@@ -282,7 +282,7 @@ fn render(cluster: &Cluster) -> String {
         members.add_row([
             member.id.to_string(),
             member.node.clone(),
-            member.address.clone(),
+            [std::slice::from_ref(&member.address), &member.fallback_addresses[..]].concat().join(" "),
             role.to_owned(),
             member_state(cluster, member),
         ]);

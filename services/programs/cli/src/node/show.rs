@@ -63,6 +63,11 @@ fn render_details(node: &Node, volumes: &[&Volume]) -> String {
     for (key, value) in topology {
         summary.push_str(&format!(", {key} {value}"));
     }
+    for (label, addresses) in [("portals", &node.addresses), ("cluster addresses", &node.cluster_addresses)] {
+        if !addresses.is_empty() {
+            summary.push_str(&format!("\n{label}: {}", addresses.join(" ")));
+        }
+    }
     if let Some(drain) = &node.drain
         && !drain.done
     {

@@ -17,7 +17,7 @@ use ashlar_control::Command;
 use ashlar_control::apply::{Outcome, Rejection};
 use ashlar_control::ids::{Instance, NodeId, VolumeId};
 use ashlar_control::raft::Identity;
-use ashlar_control::report::{BlackHole, NodeReport, Reports};
+use ashlar_control::report::{AddressReport, BlackHole, NodeReport, Reports};
 use ashlar_control::state::{Revision, State};
 use ashlar_control_server::ControlPlane;
 use ashlar_io::SegmentIndex;
@@ -30,6 +30,7 @@ use ashlar_replication::ReplicaId;
 use ashlar_store::ShardIndex;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::OpenedReplicas;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::exports::Exports;
@@ -49,6 +50,7 @@ pub(super) struct NodeEnvironment {
     pub(super) discovery_keys: Rc<DiscoveryKeys>,
     pub(super) state_directory: PathBuf,
     pub(super) transfers: TransferStatus,
+    pub(super) addresses: Arc<Mutex<AddressReport>>,
 }
 
 fn control_error(status: Status) -> ControlError {
@@ -120,9 +122,14 @@ impl Environment for NodeEnvironment {
         if let OpenScope::Listed(replicas) = scope {
             request.replicas.extend(replicas.into_iter().map(|(id, segment)| (id.to_string(), segment.0)));
         }
-        let client = ReplicaServiceClient::new(self.plane.channel(address)?);
-        let mut client = client.max_decoding_message_size(LOCATIONS_BYTES_MAX);
-        let response = client.open_replicas(self.plane.peer_request(request)).await.ok()?.into_inner();
+        // A node that does not respond is left out of the in-sync set, so the call must survive a change of network.
+        let response = self.plane.call_peer(address, |channel| {
+            let mut client =
+                ReplicaServiceClient::new(channel).max_decoding_message_size(LOCATIONS_BYTES_MAX);
+            let request = self.plane.peer_request(request.clone());
+            async move { client.open_replicas(request).await }
+        });
+        let response = response.await?.ok()?.into_inner();
         let decode = |ShardLocation { segment, replica, shard, core }| {
             let replica = ReplicaId(replica.parse().ok()?);
             let core = CoreId(core.try_into().ok()?);
@@ -154,7 +161,7 @@ impl Environment for NodeEnvironment {
     }
 
     async fn resolve(&self, address: &str) -> Option<SocketAddr> {
-        tokio::net::lookup_host(address).await.ok()?.next()
+        self.plane.routes().resolve(address).await
     }
 
     async fn check_state_disk(&self) -> Option<String> {
@@ -165,6 +172,10 @@ impl Environment for NodeEnvironment {
 
     fn has_unconfined_transfers(&self) -> bool {
         self.transfers.is_unconfined()
+    }
+
+    fn address_report(&self) -> AddressReport {
+        self.addresses.lock().clone()
     }
 
     fn set_controller_ids(&self, ids: Range<u16>) {

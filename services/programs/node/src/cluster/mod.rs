@@ -8,6 +8,8 @@
 //! | `exports` | NVMe subsystems and ANA state of volumes |
 //! | `identity` | serial numbers and NGUIDs of volumes |
 //! | `keyring` | reading the master keys |
+//! | `local_addresses` | which of the configured addresses exist |
+//! | `path_probes` | probes of the addresses of other nodes |
 //! | `security` | the target's security policies, from the keys of hosts |
 //! | `transfers` | the supervisor of the transfer processes |
 
@@ -16,6 +18,8 @@ mod environment;
 mod exports;
 mod identity;
 mod keyring;
+mod local_addresses;
+mod path_probes;
 mod security;
 pub mod status;
 mod transfers;
@@ -31,9 +35,10 @@ use std::time::Duration;
 use ashlar_agent::{Agent, AgentHandle, LatencyLimits, NodeInfo, ReservationClient};
 use ashlar_api::{Api, Listeners, RequestMetrics};
 use ashlar_control::raft::StorageFailure;
+use ashlar_control::report::AddressReport;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
-use ashlar_control_server::data_links::Link;
-use ashlar_control_server::listener::{Acceptor, accept_loop};
+use ashlar_control_server::data_links::{Link, PROBE_KEY};
+use ashlar_control_server::listener::{self, Acceptor, accept_loop};
 use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
@@ -48,11 +53,12 @@ use ashlar_volume::{
     ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
     RestoreSettings,
 };
-use tokio::net::TcpListener;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
+use self::local_addresses::AdvertisedAddresses;
 use self::security::DiscoveryKeys;
 pub use self::transfers::TRANSFER_COMMAND;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
@@ -121,7 +127,7 @@ pub enum ClusterError {
 pub(crate) struct Cluster {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) handle: AgentHandle,
-    pub(crate) listen_address: SocketAddr,
+    pub(crate) listen_addresses: Vec<SocketAddr>,
     pub(crate) transfers: TransferStatus,
     pub(crate) network: NetworkThrottle,
     agent: Rc<Agent<NodeEnvironment>>,
@@ -196,6 +202,10 @@ async fn route_links(cores: CoresHandle, allocator: CoreAllocator, mut links: mp
     let numa_nodes =
         tokio::task::spawn_blocking(|| Topology::system().address_nodes()).await.unwrap_or_default();
     while let Some(Link { connection_key, stream, session, slot }) = links.recv().await {
+        if connection_key == PROBE_KEY {
+            tokio::spawn(path_probes::discard_probes(stream, slot));
+            continue;
+        }
         let numa_node = stream.local_addr().ok().and_then(|local| numa_nodes.get(&local.ip().to_canonical()));
         let core = allocator.connection_core(ConnectionKey(connection_key), numa_node.map(|node| node.0));
         // If the core cannot take the connection, it is closed and the peer dials again.
@@ -219,12 +229,19 @@ impl Cluster {
         let connector = PeerConnector::new(settings.data);
         let network = NetworkThrottle::new(cores.count() as u16);
         let engine = start_engine(config, &cores, &connector, &network, restore).await?;
-        let listen_error = |error| ClusterError::Listen(settings.listen, error);
-        let listener = TcpListener::bind(settings.listen).await.map_err(listen_error)?;
-        let listen_address = listener.local_addr().map_err(listen_error)?;
+        let mut sockets = Vec::new();
+        let mut listen_addresses = Vec::new();
+        for &address in &settings.listen {
+            let listen_error = |error| ClusterError::Listen(address, error);
+            let socket = listener::bind(address).map_err(listen_error)?;
+            listen_addresses.push(socket.local_addr().map_err(listen_error)?);
+            sockets.push(socket);
+        }
+        let advertised = AdvertisedAddresses::new(settings, &listen_addresses);
         let plane = ControlPlane::start(Settings {
             directory: config.state_directory.join(CONTROL_DIRECTORY),
-            address: settings.advertise.clone().unwrap_or_else(|| listen_address.to_string()),
+            address: advertised.first(),
+            fallback_addresses: advertised.fallbacks(),
             seeds: settings.seeds.clone(),
             name: node_name(settings),
             node: Some(engine.node().0),
@@ -232,6 +249,14 @@ impl Cluster {
             open: open_disk,
         })
         .await;
+        // Such a node could not join or be joined, and its address is more likely mistyped than late.
+        if plane.is_unjoined() && settings.listen.iter().copied().all(local_addresses::is_missing) {
+            let error = io::Error::new(io::ErrorKind::AddrNotAvailable, "no interface has this address");
+            return Err(ClusterError::Listen(settings.listen[0], error));
+        }
+        let addresses = Arc::<Mutex<AddressReport>>::default();
+        local_addresses::report_missing(config, Arc::clone(&addresses));
+        tokio::spawn(advertised.watch_seeds(Arc::clone(&plane)));
         // Before connections are accepted, so that the other nodes never consider this one live.
         let incompatible = plane.incompatible_nodes().await;
         if !incompatible.is_empty() {
@@ -239,6 +264,7 @@ impl Cluster {
             return Err(ClusterError::RollingUpgrade(incompatible));
         }
         connector.set_plane(&plane);
+        tokio::spawn(path_probes::run(Arc::clone(&plane), Arc::clone(&addresses)));
         let discovery_keys = Rc::new(DiscoveryKeys::new(target.clone(), settings));
         engine.spawn(discovery::run(Arc::clone(&plane), target.clone(), Rc::clone(&discovery_keys)));
         let (reservations, reservation_server) = ReservationClient::new();
@@ -250,13 +276,14 @@ impl Cluster {
             discovery_keys,
             state_directory: config.state_directory.clone(),
             transfers: transfers.clone(),
+            addresses,
         };
         let agent = Agent::start(engine, environment);
         reservation_server.start(&agent);
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
-        let cluster = Self { plane, handle, listen_address, transfers, network, agent };
+        let cluster = Self { plane, handle, listen_addresses, transfers, network, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
@@ -268,7 +295,7 @@ impl Cluster {
             incoming_tls,
             TlsRoutes { members, clients, links: links.clone() },
         ));
-        tokio::spawn(accept_loop(listener, Acceptor { links, link_security: settings.data, tls }));
+        tokio::spawn(accept_loop(sockets, Acceptor { links, link_security: settings.data, tls }));
         let allocator = cluster.agent.engine().platform().core_allocator().clone();
         tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
         let api =

@@ -31,9 +31,9 @@ pub trait Source: Send + Sync + 'static {
 /// Binds a listener and returns it with the actual address.
 ///
 /// # Errors
-/// Fails if the address is in use or not local.
-pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
-    let listener = TcpListener::bind(address).await?;
+/// Fails if the address is in use.
+pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let listener = ashlar_control_server::listener::bind(address)?;
     let bound = listener.local_addr()?;
     Ok((listener, bound))
 }

@@ -1,0 +1,143 @@
+//! Finds out which of this node's configured addresses exist, at startup and later (CONTROL C52).
+
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::report::AddressReport;
+use ashlar_control_server::{ControlPlane, timers};
+use ashlar_proto::CLUSTER_ADDRESSES_MAX;
+use parking_lot::Mutex;
+
+use crate::config::{ClusterSettings, Config};
+
+/// Interval at which addresses that did not exist are looked for again.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Fails with `AddrNotAvailable` if no interface has the IP address.
+fn bind_any_port(mut address: SocketAddr) -> io::Result<UdpSocket> {
+    address.set_port(0);
+    UdpSocket::bind(address)
+}
+
+pub(super) fn is_missing(address: SocketAddr) -> bool {
+    bind_any_port(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+fn is_own(address: SocketAddr) -> bool {
+    // With `ip_nonlocal_bind`, any address can be bound, but nothing can be sent from that of another machine.
+    bind_any_port(address).and_then(|socket| socket.connect(address)).is_ok()
+}
+
+/// The addresses at which other nodes can reach this one.
+pub(super) struct AdvertisedAddresses {
+    /// In order of preference. Never empty.
+    known: Vec<String>,
+    /// The seeds at which this node would accept connections if an interface had their IP address.
+    candidates: Vec<SocketAddr>,
+}
+
+impl AdvertisedAddresses {
+    /// Starts with the configured addresses. If that is only one, seeds that lead to a wildcard in `bound` are added.
+    pub(super) fn new(settings: &ClusterSettings, bound: &[SocketAddr]) -> Self {
+        let known = settings.advertised(bound);
+        let is_served = |seed: &SocketAddr| {
+            bound.iter().any(|listen| {
+                listen.ip().is_unspecified()
+                    && listen.port() == seed.port()
+                    && (listen.is_ipv6() || seed.is_ipv4())
+            })
+        };
+        let mut candidates = Vec::new();
+        if known.len() == 1 {
+            let seeds = settings.seeds.iter().filter_map(|seed| seed.parse::<SocketAddr>().ok());
+            candidates.extend(seeds.filter(|seed| is_served(seed) && !seed.ip().is_loopback()));
+        }
+        let mut addresses = Self { known, candidates };
+        addresses.add_own_seeds(is_own);
+        addresses
+    }
+
+    pub(super) fn first(&self) -> String {
+        self.known[0].clone()
+    }
+
+    pub(super) fn fallbacks(&self) -> Vec<String> {
+        self.known[1..].to_vec()
+    }
+
+    fn add_own_seeds(&mut self, is_own: impl Fn(SocketAddr) -> bool) {
+        for seed in self.candidates.extract_if(.., |seed| is_own(*seed)) {
+            let is_known = self.known.iter().any(|known| known.parse() == Ok(seed));
+            if !is_known && self.known.len() < CLUSTER_ADDRESSES_MAX {
+                self.known.push(seed.to_string());
+            }
+        }
+    }
+
+    /// Registers the seeds that become addresses of this machine later.
+    pub(super) async fn watch_seeds(mut self, plane: Arc<ControlPlane>) {
+        while !self.candidates.is_empty() {
+            timers::tick(POLL_INTERVAL).await;
+            self.add_own_seeds(is_own);
+            plane.set_fallback_addresses(self.fallbacks());
+        }
+    }
+}
+
+/// Reports the listen addresses that do not exist, until they do. Their sockets are already bound.
+pub(super) fn report_missing(config: &Config, report: Arc<Mutex<AddressReport>>) {
+    let portals = config.portals.iter().map(|portal| portal.listen);
+    let all = config.cluster.listen.iter().copied().chain(portals).chain(config.metrics);
+    let mut missing = Vec::from_iter(all.filter(|address| is_missing(*address)));
+    for address in &missing {
+        tracing::warn!(%address, "no interface has this listen address; it is served as soon as one does");
+    }
+    tokio::spawn(async move {
+        loop {
+            report.lock().missing = missing.iter().map(SocketAddr::to_string).collect();
+            if missing.is_empty() {
+                return;
+            }
+            timers::tick(POLL_INTERVAL).await;
+            for address in missing.extract_if(.., |address| !is_missing(*address)) {
+                tracing::info!(%address, "listen address has appeared");
+            }
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::Machine;
+
+    /// Returns the fallback addresses of a machine on which every seed is a local address.
+    fn fallbacks(keys: &str) -> Vec<String> {
+        let seeds = r#"["192.0.2.1:4421", "192.0.2.2:4421", "192.0.2.3:7", "127.0.0.1:4421", "name:4421"]"#;
+        let text = format!("[cluster]\nseeds = {seeds}\n{keys}");
+        let config = Config::parse(Path::new("a"), &text, &Machine { cpus: vec![0, 1] }).expect("parse");
+        let mut addresses = AdvertisedAddresses::new(&config.cluster, &config.cluster.listen);
+        addresses.add_own_seeds(|_| true);
+        addresses.fallbacks()
+    }
+
+    #[test]
+    fn own_seeds_are_fallbacks_only_for_a_wildcard_with_one_advertised_address() {
+        assert_eq!(fallbacks("listen = '0.0.0.0'\nadvertise = '192.0.2.1:4421'"), ["192.0.2.2:4421"]);
+        assert_eq!(fallbacks("listen = '0.0.0.0'\nadvertise = ['a:1', 'b:1']"), ["b:1"]);
+        assert!(fallbacks("listen = '192.0.2.1'").is_empty());
+    }
+
+    #[tokio::test]
+    async fn missing_address_can_be_bound_and_is_recognized() {
+        let absent = SocketAddr::from(([203, 0, 113, 77], 4421));
+        let present = SocketAddr::from(([127, 0, 0, 1], 4421));
+        ashlar_control_server::listener::bind(absent).expect("bind missing address");
+        assert!(is_missing(absent) && !is_own(absent));
+        assert!(!is_missing(present) && is_own(present));
+    }
+}

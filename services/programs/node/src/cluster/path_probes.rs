@@ -1,0 +1,217 @@
+//! Probes the addresses of other members for the [`RouteSelector`], and publishes its choices (CONTROL C52).
+//!
+//! Each address has a connection of its own, whose TLS handshake shows that the right member is there. After that, a
+//! probe is one meaningless byte, and the answer is the acknowledgment of the peer's kernel. A busy peer process
+//! therefore delays no answer, and is not woken by a probe.
+//!
+//! A full link delays and drops probes. But then it carries other packets, so an acknowledgment on any connection to
+//! the same address counts too.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use ashlar_control::ids::DiskId;
+use ashlar_control::report::AddressReport;
+use ashlar_control::routes::{PROBE_INTERVAL, RouteSelector};
+use ashlar_control_server::connection_limits::ConnectionSlot;
+use ashlar_control_server::pki::PeerGuard;
+use ashlar_control_server::{ControlPlane, data_links, timers};
+use ashlar_reactor::net::{TcpStatus, time_since_last_ack};
+use parking_lot::Mutex;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+/// Minimum time between two versions of the cluster state.
+const STATE_DELAY: Duration = Duration::from_millis(200);
+
+/// Time allowed for connecting. A handshake can wait 1.5 s for a check of removed members (CONTROL C28).
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Delay before connecting again.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+
+/// Size of a probe that fills a jumbo frame, and so does not pass a port with the wrong MTU.
+const LARGE_BYTES: usize = 9_000;
+
+static LARGE_PROBE: [u8; LARGE_BYTES] = [0; LARGE_BYTES];
+
+/// Minimum time between the large probes of one connection.
+const LARGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+
+/// Time without progress after which a connection is replaced, even if other packets pass.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval at which received probes are discarded.
+const DISCARD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of intervals without a probe after which the receiver closes the connection.
+const IDLE_INTERVALS_MAX: u32 = 30;
+
+/// A connection that carries probes.
+struct Connection {
+    socket: TcpStream,
+    peer: SocketAddr,
+    _guard: PeerGuard,
+    /// Bytes acknowledged at the previous probe.
+    bytes_acked: u64,
+    /// Bytes sent up to the end of the first large probe. The address does not work until they are acknowledged.
+    proof_bytes: u64,
+    probed_at: Instant,
+    progressed_at: Instant,
+    large_probed_at: Instant,
+}
+
+impl Connection {
+    async fn open(plane: &ControlPlane, disk: DiskId, address: &str) -> io::Result<Self> {
+        let peer = tokio::net::lookup_host(address).await?.next().ok_or(ErrorKind::NotFound)?;
+        let (mut socket, guard) = data_links::connect_for_probes(plane, peer, disk).await?;
+        // The last message of the handshake has acknowledged all that was sent.
+        let bytes_acked = TcpStatus::read(socket.as_fd())?.bytes_acked;
+        let proof_bytes = bytes_acked + socket.write(&LARGE_PROBE)? as u64;
+        let now = Instant::now();
+        Ok(Self {
+            socket,
+            peer,
+            _guard: guard,
+            bytes_acked,
+            proof_bytes,
+            probed_at: now,
+            progressed_at: now,
+            large_probed_at: now,
+        })
+    }
+
+    /// Sends a probe, and returns whether the address has answered since the previous one.
+    fn probe(&mut self, plane: &ControlPlane, large_interval: Duration) -> io::Result<bool> {
+        let now = Instant::now();
+        let elapsed = now - std::mem::replace(&mut self.probed_at, now);
+        let bytes_acked = TcpStatus::read(self.socket.as_fd())?.bytes_acked;
+        let has_progressed = bytes_acked > std::mem::replace(&mut self.bytes_acked, bytes_acked);
+        if has_progressed {
+            self.progressed_at = now;
+        } else if now - self.progressed_at >= STALL_TIMEOUT {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        let is_large = now - self.large_probed_at >= large_interval;
+        if is_large {
+            self.large_probed_at = now;
+        }
+        // This fails if the send buffer is full, which takes a stall.
+        self.socket.write_all(if is_large { &LARGE_PROBE[..] } else { &[0][..] })?;
+        let is_recent = |socket: BorrowedFd<'_>| time_since_last_ack(socket).is_ok_and(|age| age < elapsed);
+        Ok(bytes_acked >= self.proof_bytes
+            && (has_progressed || plane.any_connection_to(self.peer, is_recent)))
+    }
+}
+
+/// The state of the probes of one address.
+enum Prober {
+    /// Connects at this time.
+    Waiting(Instant),
+    Connecting(oneshot::Receiver<io::Result<Connection>>),
+    Connected(Connection),
+}
+
+impl Prober {
+    /// Takes the next step, and returns whether the address has answered since the previous one.
+    fn probe(
+        &mut self,
+        plane: &Arc<ControlPlane>,
+        disk: DiskId,
+        address: &str,
+        large_interval: Duration,
+    ) -> bool {
+        let error = match self {
+            Self::Waiting(due) => {
+                if *due <= Instant::now() {
+                    *self = Self::connect(Arc::clone(plane), disk, address.to_owned());
+                }
+                return false;
+            }
+            Self::Connecting(receiver) => match receiver.try_recv() {
+                Ok(Ok(connection)) => {
+                    *self = Self::Connected(connection);
+                    return false;
+                }
+                Ok(Err(error)) => error,
+                Err(TryRecvError::Empty) => return false,
+                Err(TryRecvError::Closed) => ErrorKind::TimedOut.into(),
+            },
+            Self::Connected(connection) => match connection.probe(plane, large_interval) {
+                Ok(has_answered) => return has_answered,
+                Err(error) => error,
+            },
+        };
+        tracing::debug!(address, %error, "failed to probe cluster address");
+        *self = Self::Waiting(Instant::now() + RECONNECT_DELAY);
+        false
+    }
+
+    fn connect(plane: Arc<ControlPlane>, disk: DiskId, address: String) -> Self {
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(async move {
+            if let Ok(result) =
+                tokio::time::timeout(CONNECT_TIMEOUT, Connection::open(&plane, disk, &address)).await
+            {
+                drop(sender.send(result));
+            }
+        });
+        Self::Connecting(receiver)
+    }
+}
+
+/// Keeps the routes of `plane` and the failed addresses in `report` up to date.
+pub(super) async fn run(plane: Arc<ControlPlane>, report: Arc<Mutex<AddressReport>>) {
+    let mut selector = RouteSelector::default();
+    let mut probers = BTreeMap::<(DiskId, String), Prober>::new();
+    let mut next_state = pin!(plane.next_state(None, STATE_DELAY));
+    let mut next_round = pin!(timers::tick(PROBE_INTERVAL));
+    loop {
+        tokio::select! {
+            (revision, state) = &mut next_state => {
+                next_state.set(plane.next_state(Some(revision), STATE_DELAY));
+                let Some(identity) = plane.identity() else { continue };
+                selector.update(&state, identity.id);
+                let mut previous = std::mem::take(&mut probers);
+                for (disk, address) in selector.probed() {
+                    let key = (disk, address.to_owned());
+                    let prober = previous.remove(&key).unwrap_or_else(|| Prober::Waiting(Instant::now()));
+                    probers.insert(key, prober);
+                }
+            }
+            () = &mut next_round, if !selector.is_idle() => {
+                // On average, a round has at most one large probe.
+                let large_interval = LARGE_INTERVAL_MIN.max(PROBE_INTERVAL * probers.len() as u32);
+                selector.run_round(|disk, address| {
+                    let prober = probers.get_mut(&(disk, address.to_owned())).expect("each address has a prober");
+                    prober.probe(&plane, disk, address, large_interval)
+                });
+                next_round.set(timers::tick(PROBE_INTERVAL));
+            }
+        }
+        plane.routes().publish(selector.routes());
+        report.lock().failed = selector.failed_addresses();
+    }
+}
+
+/// Reads another node's probes now and then, until their connection ends.
+pub(super) async fn discard_probes(mut socket: TcpStream, _slot: ConnectionSlot) {
+    if socket.set_nonblocking(true).is_err() {
+        return;
+    }
+    let mut idle_intervals = 0;
+    while idle_intervals < IDLE_INTERVALS_MAX {
+        timers::tick(DISCARD_INTERVAL).await;
+        // This is several times as much as arrives in one interval.
+        let mut buffer = [0; 3 * LARGE_BYTES];
+        match socket.read(&mut buffer) {
+            Ok(1..) => idle_intervals = 0,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => idle_intervals += 1,
+            Ok(0) | Err(_) => return,
+        }
+    }
+}
