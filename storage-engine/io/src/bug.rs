@@ -171,6 +171,8 @@ bugs! {
     KeepFreedExtents = "R5",
     /// A fence is acknowledged while older requests are still in flight.
     FenceWithRequestsInFlight = "R6",
+    /// Requests that arrive late on a connection are executed although its session has moved to another one.
+    ServeReplacedConnection = "R37",
     /// A resync copy overwrites blocks that were written since the comparison.
     CopyOvertakesWrite = "R7",
     /// Resync frees an extent that was written since the comparison.

@@ -181,9 +181,10 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             return;
         }
         let responses = ResponseQueue::<W>::new();
+        let is_current = || client.is_newest(session) || self.world.bug(Bug::ServeReplacedConnection);
         let receiving = async {
             while let Ok(data) = link.receive(&mut header).await
-                && client.is_newest(session)
+                && is_current()
             {
                 // Watermarks take effect before the request that carries them, and before all later ones.
                 let set_committed = |Watermark { address, version }| self.set_committed(address, version);
@@ -198,7 +199,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 }
                 // There must be no await between this check and `track_request`, or a request could start after a newer
                 // session has drained this one.
-                if !client.is_newest(session) {
+                if !is_current() {
                     break;
                 }
                 let responder = responses.reserve(id, client.track_request());

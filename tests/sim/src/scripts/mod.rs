@@ -35,6 +35,7 @@ mod snapshot_space;
 mod snapshot_steps;
 mod snapshots;
 mod steps;
+mod two_networks;
 mod unwritten;
 mod upgrade;
 
@@ -119,6 +120,9 @@ scripts! {
     gray::primary_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::replica_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::full_state_disk: BUSY_TRIPLE,
+    two_networks::first_network_fails: Setup { replicas: 3, ..DURABLE_PAIR },
+    two_networks::write_arrives_on_abandoned_network: DURABLE_PAIR,
+    two_networks::start_without_first_network: DURABLE_PAIR,
     resync::crash_during_resync: FIVE_NODES,
     resync::flapping_replica: BUSY_TRIPLE,
     resync::late_addition: PAIR,
