@@ -15,6 +15,8 @@ storage:
   # Subnet for NVMe/TCP, replication and the API, such as 192.0.2.0/24. Each storage node uses its first address in it,
   # which all plugin pods must be able to reach. By default, a node uses its primary address.
   network: ''
+  # Subnet that replication and Raft use while the first network fails, such as that of the primary addresses.
+  fallbackNetwork: ''
   # Where nodes look for each other after all of their addresses have changed, such as [storage.example:4421]. Without
   # `network`, the default is the chart's headless Service.
   seeds: []

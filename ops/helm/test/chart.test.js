@@ -116,6 +116,8 @@ test('storage pod listens on the storage network, where the Service is no seed',
     startStorageNode(`storage.devices={/dev/zero}${values}`, 'a')('ashlard.toml').match(/[^"]*:\d+(?=")/g).join(' ');
   assert.equal(addresses(''), '192.0.2.1:9420 192.0.2.1:4420 192.0.2.1:4421 ashlar-storage.ashlar.svc:4421');
   assert.equal(addresses(',storage.network=127.0.0.0/8'), '192.0.2.1:9420 127.0.0.1:4420 127.0.0.1:4421');
+  assert.match(addresses(',storage.fallbackNetwork=127.0.0.0/8'), / 192.0.2.1:4421 127.0.0.1:4421 ashlar-/);
+  assert.equal(addresses(',storage.fallbackNetwork=203.0.113.0/32'), addresses(''));
   assert.match(addresses(',storage.seeds={seed:1}'), /1:4421 seed:1$/);
   assert.throws(() => addresses(',storage.network=203.0.113.0/32'), /a has no address in storage.network/);
 });

@@ -60,6 +60,16 @@ spec:
               address=$NODE_IP
               {{- end }}
               [[ $address != *:* ]] || address="[$address]"
+              {{- with .Values.storage.fallbackNetwork }}
+              IFS=' /' read -r _ _ _ fallback _ <<< "$(ip -oneline address show to {{ . }})"
+              [[ $fallback != *:* ]] || fallback="[$fallback]"
+              listen="\"$address:4421\""
+              if [ "$fallback" ] && [ "$fallback" != "$address" ]; then
+                listen+=", \"$fallback:4421\""
+              else
+                echo "node $NODE_NAME has no second address in storage.fallbackNetwork, {{ . }}" >&2
+              fi
+              {{- end }}
               [[ $NODE_IP != *:* ]] || NODE_IP="[$NODE_IP]"
               # Ashlar's node names are limited to 63 characters.
               [ ${#NODE_NAME} -le 63 ] || NODE_NAME=${NODE_NAME::54}-$(sha256sum <<< "$NODE_NAME" | head -c 8)
@@ -71,7 +81,11 @@ spec:
               encryption = { keyring = "/run/keyring/keyring" }
               [cluster]
               name = "$NODE_NAME"
+              {{- if .Values.storage.fallbackNetwork }}
+              listen = [$listen]
+              {{- else }}
               listen = "$address:4421"
+              {{- end }}
               {{- /* The Service has only the nodes' primary addresses. */}}
               {{- $service := list (printf "ashlar-storage.%s.svc:4421" .Release.Namespace) }}
               seeds = {{ .Values.storage.seeds | default (empty .Values.storage.network | ternary $service list) | toJson }}
