@@ -13,16 +13,19 @@ pub(super) fn run(node: &ApiArgs, format: Format) -> Outcome<String> {
 
 /// Renders one row per pool, or a single row for a node without pools.
 pub(super) fn render(nodes: &[Node]) -> String {
-    let mut rows = table(&[
-        Column::Text("node"),
-        Column::Text("state"),
-        Column::Text("address"),
-        Column::Text("pool"),
-        Column::Number("capacity"),
-        Column::Number("provisioned"),
-    ]);
+    let has_fallbacks = nodes.iter().any(|node| node.cluster_addresses.len() > 1);
+    let mut columns = vec![Column::Text("node"), Column::Text("state"), Column::Text("address")];
+    if has_fallbacks {
+        columns.push(Column::Text("cluster addresses"));
+    }
+    columns.extend([Column::Text("pool"), Column::Number("capacity"), Column::Number("provisioned")]);
+    let mut rows = table(&columns);
     for node in nodes {
-        let first = [node.display_name.clone(), state(node).to_owned(), node.addresses.join(" ")];
+        let mut first = vec![node.display_name.clone(), state(node).to_owned(), node.addresses.join(" ")];
+        if has_fallbacks {
+            first.push(node.cluster_addresses.join(" "));
+        }
+        let blank = vec![String::new(); first.len()];
         let mut pools = node.pools.iter().map(|pool| {
             [
                 pool.display_name.clone(),
@@ -32,7 +35,7 @@ pub(super) fn render(nodes: &[Node]) -> String {
         });
         rows.add_row(first.into_iter().chain(pools.next().unwrap_or_default()));
         for pool in pools {
-            rows.add_row(<[String; 3]>::default().into_iter().chain(pool));
+            rows.add_row(blank.iter().cloned().chain(pool));
         }
     }
     render_table(&rows)
@@ -72,6 +75,14 @@ mod tests {
             ..Node::default()
         };
         assert_fits_with_names(&render(&[long_node]), &[&node, &pool, &address]);
+    }
+
+    #[test]
+    fn cluster_addresses_are_listed_if_a_node_has_several() {
+        let node =
+            |count| Node { cluster_addresses: vec!["10.1.0.1:4421".to_owned(); count], ..Node::default() };
+        assert!(!render(&[node(1)]).contains("4421"));
+        assert_eq!(render(&[node(1), node(2)]).matches("10.1.0.1:4421").count(), 3);
     }
 
     #[test]
