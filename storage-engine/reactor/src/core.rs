@@ -226,7 +226,7 @@ impl Core {
         // SAFETY: by this function's contract.
         while unsafe { ring.submission().push(&entry) }.is_err() {
             add(&self.counts.enters, 1);
-            // Submitting drains the full queue. EBUSY, EAGAIN and EINTR are transient.
+            // Submitting drains the full queue. EBUSY, EAGAIN, ENOMEM and EINTR are transient.
             if let Err(error) = ring.submit() {
                 assert!(is_transient(&error), "core {}: io_uring submission failed: {error}", self.id);
             }
@@ -576,7 +576,10 @@ impl Core {
 }
 
 fn is_transient(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ETIME))
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EINTR | libc::EAGAIN | libc::ENOMEM | libc::EBUSY | libc::ETIME)
+    )
 }
 
 static WAKER: RawWakerVTable = RawWakerVTable::new(|data| RawWaker::new(data, &WAKER), wake, wake, |_| {});

@@ -303,7 +303,7 @@ impl<B> Future for Transfer<B> {
 /// Returns the geometry of the file or block device `fd`.
 pub(crate) fn geometry(fd: BorrowedFd<'_>) -> io::Result<Geometry> {
     let Some(number) = sys::block_device_number(fd)? else {
-        let bytes = std::fs::File::from(fd.try_clone_to_owned()?).metadata()?.len();
+        let bytes = rustix::fs::fstat(fd)?.st_size as u64;
         return Ok(Geometry {
             kind: FileKind::Regular,
             bytes,

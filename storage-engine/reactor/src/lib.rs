@@ -18,6 +18,7 @@
 //! | [`numa`] | NUMA nodes of CPUs, devices and network interfaces |
 //! | `arena`, [`buffer`], `frozen` | aligned, registered buffers; immutable shared buffers |
 //! | [`file`], [`net`] | files, block devices, TCP, TLS |
+//! | [`shortage`] | errors that mean a lack of file descriptors, memory or threads |
 //! | [`world`] | implementations of the storage engine's I/O traits |
 //! | [`sync`], [`timer`], `timer_heap`, [`clock`] | task synchronization and time |
 //! | [`latency`], [`stages`], [`trace`], [`allocations`] | latency histograms, write tracing, allocation counts |
@@ -43,6 +44,7 @@ pub mod numa;
 mod op_table;
 mod ops;
 mod remote;
+pub mod shortage;
 mod spin;
 pub mod stages;
 pub mod sync;

@@ -10,7 +10,7 @@ use io_uring::{opcode, types};
 
 use crate::net::Stream;
 use crate::ops::{StreamOp, close_descriptor};
-use crate::sys;
+use crate::{shortage, sys};
 
 /// Length of the kernel's accept queue.
 const BACKLOG: i32 = 1024;
@@ -64,7 +64,7 @@ impl Listener {
             });
             match poll_fn(|context| accepting.poll_next(context)).await {
                 Some(completion) => {
-                    completion.value()?;
+                    completion.value().inspect_err(shortage::record)?;
                     return Ok(Stream::from_fd(sys::adopt(completion.result)));
                 }
                 // The kernel ends a multishot after an error: arm it again.

@@ -19,7 +19,8 @@ use super::disk::FileDisk;
 use super::{atomicity, nvme};
 use crate::file::{File, FileKind, Geometry, geometry};
 use crate::numa::{NumaNode, Topology};
-use crate::sys;
+use crate::shortage::{self, Shortage, is_shortage};
+use crate::{clock, sys};
 
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
@@ -70,6 +71,8 @@ pub(super) struct DeviceState {
     pub(super) flush_failed: AtomicBool,
     /// The most recent space reservation failed because the file system is full.
     pub(super) full: AtomicBool,
+    /// The last shortage that made I/O wait.
+    pub(super) shortage: Shortage,
 }
 
 impl FileDevice {
@@ -78,8 +81,12 @@ impl FileDevice {
     /// # Errors
     /// If the device is in use or does not support 4 KiB direct I/O.
     pub fn claim(path: &Path) -> Result<Self, ClaimError> {
-        let system_error =
-            |operation| move |source| ClaimError::System { operation, path: path.to_owned(), source };
+        let system_error = |operation| {
+            move |source: io::Error| {
+                shortage::record(&source);
+                ClaimError::System { operation, path: path.to_owned(), source }
+            }
+        };
         let kind = fs::metadata(path).map_err(system_error("stat"))?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
             return Err(ClaimError::UnsupportedFileType { path: path.to_owned() });
@@ -135,6 +142,7 @@ impl FileDevice {
                 geometry,
                 flush_failed: AtomicBool::new(false),
                 full: AtomicBool::new(false),
+                shortage: Shortage::new(),
             }),
         })
     }
@@ -196,13 +204,25 @@ impl FileDevice {
 
     /// Returns whether the path still refers to this file. A deleted or moved file keeps working but would be missing
     /// after a restart. Always true for block devices, whose paths are not stable. Blocks briefly.
-    pub fn is_at_path(&self) -> bool {
+    ///
+    /// # Errors
+    /// If the open file cannot be examined, or the process lacks the resources to look up the path.
+    pub fn is_at_path(&self) -> io::Result<bool> {
         if self.kind() == FileKind::BlockDevice {
-            return true;
+            return Ok(true);
         }
-        let Ok(at_path) = fs::metadata(&self.state.path) else { return false };
-        let Ok(opened) = self.state.file.metadata() else { return false };
-        at_path.dev() == opened.dev() && at_path.ino() == opened.ino()
+        let at_path = match fs::metadata(&self.state.path) {
+            Ok(metadata) => metadata,
+            Err(error) if is_shortage(&error) => return Err(error),
+            Err(_) => return Ok(false),
+        };
+        let opened = self.state.file.metadata()?;
+        Ok(at_path.dev() == opened.dev() && at_path.ino() == opened.ino())
+    }
+
+    /// Returns whether I/O on this device has had to wait for memory or threads in the last 10 s.
+    pub fn is_starved(&self) -> bool {
+        self.state.shortage.recent(clock::read()).is_some()
     }
 
     /// Opens the device on the current data core.
@@ -213,7 +233,7 @@ impl FileDevice {
     /// # Panics
     /// If called outside a data core.
     pub fn open(&self) -> io::Result<FileDisk> {
-        let fd = OwnedFd::from(self.state.file.try_clone()?);
+        let fd = OwnedFd::from(self.state.file.try_clone().inspect_err(shortage::record)?);
         Ok(FileDisk::new(File::adopt(fd), self.clone()))
     }
 }

@@ -7,6 +7,9 @@
 //! Space in a sparse file is reserved before it is written, so a full file system fails only new allocations, before
 //! any data has changed.
 //!
+//! An operation that fails for lack of memory or threads is repeated until it gets them (CONTROL C56). Callers would
+//! take the error for a defect of the device, and give up its blocks.
+//!
 //! Discard punches a hole in a file, and sends Deallocate to a drive. It is a hint and is ignored where unsupported.
 
 use std::fmt;
@@ -16,7 +19,8 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use ashlar_io::{BLOCK_BYTES, Disk, DiskError, DiskFull, DiskGeometry, DiskOperation};
 
@@ -24,9 +28,14 @@ use super::device::FileDevice;
 use crate::buffer::IoBuf;
 use crate::file::{ClearMode, Durability, File, FileKind, Transfer};
 use crate::frozen::FrozenBuf;
+use crate::shortage::{self, is_shortage};
+use crate::{clock, timer};
 
 /// The block size as `u64`, for offset arithmetic.
 const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Delay before repeating an operation that has failed for lack of resources.
+const SHORTAGE_BACKOFF: Duration = Duration::from_millis(20);
 
 /// A file or block device on one core.
 #[derive(Clone)]
@@ -88,10 +97,55 @@ impl FileDisk {
             Err(error) => TransferState::Rejected(Some((error, data))),
         };
         poll_fn(move |context| {
-            let request =
-                Request { operation: DiskOperation::Write, block, len, kind: self.inner.device.kind() };
-            writing.poll(request, context).map(|(result, _)| result)
+            let request = Request { operation: DiskOperation::Write, block, len };
+            let resubmit = move |file: &File, data| file.write_frozen_at(data, block * BLOCK, durability);
+            writing.poll(self, request, resubmit, context).map(|(result, _)| result)
         })
+    }
+
+    /// Records a shortage, and waits until the operation that it has failed may be repeated.
+    async fn wait_for_resources(&self, error: &io::Error) {
+        shortage::record(error);
+        self.inner.device.state.shortage.record(error, clock::read());
+        timer::sleep(SHORTAGE_BACKOFF).await;
+    }
+
+    /// Repeats a transfer that has failed with `error`, until it no longer fails for lack of resources.
+    #[cold]
+    fn repeat<B: 'static>(
+        &self,
+        mut error: io::Error,
+        mut buffer: B,
+        resubmit: impl Fn(&File, B) -> Transfer<B> + 'static,
+    ) -> RepeatedTransfer<B> {
+        let disk = self.clone();
+        Box::pin(async move {
+            loop {
+                disk.wait_for_resources(&error).await;
+                let (result, returned) = resubmit(&disk.inner.file, buffer).await;
+                match result {
+                    Err(next) if is_shortage(&next) => error = next,
+                    result => return (result, returned),
+                }
+                buffer = returned;
+            }
+        })
+    }
+
+    /// Repeats a flush that has failed with `error`, for as long as the kernel could not start it.
+    async fn repeat_flush(&self, mut error: io::Error) -> io::Result<()> {
+        // A file system may report with `ENOMEM` that it has lost earlier writes, and does so only once.
+        let may_lose_writes = |error: &io::Error| {
+            error.raw_os_error() == Some(libc::ENOMEM) && self.inner.device.kind() == FileKind::Regular
+        };
+        while is_shortage(&error) && !may_lose_writes(&error) {
+            self.wait_for_resources(&error).await;
+            match self.inner.file.sync_data().await {
+                Ok(()) => return Ok(()),
+                Err(next) => error = next,
+            }
+        }
+        Err(error)
     }
 
     fn check_no_failed_flush(&self, operation: DiskOperation, block: u64) -> Result<(), DiskError> {
@@ -139,21 +193,20 @@ struct Request {
     block: u64,
     /// In bytes.
     len: usize,
-    kind: FileKind,
 }
 
 /// Converts an I/O result, treating a short transfer as an error.
 #[inline]
-fn check_complete(request: Request, result: io::Result<usize>) -> Result<(), DiskError> {
+fn check_complete(disk: &FileDisk, request: Request, result: io::Result<usize>) -> Result<(), DiskError> {
     match result {
         Ok(done) if done == request.len => Ok(()),
-        result => Err(transfer_error(request, result)),
+        result => Err(transfer_error(disk.inner.device.kind(), request, result)),
     }
 }
 
 #[cold]
-fn transfer_error(request: Request, result: io::Result<usize>) -> DiskError {
-    let Request { operation, block, len, kind } = request;
+fn transfer_error(kind: FileKind, request: Request, result: io::Result<usize>) -> DiskError {
+    let Request { operation, block, len } = request;
     match result {
         Ok(done) => disk_error(operation, block, format_args!("only {done} of {len} bytes were transferred")),
         // The kernel's response to a write beyond the end. A device that is gone has a size of zero.
@@ -164,18 +217,37 @@ fn transfer_error(request: Request, result: io::Result<usize>) -> DiskError {
     }
 }
 
+/// A transfer that waits for resources.
+type RepeatedTransfer<B> = Pin<Box<dyn Future<Output = (io::Result<usize>, B)>>>;
+
 /// A read or write that was either submitted or rejected by validation.
 enum TransferState<B: 'static> {
     Submitted(Transfer<B>),
+    Repeated(RepeatedTransfer<B>),
     Rejected(Option<(DiskError, B)>),
 }
 
 impl<B> TransferState<B> {
-    fn poll(&mut self, request: Request, context: &mut Context<'_>) -> Poll<(Result<(), DiskError>, B)> {
+    fn poll(
+        &mut self,
+        disk: &FileDisk,
+        request: Request,
+        resubmit: impl Fn(&File, B) -> Transfer<B> + 'static,
+        context: &mut Context<'_>,
+    ) -> Poll<(Result<(), DiskError>, B)> {
         match self {
-            TransferState::Submitted(transfer) => Pin::new(transfer)
-                .poll(context)
-                .map(|(result, buffer)| (check_complete(request, result), buffer)),
+            TransferState::Submitted(transfer) => match ready!(Pin::new(transfer).poll(context)) {
+                (Err(error), buffer) if is_shortage(&error) => {
+                    *self = TransferState::Repeated(disk.repeat(error, buffer, resubmit));
+                    context.waker().wake_by_ref();
+                    Poll::Pending
+                }
+                (result, buffer) => Poll::Ready((check_complete(disk, request, result), buffer)),
+            },
+            TransferState::Repeated(transfer) => {
+                let (result, buffer) = ready!(transfer.as_mut().poll(context));
+                Poll::Ready((check_complete(disk, request, result), buffer))
+            }
             TransferState::Rejected(rejected) => match rejected.take() {
                 Some((error, buffer)) => Poll::Ready((Err(error), buffer)),
                 None => unreachable!("transfer polled after completion"),
@@ -198,9 +270,9 @@ impl Disk for FileDisk {
             Err(error) => TransferState::Rejected(Some((error, buffer))),
         };
         poll_fn(move |context| {
-            let request =
-                Request { operation: DiskOperation::Read, block, len, kind: self.inner.device.kind() };
-            reading.poll(request, context)
+            let request = Request { operation: DiskOperation::Read, block, len };
+            let resubmit = move |file: &File, buffer| file.read_at(buffer, block * BLOCK);
+            reading.poll(self, request, resubmit, context)
         })
     }
 
@@ -218,7 +290,12 @@ impl Disk for FileDisk {
             return Ok(());
         }
         self.check_no_failed_flush(DiskOperation::Flush, 0)?;
-        if let Err(error) = self.inner.file.sync_data().await {
+        let result = match self.inner.file.sync_data().await {
+            Ok(()) => Ok(()),
+            // Box the slow path to keep the future small.
+            Err(error) => Box::pin(self.repeat_flush(error)).await,
+        };
+        if let Err(error) = result {
             if !self.inner.device.state.flush_failed.swap(true, Ordering::Relaxed) {
                 let path = self.inner.device.path().display();
                 tracing::error!(%path, %error, "flush failed; rejecting further writes and flushes to this device");
@@ -274,6 +351,10 @@ impl Disk for FileDisk {
             None => file.clear(blocks.start * BLOCK, count * BLOCK, ClearMode::Deallocate).await,
         };
         match result {
+            Err(error) if is_shortage(&error) => {
+                shortage::record(&error);
+                Ok(())
+            }
             // If unsupported, devices return EOPNOTSUPP and file systems ENOSYS or EINVAL.
             Err(error)
                 if !matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL)) =>
