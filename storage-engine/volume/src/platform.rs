@@ -95,6 +95,16 @@ pub trait Platform: Clone + 'static {
     /// Returns the current size of a device in bytes, or an error if it has disappeared.
     fn device_bytes(&self, device: &DeviceOf<Self>) -> impl Future<Output = io::Result<u64>>;
 
+    /// Describes the resource, such as file descriptors, that the process has recently lacked (CONTROL C56).
+    fn resource_shortage(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns whether I/O on a device has recently had to wait for resources of the process.
+    fn is_starved(&self, _device: &DeviceOf<Self>) -> bool {
+        false
+    }
+
     /// Returns a value that never recurs once the device may have lost its volatile write cache, not even in another
     /// process. Returns `None` if such a loss cannot be detected (PROTOCOL R30).
     fn cache_id(&self, device: &DeviceOf<Self>) -> impl Future<Output = Option<String>>;

@@ -6,5 +6,6 @@ mod fixture;
 mod growth;
 mod limits;
 mod linux;
+mod resources;
 mod scaling;
 mod state_disk;

@@ -67,6 +67,9 @@ pub struct NodeSummary {
     /// Whether the transfer process of a backup directory has run without Landlock (BACKUP B13).
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_unconfined_transfers: bool,
+    /// The resource that the process has recently lacked, and the error that showed it (CONTROL C56).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resource_shortage: Option<String>,
     /// The addresses that do not work.
     #[serde(skip_serializing_if = "AddressReport::is_empty")]
     pub addresses: AddressReport,

@@ -26,6 +26,9 @@ const POLLS_PER_FULL_SCAN: u64 = 10;
 /// Maximum backoff before reattaching a device that keeps failing.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
+/// Maximum backoff while the process lacks resources, which is then the likely cause of the failure.
+const SHORTAGE_BACKOFF_MAX: Duration = Duration::from_secs(4);
+
 /// Usage threshold for the nearly-full warning.
 const NEARLY_FULL_PERCENT: u64 = 90;
 
@@ -105,7 +108,9 @@ impl<P: Platform> DevicePoller<P> {
     }
 
     fn back_off(&mut self, device: DeviceId, now: Instant) {
-        let delay = self.backoff.get(&device).map_or(POLL_INTERVAL, |last| (last.delay * 2).min(BACKOFF_MAX));
+        let limit =
+            if self.platform.resource_shortage().is_some() { SHORTAGE_BACKOFF_MAX } else { BACKOFF_MAX };
+        let delay = self.backoff.get(&device).map_or(POLL_INTERVAL, |last| (last.delay * 2).min(limit));
         self.backoff.insert(device, Backoff { since: now, delay });
     }
 
@@ -137,6 +142,10 @@ impl<P: Platform> DevicePoller<P> {
                     .map(|core| self.platform.run_on(core, move |core| async move { core.probe(id).await }));
                 let probes: Result<Vec<_>, _> = join_all(probes).await.into_iter().collect();
                 let reason = probes.ok()?.into_iter().flatten().next()?;
+                // The probe may never have reached the device (CONTROL C56).
+                if self.platform.is_starved(&device.handle) {
+                    return None;
+                }
                 // A device that was removed meanwhile has stopped lanes, but has not failed.
                 self.devices.is_attached(id).then_some(reason)
             }

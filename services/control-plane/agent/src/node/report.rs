@@ -148,7 +148,14 @@ impl<E: Environment> Reporter<E> {
         let index_bytes: u64 = devices.iter().map(|device| device.index.full_bytes).sum();
         let index_percent =
             index_bytes.saturating_mul(100) / self.node.engine().lanes().index_limit_bytes().max(1);
+        let shortage = self.node.platform().resource_shortage();
+        if let Some(cause) = &shortage
+            && self.current().summary.resource_shortage.is_none()
+        {
+            tracing::warn!(cause, "this process lacks resources; raise its limits");
+        }
         self.update(|report| {
+            report.summary.resource_shortage = shortage;
             report.summary.upgrade_blockers.clear();
             report.summary.index_percent = index_percent;
             report.summary.has_unconfined_transfers = self.node.env().has_unconfined_transfers();

@@ -141,6 +141,9 @@ kinds! {
     AddressMissing: Warning,
     /// A node's state directory is full or cannot be written. The node is avoided as primary.
     StateDiskFull: Warning,
+    /// In the last 10 s, `ashlard` has lacked file descriptors, memory or threads. Its devices stay attached, but new
+    /// connections may fail and I/O may wait.
+    NodeResourcesLow: Warning,
     /// Less than 10% of a pool is physically free.
     PoolNearFull: Warning,
     /// Less than 3% of a pool is physically free, and its volumes can still write more than that. Or less than 3% is
@@ -227,6 +230,7 @@ impl Kind {
             | Self::NetworkPathDown
             | Self::AddressMissing
             | Self::StateDiskFull
+            | Self::NodeResourcesLow
             | Self::PoolNearFull
             | Self::PoolFull
             | Self::SnapshotSpaceLow

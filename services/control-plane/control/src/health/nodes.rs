@@ -34,6 +34,14 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
                  `cluster.seeds` on it",
             );
         } else if let Some(report) = view.report(id) {
+            if let Some(shortage) = &report.summary.resource_shortage {
+                raise(
+                    Kind::NodeResourcesLow,
+                    &format!("ashlard is {shortage}"),
+                    "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or stop the \
+                     process that exhausts the machine",
+                );
+            }
             let offset_ms = report.summary.clock_offset_ms;
             if offset_ms != 0 {
                 let cause = format!("clock differs from the cluster time by {offset_ms:+} ms");

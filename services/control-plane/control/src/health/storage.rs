@@ -48,6 +48,13 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             if let Some(start) = report.and_then(|report| report.rebuild_start) {
                 cause += &format!("; for replicas that fit elsewhere, {start}");
             }
+            if let Some(shortage) = node_report.and_then(|report| report.summary.resource_shortage.as_ref())
+                && kind == Kind::DeviceMissing
+            {
+                cause +=
+                    &format!("; the device may be intact, but cannot be opened while ashlard is {shortage}");
+                remedy = "resolve NodeResourcesLow first".to_owned();
+            }
             found.push(kind.on(Object::Device(*id), cause, remedy));
         }
         let Some(report) = report else { continue };

@@ -330,6 +330,17 @@ fn black_hole_names_the_host_and_the_node() {
 }
 
 #[test]
+fn lack_of_resources_is_blamed_on_the_node() {
+    let mut seen = healthy();
+    report(&mut seen, 3, |report| report.summary.resource_shortage = Some("out of memory".to_owned()));
+    expect(&seen, VolumeHealth::Healthy, &["NodeResourcesLow node n3: ashlard is out of memory"]);
+    let row = serde_json::json!({ "pool": id(3), "path": "/x", "is_missing": true, "capacity_bytes": 0 });
+    seen.state.devices.insert(DeviceId(id(3)), serde_json::from_value(row).expect("valid device"));
+    let expected = ["cannot be opened while ashlard is out of memory", "NodeResourcesLow"];
+    expect(&seen, VolumeHealth::Healthy, &expected);
+}
+
+#[test]
 fn device_with_damaged_shards_is_reported() {
     let mut seen = healthy();
     let device = DeviceId(id(1));

@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use ashlar_io::BLOCK_BYTES;
-use ashlar_reactor::CoresHandle;
 use ashlar_reactor::world::{AnyDevice, ClaimError, FileDevice};
+use ashlar_reactor::{CoresHandle, shortage};
 use ashlar_store::device::{ExistingData, OpenError, TornBlocks};
 use ashlar_store::format::{BadSuperblock, Superblock};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statfs, statx};
@@ -57,11 +57,21 @@ pub(crate) fn lock(path: &Path) -> io::Result<AnyDevice> {
     })
 }
 
+/// Returns the size of a device. If the process lacks the resources to ask, the device counts as unchanged.
 pub(super) fn current_bytes(device: &AnyDevice) -> io::Result<u64> {
-    match device {
-        AnyDevice::File(file) if file.is_at_path() => file.current_size_bytes(),
-        AnyDevice::File(_) => Err(io::Error::other("device file was deleted or moved")),
-        AnyDevice::Memory(_) => Ok(device.geometry().blocks * BLOCK_BYTES as u64),
+    let claimed_bytes = device.geometry().blocks * BLOCK_BYTES as u64;
+    let AnyDevice::File(file) = device else { return Ok(claimed_bytes) };
+    let bytes = match file.is_at_path() {
+        Ok(true) => file.current_size_bytes(),
+        Ok(false) => Err(io::Error::other("device file was deleted or moved")),
+        Err(error) => Err(error),
+    };
+    match bytes {
+        Err(error) if shortage::is_shortage(&error) => {
+            shortage::record(&error);
+            Ok(claimed_bytes)
+        }
+        bytes => bytes,
     }
 }
 
@@ -137,7 +147,10 @@ pub(super) fn front_superblock(path: &Path) -> Option<Superblock> {
         return None;
     }
     let mut bytes = vec![0; 2 * BLOCK_BYTES];
-    fs::File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).ok()?;
+    fs::File::open(path)
+        .and_then(|mut file| file.read_exact(&mut bytes))
+        .inspect_err(shortage::record)
+        .ok()?;
     (0..2).find_map(|copy| Superblock::decode(&bytes[copy * BLOCK_BYTES..][..BLOCK_BYTES], copy as u64).ok())
 }
 

@@ -160,12 +160,20 @@ impl Platform for NodePlatform {
         spawn_blocking(move || devices::current_bytes(&device)).await?
     }
 
+    fn resource_shortage(&self) -> Option<String> {
+        ashlar_reactor::shortage::describe()
+    }
+
+    fn is_starved(&self, device: &AnyDevice) -> bool {
+        matches!(device, AnyDevice::File(file) if file.is_starved())
+    }
+
     async fn cache_id(&self, device: &AnyDevice) -> Option<String> {
         let AnyDevice::File(file) = device.clone() else { return None };
         let identify = move || {
             let id = devices::cache_id(file.path())?;
             // Checked last, so that the ID cannot be that of a file that has replaced the device.
-            file.is_at_path().then_some(id)
+            file.is_at_path().ok()?.then_some(id)
         };
         spawn_blocking(identify).await.ok()?
     }

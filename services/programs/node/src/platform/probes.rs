@@ -34,11 +34,12 @@ impl DeviceProbes {
         let running = Arc::new(());
         let owned = path.to_owned();
         let thread = Arc::downgrade(&running);
-        thread::Builder::new().name("probe".to_owned()).spawn(move || {
+        let spawned = thread::Builder::new().name("probe".to_owned()).spawn(move || {
             let result = work(&owned);
             let _ = reply.send(result);
             drop(running);
-        })?;
+        });
+        spawned.inspect_err(ashlar_reactor::shortage::record)?;
         let Ok(result) = tokio::time::timeout(timeout, response).await else {
             tracing::warn!(path = %path.display(), ?timeout, "device does not respond; skipping it until it does");
             self.0.borrow_mut().insert(path.to_owned(), thread);
