@@ -108,8 +108,15 @@ pub fn serve(api: Api, listeners: Listeners, metrics: RequestMetrics) {
     spawn("clients", server.serve_with_incoming(ReceiverStream::new(clients)));
 
     let server = limited().add_routes(with_audit(routes.add_service(LocalClusterServiceServer::new(api))));
-    let connections = UnixListenerStream::new(socket).map_ok(SocketConnection::new);
+    let connections = UnixListenerStream::new(socket).map_ok(SocketConnection::new).or_else(back_off);
     spawn("socket", server.serve_with_incoming(connections));
+}
+
+/// Delays the error of an accept. tonic retries at once, and would spin while the process has no file descriptors.
+async fn back_off(error: io::Error) -> io::Result<SocketConnection> {
+    const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+    tokio::time::sleep(ACCEPT_BACKOFF).await;
+    Err(error)
 }
 
 fn spawn(

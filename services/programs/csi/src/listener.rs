@@ -4,9 +4,14 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use std::time::Duration;
 
-use tokio::net::UnixListener;
+use futures_util::{Stream, TryStreamExt as _};
+use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::wrappers::UnixListenerStream;
+
+/// Delay after a failed accept. tonic retries at once, and would spin while the process has no file descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Extracts the socket path from `unix:///PATH`, `unix:/PATH` or a bare path.
 fn path(endpoint: &str) -> io::Result<&Path> {
@@ -21,7 +26,7 @@ fn path(endpoint: &str) -> io::Result<&Path> {
 }
 
 /// Listens on `endpoint`. The socket is restricted to its owner because its clients can delete volumes.
-pub(crate) fn listen(endpoint: &str) -> io::Result<UnixListenerStream> {
+pub(crate) fn listen(endpoint: &str) -> io::Result<impl Stream<Item = io::Result<UnixStream>> + use<>> {
     let path = path(endpoint)?;
     let failed = |operation, error: io::Error| {
         io::Error::other(format!("failed to {operation} {}: {error}", path.display()))
@@ -42,7 +47,10 @@ pub(crate) fn listen(endpoint: &str) -> io::Result<UnixListenerStream> {
     let listener = UnixListener::bind(path).map_err(|error| failed("bind socket", error))?;
     let owner_only = fs::Permissions::from_mode(0o600);
     fs::set_permissions(path, owner_only).map_err(|error| failed("set permissions of socket", error))?;
-    Ok(UnixListenerStream::new(listener))
+    Ok(UnixListenerStream::new(listener).or_else(|error| async move {
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
+        Err::<UnixStream, _>(error)
+    }))
 }
 
 #[cfg(test)]
