@@ -1,6 +1,6 @@
 //! Evaluates the recorded host paths: which hosts a node can serve, and which depend on it (CONTROL C17, C18).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use ashlar_io::Bug;
@@ -20,6 +20,9 @@ const CONNECT_DELAY_MS: u64 = 3_000;
 
 /// How long a host without any connection still holds up drains and moves: several attempts to reconnect.
 const RECONNECT_WINDOW_MS: u64 = 5_000;
+
+/// How long a host may lack a standby path before that is reported. The CSI plugin connects new paths every 5 s.
+const STANDBY_DELAY_MS: u64 = 10_000;
 
 /// Age at which a connection no longer counts as flapping.
 const STABLE_AFTER_MS: u64 = 30_000;
@@ -42,6 +45,15 @@ impl fmt::Display for MissingPath {
         let Self { host, volume, node, command } = self;
         write!(f, "host {host} has no path to volume {volume} on node {node}; on that host, run `{command}`")
     }
+}
+
+/// A path that a host will need when the primary fails.
+pub(crate) struct MissingStandby {
+    pub(crate) path: MissingPath,
+    /// The node to connect to.
+    pub(crate) node: NodeId,
+    /// Whether the next failover can stall the host, and not only a second one.
+    pub(crate) blocks_failover: bool,
 }
 
 /// One host's paths.
@@ -210,6 +222,44 @@ impl<'a> Connectivity<'a> {
             .filter(is_dependent)
             .map(|host| self.describe(host, best))
             .collect()
+    }
+
+    /// Returns a missing path of each served host that could follow fewer failovers than the replicas allow (CONTROL
+    /// C56). Any node can be the primary, so a path through a former replica node counts too.
+    pub(crate) fn missing_standbys(&self) -> Vec<MissingStandby> {
+        let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
+        let is_served = |host: &&Host<'a>| {
+            host.connections().any(|(node, age_ms)| node == primary && age_ms >= STANDBY_DELAY_MS)
+        };
+        let served = Vec::from_iter(self.hosts.iter().filter(is_served));
+        if served.is_empty() || self.volume.replica_count == 1 {
+            return Vec::new();
+        }
+        let replicas = self.volume.segments.iter().flat_map(|segment| segment.replicas.values());
+        let in_sync = replicas.filter(|replica| replica.in_sync.is_some());
+        let mut standbys =
+            BTreeSet::from_iter(in_sync.filter_map(|replica| self.view.state.node_of(replica.pool)));
+        standbys.retain(|node| *node != primary && self.view.has_usable_paths(*node));
+        let required = standbys.len().min((self.volume.replica_count as usize).saturating_sub(1));
+        // A path that drops large packets has a condition of its own.
+        let has_path = |host: &Host<'_>, node: NodeId| {
+            node != primary
+                && (host.reached_within(node, STANDBY_DELAY_MS)
+                    || self.view.black_hole(self.id, host.nqn, node).is_some())
+        };
+        let nodes = BTreeSet::from_iter(served.iter().flat_map(|host| host.paths.keys().copied()));
+        let has_common_node = nodes.iter().any(|node| served.iter().all(|host| has_path(host, *node)));
+        let mut missing = Vec::new();
+        for host in served {
+            let paths = host.paths.keys().filter(|node| has_path(host, **node)).count();
+            if (paths < required || !has_common_node)
+                && let Some(&node) = standbys.iter().find(|node| !has_path(host, **node))
+            {
+                let path = self.describe(host, node);
+                missing.push(MissingStandby { path, node, blocks_failover: !has_common_node });
+            }
+        }
+        missing
     }
 
     fn describe(&self, host: &Host<'_>, node: NodeId) -> MissingPath {

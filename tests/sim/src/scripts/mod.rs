@@ -209,6 +209,7 @@ scripts! {
     operations::address_changes: BUSY_TRIPLE,
     paths::path_survives_restore: PAIR,
     paths::host_loses_link: BUSY_TRIPLE,
+    paths::blocked_standby_is_reported: PAIR,
     paths::isolated_primary_withdraws_its_path: BUSY_PAIR,
     paths::primary_without_quorum_keeps_its_path: Setup { nodes: FIVE_NODES.nodes, ..PAIR },
     paths::hosts_conflict: Setup { replicas: 3, ..PAIR },

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::Command;
+use ashlar_control::health::Kind;
 use ashlar_control::operator::Request;
 use ashlar_control::reconcile::drain::{DrainProgress, node_progress};
 use ashlar_control::state::{PathPolicy, SchedulingState};
@@ -12,7 +13,7 @@ use super::moves::on_agent;
 use crate::associations::Host;
 use crate::harness::Harness;
 use crate::host::optimized_paths;
-use crate::multipath;
+use crate::{health, multipath};
 
 /// The time within which I/O resumes after the loss of a link.
 const RESUME_LIMIT: Duration = Duration::from_secs(5);
@@ -66,6 +67,21 @@ pub(super) async fn host_loses_link(h: &Harness) {
     }
     host.blocked.take();
     ensure_stays(h, h.primary().await).await;
+}
+
+/// A firewall blocks the standby portal, which affects no I/O (CONTROL C56).
+pub(super) async fn blocked_standby_is_reported(h: &Harness) {
+    let [primary, standby] = h.roles().await;
+    let host = attach(h, &[standby]).await;
+    let is_reported = || {
+        let found = h.cluster.leader().and_then(|leader| health::conditions(&leader)).unwrap_or_default();
+        found.iter().any(|condition| condition.kind == Kind::HostStandbyMissing)
+    };
+    h.sleep_ms(12_000).await;
+    h.ensure(is_reported(), "the blocked standby path raises no condition (C56)").await;
+    host.blocked.take();
+    h.wait("the condition to clear", || !is_reported()).await;
+    h.ensure(h.assigned() == Some(primary), "the primary moved needlessly (C18)").await;
 }
 
 /// A primary that only hosts can reach withdraws its path, whichever direction of its links has failed (CONTROL C20).

@@ -1,8 +1,9 @@
-//! Conditions of a volume's host paths and keys (CONTROL C17, C18, C25).
+//! Conditions of a volume's host paths and keys (CONTROL C17, C18, C25, C56).
 
 use ashlar_nvme::redact_host_nqn;
 
 use super::{Condition, Kind, Object};
+use crate::connectivity::{Connectivity, MissingStandby};
 use crate::ids::VolumeId;
 use crate::report::BlackHole;
 use crate::state::{Keys, PathState, Volume};
@@ -12,6 +13,7 @@ pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found:
     // Of several conditions of one kind, the first is kept.
     check_black_holes(view, id, volume, found);
     check_keys(view, id, volume, found);
+    check_standbys(view, id, volume, found);
     let stranded = view.stranded_hosts(id);
     let Some((MissingPath { host, node, command, .. }, others)) = stranded.split_first() else { return };
     let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
@@ -19,6 +21,24 @@ pub(super) fn check(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found:
     let remedy = format!("repair the host's link to that node, or run `{command}` on the host");
     let primary = volume.primary.map(|primary| Object::Node(primary.node));
     found.push(Kind::HostPathMissing.on(Object::Volume(id), cause, remedy).caused_by(primary));
+}
+
+fn check_standbys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {
+    let missing = Connectivity::new(view, id, volume).missing_standbys();
+    let Some((MissingStandby { path, node, blocks_failover }, others)) = missing.split_first() else {
+        return;
+    };
+    let MissingPath { host, node: name, command, .. } = path;
+    let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+    let portals = match view.state.nodes.get(node) {
+        Some(node) if !node.addresses.is_empty() => format!("at {}", node.addresses.join(" or ")),
+        _ => "(which advertises no portal)".to_owned(),
+    };
+    let failover = if *blocks_failover { "a failover" } else { "a second failover" };
+    let cause =
+        format!("host {host}{more} has no path to node {name} {portals}, so {failover} can stall its I/O");
+    let remedy = format!("check that no firewall blocks that port, and run `{command}` on the host");
+    found.push(Kind::HostStandbyMissing.on(Object::Volume(id), cause, remedy));
 }
 
 fn check_keys(view: ClusterView<'_>, id: VolumeId, volume: &Volume, found: &mut Vec<Condition>) {

@@ -111,6 +111,9 @@ kinds! {
     WriteThroughSlow: Warning,
     /// In the last 5 minutes, a host's path to a node other than the primary dropped large packets. It is avoided.
     HostPathUnreliable: Warning,
+    /// For 10 s, a connected host has had paths to fewer nodes than hold in-sync replicas, or no standby node in common
+    /// with the volume's other hosts. A failover can stall its I/O.
+    HostStandbyMissing: Warning,
     /// A host has access to a volume, but cannot connect: its keys were lost in a restore, or it lacks a key that the
     /// volume requires.
     HostKeysMissing: Warning,
@@ -211,6 +214,7 @@ impl Kind {
             | Self::ReconcileFailing
             | Self::HostPathMissing
             | Self::HostPathUnreliable
+            | Self::HostStandbyMissing
             | Self::HostKeysMissing
             | Self::VolumeIoErrors
             | Self::VolumeDataLost

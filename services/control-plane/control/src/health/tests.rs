@@ -667,6 +667,62 @@ fn last_path_of_a_host_prevents_a_stop() {
     }
 }
 
+/// Returns a cluster in which each host has been connected to its nodes for a minute.
+fn with_hosts(hosts: &[&[u128]]) -> Observation {
+    let mut seen = Observation { now_ms: 60_000, ..healthy() };
+    for (index, connected) in hosts.iter().enumerate() {
+        let path = HostPath { state: PathState::Connected, since_ms: 0 };
+        let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
+        volume(&mut seen).hosts.insert(format!("h{index}"));
+        seen.state.paths.get_or_default(VOLUME).hosts.insert(format!("h{index}"), paths);
+    }
+    seen.state.nodes.get_mut(&NodeId(id(2))).expect("node exists").addresses =
+        vec!["10.0.0.2:4420".to_owned()];
+    seen
+}
+
+#[test]
+fn missing_standby_path_is_reported_when_it_prevents_a_stop() {
+    let cause = "has no path to node n2 at 10.0.0.2:4420, so a failover can";
+    let exposed: [&[&[u128]]; 2] = [&[&[1]], &[&[1, 2], &[1, 3]]];
+    for hosts in exposed {
+        let seen = with_hosts(hosts);
+        expect(&seen, VolumeHealth::Healthy, &[cause]);
+        expect_blockers(&seen, [1], &["has no path"]);
+    }
+    let safe: [&[&[u128]]; 3] = [&[&[1, 2]], &[&[1, 3]], &[&[1, 2], &[1, 2, 3]]];
+    for hosts in safe {
+        let seen = with_hosts(hosts);
+        expect(&seen, VolumeHealth::Healthy, &[]);
+        expect_blockers(&seen, [1], &[]);
+    }
+}
+
+#[test]
+fn standby_path_is_not_missed_while_it_connects_or_its_node_is_down() {
+    let is_reported =
+        |seen: &Observation| seen.conditions().iter().any(|found| found.kind == Kind::HostStandbyMissing);
+    assert!(!is_reported(&Observation { now_ms: 5_000, ..with_hosts(&[&[1]]) }));
+    assert!(!is_reported(&Observation { live_nodes: nodes([1, 3]), ..with_hosts(&[&[1]]) }));
+    for (since_ms, expected) in [(55_000, false), (45_000, true)] {
+        let mut seen = with_hosts(&[&[1]]);
+        let paths = seen.state.paths.get_or_default(VOLUME).hosts.get_mut("h0").expect("host exists");
+        paths.insert(NodeId(id(2)), HostPath { state: PathState::Disconnected, since_ms });
+        assert_eq!(is_reported(&seen), expected);
+    }
+}
+
+#[test]
+fn one_blocked_portal_of_three_is_reported() {
+    let mut seen = with_hosts(&[&[1, 3]]);
+    let replicas = &mut volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas;
+    let third =
+        Replica { pool: PoolId(id(3)), in_sync: Some(Instance(id(3))), ..replicas[&ReplicaId(id(11))] };
+    replicas.insert(ReplicaId(id(13)), third);
+    volume(&mut seen).replica_count = 3;
+    expect(&seen, VolumeHealth::Healthy, &["no path to node n2 at 10.0.0.2:4420, so a second failover"]);
+}
+
 #[test]
 fn upgrade_from_0_4_names_the_devices_that_block_it() {
     let mut seen = healthy();
