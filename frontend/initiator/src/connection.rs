@@ -49,6 +49,8 @@ type SharedHandler = Rc<RefCell<dyn Handler>>;
 
 pub(crate) struct Connection {
     stream: MaybeTlsStream,
+    /// The portal, for error messages.
+    pub(crate) address: SocketAddr,
     qid: Qid,
     state: RefCell<State>,
     handler: RefCell<SharedHandler>,
@@ -87,7 +89,7 @@ impl Connection {
     ) -> Result<Rc<Self>, HostError> {
         let opening = async {
             let stream = tls::connect(address, subsystem, config, tls_key).await?;
-            let (negotiated, surplus) = negotiate(&stream, qid, config).await?;
+            let (negotiated, surplus) = negotiate(&stream, address, qid, config).await?;
             let digests = Digests { header: config.header_digest.is_on(), data: config.data_digest.is_on() };
             let state = State {
                 queue_state: QueueState::new(entries, negotiated, ADMIN_IN_CAPSULE),
@@ -95,6 +97,7 @@ impl Connection {
             };
             let connection = Rc::new(Self {
                 stream,
+                address,
                 qid,
                 state: RefCell::new(state),
                 handler: RefCell::new(Rc::new(RefCell::new(NoopHandler))),
@@ -111,9 +114,11 @@ impl Connection {
             Ok(connection)
         };
         let limit = config.admin_timeout;
-        timeout(limit, opening)
-            .await
-            .unwrap_or(Err(HostError::TimedOut { operation: "queue connection", limit }))
+        timeout(limit, opening).await.unwrap_or(Err(HostError::TimedOut {
+            address,
+            operation: "queue connection",
+            limit,
+        }))
     }
 
     pub(crate) fn with_queue_state<R>(&self, f: impl FnOnce(&mut QueueState) -> R) -> R {
@@ -127,6 +132,7 @@ impl Connection {
     /// Returns the error for commands on a lost connection.
     pub(crate) fn lost_error(&self) -> HostError {
         HostError::ConnectionLost {
+            address: self.address,
             qid: self.qid,
             cause: self.disconnect_reason().unwrap_or(DisconnectReason::Closed),
         }
@@ -542,7 +548,7 @@ pub(crate) async fn with_timeout<T>(
         Ok(result) => result,
         Err(_) => {
             connection.disconnect(DisconnectReason::CommandTimeout(limit), None);
-            Err(HostError::TimedOut { operation, limit })
+            Err(HostError::TimedOut { address: connection.address, operation, limit })
         }
     }
 }

@@ -140,7 +140,8 @@ impl Controller {
                 return Ok(());
             }
             if now() >= deadline {
-                return Err(HostError::TimedOut { operation: "controller enable", limit });
+                let address = self.link.connection.address;
+                return Err(HostError::TimedOut { address, operation: "controller enable", limit });
             }
             sleep(READY_POLL).await;
         }
@@ -311,7 +312,8 @@ impl Controller {
                 return Ok(());
             }
             if now() >= deadline {
-                return Err(HostError::TimedOut { operation: "controller shutdown", limit });
+                let address = self.link.connection.address;
+                return Err(HostError::TimedOut { address, operation: "controller shutdown", limit });
             }
             sleep(READY_POLL).await;
         }

@@ -171,24 +171,25 @@ pub enum ProtocolError {
 #[non_exhaustive]
 pub enum HostError {
     /// The TCP connection could not be made.
-    #[error("failed to connect to {address}: {kind}")]
+    #[error("failed to connect to {address}: {cause}")]
     Connect {
         address: SocketAddr,
-        /// The kind of OS error.
-        kind: io::ErrorKind,
+        /// The text of the OS error. Some, such as a lack of file descriptors, have no [`io::ErrorKind`].
+        cause: String,
     },
     /// The TLS handshake failed.
     #[error("TLS handshake with {address} failed: {cause}")]
     Tls { address: SocketAddr, cause: TlsHandshakeError },
-    #[error("{operation} timed out after {limit:?}")]
+    #[error("{operation} at {address} timed out after {limit:?}")]
     TimedOut {
+        address: SocketAddr,
         /// The operation that timed out.
         operation: &'static str,
         limit: Duration,
     },
     /// The connection ended; whether the command was executed is unknown.
-    #[error("connection lost on queue {qid}: {cause}")]
-    ConnectionLost { qid: Qid, cause: DisconnectReason },
+    #[error("connection to {address} lost on queue {qid}: {cause}")]
+    ConnectionLost { address: SocketAddr, qid: Qid, cause: DisconnectReason },
     /// The controller completed the command with an error.
     #[error(transparent)]
     Command(#[from] CommandError),
@@ -226,8 +227,12 @@ pub enum HostError {
     #[error("namespace {nsid} at {address} does not match the namespace on the other paths")]
     NamespaceMismatch { address: SocketAddr, nsid: Nsid },
     /// No path to the namespace could be used in time.
-    #[error("no usable path to the namespace within {0:?}")]
-    NoPath(Duration),
+    #[error("no usable path to the namespace within {limit:?}: {}", paths.join("; "))]
+    NoPath {
+        limit: Duration,
+        /// The address and the problem of each path.
+        paths: Vec<String>,
+    },
     /// The discovery log kept changing while it was read.
     #[error("the discovery log changed {0} times while it was read")]
     DiscoveryUnstable(u32),

@@ -1,5 +1,7 @@
 //! The first exchange on a connection: ICReq, ICResp (NVMe-TCP 1.0 §3.6.2.2, §3.6.2.3).
 
+use std::net::SocketAddr;
+
 use ashlar_nvme::Qid;
 use ashlar_nvme::pdu::header::Framing;
 use ashlar_nvme::pdu::{DigestGrant, FatalErrorStatus, IcReq, Pda};
@@ -20,10 +22,11 @@ const MAXH2CDATA_MIN: u32 = 4096;
 /// Exchanges ICReq and ICResp. Also returns any bytes received after ICResp, although a controller should send none.
 pub(crate) async fn negotiate(
     stream: &MaybeTlsStream,
+    address: SocketAddr,
     qid: Qid,
     config: &HostConfig,
 ) -> Result<(NegotiatedParams, Vec<u8>), HostError> {
-    let lost = |cause| HostError::ConnectionLost { qid, cause };
+    let lost = |cause| HostError::ConnectionLost { address, qid, cause };
     let digests = DigestGrant { header: config.header_digest, data: config.data_digest };
     let request = IcReq::new(Pda::NONE, digests, config.r2t_max);
     let mut gather = Box::<Gather>::default();

@@ -92,6 +92,8 @@ pub(crate) struct Path {
     ana_state: Cell<Option<AnaState>>,
     /// Set if commands should no longer wait for this path. Reconnection continues regardless.
     failure: RefCell<Option<HostError>>,
+    /// Why the path was lost, or why the last attempt to connect it has failed.
+    last_error: RefCell<Option<HostError>>,
     ana_invalidated: Notify,
     connections: Cell<u64>,
 }
@@ -104,6 +106,7 @@ impl Path {
             association: RefCell::default(),
             ana_state: Cell::new(None),
             failure: RefCell::default(),
+            last_error: RefCell::default(),
             ana_invalidated: Notify::new(),
             connections: Cell::new(0),
         }
@@ -124,6 +127,17 @@ impl Path {
     /// Returns the error that makes this path not worth waiting for, if any.
     pub(crate) fn failure(&self) -> Option<HostError> {
         self.failure.borrow().clone()
+    }
+
+    /// Explains why the path cannot carry I/O, and names its address.
+    pub(crate) fn describe_problem(&self) -> String {
+        let address = self.address;
+        match (self.ana_state(), &*self.last_error.borrow()) {
+            (Some(state), _) => format!("{address} is in ANA state {state:?}"),
+            (None, Some(error)) if error.is_lost() => error.to_string(),
+            (None, Some(error)) => format!("{address}: {error}"),
+            (None, None) => format!("{address} has not responded"),
+        }
     }
 
     pub(crate) fn association(&self) -> Option<Rc<Association>> {
@@ -151,6 +165,7 @@ impl Path {
                 Ok(association) => {
                     let error = self.monitor(&association).await;
                     tracing::info!(address = %self.address, %error, "path lost");
+                    self.last_error.replace(Some(error));
                     association.tear_down();
                     self.association.take();
                     lost_at = now();
@@ -167,6 +182,7 @@ impl Path {
                         // While the session is being opened, wait for only one attempt per path.
                         !is_opening && error.is_retryable()
                     };
+                    self.last_error.replace(Some(error.clone()));
                     let failure = (is_expired || !should_wait).then_some(error);
                     self.failure.replace(failure);
                     self.session.changed.notify_all();
@@ -191,6 +207,7 @@ impl Path {
         let association = Rc::new(association);
         self.association.replace(Some(Rc::clone(&association)));
         self.failure.take();
+        self.last_error.take();
         self.connections.set(self.connections.get() + 1);
         self.set_ana_state(ana_state);
         Ok(association)

@@ -261,6 +261,18 @@ impl Session {
         self.paths.all.iter().map(|path| (path.address, path.ana_state())).collect()
     }
 
+    /// Returns the error of a command that has found no path. The loss of one path does not explain why the others
+    /// could not take over.
+    fn give_up(&self, last_error: Option<HostError>) -> HostError {
+        match last_error {
+            Some(error) if !error.is_lost() || self.paths.all.len() == 1 => error,
+            _ => {
+                let paths = self.paths.all.iter().map(|path| path.describe_problem()).collect();
+                HostError::NoPath { limit: self.limit, paths }
+            }
+        }
+    }
+
     /// Retries a command until it succeeds, fails permanently, or the deadline passes.
     async fn retry<T>(&self, attempt: impl AsyncFn(IoQueue) -> Result<T, HostError>) -> Result<T, HostError> {
         let deadline = now() + self.limit;
@@ -268,8 +280,8 @@ impl Session {
         loop {
             let (path, association) = match timeout(deadline - now(), self.paths.usable()).await {
                 Ok(Ok(usable)) => usable,
-                Ok(Err(error)) => return Err(last_error.unwrap_or(error)),
-                Err(_) => return Err(last_error.unwrap_or(HostError::NoPath(self.limit))),
+                Ok(Err(error)) => return Err(self.give_up(Some(last_error.unwrap_or(error)))),
+                Err(_) => return Err(self.give_up(last_error)),
             };
             let queue = self.queue(&association)?;
             // Commands in flight do not keep an association alive.

@@ -19,7 +19,7 @@ pub(crate) async fn connect(
     key: Option<&TlsCredential>,
 ) -> Result<MaybeTlsStream, HostError> {
     let stream = Stream::connect(&address, config.stream).await;
-    let stream = stream.map_err(|error| HostError::Connect { address, kind: error.kind() })?;
+    let stream = stream.map_err(|error| HostError::Connect { address, cause: error.to_string() })?;
     let Some(key) = key else { return Ok(MaybeTlsStream::plaintext(stream)) };
     let failed = |cause| HostError::Tls { address, cause };
     let broken = |error: std::io::Error| failed(TlsHandshakeError::Protocol(error.to_string()));

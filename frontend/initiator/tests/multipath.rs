@@ -252,7 +252,10 @@ fn command_waits_for_path_until_deadline() {
         };
         let waiting = spawn_join(write(Rc::clone(&session)));
         match write(Rc::new(short_timeout)).await.expect_err("write without a path should time out") {
-            HostError::NoPath(_) => {}
+            error @ HostError::NoPath { .. } => {
+                let text = error.to_string();
+                assert!(addresses.iter().all(|address| text.contains(&address.to_string())), "{text}");
+            }
             error => assert!(error.is_lost() || error.status() == Some(Status::ANA_INACCESSIBLE), "{error}"),
         }
         second.set_ana_state(AnaState::Optimized).await;

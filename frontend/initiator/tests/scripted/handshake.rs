@@ -73,6 +73,7 @@ fn handshake_with_unresponsive_peer_times_out() {
     let config = HostConfig { admin_timeout: Duration::from_millis(200), ..config() };
     let error = handshake_fails(config, |_| Vec::new());
     assert!(matches!(error, HostError::TimedOut { .. }), "{error}");
+    assert!(error.to_string().contains("127.0.0.1:"), "{error}");
 }
 
 #[test]

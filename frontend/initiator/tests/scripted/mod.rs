@@ -659,8 +659,9 @@ fn termination_request_of_the_controller_is_reported() {
     let error = with_queue(PeerConfig::default(), config(), respond, |queue| async move {
         queue.flush(NSID).await.expect_err("queue should disconnect")
     });
-    let HostError::ConnectionLost { cause: DisconnectReason::Terminated { reason, information }, qid } =
-        error
+    let HostError::ConnectionLost {
+        cause: DisconnectReason::Terminated { reason, information }, qid, ..
+    } = error
     else {
         panic!("{error}");
     };

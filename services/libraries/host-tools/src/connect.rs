@@ -171,11 +171,12 @@ fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
         HostError::Connect { .. } => {
             (Exit::Unavailable, Some("check the address and that the target is running"))
         }
-        HostError::TimedOut { .. } => {
-            (Exit::Unavailable, Some("check the network and the target's load, or increase --timeout"))
-        }
+        HostError::TimedOut { .. } => (
+            Exit::Unavailable,
+            Some("check the network, its firewalls and the target's load, or increase --timeout"),
+        ),
         HostError::ConnectionLost { .. } => (Exit::Unavailable, Some("see the target's log for the reason")),
-        HostError::NoPath(_) => (
+        HostError::NoPath { .. } => (
             Exit::Unavailable,
             Some("run `ashlar cluster check`, connect to all nodes of the volume, or increase --reconnect"),
         ),
@@ -254,7 +255,7 @@ mod tests {
     fn refused_connection_is_unavailable() {
         let error = HostError::Connect {
             address: SocketAddr::from(([127, 0, 0, 1], 4420)),
-            kind: std::io::ErrorKind::ConnectionRefused,
+            cause: "connection refused".to_owned(),
         };
         let failure = ErrorContext::new("connecting to nqn.2024-01.example:a").failed(&error);
         assert_eq!(failure.exit(), Exit::Unavailable);
