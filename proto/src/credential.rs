@@ -35,6 +35,15 @@ pub struct Credential {
     pub key: String,
 }
 
+/// A channel, and what it is connected to.
+#[derive(Debug, Clone)]
+pub struct Connection {
+    /// Carries the calls.
+    pub channel: Channel,
+    /// The member's `HOST:PORT` or the path of the socket, for error messages.
+    pub address: String,
+}
+
 /// Failure to connect to the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -79,7 +88,7 @@ async fn connect_endpoint(
 /// # Errors
 /// Fails if `path` is neither, or if no member is reachable.
 pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectError> {
-    connect_from(path, timeout, 0).await
+    Ok(connect_from(path, timeout, 0).await?.channel)
 }
 
 /// Like [`connect`], but starts at the credential's address with index `first`, wrapping around.
@@ -89,10 +98,11 @@ pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectE
 ///
 /// # Errors
 /// See [`connect`].
-pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Result<Channel, ConnectError> {
+pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Result<Connection, ConnectError> {
     if fs::metadata(path)?.file_type().is_socket() {
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display()));
-        return connect_endpoint(endpoint, timeout).await;
+        let channel = connect_endpoint(endpoint, timeout).await?;
+        return Ok(Connection { channel, address: path.display().to_string() });
     }
     let credential: Credential = serde_json::from_slice(&fs::read(path)?)?;
     let tls = ClientTlsConfig::new()
@@ -106,7 +116,7 @@ pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Resul
         let endpoint = Endpoint::from_shared(format!("https://{address}"));
         let endpoint = endpoint.and_then(|endpoint| endpoint.tls_config(tls.clone()));
         match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT)).await {
-            Ok(channel) => return Ok(channel),
+            Ok(channel) => return Ok(Connection { channel, address: address.clone() }),
             Err(error) => errors.push(format!("{address}: {error}")),
         }
     }

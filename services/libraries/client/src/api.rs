@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, ConnectError, connect};
+use ashlar_proto::credential::{Channel, ConnectError, Connection, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::SpanKind;
 use clap::Args;
@@ -133,8 +133,8 @@ impl EndpointArgs {
                      credential file, for example that of another node",
                 )
             };
-            let connected = connect(&api, timeout).await;
-            let channel = connected.map_err(|error| match error {
+            let connected = connect_from(&api, timeout, 0).await;
+            let Connection { channel, address } = connected.map_err(|error| match error {
                 ConnectError::InvalidCredential(_) | ConnectError::NoAddress => {
                     let reason = format!("{path} is not an API socket or a credential file: {error}");
                     Failure::usage(action, reason).hint("create a credential with `ashlar credential create`")
@@ -143,9 +143,13 @@ impl EndpointArgs {
             })?;
             let response = tokio::time::timeout(timeout, work(channel)).await;
             let timed_out = |_| {
-                Failure::new(Exit::Unavailable, action, format!("no response from {path} within {timeout:?}"))
+                Failure::new(
+                    Exit::Unavailable,
+                    action,
+                    format!("no response from {address} within {timeout:?}"),
+                )
             };
-            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, &status))
+            response.map_err(timed_out)?.map_err(|status| status_to_failure(action, &address, &status))
         };
         let error = |outcome: &Outcome<()>| outcome.as_ref().err().map(Failure::to_string);
         runtime.block_on(ashlar_telemetry::in_span(action, SpanKind::Client, work, error))
@@ -153,7 +157,7 @@ impl EndpointArgs {
 }
 
 /// Converts a gRPC status to a failure with an exit code and a hint (CONTROL C14).
-fn status_to_failure(action: &str, status: &Status) -> Failure {
+fn status_to_failure(action: &str, address: &str, status: &Status) -> Failure {
     let exit = match status.code() {
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,
         Code::NotFound => Exit::NotFound,
@@ -169,12 +173,16 @@ fn status_to_failure(action: &str, status: &Status) -> Failure {
         }
         // The connection was lost before the response arrived.
         Code::Unknown if Reason::from_status(status).is_none() => {
-            let reason = format!("lost connection to ashlard ({})", status.message());
+            let reason = format!("lost connection to ashlard at {address} ({})", status.message());
             return Failure::new(Exit::Unavailable, action, reason)
                 .hint("check whether the change was applied before retrying");
         }
         _ => Exit::Failed,
     };
+    // Only transport errors have a source.
+    if std::error::Error::source(status).is_some() {
+        return Failure::new(exit, action, format!("{address}: {}", status.message()));
+    }
     let failure = Failure::new(exit, action, status.message());
     match Reason::from_status(status) {
         Some(Reason::AnyHostAllowed) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, connect_from};
+use ashlar_proto::credential::{Channel, Connection, connect_from};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
@@ -42,7 +42,7 @@ const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:nobody";
 pub(crate) struct Cluster {
     api: PathBuf,
     /// Reused until a call fails.
-    channel: Mutex<Option<Channel>>,
+    channel: Mutex<Option<Connection>>,
     /// Number of connection attempts. Each attempt starts with a different member.
     connect_attempts: AtomicUsize,
 }
@@ -107,34 +107,41 @@ impl Cluster {
         &self,
         rpc: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
-        let channel = {
+        let Connection { channel, address } = {
             let mut cached = self.channel.lock().await;
             match &*cached {
-                Some(channel) => channel.clone(),
+                Some(connection) => connection.clone(),
                 None => {
                     let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
                     let connected = connect_from(&self.api, CONNECT_TIMEOUT, first).await;
-                    let channel = connected.map_err(|error| {
+                    let connection = connected.map_err(|error| {
                         Status::unavailable(format!(
                             "failed to connect to the cluster using {}: {error}",
                             self.api.display()
                         ))
                     })?;
-                    cached.insert(channel).clone()
+                    cached.insert(connection).clone()
                 }
             }
         };
         let mut guard = ReconnectGuard { cluster: self, keep_channel: false };
         let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await else {
             return Err(Status::deadline_exceeded(format!(
-                "the cluster did not respond within {REQUEST_TIMEOUT:?}"
+                "the cluster at {address} did not respond within {REQUEST_TIMEOUT:?}"
             )));
         };
         guard.keep_channel = match &result {
             Ok(_) => true,
             Err(status) => is_request_error(status),
         };
-        result.map(Response::into_inner).map_err(|status| to_csi_status(&status))
+        result.map(Response::into_inner).map_err(|status| {
+            let converted = to_csi_status(&status);
+            // Only transport errors have a source.
+            if std::error::Error::source(&status).is_none() {
+                return converted;
+            }
+            Status::new(converted.code(), format!("connection to {address} failed: {}", status.message()))
+        })
     }
 
     async fn volumes<T>(

@@ -191,8 +191,9 @@ impl Client<'_> {
             .runtime
             .block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, self.send(method, path, body)).await? });
         let (status, object) = response.map_err(|error| {
+            let address = format!("{}:{}", self.args.host, self.args.port);
             Failure::new(Exit::Unavailable, action, error)
-                .hint(format!("check that the Kubernetes API server is reachable at {}", self.args.host))
+                .hint(format!("check that the Kubernetes API server is reachable at {address}"))
         })?;
         if status.is_success() {
             return Ok(object);

@@ -195,7 +195,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
             let all_failed = !is_connecting && paths.is_empty();
             if all_failed || start.elapsed() > CONNECT_TIMEOUT {
                 let reason = if errors.is_empty() {
-                    "the volume is not ready yet".to_owned()
+                    format!("the volume is not ready yet at {}", volume.addresses.join(" or "))
                 } else {
                     errors.join("; ")
                 };
