@@ -9,7 +9,8 @@ use crate::v1::cluster_service_client::ClusterServiceClient;
 use crate::v1::device_service_client::DeviceServiceClient;
 use crate::v1::node_service_client::NodeServiceClient;
 use crate::v1::{
-    Cluster, Device, DeviceHealth, GetClusterRequest, ListDevicesRequest, ListNodesRequest, MemberRole, Node,
+    Cluster, Device, DeviceHealth, GetClusterRequest, ListDevicesRequest, ListNodesRequest, Member,
+    MemberRole, Node,
 };
 
 /// Result of checking a condition once.
@@ -48,13 +49,17 @@ pub async fn node_readiness(channel: Channel) -> Result<Readiness<Cluster>, Stat
 
 /// Returns why the control plane membership has not settled, if it has not.
 fn membership_blocker(cluster: &Cluster) -> Option<String> {
+    let members = || cluster.members.iter();
     // Only the leader's response says which members are reachable.
     if cluster.leader_id == 0 || cluster.responder_id != cluster.leader_id {
-        return Some("no control plane leader is reachable".to_owned());
+        let hint = firewall_hint(cluster, |member| {
+            member.unreachable || member.id == cluster.leader_id || member.id == cluster.contacted_id
+        });
+        return Some(format!("no control plane leader is reachable{hint}"));
     }
-    let members = || cluster.members.iter();
     if !members().any(|member| member.id == cluster.contacted_id && !member.unreachable) {
-        return Some("the control plane leader cannot reach this node".to_owned());
+        let hint = firewall_hint(cluster, |member| member.id == cluster.contacted_id);
+        return Some(format!("the control plane leader cannot reach this node{hint}"));
     }
     let voters = members().filter(|member| member.role() == MemberRole::Voter).count();
     let learners = members().filter(|member| member.role() == MemberRole::Learner && !member.unreachable);
@@ -62,6 +67,20 @@ fn membership_blocker(cluster: &Cluster) -> Option<String> {
     let limit = if cluster.voter_limit == 0 { VOTERS_MAX } else { cluster.voter_limit as usize };
     let expected = (voters + learners.count()).min(limit).saturating_sub(1) | 1;
     (voters < expected).then(|| format!("{voters} of {expected} members have been promoted to voters"))
+}
+
+/// Returns a clause that names the addresses of the suspected members, or nothing if none is known.
+fn firewall_hint(cluster: &Cluster, is_suspect: impl Fn(&Member) -> bool) -> String {
+    const NAMED_MAX: usize = 8;
+    let suspects = cluster.members.iter().filter(|member| is_suspect(member)).take(NAMED_MAX);
+    let addresses = Vec::from_iter(suspects.map(|member| member.address.as_str()));
+    if addresses.is_empty() {
+        return String::new();
+    }
+    format!(
+        "; check that all nodes can connect to {}, and that no firewall blocks the port",
+        addresses.join(" and ")
+    )
 }
 
 /// Returns what the cluster's record of a node still lacks, given the node's local devices.
@@ -77,7 +96,7 @@ fn registration_blocker(node: Option<&Node>, devices: &[Device]) -> Option<Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{Member, Pool};
+    use crate::v1::Pool;
 
     fn cluster(voters: u64, learners: u64) -> Cluster {
         let member = |id| {
@@ -110,6 +129,18 @@ mod tests {
         cluster.members[2].unreachable = true;
         assert_eq!(membership_blocker(&cluster), None);
         assert!(membership_blocker(&Cluster { contacted_id: 3, ..cluster }).is_some());
+    }
+
+    #[test]
+    fn node_that_nobody_reaches_names_its_address() {
+        let mut cluster = Cluster { contacted_id: 2, ..cluster(1, 1) };
+        cluster.members[1].address = "10.0.0.2:4421".to_owned();
+        cluster.members[1].unreachable = true;
+        for leader_id in [0, 1] {
+            let blocker =
+                membership_blocker(&Cluster { leader_id, ..cluster.clone() }).expect("node is not ready");
+            assert!(blocker.contains("connect to 10.0.0.2:4421,"), "{blocker}");
+        }
     }
 
     #[test]

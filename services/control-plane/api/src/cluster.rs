@@ -120,6 +120,15 @@ impl ClusterService for Api {
         if cluster.leader_id == 0 {
             self.probe_reachability(&mut cluster).await?;
         }
+        // A new member has no state until the leader reaches it, which a firewall may prevent.
+        if cluster.members.is_empty() {
+            cluster.members.push(Member {
+                id: contacted_id,
+                address: self.plane.address().to_owned(),
+                role: MemberRole::Learner.into(),
+                ..Member::default()
+            });
+        }
         Ok(Response::new(GetClusterResponse { cluster: Some(cluster) }))
     }
 

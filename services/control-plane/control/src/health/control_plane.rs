@@ -104,10 +104,14 @@ fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
     } else if observation.lacks_leader_report {
         found.push(lagging(*local, "has no current report from the leader, so its view may be outdated"));
     }
-    for id in state.members.keys() {
+    for (id, member) in &state.members {
         if state.node_of_member(*id).is_none() {
+            let mut cause = "has no registered node".to_owned();
+            if followers.get(id).is_some_and(|follower| !follower.is_reachable) {
+                cause += &format!(", and is unreachable at {}", member.address);
+            }
             let remedy = format!("unless it is still joining, run `ashlar cluster remove {id}`");
-            found.push(Kind::MemberOrphaned.on(Object::Member(*id), "has no registered node", remedy));
+            found.push(Kind::MemberOrphaned.on(Object::Member(*id), cause, remedy));
         }
         let Some(follower) = followers.get(id) else { continue };
         if follower.diverged {

@@ -48,11 +48,11 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
                 raise(Kind::ClockSkew, &cause, "synchronize the clocks with NTP");
             }
         } else if observation.has_leader {
-            raise(
-                Kind::NodeStatusUnknown,
-                "no current status report",
-                "check its log, its CPU load and its link to the contacted node",
-            );
+            let local = view.state.members.get(&observation.local);
+            let at = local.map_or_else(String::new, |member| format!(" at {}", member.address));
+            let remedy =
+                format!("check its log, its CPU load and that it can connect to the contacted node{at}");
+            raise(Kind::NodeStatusUnknown, "no current status report", &remedy);
         } else {
             // Without a leader, a live node is this one or one that is reporting, so its link is not the cause.
             raise(

@@ -169,11 +169,22 @@ impl<'a> VolumeCheck<'a> {
         Some((Object::Device(*device), "is missing or has failed".to_owned()))
     }
 
+    /// Returns a clause with the address at which the primary reaches a pool, unless the pool is on its own node.
+    fn location(&self, pool: PoolId) -> String {
+        let state = self.view.state;
+        let primary = self.volume.primary.map(|primary| primary.node);
+        let remote = state.node_of(pool).filter(|node| Some(*node) != primary);
+        match remote.and_then(|node| state.address(node)) {
+            Some(address) if !address.is_empty() => format!(" at {address}"),
+            _ => String::new(),
+        }
+    }
+
     /// Explains each pool by its failed node or device, or else by `symptom` and the error that the primary saw.
     fn faults(&self, pools: &BTreeSet<PoolId>, symptom: &str, symptoms: &VolumeSymptoms) -> Faults {
         let reported = |pool: &PoolId| match symptoms.failures.get(pool) {
-            Some(reason) => (Object::Pool(*pool), format!("{symptom} ({reason})")),
-            None => (Object::Pool(*pool), symptom.to_owned()),
+            Some(reason) => (Object::Pool(*pool), format!("{symptom} ({reason}){}", self.location(*pool))),
+            None => (Object::Pool(*pool), format!("{symptom}{}", self.location(*pool))),
         };
         pools.iter().map(|pool| self.fault(*pool).unwrap_or_else(|| reported(pool))).collect()
     }
