@@ -48,7 +48,7 @@ impl fmt::Debug for Dialer {
 }
 
 fn endpoint_without_pings(address: &str) -> Result<Endpoint, Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(PEER_TIMEOUT))
+    Endpoint::from_shared(format!("http://{address}"))
 }
 
 /// Builds a gRPC endpoint for a member's address. It pings the peer while a call is in progress.
@@ -148,6 +148,14 @@ impl Service<Uri> for Dialer {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let address = uri.authority().map(ToString::to_string).unwrap_or_default();
-        Box::pin(self.clone().dial(address))
+        let dialing = self.clone().dial(address.clone());
+        // tonic passes the error on to calls that do not know the address. Its own timeout would not name it either.
+        Box::pin(async move {
+            let result = tokio::time::timeout(PEER_TIMEOUT, dialing).await;
+            let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            result.map_err(|error| {
+                io::Error::new(error.kind(), format!("connection to {address} failed: {error}"))
+            })
+        })
     }
 }
