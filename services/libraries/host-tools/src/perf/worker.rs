@@ -11,7 +11,7 @@ use ashlar_initiator::{
     CompletedCommand, Data, Handler, HostError, IoQueue, Payload, Sink, SubmitError, Submitter, Token,
 };
 use ashlar_nvme::{CommandId, Lba, Nsid, nvm};
-use ashlar_reactor::{Instant, IoBuf, now, sleep_until, spawn_join};
+use ashlar_reactor::{Instant, now, sleep_until, spawn_join, yield_now};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
@@ -140,6 +140,7 @@ struct Generator {
 impl Generator {
     fn new(
         plan: &QueuePlan,
+        payloads: Vec<Payload>,
         range: LbaRange,
         window: Window,
         live: Arc<LiveCounters>,
@@ -151,20 +152,12 @@ impl Generator {
         let depth = usize::from(load.depth);
         // Seed by queue ID, so that queues differ but runs are reproducible.
         let seed = u64::from(plan.qid);
-        let mut random = SplitMix64::seed_from_u64(seed ^ 0xD15C_0000);
         let mut stats = QueueStats::default();
-        let mut payloads = Vec::new();
         if load.reads() > 0 {
             stats.read.preallocate();
         }
         if load.reads() < 100 {
             stats.write.preallocate();
-            let buffer_count = (PAYLOAD_BYTES_MAX / load.size.max(1) as usize).clamp(1, depth);
-            for _ in 0..buffer_count {
-                let mut buffer = IoBuf::heap(load.size as usize);
-                random.fill_bytes(&mut buffer);
-                payloads.push(Payload::from(buffer));
-            }
         }
         Self {
             range,
@@ -172,7 +165,7 @@ impl Generator {
             blocks,
             rw: load.rw,
             offsets: Offsets::new(load.pattern, plan.partition, units, seed),
-            mix: random,
+            mix: SplitMix64::seed_from_u64(seed ^ 0xD15C_0000),
             read_threshold: (u64::from(load.reads()) << 32) / 100,
             limiter: plan.rate.map(RateLimiter::new),
             window,
@@ -372,6 +365,24 @@ async fn run_pacer(queue: IoQueue, load: Rc<RefCell<Generator>>, ended: Rc<Cell<
     }
 }
 
+/// Returns a queue's write buffers, all with the same incompressible data. Yields after each, because the queues are
+/// connected, and their controller would otherwise miss its keep-alives.
+async fn payloads(plan: &QueuePlan) -> Vec<Payload> {
+    let load = &plan.load;
+    if load.reads() == 100 {
+        return Vec::new();
+    }
+    let mut data = vec![0; load.size as usize];
+    SplitMix64::seed_from_u64(plan.qid.into()).fill_bytes(&mut data);
+    let count = (PAYLOAD_BYTES_MAX / data.len().max(1)).clamp(1, usize::from(load.depth));
+    let mut payloads = Vec::with_capacity(count);
+    for _ in 0..count {
+        payloads.push(Payload::copy_of(&data));
+        yield_now().await;
+    }
+    payloads
+}
+
 /// Drives one queue through the run.
 async fn drive(
     ready: ConnectedQueue,
@@ -381,7 +392,7 @@ async fn drive(
     stop: Arc<StopFlag>,
 ) -> QueueResult {
     let ConnectedQueue { queue, index, plan } = ready;
-    let load = Generator::new(&plan, range, window, live, Arc::clone(&stop));
+    let load = Generator::new(&plan, payloads(&plan).await, range, window, live, Arc::clone(&stop));
     sleep_until(window.start).await;
     let (result, load) = if load.limiter.is_some() {
         let shared = Rc::new(RefCell::new(load));
