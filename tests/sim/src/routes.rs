@@ -103,6 +103,7 @@ impl Cluster {
         }
         drop(local);
         for greeting in greetings {
+            environment.raft.report_rerouted(greeting.to);
             self.send(environment.machine, greeting);
         }
     }

@@ -53,6 +53,8 @@ const KEEPALIVE_STALLS: Range<Duration> = Duration::from_millis(500)..Duration::
 pub(crate) enum PeerEvent {
     /// Messages to the peer were dropped.
     Unreachable(MemberId),
+    /// The peer is now reached at another of its addresses. Messages to it may have been dropped.
+    Rerouted(MemberId),
     /// A peer reports that this member was removed.
     Removed,
 }
@@ -151,8 +153,8 @@ impl Peers {
             self.queues.extract_if(.., |_, queue| self.routes.select(&queue.address) != queue.selected);
         let members = BTreeSet::from_iter(outdated.map(|((member, _), _)| member));
         for to in members {
-            (self.notify)(PeerEvent::Unreachable(to));
-            // Half of the peer's failure timeout has passed, so contact cannot wait for the next heartbeat.
+            (self.notify)(PeerEvent::Rerouted(to));
+            // Connect now, and not only for the next heartbeat.
             if let Some((_, keepalive)) = self.progress.clone() {
                 self.send(Outgoing { priority: Priority::Urgent, envelope: Envelope { to, ..keepalive } });
             }

@@ -421,6 +421,7 @@ impl RaftDriver {
                 }
             }
             DriverRequest::Peer(PeerEvent::Unreachable(member)) => self.member.report_unreachable(member),
+            DriverRequest::Peer(PeerEvent::Rerouted(member)) => self.member.report_rerouted(member),
             DriverRequest::Peer(PeerEvent::Removed) => return Err(ExitReason::Removed),
             DriverRequest::Report(node, report) => self.member.submit_report(node, *report),
             DriverRequest::Advertise(address) => {

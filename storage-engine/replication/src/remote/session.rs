@@ -81,6 +81,7 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     refusal_waker: AtomicWaker,
     /// Notified when the remote node is to be reached at another of its addresses.
     rerouted: Notify,
+    rerouted_at: Cell<Instant>,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -108,6 +109,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             is_refusal_new: Cell::default(),
             refusal_waker: AtomicWaker::new(),
             rerouted: Notify::new(),
+            rerouted_at: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -223,6 +225,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn follow_route(&self) {
         loop {
             self.dial.rerouted().await;
+            self.rerouted_at.set(self.world.now());
             if let Some(link) = &*self.link.borrow() {
                 link.close();
             }
@@ -476,9 +479,11 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         (is_held || self.world.bug(Bug::ReadWithoutLease)) && self.fenced_by(volume, epoch).is_none()
     }
 
-    /// Returns the time since the remote process last answered, on either connection.
+    /// Returns the time since the remote process last answered, on either connection. A new address is selected only if
+    /// it has answered probes, so that counts too, and leaves time for the handshake.
     pub(super) fn silent_for(&self) -> Duration {
-        self.world.now().since(self.progress.received_at().max(self.lease.renewed_at()))
+        let answered_at = self.progress.received_at().max(self.lease.renewed_at());
+        self.world.now().since(answered_at.max(self.rerouted_at.get()))
     }
 
     /// Returns whether a full link explains why the requests that `matches` selects have not completed within

@@ -152,6 +152,45 @@ fn session_without_peers_replaces_a_silent_connection() {
     });
 }
 
+/// Switches to the address of machine 2 after one lease.
+struct MovingDial {
+    world: SimWorld,
+    network: Network,
+    has_moved: Cell<bool>,
+}
+
+impl Dial for MovingDial {
+    type Buffer = <SimDial as Dial>::Buffer;
+    type Link = SimLink;
+
+    async fn dial(&self) -> Result<SimLink, LinkError> {
+        let address = if self.has_moved.get() { 2 } else { 1 };
+        self.network.dialer(0, &self.world, address).dial().await
+    }
+
+    async fn rerouted(&self) {
+        if self.has_moved.get() {
+            pending::<()>().await;
+        }
+        self.world.sleep(LEASE).await;
+        self.has_moved.set(true);
+    }
+}
+
+#[test]
+fn new_address_ends_a_stuck_attempt_and_restarts_the_silence() {
+    simulate(async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        let listener = network.listen(2, &world);
+        network.partition(0, 1);
+        let dial = MovingDial { world: world.clone(), network: network.clone(), has_moved: Cell::new(false) };
+        let session = Session::new(world.clone(), dial, identity(1), CoreId::FIRST);
+        let _link = listener.accept().await;
+        assert!(session.silent_for() < LEASE / 2);
+        session.close();
+    });
+}
+
 #[test]
 fn each_write_at_depth_one_sends_one_message() {
     run(async |Fixture { world, server, peers, .. }| {

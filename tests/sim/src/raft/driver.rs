@@ -64,6 +64,12 @@ impl RaftDriver {
         self.wakeup.notify_one();
     }
 
+    pub(crate) fn report_rerouted(&self, peer: MemberId) {
+        if let Some(member) = self.member.borrow_mut().as_mut() {
+            member.report_rerouted(peer);
+        }
+    }
+
     pub(crate) fn submit_report(&self, node: NodeId, report: NodeReport) {
         if let Some(member) = self.member.borrow_mut().as_mut() {
             member.submit_report(node, report);

@@ -122,6 +122,7 @@ scripts! {
     gray::full_state_disk: BUSY_TRIPLE,
     two_networks::first_network_fails: Setup { replicas: 3, ..DURABLE_PAIR },
     two_networks::write_arrives_on_abandoned_network: DURABLE_PAIR,
+    two_networks::slow_reconnect_causes_no_failover: DURABLE_PAIR,
     two_networks::start_without_first_network: DURABLE_PAIR,
     resync::crash_during_resync: FIVE_NODES,
     resync::flapping_replica: BUSY_TRIPLE,

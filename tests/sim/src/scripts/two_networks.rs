@@ -63,6 +63,23 @@ pub(super) async fn first_network_fails(h: &Harness) {
     h.ensure(is_unchanged, "the loss of one network caused a failover or an eviction (C52)").await;
 }
 
+/// The primary's Raft connections take half a second to move, as on a busy node.
+pub(super) async fn slow_reconnect_causes_no_failover(h: &Harness) {
+    add_second_network(h).await;
+    let [mut primary, replica] = h.roles().await;
+    if h.cluster.leader().is_some_and(|leader| leader.environment.machine == primary) {
+        h.switch_over(replica).await;
+        primary = replica;
+    }
+    let epoch = h.volume().primary_epoch;
+    h.cluster.network.cut(Component::Switch(Subnet::First));
+    h.cluster.control_blocked.borrow_mut().insert(primary);
+    h.sleep_ms(900).await;
+    h.cluster.control_blocked.take();
+    h.sleep_ms(2_000).await;
+    h.ensure(h.volume().primary_epoch == epoch, "the reconnect caused a failover (C52)").await;
+}
+
 /// A write is caught in the failed network, and arrives after it has been resent and overwritten.
 pub(super) async fn write_arrives_on_abandoned_network(h: &Harness) {
     add_second_network(h).await;

@@ -55,6 +55,21 @@ impl<S: Storage> Member<S> {
         }
     }
 
+    /// Restarts the timeouts of `member`, because another of its addresses has answered probes and is being connected
+    /// (CONTROL C52). On a busy node, the handshakes could otherwise outlast them. One that has expired stays so.
+    pub fn report_rerouted(&mut self, member: MemberId) {
+        self.report_unreachable(member);
+        if !self.is_reachable(member) {
+            return;
+        }
+        self.ticks_since_contact.insert(member, 0);
+        if self.raft_leader() == Some(member) {
+            self.node.raft.election_elapsed = 0;
+        } else if let Some(progress) = self.node.raft.mut_prs().get_mut(member.0) {
+            progress.recent_active = true;
+        }
+    }
+
     pub(super) fn idle_ticks(&self, member: MemberId) -> usize {
         self.ticks_since_contact.get(&member).copied().unwrap_or(0)
     }
