@@ -55,7 +55,7 @@ fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: 
     let disconnected = BTreeSet::from_iter(total.map(|failure| (failure.node, failure.position)));
     let mut causes = BTreeMap::<NodeId, Vec<String>>::new();
     for failure in failures {
-        // A node whose own cable has failed reaches nobody on that network, which says nothing about the others.
+        // A node whose own cable has failed reaches no peer on that network, which is no evidence against them.
         let witnesses =
             failure.from.iter().filter(|node| !disconnected.contains(&(**node, failure.position)));
         let names = Vec::from_iter(witnesses.map(|node| view.state.node_name(*node)));
