@@ -198,6 +198,8 @@ pub struct ReplicaSymptoms {
     /// Replicas that have held up I/O for as long, possibly with a series of slow responses. Unlike `blocking`, these
     /// do not make a primary without a quorum withdraw its paths (PROTOCOL C20).
     pub delaying: BTreeSet<ReplicaId>,
+    /// Replicas that have held up I/O for as long, but only because the link to them is full (PROTOCOL R35).
+    pub congested: BTreeSet<ReplicaId>,
     /// The reason that each failed replica left, or is leaving, the in-sync set.
     pub failures: BTreeMap<ReplicaId, String>,
     /// Replicas that are being resynced or rebuilt.

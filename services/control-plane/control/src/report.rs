@@ -241,6 +241,8 @@ pub struct VolumeSymptoms {
     pub is_suspended: bool,
     /// Pools whose replicas have been blocking I/O for several seconds.
     pub blocking: BTreeSet<PoolId>,
+    /// Pools behind a full link that has recently held up I/O for as long.
+    pub congested: BTreeSet<PoolId>,
     /// Why a replica in each of these pools failed.
     pub failures: BTreeMap<PoolId, String>,
     /// Pools with a running resync or rebuild.

@@ -67,11 +67,11 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         self.world.spawn(task);
     }
 
-    /// Visits every replica with a request outstanding for at least `timeout`.
+    /// Visits every replica with a request outstanding for at least `timeout`, unless it is in transit.
     pub(crate) fn for_each_late(
         &self,
         timeout: Duration,
-        visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
+        mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         let now = self.world.now();
         if now.since(self.watchdog_clock.resumed_at(now)) < REPLICA_TIMEOUT {
@@ -79,7 +79,11 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         }
         let timeout_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         let late = self.locks.pending_since(Instant::from_ns(now.as_ns().saturating_sub(timeout_ns)));
-        self.for_each_member(late, timeout, visit);
+        self.for_each_member(late, |shard, member| {
+            if !member.peer.is_in_transit(timeout) {
+                visit(shard, member);
+            }
+        });
     }
 
     /// Visits every replica that has kept a range locked for at least `age`, even if each of its requests
@@ -92,23 +96,20 @@ impl<W: World, P: Peer<W>> ShardGroup<W, P> {
         let now = self.world.now();
         let late = self.locks.pending_under_old_locks(now, age);
         if now.since(self.watchdog_clock.resumed_at(now)) >= age {
-            self.for_each_member(late, age, visit);
+            self.for_each_member(late, visit);
         }
     }
 
     fn for_each_member(
         &self,
         late: BTreeMap<GroupSlot, MemberSet>,
-        timeout: Duration,
         mut visit: impl FnMut(&Rc<ShardState<W, P>>, &Rc<Member<P>>),
     ) {
         for (slot, late) in late {
             let Some(shard) = self.shard(slot) else { continue };
             let members = shard.members.all();
             for member in members.iter().filter(|member| late.contains(member.slot)) {
-                if !member.peer.is_in_transit(timeout) {
-                    visit(&shard, member);
-                }
+                visit(&shard, member);
             }
         }
     }

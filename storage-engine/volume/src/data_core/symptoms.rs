@@ -16,6 +16,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// How long a failed request is reported. Covers the time for which the gate holds it for a retry.
 const ERROR_RETENTION: Duration = Duration::from_secs(15);
 
+/// How long a wait for a full link is reported. Under a steady load, waits come and go, but the condition should not.
+const CONGESTION_RETENTION: Duration = Duration::from_secs(30);
+
 /// See the [module documentation](self).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Symptoms {
@@ -55,6 +58,16 @@ impl<C: ServerCalls> OpenVolume<C> {
         }
     }
 
+    fn replica_symptoms(&self) -> ReplicaSymptoms {
+        let now = self.world.now();
+        let mut symptoms = self.shards.symptoms(STALLED_AFTER);
+        let mut congested_at = self.congested_at.borrow_mut();
+        congested_at.retain(|_, at| now.since(*at) < CONGESTION_RETENTION);
+        congested_at.extend(symptoms.congested.iter().map(|replica| (*replica, now)));
+        symptoms.congested.extend(congested_at.keys());
+        symptoms
+    }
+
     /// Returns the volume's symptoms on this core, if it has any. Must be called periodically.
     pub fn symptoms(&self) -> Option<Box<Symptoms>> {
         let now = self.world.now();
@@ -68,7 +81,7 @@ impl<C: ServerCalls> OpenVolume<C> {
         };
         let symptoms = Symptoms {
             needs_takeover: self.needs_takeover(),
-            replicas: self.shards.symptoms(STALLED_AFTER),
+            replicas: self.replica_symptoms(),
             error: failed.or(unopened),
             has_lost_blocks: self.shards.has_lost_blocks(),
         };

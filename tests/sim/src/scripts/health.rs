@@ -2,10 +2,13 @@
 
 use ashlar_control::Command;
 use ashlar_control::health::{Kind, Object};
-use ashlar_io::World;
+use ashlar_io::{BLOCK_BYTES, World};
+use ashlar_sim::network::{Bandwidth, Subnet};
+use futures_util::future::{join, join_all};
 
 use crate::harness::Harness;
 use crate::health::{conditions, false_alarm};
+use crate::history::BLOCKS;
 
 /// Long enough for the health monitor to judge an outage.
 const OUTAGE_MS: u64 = 14_000;
@@ -38,6 +41,30 @@ pub(super) async fn blocked_eviction_is_explained(h: &Harness) {
     h.delay(|command| matches!(command, Command::ChangeInSyncSets { .. }));
     h.drive(replica, 0).device.hang();
     expect(h, observer, Kind::VolumeStalled, Object::Device(h.drive(replica, 0).id)).await;
+}
+
+/// Requests that wait for a full link for 12 s raise a warning, and cost no redundancy (PROTOCOL R35).
+pub(super) async fn full_link_is_explained(h: &Harness) {
+    const WRITES: u64 = 64;
+    let [primary, replica, observer] = h.roles().await;
+    let epoch = h.volume().segments[0].membership_epoch;
+    let bytes_per_second = WRITES * BLOCKS * BLOCK_BYTES as u64 / 12;
+    let bandwidth = Bandwidth { bytes_per_second, queue_bytes: 3_000, send_queue_bytes: 64 << 10 };
+    // A single slow link would be a fault of its node (CONTROL C19).
+    let set_all = |bandwidth| {
+        for machine in h.cluster.machines() {
+            h.cluster.network.set_bandwidth(machine.index, Subnet::First, bandwidth);
+        }
+    };
+    set_all(Some(bandwidth));
+    let path = h.path(primary);
+    let writes = join_all((0..WRITES).map(|_| path.write(0..BLOCKS, h.value())));
+    let pool = h.cluster.state().devices[&h.drive(replica, 0).id].pool;
+    let warning = expect(h, observer, Kind::VolumeCongested, Object::Pool(pool));
+    let (results, ()) = join(writes, warning).await;
+    set_all(None);
+    h.ensure(results.iter().all(Result::is_ok), "a write failed").await;
+    h.ensure(h.volume().segments[0].membership_epoch == epoch, "a replica was evicted").await;
 }
 
 pub(super) async fn lost_last_drive_is_explained(h: &Harness) {

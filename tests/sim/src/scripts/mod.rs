@@ -200,6 +200,7 @@ scripts! {
         Setup { extents: 8, cores: Some(1), scrub: Some(integrity::ENDLESS_SCRUB), ..MIRROR },
     health::load_raises_no_condition: BUSY_PAIR,
     health::blocked_eviction_is_explained: BUSY_PAIR,
+    health::full_link_is_explained: DURABLE_PAIR,
     health::lost_last_drive_is_explained: Setup { replicas: 1, ..DURABLE_PAIR },
     health::stuck_agent_is_explained: BUSY_PAIR,
     health::lost_quorum_is_explained: BUSY_PAIR,

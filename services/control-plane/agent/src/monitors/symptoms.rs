@@ -43,6 +43,9 @@ fn merge_symptoms(state: &State, id: VolumeId, cores: &[CoreSymptoms]) -> Volume
             if core.replicas.blocking.contains(id) || core.replicas.delaying.contains(id) {
                 merged.blocking.insert(pool);
             }
+            if core.replicas.congested.contains(id) {
+                merged.congested.insert(pool);
+            }
             if core.replicas.resyncing.contains(id) {
                 merged.resyncing.insert(pool);
             }

@@ -106,6 +106,8 @@ kinds! {
     SpareCapacityLow: Warning,
     /// An in-sync replica is on a slow device or node, so writes are slow. It stays for redundancy.
     VolumeSlow: Warning,
+    /// In the last 30 s, I/O has waited for 5 s because the link to a replica is full. Redundancy is not affected.
+    VolumeCongested: Warning,
     /// A write-through volume has an in-sync replica in a pool with a volatile write cache. Its data is safe, but every
     /// write waits for a device flush.
     WriteThroughSlow: Warning,
@@ -222,6 +224,7 @@ impl Kind {
             | Self::RebuildWithheld
             | Self::SpareCapacityLow
             | Self::VolumeSlow
+            | Self::VolumeCongested
             | Self::WriteThroughSlow
             | Self::DeviceMissing
             | Self::DeviceDamaged

@@ -352,6 +352,14 @@ impl<'a> VolumeCheck<'a> {
                 "restore the replica's node, device or link, or the quorum needed to evict it",
             ));
         }
+        if !symptoms.congested.is_empty() {
+            found.push(self.condition(
+                Kind::VolumeCongested,
+                "I/O takes over 5 s",
+                self.faults(&symptoms.congested, "is behind a full link", symptoms),
+                "check the speed of the links; to stay within their I/O timeout, give hosts fewer or shorter queues",
+            ));
+        }
         if let Some((segment, error)) = &symptoms.error {
             let segment = self.volume.segments.get(*segment as usize);
             // The replica that caused the error may have been evicted since.
