@@ -239,6 +239,7 @@ impl<E: Environment> Reconciler<'_, E> {
         self.parts.reporter.update(|report| {
             report.update_volume(self.id, |volume| {
                 volume.unwritten.clear();
+                volume.delaying_pools.clear();
                 volume.open_epoch = open_epoch;
                 volume.symptoms = VolumeSymptoms::default();
                 volume.lock_cause = None;

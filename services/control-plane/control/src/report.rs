@@ -212,6 +212,9 @@ pub struct VolumeReport {
     /// The segments that were recently unwritten (PROTOCOL R21), as sorted ranges. Only a hint for scheduling.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unwritten: Vec<Range<u32>>,
+    /// The slow pools for whose replicas the writes of the open volume have waited lately (CONTROL C19).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub delaying_pools: BTreeSet<PoolId>,
     /// The hosts whose path to this node drops data (NVME N18), by NQN.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub black_holes: BTreeMap<String, BlackHole>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::ids::{NodeId, PoolId};
+use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::report::{NodeReport, PoolUsage, Reports, STALE_AFTER};
 use crate::state::{State, Volume};
@@ -26,6 +26,13 @@ impl<'a> ClusterView<'a> {
         let (report, age) = self.reports.latest(node)?;
         let node = self.state.nodes.get(&node)?;
         (age < STALE_AFTER && report.summary.instance == Some(node.instance)).then_some(report)
+    }
+
+    /// Returns whether a volume's primary reports that writes have lately waited for a slow pool (CONTROL C19).
+    pub(crate) fn is_delayed_by(&self, id: VolumeId, pool: PoolId) -> bool {
+        let primary = self.state.volumes.get(&id).and_then(|volume| volume.primary);
+        let report = primary.and_then(|primary| self.report(primary.node)?.volumes.get(&id));
+        report.is_some_and(|report| report.delaying_pools.contains(&pool))
     }
 
     /// Returns the leader's outlook, unless it is empty or unknown.

@@ -87,6 +87,8 @@ impl<E: Environment> PrimaryVolume<E> {
         let missing = MissingStorage::from_state(state, node.id());
         let evictions = missing_devices.evict_incomplete(locator, open, unwritten, state, &missing).await?;
         slow_replicas.measure(node, open, slow, limits).await?;
+        let delaying = slow_replicas.delaying_pools(volume);
+        reporter.update(|report| report.update_volume(open.id(), |volume| volume.delaying_pools = delaying));
         let avoided = slow_replicas.avoided(state, volume, slow);
         drop_replicas(node, locator, open, unwritten, state, slow, &avoided).await?;
         let can_resync = missing.can_resync(volume, &avoided);

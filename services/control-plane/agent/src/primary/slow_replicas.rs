@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_control::ids::{NodeId, ReplicaId};
+use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
 use ashlar_control::state::{State, Volume};
 use ashlar_io::{Bug, Instant, MembershipEpoch, SegmentIndex};
 use ashlar_replication::{RemovalReason, WriteDelay};
@@ -41,6 +41,9 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Time after which a segment with a single good replica tries its slow one again. The load may have ended by then.
 const EXCESSIVE_RETRY: Duration = Duration::from_secs(300);
 
+/// For how long a delay is reported, so that the condition of a volume does not follow each burst of writes.
+const REPORT_TIME: Duration = Duration::from_secs(60);
+
 const REASON: &str = "the replica's device, node or link is slow, or its node is flapping or stopping";
 
 /// Returns whether some primary is about to remove a replica on `node` from an in-sync set. A volume's first segment
@@ -65,6 +68,8 @@ struct Effect {
     delay: WriteDelay,
     /// Whether it has delayed a write in the previous window.
     is_delaying: bool,
+    /// When it last did, unless that is longer ago than [`REPORT_TIME`].
+    delayed_at: Option<Instant>,
     /// When the mean delay last exceeded the limit for a single copy, unless that is long ago.
     excessive_at: Option<Instant>,
 }
@@ -73,10 +78,19 @@ impl Effect {
     fn end_window(&mut self, now: Instant, limits: LatencyLimits) {
         let delay = std::mem::take(&mut self.delay);
         self.is_delaying = delay.longest() >= limits.slow;
+        self.delayed_at.take_if(|at| now.since(*at) >= REPORT_TIME);
+        if self.is_delaying {
+            self.delayed_at = Some(now);
+        }
         self.excessive_at.take_if(|at| now.since(*at) >= EXCESSIVE_RETRY);
         if self.is_delaying && delay.mean() >= limits.single_copy {
             self.excessive_at = Some(now);
         }
+    }
+
+    /// A replica that was dropped for an excessive delay would cause it again.
+    fn is_reported(&self) -> bool {
+        self.delayed_at.is_some() || self.excessive_at.is_some()
     }
 }
 
@@ -135,6 +149,13 @@ impl SlowReplicas {
             }
         }
         Ok(())
+    }
+
+    /// Returns the pools of the replicas that have delayed writes lately.
+    pub(super) fn delaying_pools(&self, volume: &Volume) -> BTreeSet<PoolId> {
+        let replicas = volume.segments.iter().flat_map(|segment| &segment.replicas);
+        let delaying = replicas.filter(|(id, _)| self.effects.get(*id).is_some_and(Effect::is_reported));
+        delaying.map(|(_, replica)| replica.pool).collect()
     }
 
     /// Returns the replicas that must be neither written nor resynced.
@@ -242,6 +263,18 @@ mod tests {
         assert!(!effect.is_delaying);
         add_window(&mut effect, 2 * WINDOW, &[1, 1, 900]);
         assert!(effect.is_delaying && effect.excessive_at.is_none());
+    }
+
+    #[test]
+    fn delay_is_reported_for_a_while_after_the_last_write() {
+        let mut effect = Effect::default();
+        add_window(&mut effect, WINDOW, &[1]);
+        assert!(!effect.is_reported());
+        add_window(&mut effect, 2 * WINDOW, &[50]);
+        add_window(&mut effect, REPORT_TIME, &[]);
+        assert!(effect.is_reported());
+        add_window(&mut effect, REPORT_TIME + 2 * WINDOW, &[]);
+        assert!(!effect.is_reported());
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub(crate) struct SlowPools(BTreeMap<PoolId, Avoidance>);
 impl SlowPools {
     pub(crate) fn new(state: &State, primary: NodeId) -> Self {
         // Dropping replicas would not make a slow primary faster, and would leave fewer nodes to switch over to.
-        if matches!(state.impairment(primary), Some(Impairment::CpuStarved | Impairment::Network)) {
+        if state.is_slow(primary) {
             return Self::default();
         }
         let slow = state.slow_pools().into_iter();

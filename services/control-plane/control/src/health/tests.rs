@@ -189,7 +189,7 @@ fn redundancy_counts_reachable_replicas_against_the_requested_number() {
 }
 
 #[test]
-fn volume_with_a_slow_in_sync_replica_is_not_healthy() {
+fn slow_replica_degrades_a_volume_only_if_io_waits_for_it() {
     let slow_node = |node| {
         let mut seen = healthy();
         seen.state.nodes.get_mut(&NodeId(id(node))).expect("node exists").impairment =
@@ -198,7 +198,18 @@ fn volume_with_a_slow_in_sync_replica_is_not_healthy() {
     };
     expect(&slow_node(3), VolumeHealth::Healthy, &["NodeSlow node n3"]);
     let expected = ["VolumeSlow volume v1: writes wait for a slow replica; pool n2/p2", "NodeSlow node n2"];
-    expect(&slow_node(2), VolumeHealth::Degraded, &expected);
+    let mut seen = slow_node(2);
+    expect(&seen, VolumeHealth::Healthy, &["NodeSlow node n2"]);
+    report(&mut seen, 1, |report| {
+        report.update_volume(VOLUME, |volume| volume.delaying_pools = [PoolId(id(2))].into())
+    });
+    expect(&seen, VolumeHealth::Degraded, &expected);
+
+    let mut seen = slow_node(2);
+    volume(&mut seen).replica_count = 1;
+    volume(&mut seen).segments.get_mut(0).expect("segment exists").replicas.remove(&ReplicaId(id(11)));
+    expect(&seen, VolumeHealth::Degraded, &expected);
+    expect(&slow_node(1), VolumeHealth::Degraded, &["VolumeSlow volume v1", "NodeSlow node n1"]);
 }
 
 #[test]

@@ -401,9 +401,20 @@ impl<'a> VolumeCheck<'a> {
         (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
     }
 
+    /// A slow replica beside a good one serves no reads, so it is harmless while it delays no write (CONTROL C19).
     fn slow_replicas(&self, slow: &BTreeSet<PoolId>) -> Option<Condition> {
-        let pools = self.volume.segments.iter().flat_map(in_sync_pools).filter(|pool| slow.contains(pool));
-        let faults: Faults = pools.map(|pool| (Object::Pool(pool), "is slow".to_owned())).collect();
+        // A primary that is slow itself measures no delays.
+        let has_slow_primary =
+            self.volume.primary.is_some_and(|primary| self.view.state.is_slow(primary.node));
+        let mut faults = Faults::new();
+        for segment in &self.volume.segments {
+            let is_unavoidable = has_slow_primary || in_sync_pools(segment).all(|pool| slow.contains(&pool));
+            for pool in in_sync_pools(segment).filter(|pool| slow.contains(pool)) {
+                if is_unavoidable || self.view.is_delayed_by(self.id, pool) {
+                    faults.insert(Object::Pool(pool), "is slow".to_owned());
+                }
+            }
+        }
         let remedy = "repair the slow device or node, or provide capacity on another node for a replacement";
         (!faults.is_empty())
             .then(|| self.condition(Kind::VolumeSlow, "writes wait for a slow replica", faults, remedy))

@@ -16,6 +16,11 @@ impl State {
         self.impairment(node).is_some() || self.is_flapping(node)
     }
 
+    /// Returns whether all I/O through a node is slow, because of its CPU or of all its links.
+    pub fn is_slow(&self, node: NodeId) -> bool {
+        matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network))
+    }
+
     /// Returns whether a node is held out because it keeps dropping out.
     pub fn is_flapping(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
@@ -25,10 +30,7 @@ impl State {
     /// are spread over the devices of its pool. The pools of a flapping node count as slow, because each of its
     /// dropouts pauses the writes.
     pub fn slow_pools(&self) -> BTreeSet<PoolId> {
-        let is_slow = |node| {
-            matches!(self.impairment(node), Some(Impairment::CpuStarved | Impairment::Network))
-                || self.is_flapping(node)
-        };
+        let is_slow = |node| self.is_slow(node) || self.is_flapping(node);
         let on_slow_nodes = self.pools.iter().filter(|(_, pool)| is_slow(pool.node)).map(|(id, _)| *id);
         let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
         on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
