@@ -1,5 +1,10 @@
 //! Nodes whose links keep failing are held out until they are stable (CONTROL C54).
 
+use std::collections::BTreeSet;
+
+use ashlar_control::Command;
+use ashlar_control::command::MaintenanceStart;
+
 use crate::harness::Harness;
 
 /// Longer than the leases and the failure timeout.
@@ -41,6 +46,18 @@ pub(super) async fn flapping_leader_is_held_out(h: &Harness) {
     h.kill(3 - node - h.primary().await);
     h.wait("the needed replica", || h.is_in_sync(node)).await;
     h.ensure(h.is_held(node), "a needed replica has waited for the end of the hold (C54)").await;
+}
+
+/// A held replica returns as soon as another node enters maintenance, and not only when that node has stopped.
+pub(super) async fn maintenance_needs_held_replica(h: &Harness) {
+    let [_, node, other] = h.roles().await;
+    h.flap(node, || h.isolate(node)).await;
+    h.ensure(!h.is_in_sync(node), "a flapping replica has rejoined (C54)").await;
+    let start = Some(MaintenanceStart { reason: "reboot".to_owned(), others: BTreeSet::new() });
+    h.operator.propose(Command::SetMaintenance { node: h.node_id(other), start }).await;
+    h.wait("the needed replica", || h.is_in_sync(node)).await;
+    h.ensure(h.is_held(node), "a needed replica has waited for the end of the hold (C54)").await;
+    h.operator.propose(Command::SetMaintenance { node: h.node_id(other), start: None }).await;
 }
 
 /// Only the link between the primary and one replica flaps, so the leader never loses a node.

@@ -281,6 +281,7 @@ scripts! {
     encryption::drives_recover_during_a_rotation: PAIR,
     encryption::restore_keeps_the_newer_master_key: PAIR,
     flapping::flapping_leader_is_held_out: Setup { replicas: 3, ..PAIR },
+    flapping::maintenance_needs_held_replica: Setup { replicas: 3, ..PAIR },
     flapping::flapping_replication_link: Setup { replicas: 3, ..PAIR },
     maintenance::concurrent_maintenance: Setup { replicas: 2, ..FIVE_NODES },
     maintenance::maintenance_moves_the_only_vote: Setup { nodes: &[ONE_DRIVE; 2], ..BUSY_PAIR },

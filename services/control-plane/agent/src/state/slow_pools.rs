@@ -58,7 +58,7 @@ impl SlowPools {
         segment.replicas.iter().filter_map(|(id, replica)| {
             let node_id = state.node_of(replica.pool)?;
             let node = state.nodes.get(&node_id)?;
-            if state.is_down(node_id) || state.is_draining(node_id) || node.is_stopping {
+            if state.is_down(node_id) || state.is_leaving(node_id) || node.is_stopping {
                 return None;
             }
             let is_in_sync = replica.in_sync == Some(node.instance);
