@@ -79,6 +79,17 @@ pub(super) struct ExpiredOutages {
     pub(super) nodes: BTreeSet<NodeId>,
     /// Pools that are slow, or that lost a device and no longer have enough capacity.
     pub(super) pools: BTreeSet<PoolId>,
+    /// Whether a harmful replica may be replaced before that. False if automatic rebuilds are disabled.
+    pub(super) allows_early: bool,
+}
+
+/// Why a replica in a slow pool is replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SlowReplacement {
+    /// The pool has been slow for the rebuild delay.
+    Due,
+    /// The replica holds up writes, and the segment cannot do without it. Nothing is wrong if there is no room yet.
+    Early,
 }
 
 /// A segment's replicas, classified by what must happen to them.
@@ -93,8 +104,8 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
-    /// Whether a replica is evicted only because its pool has been slow for the rebuild delay.
-    replaces_slow: bool,
+    /// Set if a replica is evicted only because its pool is slow.
+    replaces_slow: Option<SlowReplacement>,
     /// The targets of the parent, if the segment has one.
     pub(super) parent: Option<Vec<Target>>,
     /// The segments that have an ancestor in this one.
@@ -117,6 +128,12 @@ impl ClassifiedSegment<'_> {
 
     pub(super) fn needs_replica(&self) -> bool {
         self.keep.len() < self.desired()
+    }
+
+    /// Returns whether the segment would need no further replica yet, were it not for an early replacement.
+    pub(super) fn is_only_early(&self) -> bool {
+        self.replaces_slow == Some(SlowReplacement::Early)
+            && self.keep.len() + self.evict.len() >= self.desired()
     }
 
     /// Reserves capacity for one more replica. Returns `None` if a clone has to wait for its parent.
@@ -185,7 +202,7 @@ impl ClassifiedSegment<'_> {
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
         let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
-        if !self.lost.is_empty() || self.replaces_slow {
+        if !self.lost.is_empty() || self.replaces_slow.is_some() {
             // A replacement in a slow pool would be replaced in turn.
             excluded.extend(state.slow_pools());
         }
@@ -352,6 +369,25 @@ impl<'a> Classifier<'a> {
         has_lost_blocks && segment.all.replicas.get(&id).is_some_and(is_absent)
     }
 
+    /// Returns why a segment's replica in `pool` is replaced for being slow, if it is.
+    ///
+    /// With fewer than two replicas elsewhere, a primary can only choose between waiting for this one and keeping a
+    /// single copy. The rebuild delay would prolong either.
+    fn slow_replacement(&self, segment: &ClassifiedSegment<'_>, pool: PoolId) -> Option<SlowReplacement> {
+        if !self.slow_pools.contains(&pool) {
+            return None;
+        }
+        if self.expired.pools.contains(&pool) {
+            return Some(SlowReplacement::Due);
+        }
+        let state = self.view.state;
+        let others = segment.all.replicas.values().filter(|other| !self.slow_pools.contains(&other.pool));
+        let is_needed = others.count() < 2;
+        let is_harmful = state.node_of(pool).is_some_and(|node| state.is_flapping(node))
+            || self.view.is_delayed_by(segment.id.volume, pool);
+        (self.expired.allows_early && is_needed && is_harmful).then_some(SlowReplacement::Early)
+    }
+
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
         let state = self.view.state;
         let mut replicas: Vec<_> = all.replicas.iter().map(|(id, replica)| (*id, *replica)).collect();
@@ -383,7 +419,7 @@ impl<'a> Classifier<'a> {
             keep: Vec::new(),
             evict: Vec::new(),
             lost: Vec::new(),
-            replaces_slow: false,
+            replaces_slow: None,
             parent,
             dependents: Vec::new(),
         };
@@ -406,9 +442,9 @@ impl<'a> Classifier<'a> {
                 segment.lost.push((id, replica));
             } else if must_move && !is_awaited {
                 segment.evict.push((id, replica));
-            } else if is_slow(&replica) && self.expired.pools.contains(&replica.pool) && !is_awaited {
-                // It is in sync, so it stays until its replacement is (CONTROL C19).
-                segment.replaces_slow = true;
+            } else if !is_awaited && let Some(reason) = self.slow_replacement(&segment, replica.pool) {
+                // It stays until its replacement is in sync (CONTROL C19).
+                segment.replaces_slow = Some(reason);
                 segment.evict.push((id, replica));
             } else {
                 segment.keep.push((id, replica));

@@ -102,6 +102,7 @@ impl Reconciler for Rebuild {
         let expired = ExpiredOutages {
             nodes: &self.down_nodes.update(down, elapsed, delay) | &given_up,
             pools: &self.unusable_pools.update(unusable, elapsed, delay) | &empty,
+            allows_early: self.delay.is_some(),
         };
         self.outlook.pending = self.pending(view.state, &expired, elapsed);
         let ReplicaPlan { plan, withheld_bytes } = plan_replicas(view, expired, ids);
@@ -224,7 +225,7 @@ fn plan_placements(
     let state = view.state;
     let slow = state.slow_pools();
     incomplete.sort_by_cached_key(|segment| {
-        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.id)
+        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.is_only_early(), segment.id)
     });
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
     let rebuilds = active_rebuilds(classifier);
@@ -240,6 +241,10 @@ fn plan_placements(
             Some(failure) if failure.limits(&segment) => (failure.reserve(&segment), failure.capacity()),
             _ => (Reservation::Decided(segment.reserve(view, &mut capacity)), &mut capacity),
         };
+        let has_room = matches!(reservation, Reservation::Decided(Ok(Some(_))));
+        if !has_room && segment.is_only_early() {
+            continue;
+        }
         let Reservation::Decided(reserved) = reservation else {
             unplaced.withheld_bytes += segment.volume.segment_space(segment.id.index.into());
             continue;

@@ -11,6 +11,7 @@ use crate::ids::{DeviceId, Instance, Layer, SegmentId, VolumeId};
 use crate::operator::{self, PlanError, Request, VolumeUpdate};
 use crate::reconcile::drain::{self, DrainSet};
 use crate::reconcile::failover::tests::reconcile_at;
+use crate::report::{NodeReport, Reports};
 use crate::state::{FailureDomain, Impairment, Primary, PrimaryChangeCause, SchedulingState};
 use crate::{Entry, apply};
 
@@ -219,6 +220,60 @@ fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
     let (&new, _) = segment.replicas.iter().find(|(_, item)| item.in_sync.is_none()).expect("new replica");
     change(&mut state, 1, new, Some(3));
     assert_eq!(run_pass(&mut state, &expired), [1, 3].into());
+}
+
+fn hold(state: &mut State, node: u128) {
+    state.nodes.get_mut(&NodeId(id(node))).expect("node exists").dropouts.is_held = true;
+}
+
+/// Returns the volumes that get a new replica long before the rebuild delay ends.
+fn early_replacements(view: ClusterView<'_>) -> Vec<u128> {
+    let mut rebuild = Rebuild::new(Some(Duration::from_secs(1800)));
+    let plan = rebuild.plan(view, Duration::ZERO, &mut IdGenerator::new(0));
+    assert!(plan.blocked.is_empty(), "{:?}", plan.blocked);
+    assert_eq!(rebuild.outlook().withheld_bytes, 0);
+    let volume = |command: &Command| match command {
+        Command::PlaceReplica { segment, old: None, .. } => segment.volume.0.as_u128(),
+        other => panic!("unexpected command: {other:?}"),
+    };
+    plan.commands.iter().map(volume).collect()
+}
+
+#[test]
+fn slow_replica_of_a_mirror_is_replaced_at_once_if_it_delays_writes() {
+    let mut state = cluster(2);
+    set_primary(&mut state, 1, 1);
+    set_primary(&mut state, 2, 1);
+    let impairment = Some(Impairment::CpuStarved);
+    apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(2)), impairment });
+    let mut report = NodeReport::default();
+    report.summary.instance = Some(Instance(id(1)));
+    report.update_volume(VolumeId(id(2)), |volume| volume.delaying_pools = [PoolId(id(2))].into());
+    let mut reports = Reports::default();
+    reports.insert(NodeId(id(1)), report);
+    let live_nodes = nodes([1, 2, 3]);
+    assert_eq!(early_replacements(ClusterView { reports: &reports, ..view(&state, &live_nodes) }), [2]);
+}
+
+#[test]
+fn flapping_replica_is_replaced_at_once_only_where_it_is_needed() {
+    let mut state = cluster(2);
+    start(&mut state, 4, 4);
+    add_pool(&mut state, 4, 4);
+    set_primary(&mut state, 1, 1);
+    set_primary(&mut state, 2, 1);
+    let segment = SegmentId { volume: VolumeId(id(2)), index: 0 };
+    let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
+    let new = Placement { replica: ReplicaId(id(23)), pool: PoolId(id(3)) };
+    apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
+    state.volumes.get_mut(&segment.volume).expect("volume exists").replica_count = 3;
+    hold(&mut state, 2);
+    let live_nodes = nodes([1, 2, 3, 4]);
+    assert_eq!(early_replacements(view(&state, &live_nodes)), [1]);
+    assert!(early_replacements(view(&state, &nodes([1, 2]))).is_empty());
+    let disabled =
+        Rebuild::new(None).plan(view(&state, &live_nodes), Duration::ZERO, &mut IdGenerator::new(0));
+    assert_eq!(disabled.commands, []);
 }
 
 #[test]
