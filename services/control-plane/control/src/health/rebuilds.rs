@@ -79,9 +79,10 @@ pub(super) fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) 
     if bytes == 0 {
         return;
     }
-    let down = view.down_nodes();
+    let mut down = view.down_nodes();
+    down.extend(view.state.nodes.keys().filter(|node| view.state.is_flapping(**node)));
     let cause = format!(
-        "{} nodes are down, and rebuilding another {} of their replicas would fill pools beyond \
+        "{} nodes are down or flapping, and rebuilding another {} of their replicas would fill pools beyond \
          {MASS_FAILURE_FILL_PERCENT_MAX}%",
         down.len(),
         Size(bytes)

@@ -28,7 +28,7 @@ pub(super) enum Reservation {
 /// The capacity for one pass of rebuilds during a mass failure.
 pub(super) struct MassFailure<'a> {
     view: ClusterView<'a>,
-    /// The nodes that are down, except those that an operator has given up.
+    /// The nodes that are down or flapping, except those that an operator has given up.
     awaited: BTreeSet<NodeId>,
     limited: CapacityTracker<'a>,
     /// Only tells withheld rebuilds from impossible ones.
@@ -36,13 +36,14 @@ pub(super) struct MassFailure<'a> {
 }
 
 impl<'a> MassFailure<'a> {
-    /// Returns `None` unless several nodes with replicas are down.
+    /// Returns `None` unless several nodes with replicas are down or flapping.
     pub(super) fn detect(classifier: &Classifier<'a>) -> Option<Self> {
         let view = classifier.view;
         let state = view.state;
         // Replaced replicas stay provisioned while their node is down, so progress does not end a mass failure.
         let used = state.pools.values().filter(|pool| pool.provisioned_bytes > 0);
-        let mut awaited = BTreeSet::from_iter(used.map(|pool| pool.node).filter(|node| !view.is_live(*node)));
+        let mut awaited = BTreeSet::from_iter(used.map(|pool| pool.node));
+        awaited.retain(|node| !view.is_live(*node) || state.is_flapping(*node));
         if awaited.len() < DOWN_NODES_MIN || state.has_bug(Bug::RebuildFillsSurvivors) {
             return None;
         }
@@ -57,7 +58,8 @@ impl<'a> MassFailure<'a> {
     pub(super) fn limits(&self, segment: &ClassifiedSegment<'_>) -> bool {
         let is_awaited =
             |pool| self.view.state.node_of(pool).is_some_and(|node| self.awaited.contains(&node));
-        let awaited = segment.lost.iter().filter(|(_, replica)| is_awaited(replica.pool)).count();
+        let leaving = segment.lost.iter().chain(&segment.evict);
+        let awaited = leaving.filter(|(_, replica)| is_awaited(replica.pool)).count();
         segment.keep.len() + awaited >= segment.desired()
     }
 

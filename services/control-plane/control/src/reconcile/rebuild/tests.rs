@@ -277,6 +277,17 @@ fn flapping_replica_is_replaced_at_once_only_where_it_is_needed() {
 }
 
 #[test]
+fn several_flapping_nodes_do_not_fill_the_others() {
+    let mut state = cluster(10);
+    state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 10 * SEGMENT_BYTES;
+    let live_nodes = nodes([1, 2, 3]);
+    hold(&mut state, 2);
+    assert_eq!(early_replacements(view(&state, &live_nodes)).len(), 10);
+    hold(&mut state, 1);
+    assert_eq!(early_replacements(view(&state, &live_nodes)).len(), 8);
+}
+
+#[test]
 fn rebuilds_in_a_slow_pool_do_not_block_others() {
     let mut state = cluster(REBUILDS_MAX as u128 + 1);
     let volumes = 1..=REBUILDS_MAX as u128 + 1;
