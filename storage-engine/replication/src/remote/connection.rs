@@ -11,7 +11,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{Bug, CoreId, Instant, Link, LinkMode, World};
+use ashlar_io::{Buffer, Bug, CoreId, Instant, Link, LinkMode, World};
 use ashlar_store::qos::Direction;
 use futures_util::future::{Either, select};
 
@@ -248,6 +248,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                 responder.acknowledge();
             }
             Request::Ping => responder.acknowledge(),
+            Request::Echo => responder.respond(Response::Bytes, data.map(Buffer::freeze)),
             Request::Probe { previous_delay_us } => {
                 responder.respond(self.handle_probe(previous_delay_us), None)
             }

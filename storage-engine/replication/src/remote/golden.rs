@@ -218,6 +218,7 @@ fn encoding_matches_golden_file() {
     let mut add_request = |name: &str, body| line(&mut text, name, &Envelope { id: CALL, body });
     add_request("renew", Request::Renew);
     add_request("ping", Request::Ping);
+    add_request("echo", Request::Echo);
     add_request("probe", Request::Probe { previous_delay_us: Some(9) });
     add_request(
         "take-over",

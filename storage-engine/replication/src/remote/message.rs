@@ -106,6 +106,8 @@ pub(crate) enum Request {
     Renew,
     /// Does nothing, and ignores its payload. Measures the link (CONTROL C19).
     Ping,
+    /// Returns its payload. Shows that large messages pass in both directions (CONTROL C53).
+    Echo,
     /// Measures the queues on the way, and reports what the previous probe has found (PROTOCOL Q4).
     Probe { previous_delay_us: Option<u32> },
     /// Fences primaries older than `epoch` (PROTOCOL R1, R6) and looks up `shards`.
@@ -122,7 +124,7 @@ impl Request {
     /// Returns `None` for a request that concerns the whole session.
     pub(crate) fn volume(&self) -> Option<VolumeId> {
         match self {
-            Self::Renew | Self::Ping | Self::Probe { .. } => None,
+            Self::Renew | Self::Ping | Self::Echo | Self::Probe { .. } => None,
             Self::TakeOver { volume, .. } | Self::Release { volume, .. } => Some(*volume),
             Self::Shard { address, .. } | Self::Apply { address, .. } => Some(address.volume),
         }
@@ -131,9 +133,12 @@ impl Request {
     pub(crate) fn addresses(&self, shard: ShardKey) -> bool {
         match self {
             Self::Shard { address, .. } | Self::Apply { address, .. } => address.key() == shard,
-            Self::Renew | Self::Ping | Self::Probe { .. } | Self::TakeOver { .. } | Self::Release { .. } => {
-                false
-            }
+            Self::Renew
+            | Self::Ping
+            | Self::Echo
+            | Self::Probe { .. }
+            | Self::TakeOver { .. }
+            | Self::Release { .. } => false,
         }
     }
 }
@@ -319,6 +324,7 @@ impl_codec!(enum Request {
     4 => Ping,
     5 => Apply { address, update },
     10 => Probe { previous_delay_us },
+    11 => Echo,
 });
 // Tags from 128 on are reserved for the scope that precedes the request.
 impl_codec!(enum ShardRequest {

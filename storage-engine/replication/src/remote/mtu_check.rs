@@ -23,7 +23,7 @@ const SMALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for each large message. Longer, so that a link or node that is merely slow fails the small one first.
 const LARGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The messages to which another node responds.
+/// The messages that pass to another node and back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkState {
     /// Small and large ones.
@@ -34,8 +34,8 @@ pub enum LinkState {
     Silent,
 }
 
-/// Sends a small message and then large ones. Concurrent checks of a node must differ in `number`. Must be polled to
-/// completion, or its session keeps reconnecting.
+/// Has a node return a small message and then large ones. Concurrent checks of a node must differ in `number`. Must be
+/// polled to completion, or its session keeps reconnecting.
 pub async fn check_mtu<W: World, D: Dial<Buffer = W::Buffer>>(
     world: &W,
     dial: D,
@@ -46,7 +46,7 @@ pub async fn check_mtu<W: World, D: Dial<Buffer = W::Buffer>>(
     let core = CoreId(u16::MAX - u16::from(number));
     let session = Session::new(world.clone(), dial, identity, core);
     let responds = async |payload, timeout| {
-        let call = session.call(Recipient::AnyInstance, Request::Ping, payload);
+        let call = session.call(Recipient::AnyInstance, Request::Echo, payload);
         matches!(select(call, pin!(world.sleep(timeout))).await, Either::Left(_))
     };
     let mut state = if responds(None, SMALL_TIMEOUT).await { LinkState::Open } else { LinkState::Silent };

@@ -122,10 +122,13 @@ fn mtu_check_tells_dropped_payloads_from_a_partition_and_spares_other_sessions()
         session.renew().await.expect("renew lease");
         let check = || super::check_mtu(&local, network.dialer(0, &local, 1), identity(1), 0);
         assert_eq!(check().await, super::LinkState::Open);
-        network.set_payload_loss(0, 1, true);
-        assert_eq!(check().await, super::LinkState::Blocked);
+        for (from, to) in [(0, 1), (1, 0)] {
+            network.set_payload_loss(from, to, true);
+            assert_eq!(check().await, super::LinkState::Blocked, "from {from} to {to}");
+            network.set_payload_loss(from, to, false);
+        }
         session.renew().await.expect("renew lease after the checks");
-        assert_eq!(accepted.get(), 3, "the session has not reconnected");
+        assert_eq!(accepted.get(), 4, "the session has not reconnected");
         network.partition(0, 1);
         assert_eq!(check().await, super::LinkState::Silent);
     });

@@ -100,8 +100,8 @@ impl<P: Platform> Prober<P> {
         probe.await.ok()?
     }
 
-    /// Finds out which messages reach the node at `address`, on a connection of its own. Takes a few round trips if
-    /// all do, and up to 2.5 s otherwise.
+    /// Finds out which messages pass to the node at `address` and back, on a connection of its own. Takes a few round
+    /// trips if all do, and up to 2.5 s otherwise.
     pub async fn check_link(&self, address: SocketAddr) -> LinkState {
         let number = self.next_check.replace(self.next_check.get().wrapping_add(1));
         let check = self.platform.run_on(CoreId::FIRST, move |core| async move {
@@ -114,7 +114,7 @@ impl<P: Platform> Prober<P> {
     }
 
     /// Probes a replication connection to the node at `address`. Returns `None` if that node does not respond at all,
-    /// which is not a gray failure. The rate is 0 if only small messages reach it.
+    /// which is not a gray failure. The rate is 0 if only small messages pass.
     pub async fn probe_link(&self, address: SocketAddr) -> Option<ProbeResult> {
         // Checked first, because on such a link the pings below would block a session that carries I/O.
         if self.check_link(address).await == LinkState::Blocked {

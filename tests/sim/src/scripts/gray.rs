@@ -276,6 +276,28 @@ pub(super) async fn primary_drops_large_packets(h: &Harness) {
     h.with_fault(GrayFault::MtuMismatch, &[primary], body).await;
 }
 
+/// The primary can send large packets, but not receive them. It has no replica, so all its reads fail (CONTROL C53).
+pub(super) async fn primary_receives_no_large_packets(h: &Harness) {
+    let [first, second, primary] = h.roles().await;
+    h.write(first, 0).await;
+    h.switch_over(primary).await;
+    h.read(primary, 0).await;
+    let set_fault = |is_active| {
+        for peer in [first, second] {
+            h.cluster.network.set_payload_loss(peer, primary, is_active);
+        }
+    };
+    set_fault(true);
+    let membership_epoch = h.volume().segments[0].membership_epoch;
+    // The read fails if the primary moves meanwhile.
+    let _ = timeout(&h.cluster.world, DEADLINE, h.path(primary).read(0..1)).await;
+    h.read(h.wait_for_failover(primary).await, 0).await;
+    let is_unchanged = h.volume().segments[0].membership_epoch == membership_epoch;
+    h.ensure(is_unchanged, "a replica was evicted for the primary's fault").await;
+    h.ensure(h.impairment(primary) == Some(Impairment::Network), "the primary is not named").await;
+    set_fault(false);
+}
+
 /// A replica's node drops large packets. The primary stays, and does not wait for a verdict (CONTROL C53).
 pub(super) async fn replica_drops_large_packets(h: &Harness) {
     let [primary, faulty, other] = h.roles().await;

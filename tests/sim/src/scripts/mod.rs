@@ -118,6 +118,7 @@ scripts! {
     gray::lossy_link: BUSY_PAIR,
     gray::all_links_lossy: BUSY_TRIPLE,
     gray::primary_drops_large_packets: Setup { replicas: 3, ..PAIR },
+    gray::primary_receives_no_large_packets: PAIR,
     gray::replica_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::full_state_disk: BUSY_TRIPLE,
     two_networks::first_network_fails: Setup { replicas: 3, ..DURABLE_PAIR },

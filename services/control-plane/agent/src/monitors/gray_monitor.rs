@@ -233,9 +233,7 @@ impl Suspects {
             Subject::Node => measured.lacks_cpu(threshold_us),
             Subject::Device(id) => measured.devices.get(id).is_some_and(|probe| probe.is_poor(threshold_us)),
             Subject::Link(id) => measured.links.get(id).is_some_and(|probe| {
-                // Only the peer's own probe can show that its large responses are dropped.
-                timed_out.contains(subject)
-                    || probe.is_poor(threshold_us.max(reported(*id).map_or(0, |peer| peer.threshold_us)))
+                probe.is_poor(threshold_us.max(reported(*id).map_or(0, |peer| peer.threshold_us)))
             }),
         });
         self.confirmed = suspects;

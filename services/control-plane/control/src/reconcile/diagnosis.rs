@@ -30,8 +30,8 @@ pub(crate) enum Verdict<Cause> {
 pub(crate) struct Diagnosis<'a> {
     state: &'a State,
     pub(crate) nodes: BTreeMap<NodeId, &'a Measurements>,
-    /// The better of the two directions of each probed link. Both measure a round trip, but each sends large
-    /// messages only one way, so a blocked direction takes precedence.
+    /// The better of the results from the two ends of each probed link. One that is blocked takes precedence, because
+    /// the other may predate the fault.
     links: BTreeMap<[NodeId; 2], Probe>,
     /// The nodes that account for all poor links, each with its best poor link.
     culprits: BTreeMap<NodeId, (Impairment, Probe)>,

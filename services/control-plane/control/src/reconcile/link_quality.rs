@@ -19,7 +19,7 @@ pub(super) enum LinkQuality {
 /// The links in one view of the cluster.
 pub(super) struct Links<'a> {
     state: &'a State,
-    /// The blocked directions, as sender and receiver.
+    /// The blocked links, as the node that has probed and its peer.
     blocked: BTreeSet<[NodeId; 2]>,
     /// Whether any node is impaired or any link is blocked.
     has_faults: bool,
