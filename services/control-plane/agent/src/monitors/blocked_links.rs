@@ -15,8 +15,7 @@ use ashlar_control::state::State;
 use ashlar_io::{Bug, Instant};
 use ashlar_replication::remote::LinkState;
 use ashlar_volume::Platform;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
 use tokio::sync::Mutex;
 
 use crate::environment::Environment;
@@ -26,8 +25,8 @@ use crate::state::dispatched::DispatchedState;
 /// Maximum number of links in one check.
 const LINKS_MAX: usize = 4;
 
-/// Number of blocked links from which this node is to blame. A single one could be the fault of either end.
-const BLOCKED_LINKS_MIN: usize = 2;
+/// Minimum number of links in one check. The fault of a single one could be at either end.
+const LINKS_MIN: usize = 2;
 
 /// How long all volumes share the result of a check.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +104,7 @@ impl<E: Environment> BlockedLinks<E> {
         let is_to_blame = self.are_links_blocked(state).await;
         if is_to_blame && earlier.is_none() {
             tracing::warn!(
-                "large packets reach no other node; keeping their replicas in sync for a switchover"
+                "no link to another node passes large packets; keeping their replicas in sync for a switchover"
             );
         }
         let ended_at = self.node.platform().now();
@@ -119,23 +118,14 @@ impl<E: Environment> BlockedLinks<E> {
         let local = self.node.id();
         let ring = state.nodes.range(local..).chain(state.nodes.range(..local));
         let peers = ring.filter(|(id, node)| **id != local && !node.is_down).take(LINKS_MAX);
-        let mut checks: FuturesUnordered<_> =
+        let checks: FuturesUnordered<_> =
             peers.map(|(&id, _)| async move { (id, self.check_link(state, id).await) }).collect();
-        if checks.len() < BLOCKED_LINKS_MIN {
+        if checks.len() < LINKS_MIN {
             return false;
         }
-        let mut blocked = 0;
-        while let Some((peer, link)) = checks.next().await {
-            match link {
-                Some(LinkState::Open) => return false,
-                Some(LinkState::Blocked) => {
-                    blocked += 1;
-                    self.found.borrow_mut().insert(peer);
-                }
-                Some(LinkState::Silent) | None => {}
-            }
-        }
-        blocked >= BLOCKED_LINKS_MIN
+        let blocked = blocked_unless_any_is_open(checks).await;
+        self.found.borrow_mut().extend(&blocked);
+        !blocked.is_empty()
     }
 
     /// Returns `None` if the address of `peer` is unknown.
@@ -143,5 +133,41 @@ impl<E: Environment> BlockedLinks<E> {
         let address = state.address(peer)?;
         let address = self.node.timeout(CHECK_INTERVAL, self.node.env().resolve(&address)).await??;
         Some(self.node.engine().prober().check_link(address).await)
+    }
+}
+
+/// Returns the peers whose links are blocked, or none as soon as any link is open. A silent link does not show that the
+/// fault is elsewhere: its peer may be busy. If that peer has failed, it is soon down and no longer checked.
+async fn blocked_unless_any_is_open(
+    mut checks: impl Stream<Item = (NodeId, Option<LinkState>)> + Unpin,
+) -> BTreeSet<NodeId> {
+    let mut blocked = BTreeSet::new();
+    while let Some((peer, link)) = checks.next().await {
+        match link {
+            Some(LinkState::Open) => return BTreeSet::new(),
+            Some(LinkState::Blocked) => _ = blocked.insert(peer),
+            Some(LinkState::Silent) | None => {}
+        }
+    }
+    blocked
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, stream};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn only_an_open_link_outweighs_a_blocked_one() {
+        let blocked = |links: [LinkState; 2]| {
+            let checks = (0..).zip(links).map(|(id, link)| (NodeId(Uuid::from_u128(id)), Some(link)));
+            blocked_unless_any_is_open(stream::iter(checks)).now_or_never().expect("checks have ended").len()
+        };
+        assert_eq!(blocked([LinkState::Blocked, LinkState::Blocked]), 2);
+        assert_eq!(blocked([LinkState::Silent, LinkState::Blocked]), 1);
+        assert_eq!(blocked([LinkState::Blocked, LinkState::Open]), 0);
+        assert_eq!(blocked([LinkState::Silent, LinkState::Silent]), 0);
     }
 }
