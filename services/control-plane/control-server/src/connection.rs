@@ -3,10 +3,11 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustix::net::SendFlags;
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::Timeout;
@@ -21,12 +22,21 @@ pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// How long a peer without a valid certificate may stay connected. Longer than a join.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(120);
 
+/// Number of bytes at the start of a connection that are sent in small packets: more than any TLS handshake has. A link
+/// with the wrong MTU then passes the handshake, so that a check can tell it from one that is dead (CONTROL C53).
+const OPENING_BYTES: usize = 8 << 10;
+
+/// Payload of a small packet. With its headers, it fits in the minimum MTU of IPv6.
+const SMALL_PACKET_BYTES: usize = 1_200;
+
 /// A connection, and what must be held until it closes: by default, the listener slot of an accepted one.
 #[derive(Debug)]
 pub struct Connection<Slot = ConnectionSlot> {
     pub(crate) stream: TcpStream,
     pub(crate) slot: Slot,
     lifetime: Lifetime,
+    /// What remains of [`OPENING_BYTES`].
+    opening_bytes: usize,
 }
 
 /// When a connection ends, whatever its peer does.
@@ -39,7 +49,7 @@ enum Lifetime {
 
 impl<Slot> Connection<Slot> {
     pub(crate) fn new(stream: TcpStream, slot: Slot) -> Self {
-        Self { stream, slot, lifetime: Lifetime::Unlimited }
+        Self { stream, slot, lifetime: Lifetime::Unlimited, opening_bytes: OPENING_BYTES }
     }
 
     /// Makes all I/O fail after `lifetime`, or as soon as the result is dropped.
@@ -60,6 +70,23 @@ impl<Slot> Connection<Slot> {
             Lifetime::Over => Err(io::ErrorKind::TimedOut.into()),
             _ => Ok(Pin::new(&mut self.stream)),
         }
+    }
+
+    /// Sends the start of `bytes` in a packet of its own.
+    fn poll_write_small(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let packet = &bytes[..bytes.len().min(SMALL_PACKET_BYTES)];
+        let stream = self.live_stream(context)?.get_mut();
+        // The end of a record keeps the kernel from appending later writes, also in a retransmission.
+        let flags = SendFlags::EOR | SendFlags::NOSIGNAL;
+        let sent = loop {
+            ready!(stream.poll_write_ready(context))?;
+            match stream.try_io(Interest::WRITABLE, || Ok(rustix::net::send(&*stream, packet, flags)?)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => break result?,
+            }
+        };
+        self.opening_bytes = self.opening_bytes.saturating_sub(sent);
+        Poll::Ready(Ok(sent))
     }
 }
 
@@ -103,6 +130,9 @@ impl<Slot: Unpin> AsyncWrite for Connection<Slot> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.opening_bytes > 0 {
+            return self.poll_write_small(context, bytes);
+        }
         self.live_stream(context)?.poll_write(context, bytes)
     }
 
@@ -119,6 +149,11 @@ impl<Slot: Unpin> AsyncWrite for Connection<Slot> {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.opening_bytes > 0
+            && let Some(first) = buffers.iter().find(|buffer| !buffer.is_empty())
+        {
+            return self.poll_write_small(context, first);
+        }
         self.live_stream(context)?.poll_write_vectored(context, buffers)
     }
 
@@ -137,10 +172,23 @@ impl Connected for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_the_start_of_a_connection_is_sent_in_small_packets() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind listener");
+        let address = listener.local_addr().expect("get listen address");
+        let mut connection = Connection::new(TcpStream::connect(address).await.expect("connect"), ());
+        let flight = [0; 3_000];
+        assert_eq!(connection.write(&flight).await.expect("write"), SMALL_PACKET_BYTES);
+        let buffers = [io::IoSlice::new(&[]), io::IoSlice::new(&flight)];
+        assert_eq!(connection.write_vectored(&buffers).await.expect("write"), SMALL_PACKET_BYTES);
+        connection.write_all(&[0; OPENING_BYTES]).await.expect("write");
+        assert_eq!(connection.write(&flight).await.expect("write"), flight.len());
+    }
 
     #[tokio::test]
     async fn expired_connection_ends_although_its_peer_keeps_it_open() {

@@ -157,15 +157,15 @@ pub async fn connect(
         let stream = tokio::net::TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         let (connector, secrets) = SecretLog::connector(&config);
-        let mut stream = connector.connect(name, stream).await?;
+        let mut stream = connector.connect(name, Connection::new(stream, ())).await?;
         plane.pki.wait_for_probes().await;
-        let (socket, session) = stream.get_ref();
-        let guard = plane.pki.admit(session.peer_certificates(), socket, Closing::Immediate)?;
+        let (connection, session) = stream.get_ref();
+        let guard = plane.pki.admit(session.peer_certificates(), &connection.stream, Closing::Immediate)?;
         stream.write_all(&preamble(connection_key)).await?;
         stream.flush().await?;
         stream.read_exact(&mut [0]).await?;
-        let (stream, session) = stream.into_inner();
-        let stream = detach(stream)?;
+        let (connection, session) = stream.into_inner();
+        let stream = detach(connection.stream)?;
         let session = secrets.extract(session.into()).map_err(io::Error::other)?;
         Ok((stream, session, guard))
     };
