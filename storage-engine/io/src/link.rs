@@ -11,6 +11,9 @@ pub enum LinkError {
     /// The peer's machine has answered that nothing listens at the address.
     #[error("{0}")]
     Refused(String),
+    /// One of the nodes has rejected the other's handshake, which another attempt is unlikely to change.
+    #[error("{0}")]
+    Rejected(String),
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
@@ -20,10 +23,10 @@ impl LinkError {
     /// Converts the failure to connect to `address`.
     pub fn from_connect(address: impl fmt::Display, error: &io::Error) -> Self {
         let text = format!("{address}: {error}");
-        if error.kind() == io::ErrorKind::ConnectionRefused {
-            Self::Refused(text)
-        } else {
-            Self::Failed(text)
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => Self::Refused(text),
+            io::ErrorKind::InvalidData | io::ErrorKind::PermissionDenied => Self::Rejected(text),
+            _ => Self::Failed(text),
         }
     }
 }
@@ -62,6 +65,11 @@ pub trait Link: 'static {
 
     /// Tunes the sending direction, as far as the transport can.
     fn set_mode(&self, _mode: LinkMode) {}
+
+    /// Returns the address of the other end, for messages. It may be unknown once the connection has failed.
+    fn peer_address(&self) -> Option<String> {
+        None
+    }
 
     /// Closes the connection in both directions.
     fn close(&self);

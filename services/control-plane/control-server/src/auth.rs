@@ -4,9 +4,12 @@
 //! by fingerprint, so deleting a credential revokes it immediately on every member.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ashlar_control::state::CredentialRole;
+use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
 use tokio_rustls::server::TlsStream;
@@ -18,6 +21,9 @@ use crate::connection_limits::ConnectionClass;
 use crate::data_links::{self, Link, SecretLog};
 use crate::pki::{ALPN_LINK, ALPN_MEMBER, Closing, fingerprint};
 use crate::plane::ControlPlane;
+
+/// Minimum time between warnings about rejected replication connections, which anyone can cause.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An accepted TLS connection.
 pub type TlsConnection = io::Result<TlsStream<Connection>>;
@@ -44,25 +50,62 @@ impl ControlPlane {
     }
 }
 
+/// Logs the replication connections that were rejected.
+#[derive(Debug, Default)]
+struct RejectionLog {
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl RejectionLog {
+    fn is_warning_due(&self, now: Instant) -> bool {
+        let mut warned_at = self.warned_at.lock();
+        let is_due = warned_at.is_none_or(|at| now.duration_since(at) >= WARNING_INTERVAL);
+        if is_due {
+            *warned_at = Some(now);
+        }
+        is_due
+    }
+
+    fn record(&self, from: SocketAddr, error: &io::Error) {
+        if self.is_warning_due(Instant::now()) {
+            tracing::warn!(%from, %error, "rejected replication connection");
+        } else {
+            tracing::debug!(%from, %error, "rejected replication connection");
+        }
+    }
+}
+
 /// Performs TLS handshakes and routes each connection to its handler.
 pub async fn accept_tls(
     plane: Arc<ControlPlane>,
     mut connections: mpsc::Receiver<Connection>,
     routes: TlsRoutes,
 ) {
+    let rejections = Arc::<RejectionLog>::default();
     while let Some(connection) = connections.recv().await {
-        tokio::spawn(handshake_and_route(Arc::clone(&plane), connection, routes.clone()));
+        tokio::spawn(handshake_and_route(
+            Arc::clone(&plane),
+            connection,
+            routes.clone(),
+            Arc::clone(&rejections),
+        ));
     }
 }
 
-async fn handshake_and_route(plane: Arc<ControlPlane>, connection: Connection, routes: TlsRoutes) {
+async fn handshake_and_route(
+    plane: Arc<ControlPlane>,
+    connection: Connection,
+    routes: TlsRoutes,
+    rejections: Arc<RejectionLog>,
+) {
     // A node outside a cluster has no certificate.
     let Some(config) = plane.pki.server() else { return };
+    let Ok(from) = connection.stream.peer_addr() else { return };
     let (acceptor, secrets) = SecretLog::acceptor(&config);
     let handshake = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(connection)).await;
     let mut stream = match handshake {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+        Ok(Err(error)) => return tracing::debug!(%from, %error, "TLS handshake failed"),
         Err(_) => return,
     };
     let (connection, session) = stream.get_ref();
@@ -72,7 +115,7 @@ async fn handshake_and_route(plane: Arc<ControlPlane>, connection: Connection, r
         Arc::clone(&plane).probe_removals_if_due().await;
         match plane.pki.admit(session.peer_certificates(), connection, Closing::Immediate) {
             Ok(guard) => (ConnectionClass::DataLink, Some(guard)),
-            Err(error) => return tracing::debug!(%error, "rejected data link"),
+            Err(error) => return rejections.record(from, &error),
         }
     } else if is_member {
         match plane.pki.admit(session.peer_certificates(), connection, Closing::AfterResponses) {
@@ -106,5 +149,18 @@ async fn handshake_and_route(plane: Arc<ControlPlane>, connection: Connection, r
         let _ = routes.members.send(Ok(stream)).await;
     } else {
         let _ = routes.clients.send(Ok(stream)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_of_rejections_is_logged_once_per_interval() {
+        let log = RejectionLog::default();
+        let start = Instant::now();
+        let warned = (0..25).filter(|second| log.is_warning_due(start + Duration::from_secs(*second)));
+        assert_eq!(Vec::from_iter(warned), [0, 10, 20]);
     }
 }

@@ -182,6 +182,10 @@ impl Link for TcpLink {
         self.writer.set_mode(mode);
     }
 
+    fn peer_address(&self) -> Option<String> {
+        self.writer.peer_address().map(|address| address.to_string())
+    }
+
     fn close(&self) {
         self.writer.shut_down();
     }

@@ -10,6 +10,7 @@
 //! batches. They are not taken from the core's pool, whose holders may be waiting for this connection.
 
 use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -175,6 +176,10 @@ impl RecordWriter {
             progress: Notify::new(),
             is_broken: Cell::new(false),
         })
+    }
+
+    pub(super) fn peer_address(&self) -> Option<SocketAddr> {
+        self.stream.peer_address().ok()
     }
 
     pub(super) fn set_mode(&self, mode: LinkMode) {

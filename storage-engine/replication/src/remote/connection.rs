@@ -164,7 +164,8 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         let (lease_holder, core) = match self.handshake(&header) {
             Ok(client) => client,
             Err(rejection) => {
-                tracing::warn!(?rejection, "rejected replication connection");
+                let from = link.peer_address().map(tracing::field::display);
+                tracing::warn!(from, ?rejection, "rejected replication connection");
                 let _sent = link.send(&to_bytes(&rejection), None).await;
                 // Sending is asynchronous. Wait for the client to close the connection, so that the rejection is
                 // delivered.

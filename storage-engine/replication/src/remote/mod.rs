@@ -10,6 +10,7 @@
 //! | `route_cache` | finds the route of a received request without a search |
 //! | `cross_core` | forwards requests to a lane on another core |
 //! | `session` | the primary's connection to a replica server |
+//! | `greeting` | the primary's side of the handshake |
 //! | `lease` | a session's lease, and its renewal beside a congested connection |
 //! | `progress` | tells a full connection from a failed one |
 //! | `calls` | a session's outstanding requests and unsent commit watermarks |
@@ -26,6 +27,7 @@ mod connection;
 mod cross_core;
 mod fenced_peer;
 mod fencing;
+mod greeting;
 mod layer_codec;
 mod lease;
 mod message;

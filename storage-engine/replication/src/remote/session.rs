@@ -24,9 +24,9 @@ use futures_util::future::{Either, join, join_all, select};
 use futures_util::task::AtomicWaker;
 
 use super::calls::{Calls, Message, PendingCall, Recipient, Stage, restarted};
-use super::codec;
+use super::greeting::greet;
 use super::lease::{Lease, RENEW_INTERVAL, RENEW_TIMEOUT};
-use super::message::{Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, decode_header, to_bytes};
+use super::message::{Envelope, Hello, PROTOCOL, Request, Response, decode_header};
 use super::progress::Progress;
 use super::server::Identity;
 use super::sharing::Sharing;
@@ -194,11 +194,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
 
     async fn connect(&self) {
         let mut backoff = RECONNECT_BACKOFF_MIN;
+        let mut is_rejection_logged = false;
         loop {
             let Some(handshake) = self.unless_rerouted(self.handshake()).await else { continue };
             match handshake {
                 Ok(link) => {
                     backoff = RECONNECT_BACKOFF_MIN;
+                    is_rejection_logged = false;
                     self.is_refused.set(false);
                     select(pin!(self.receive_responses(&link)), pin!(self.send_requests(&link))).await;
                     self.calls.disconnect();
@@ -206,7 +208,13 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
                     link.close();
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "failed to connect to replica server");
+                    // A node that is merely unreachable has a health condition, which names its address.
+                    if matches!(error, LinkError::Rejected(_)) && !is_rejection_logged {
+                        is_rejection_logged = true;
+                        tracing::warn!(%error, "replication handshake was rejected");
+                    } else {
+                        tracing::debug!(%error, "failed to connect to replica server");
+                    }
                     let was_connected = self.instance().is_some();
                     if matches!(error, LinkError::Refused(_)) && was_connected && !self.is_refused.get() {
                         self.is_refused.set(true);
@@ -539,18 +547,6 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     pub(super) fn remove_peer(&self) {
         debug_assert!(self.peers.get() > 0, "each peer was counted when it was created");
         self.peers.set(self.peers.get() - 1);
-    }
-}
-
-/// Performs the handshake on a new connection, and returns the process that has accepted it.
-async fn greet(link: &impl Link, hello: Hello) -> Result<Instance, LinkError> {
-    link.send(&to_bytes(&hello), None).await?;
-    let mut response = Vec::new();
-    link.receive(&mut response).await?;
-    match codec::decode_exact(&response) {
-        Some(HelloResponse::Accepted { instance }) => Ok(instance),
-        Some(HelloResponse::Rejected { reason }) => Err(LinkError::Failed(reason)),
-        None => Err(LinkError::Failed("invalid handshake response".to_owned())),
     }
 }
 
