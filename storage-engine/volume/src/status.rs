@@ -278,9 +278,10 @@ impl<P: Platform> StatusReporter<P> {
                 let since_s =
                     if let Presence::Missing { since_s } = device.presence { since_s } else { now_s };
                 status.missing_since_s = Some(since_s);
-                status.failure = Some(match status.failure {
-                    Some(fault) => format!("damaged: {fault}"),
-                    None => match now_s.saturating_sub(since_s) / 60 {
+                status.failure = Some(match (status.failure, self.platform.resource_shortage()) {
+                    (Some(fault), _) => format!("damaged: {fault}"),
+                    (None, Some(shortage)) => format!("not opened while ashlard is {shortage}"),
+                    (None, None) => match now_s.saturating_sub(since_s) / 60 {
                         0 => "missing".to_owned(),
                         minutes => format!("missing for {minutes} min"),
                     },

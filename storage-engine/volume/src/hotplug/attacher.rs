@@ -139,7 +139,10 @@ impl<P: Platform> Attacher<P> {
     /// A later poll tries to attach the device again, because the cause may be transient.
     fn record_fault(&self, device: &Device<P>, reason: &str) {
         tracing::error!(device = %device.id(), path = %device.path.display(), reason, "failed to open device");
-        self.devices.record_fault(device.id(), reason.to_owned());
+        // Otherwise the failure says nothing about the device (CONTROL C56).
+        if self.platform.resource_shortage().is_none() {
+            self.devices.record_fault(device.id(), reason.to_owned());
+        }
     }
 
     /// Recovers all lanes of `devices` in parallel, and attaches the devices that are usable.

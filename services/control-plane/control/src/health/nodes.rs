@@ -1,10 +1,22 @@
 //! Conditions of nodes.
 
 use super::condition::Diagnosis;
+use super::storage::awaits_resources;
 use super::{Condition, Kind, Object, Observation};
-use crate::MissingPath;
+use crate::ids::NodeId;
 use crate::reconcile::drain::{DrainProgress, node_progress};
 use crate::state::SchedulingState;
+use crate::{ClusterView, MissingPath};
+
+fn describe_shortage(view: ClusterView<'_>, node: NodeId, shortage: &str) -> String {
+    let local = view.state.devices.iter().filter(|(_, device)| view.state.node_of(device.pool) == Some(node));
+    let waiting = local.filter(|(id, device)| awaits_resources(view, **id, device));
+    let paths = Vec::from_iter(waiting.map(|(_, device)| device.path.as_str()));
+    if paths.is_empty() {
+        return format!("ashlard is {shortage}");
+    }
+    format!("ashlard is {shortage}; until that ends, it may be unable to open {}", paths.join(", "))
+}
 
 pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
     let view = observation.view();
@@ -37,7 +49,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             if let Some(shortage) = &report.summary.resource_shortage {
                 raise(
                     Kind::NodeResourcesLow,
-                    &format!("ashlard is {shortage}"),
+                    &describe_shortage(view, id, shortage),
                     "raise the limit of its service or container (LimitNOFILE, TasksMax or MemoryMax), or stop the \
                      process that exhausts the machine",
                 );

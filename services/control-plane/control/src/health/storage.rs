@@ -1,8 +1,9 @@
 //! Conditions of devices and pools.
 
 use super::{Condition, Kind, Object};
-use crate::ids::PoolId;
-use crate::report::PoolUsage;
+use crate::ids::{DeviceId, PoolId};
+use crate::report::{DeviceReport, PoolUsage};
+use crate::state::Device;
 use crate::{ClusterView, State};
 
 /// Free space below which a pool is nearly full. Leaves time to add a device.
@@ -23,15 +24,28 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     check_pools(view, found);
 }
 
+fn is_detached(device: &Device, report: Option<&DeviceReport>) -> bool {
+    device.is_missing
+        || report.is_some_and(|report| {
+            report.failure.is_some() && report.used_bytes == 0 && report.free_bytes == 0
+        })
+}
+
+/// Returns whether a device is detached from a node that lacks the resources to open it. Its state is then unknown, and
+/// the node's condition names it (CONTROL C56).
+pub(super) fn awaits_resources(view: ClusterView<'_>, id: DeviceId, device: &Device) -> bool {
+    view.state.node_of(device.pool).and_then(|node| view.report(node)).is_some_and(|report| {
+        report.summary.resource_shortage.is_some() && is_detached(device, report.summary.devices.get(&id))
+    })
+}
+
 fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for (id, device) in &view.state.devices {
         let node_report = view.state.node_of(device.pool).and_then(|node| view.report(node));
         let report = node_report.and_then(|node_report| node_report.summary.devices.get(id));
         let failure = report.and_then(|report| report.failure.as_deref());
-        if device.is_missing || failure.is_some() {
-            let is_detached = report.is_some_and(|report| report.used_bytes == 0 && report.free_bytes == 0);
-            let kind =
-                if device.is_missing || is_detached { Kind::DeviceMissing } else { Kind::DeviceDamaged };
+        if (device.is_missing || failure.is_some()) && !awaits_resources(view, *id, device) {
+            let kind = if is_detached(device, report) { Kind::DeviceMissing } else { Kind::DeviceDamaged };
             let add = add_device(view.state, device.pool);
             let mut remedy = format!("reattach the device, or {add} and run `ashlar device remove {id}`");
             let mut in_pool = view
@@ -47,13 +61,6 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             let mut cause = failure.unwrap_or("missing").to_owned();
             if let Some(start) = report.and_then(|report| report.rebuild_start) {
                 cause += &format!("; for replicas that fit elsewhere, {start}");
-            }
-            if let Some(shortage) = node_report.and_then(|report| report.summary.resource_shortage.as_ref())
-                && kind == Kind::DeviceMissing
-            {
-                cause +=
-                    &format!("; the device may be intact, but cannot be opened while ashlard is {shortage}");
-                remedy = "resolve NodeResourcesLow first".to_owned();
             }
             found.push(kind.on(Object::Device(*id), cause, remedy));
         }

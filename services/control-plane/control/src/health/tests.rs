@@ -347,8 +347,11 @@ fn lack_of_resources_is_blamed_on_the_node() {
     expect(&seen, VolumeHealth::Healthy, &["NodeResourcesLow node n3: ashlard is out of memory"]);
     let row = serde_json::json!({ "pool": id(3), "path": "/x", "is_missing": true, "capacity_bytes": 0 });
     seen.state.devices.insert(DeviceId(id(3)), serde_json::from_value(row).expect("valid device"));
-    let expected = ["cannot be opened while ashlard is out of memory", "NodeResourcesLow"];
-    expect(&seen, VolumeHealth::Healthy, &expected);
+    let expected =
+        "NodeResourcesLow node n3: ashlard is out of memory; until that ends, it may be unable to open /x";
+    expect(&seen, VolumeHealth::Healthy, &[expected]);
+    report(&mut seen, 3, |report| report.summary.resource_shortage = None);
+    expect(&seen, VolumeHealth::Healthy, &["DeviceMissing"]);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::condition::Diagnosis;
+use super::storage::awaits_resources;
 use super::{Condition, Kind, Object, Observation, Severity, encryption, lost_blocks, rebuilds};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::rebuild_outlook::RebuildOutlook;
@@ -166,6 +167,9 @@ impl<'a> VolumeCheck<'a> {
         let (device, _) = report.summary.devices.iter().find(|(id, report)| {
             report.failure.is_some() && view.state.devices.get(*id).is_some_and(|device| device.pool == pool)
         })?;
+        if view.state.devices.get(device).is_some_and(|known| awaits_resources(view, *device, known)) {
+            return Some((Object::Node(node), "lacks the resources to open a device".to_owned()));
+        }
         Some((Object::Device(*device), "is missing or has failed".to_owned()))
     }
 
