@@ -154,6 +154,19 @@ impl Network {
         }
     }
 
+    /// Sets the MTU of all interfaces and switch ports of `subnet`.
+    pub fn set_mtu(&self, subnet: Subnet, bytes: u32) {
+        for machine in 0..self.machines {
+            ip(&format!("-n {} link set eth{} mtu {bytes}", namespace_name(machine), subnet as u8));
+            self.set_port_mtu(machine, subnet, bytes);
+        }
+    }
+
+    /// Makes a machine's switch port silently drop larger packets, except those that are yet to be segmented.
+    pub fn set_port_mtu(&self, machine: usize, subnet: Subnet, bytes: u32) {
+        ip(&format!("link set {} mtu {bytes}", subnet.port(machine)));
+    }
+
     /// Silently drops all of a machine's packets on `subnet`. Its interface stays up.
     pub fn unplug(&self, machine: usize, subnet: Subnet) {
         ip(&format!("link set {} nomaster", subnet.port(machine)));

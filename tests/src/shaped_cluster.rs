@@ -220,6 +220,14 @@ impl<'a> ShapedCluster<'a> {
         pause
     }
 
+    /// Returns the longest pause of a light writer when the primary's port on the second subnet gets a smaller MTU.
+    #[must_use]
+    pub fn pause_after_mtu_change(&self, bytes: u32) -> Duration {
+        // Outlasts the timeouts after which a replica would be evicted.
+        let writer = self.writer(Duration::from_secs(12));
+        longest_pause(self.network, writer, || self.network.set_port_mtu(PRIMARY, Subnet::Second, bytes))
+    }
+
     /// Builds the command of a light writer that follows a failover, and verifies its data.
     fn writer(&self, duration: Duration) -> Command {
         let verify = format!(

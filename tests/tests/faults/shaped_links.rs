@@ -45,6 +45,19 @@ fn loss_of_one_network_costs_no_redundancy() {
 }
 
 #[test]
+#[ignore = "make test-long: writes for 12 s"]
+fn wrong_mtu_on_one_network_costs_no_redundancy() {
+    run_isolated("faults::shaped_links::wrong_mtu_on_one_network_costs_no_redundancy", || {
+        let network = Network::new(MACHINES);
+        network.add_second_subnet();
+        network.set_mtu(Subnet::Second, 9_000);
+        let cluster = ShapedCluster::start(&network, &Build::current(), &[Subnet::Second, Subnet::First]);
+        println!("pause: {:?}", cluster.pause_after_mtu_change(1_500));
+        assert_eq!(cluster.disruptions(), [""; 0]);
+    });
+}
+
+#[test]
 #[ignore = "make test-long: starts six clusters"]
 fn writer_outlives_a_killed_or_frozen_node() {
     run_isolated("faults::shaped_links::writer_outlives_a_killed_or_frozen_node", || {

@@ -9,6 +9,7 @@ use crate::sys;
 // Offsets in `struct tcp_info` (linux/tcp.h), which the C libraries declare only in part.
 const TCPI_STATE: usize = 0;
 const TCPI_RETRANSMITS: usize = 2;
+const TCPI_SND_MSS: usize = 16;
 const TCPI_UNACKED: usize = 24;
 const TCPI_LAST_DATA_RECV: usize = 52;
 const TCPI_LAST_ACK_RECV: usize = 56;
@@ -52,6 +53,10 @@ pub struct TcpStatus {
     pub receive_memory_bytes: u32,
     /// The peer's receive window.
     pub peer_window_bytes: u32,
+    /// The most data that one packet to the peer carries.
+    pub segment_bytes: u32,
+    /// Packets that were sent and are not acknowledged in order yet.
+    pub unacked_segments: u32,
     /// Consecutive retransmission timeouts.
     pub retransmits: u8,
     /// Whether any data is unsent or unacknowledged.
@@ -89,6 +94,8 @@ impl TcpStatus {
             readable_bytes: if receive_memory_bytes == 0 { 0 } else { rustix::io::ioctl_fionread(fd)? },
             receive_memory_bytes,
             peer_window_bytes: word(TCPI_SND_WND),
+            segment_bytes: word(TCPI_SND_MSS),
+            unacked_segments: word(TCPI_UNACKED),
             retransmits: info[TCPI_RETRANSMITS],
             is_sending: word(TCPI_UNACKED) > 0 || word(TCPI_NOTSENT_BYTES) > 0,
         })
@@ -113,6 +120,7 @@ mod tests {
         assert_eq!(status.bytes_received, 100);
         assert_eq!(status.readable_bytes, 100);
         assert_eq!(status.bytes_acked, 0);
+        assert!(status.segment_bytes >= 1_200 && status.unacked_segments == 0, "{status:?}");
         assert!(status.peer_window_bytes > 0 && status.retransmits == 0 && !status.is_sending, "{status:?}");
     }
 }

@@ -6,6 +6,9 @@
 //!
 //! A full link delays and drops probes. But then it carries other packets, so an acknowledgment on any connection to
 //! the same address counts too.
+//!
+//! Some probes fill a packet, which does not pass a port with the wrong MTU. Small packets still do, so once a probe
+//! has been lost repeatedly, only connections that carry bulk data count.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -34,13 +37,20 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay before connecting again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
-/// Size of a probe that fills a jumbo frame, and so does not pass a port with the wrong MTU.
+/// Maximum size of a large probe: more than a jumbo frame holds.
 const LARGE_BYTES: usize = 9_000;
 
 static LARGE_PROBE: [u8; LARGE_BYTES] = [0; LARGE_BYTES];
 
-/// Minimum time between the large probes of one connection.
-const LARGE_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Minimum time between the large probes of one connection: three rounds. With the 700 ms in which a lost one fails its
+/// address, that is sooner than a replica is evicted.
+const LARGE_INTERVAL_MIN: Duration = Duration::from_millis(250);
+
+/// Maximum average number of large probes in a round, which limits them to 1.5 MB/s.
+const LARGE_PER_ROUND_MAX: u32 = 16;
+
+/// Number of packets in flight from which a connection carries bulk data.
+const BULK_SEGMENTS_MIN: u32 = 4;
 
 /// Time without progress after which a connection is replaced, even if other packets pass.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,6 +60,21 @@ const DISCARD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of intervals without a probe after which the receiver closes the connection.
 const IDLE_INTERVALS_MAX: u32 = 30;
+
+/// Returns a probe that fills exactly one packet. A longer one would pass a virtual switch, which does not check the
+/// size of packets that are yet to be segmented. Returns a small one if the peer has stopped reading and is short of
+/// space, so that a frozen node keeps answering on all its addresses.
+fn large_probe(status: &TcpStatus) -> &'static [u8] {
+    let bytes = (status.segment_bytes as usize).clamp(1, LARGE_BYTES);
+    let has_space = status.peer_window_bytes as usize >= 2 * bytes;
+    if has_space { &LARGE_PROBE[..bytes] } else { &[0] }
+}
+
+/// Returns whether an acknowledgment on a connection with the status `other` shows that a late `probe` is only on a
+/// full link.
+fn explains_delay(probe: &TcpStatus, other: &TcpStatus) -> bool {
+    probe.retransmits == 0 || (other.retransmits == 0 && other.unacked_segments >= BULK_SEGMENTS_MIN)
+}
 
 /// A connection that carries probes.
 struct Connection {
@@ -70,8 +95,9 @@ impl Connection {
         let peer = tokio::net::lookup_host(address).await?.next().ok_or(ErrorKind::NotFound)?;
         let (mut socket, guard) = data_links::connect_for_probes(plane, peer, disk).await?;
         // The last message of the handshake has acknowledged all that was sent.
-        let bytes_acked = TcpStatus::read(socket.as_fd())?.bytes_acked;
-        let proof_bytes = bytes_acked + socket.write(&LARGE_PROBE)? as u64;
+        let status = TcpStatus::read(socket.as_fd())?;
+        let bytes_acked = status.bytes_acked;
+        let proof_bytes = bytes_acked + socket.write(large_probe(&status))? as u64;
         let now = Instant::now();
         Ok(Self {
             socket,
@@ -89,7 +115,8 @@ impl Connection {
     fn probe(&mut self, plane: &ControlPlane, large_interval: Duration) -> io::Result<bool> {
         let now = Instant::now();
         let elapsed = now - std::mem::replace(&mut self.probed_at, now);
-        let bytes_acked = TcpStatus::read(self.socket.as_fd())?.bytes_acked;
+        let status = TcpStatus::read(self.socket.as_fd())?;
+        let bytes_acked = status.bytes_acked;
         let has_progressed = bytes_acked > std::mem::replace(&mut self.bytes_acked, bytes_acked);
         if has_progressed {
             self.progressed_at = now;
@@ -101,10 +128,13 @@ impl Connection {
             self.large_probed_at = now;
         }
         // This fails if the send buffer is full, which takes a stall.
-        self.socket.write_all(if is_large { &LARGE_PROBE[..] } else { &[0][..] })?;
-        let is_recent = |socket: BorrowedFd<'_>| time_since_last_ack(socket).is_ok_and(|age| age < elapsed);
+        self.socket.write_all(if is_large { large_probe(&status) } else { &[0] })?;
+        let has_answered = |socket: BorrowedFd<'_>| {
+            time_since_last_ack(socket).is_ok_and(|age| age < elapsed)
+                && TcpStatus::read(socket).is_ok_and(|other| explains_delay(&status, &other))
+        };
         Ok(bytes_acked >= self.proof_bytes
-            && (has_progressed || plane.any_connection_to(self.peer, is_recent)))
+            && (has_progressed || plane.any_connection_to(self.peer, has_answered)))
     }
 }
 
@@ -184,8 +214,8 @@ pub(super) async fn run(plane: Arc<ControlPlane>, report: Arc<Mutex<AddressRepor
                 }
             }
             () = &mut next_round, if !selector.is_idle() => {
-                // On average, a round has at most one large probe.
-                let large_interval = LARGE_INTERVAL_MIN.max(PROBE_INTERVAL * probers.len() as u32);
+                let budgeted = PROBE_INTERVAL * probers.len() as u32 / LARGE_PER_ROUND_MAX;
+                let large_interval = LARGE_INTERVAL_MIN.max(budgeted);
                 selector.run_round(|disk, address| {
                     let prober = probers.get_mut(&(disk, address.to_owned())).expect("each address has a prober");
                     prober.probe(&plane, disk, address, large_interval)
@@ -206,12 +236,42 @@ pub(super) async fn discard_probes(mut socket: TcpStream, _slot: ConnectionSlot)
     let mut idle_intervals = 0;
     while idle_intervals < IDLE_INTERVALS_MAX {
         timers::tick(DISCARD_INTERVAL).await;
-        // This is several times as much as arrives in one interval.
-        let mut buffer = [0; 3 * LARGE_BYTES];
+        // This is twice as much as arrives in one interval.
+        let mut buffer = [0; 8 * LARGE_BYTES];
         match socket.read(&mut buffer) {
             Ok(1..) => idle_intervals = 0,
             Err(error) if error.kind() == ErrorKind::WouldBlock => idle_intervals += 1,
             Ok(0) | Err(_) => return,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_probe_fills_one_packet_unless_the_peer_lacks_space() {
+        let size = |segment_bytes, peer_window_bytes| {
+            large_probe(&TcpStatus { segment_bytes, peer_window_bytes, ..TcpStatus::default() }).len()
+        };
+        assert_eq!(size(8_948, 65_536), 8_948);
+        assert_eq!(size(32_768, 65_536), LARGE_BYTES);
+        assert_eq!(size(8_948, 10_000), 1);
+    }
+
+    #[test]
+    fn only_bulk_data_explains_a_probe_that_is_lost_repeatedly() {
+        let status = |retransmits, unacked_segments| TcpStatus {
+            retransmits,
+            unacked_segments,
+            ..TcpStatus::default()
+        };
+        let heartbeats = status(0, 1);
+        assert!(explains_delay(&status(0, 3), &heartbeats));
+        let lost = status(1, 3);
+        assert!(!explains_delay(&lost, &heartbeats));
+        assert!(!explains_delay(&lost, &status(1, 50)));
+        assert!(explains_delay(&lost, &status(0, 50)));
     }
 }
