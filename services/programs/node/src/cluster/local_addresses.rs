@@ -21,7 +21,7 @@ fn bind_any_port(mut address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind(address)
 }
 
-pub(super) fn is_missing(address: SocketAddr) -> bool {
+fn is_missing(address: SocketAddr) -> bool {
     bind_any_port(address).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 

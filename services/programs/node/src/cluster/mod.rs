@@ -249,11 +249,6 @@ impl Cluster {
             open: open_disk,
         })
         .await;
-        // Such a node could not join or be joined, and its address is more likely mistyped than late.
-        if plane.is_unjoined() && settings.listen.iter().copied().all(local_addresses::is_missing) {
-            let error = io::Error::new(io::ErrorKind::AddrNotAvailable, "no interface has this address");
-            return Err(ClusterError::Listen(settings.listen[0], error));
-        }
         let addresses = Arc::<Mutex<AddressReport>>::default();
         local_addresses::report_missing(config, Arc::clone(&addresses));
         tokio::spawn(advertised.watch_seeds(Arc::clone(&plane)));

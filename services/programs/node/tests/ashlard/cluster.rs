@@ -495,3 +495,14 @@ fn nodes_register_their_pools_and_can_be_cordoned() {
     cordoned.expect("cordon node");
     wait("the node is cordoned", |node| node.cordoned);
 }
+
+#[test]
+fn new_node_starts_before_its_cluster_address_exists() {
+    let dir = temp_dir();
+    let state = dir.path().join("state");
+    let config =
+        format!("{SETTINGS}[state]\ndirectory = {state:?}\n[cluster]\nlisten = \"203.0.113.77:0\"\n");
+    let mut daemon = Daemon::start(&config);
+    let warning = daemon.log_line_ever("no interface has this listen address");
+    assert_eq!(crate::process::text(&warning, "address"), "203.0.113.77:0");
+}
