@@ -91,14 +91,13 @@ test('topology is rejected before Kubernetes 1.35', () => {
 });
 
 // Runs the script of the ashlard container in a temporary directory, with a stub for ashlard.
-function startStorageNode(values, node) {
-  const root = tempDir();
+function startStorageNode(values, node, { root = tempDir(), prelude = '' } = {}) {
   const { spec } = objects(render('--set', `image=x,${values}`)).find(
     ({ kind, metadata }) => kind === 'DaemonSet' && metadata.name === 'ashlar-storage',
   );
   const [shell, options, script] = spec.template.spec.containers[0].command;
-  const local = script.replaceAll(/\/(etc|run)\/ashlar/g, root).replace('exec ashlard', 'true');
-  run('env', `NODE_NAME=${node}`, 'NODE_IP=192.0.2.1', shell, options, local);
+  const local = script.replaceAll(/\/(etc|run|var\/lib)\/ashlar/g, root).replace('exec ashlard', 'true');
+  run('env', `NODE_NAME=${node}`, 'NODE_IP=192.0.2.1', shell, options, prelude + local);
   return (name) => readFileSync(`${root}/${name}`, 'utf8');
 }
 
@@ -120,6 +119,16 @@ test('storage pod listens on the storage network, where the Service is no seed',
   assert.equal(addresses(',storage.fallbackNetwork=203.0.113.0/32'), addresses(''));
   assert.match(addresses(',storage.seeds={seed:1}'), /1:4421 seed:1$/);
   assert.throws(() => addresses(',storage.network=203.0.113.0/32'), /a has no address in storage.network/);
+});
+
+test('storage pod with two networks keeps the addresses of links that are down', () => {
+  const values = 'storage.devices={/dev/zero},storage.network=fd00::/64,storage.fallbackNetwork=10.0.0.0/24';
+  const listen = (root, ip) =>
+    /^listen = (.*)/m.exec(startStorageNode(values, 'a', { root, prelude: `ip() { ${ip}; }\n` })('ashlard.toml'))[1];
+  const up = 'case ${*: -1} in fd*) echo 3: b inet6 fd00::1/64 ;; *) echo 2: a inet 10.0.0.1/24 ;; esac';
+  const root = tempDir();
+  assert.throws(() => listen(root, 'true'), /a has no address in storage.network/);
+  for (const ip of [up, 'true']) assert.equal(listen(root, ip), '["[fd00::1]:4421", "10.0.0.1:4421"]');
 });
 
 test('long node names are shortened and stay distinct', () => {

@@ -53,15 +53,27 @@ spec:
             - -euc
             - |
               {{- include "ashlar.selectDevices" .Values.storage | nindent 14 }}
+              {{- if .Values.storage.fallbackNetwork }}
+              # A link that is down may have lost its address. ashlard starts without it, and serves it once it is back.
+              current_or_last_address() {
+                local found file=/var/lib/ashlar/address-${1/\//-}
+                IFS=' /' read -r _ _ _ found _ <<< "$(ip -oneline address show to "$1")"
+                if [ "$found" ]; then tee "$file" <<< "$found"; else cat "$file" 2> /dev/null; fi || true
+              }
+              {{- end }}
               {{- with .Values.storage.network }}
+              {{- if $.Values.storage.fallbackNetwork }}
+              address=$(current_or_last_address {{ . }})
+              {{- else }}
               IFS=' /' read -r _ _ _ address _ <<< "$(ip -oneline address show up to {{ . }})"
+              {{- end }}
               [ "$address" ] || { echo "node $NODE_NAME has no address in storage.network, {{ . }}" >&2; exit 1; }
               {{- else }}
               address=$NODE_IP
               {{- end }}
               [[ $address != *:* ]] || address="[$address]"
               {{- with .Values.storage.fallbackNetwork }}
-              IFS=' /' read -r _ _ _ fallback _ <<< "$(ip -oneline address show to {{ . }})"
+              fallback=$(current_or_last_address {{ . }})
               [[ $fallback != *:* ]] || fallback="[$fallback]"
               listen="\"$address:4421\""
               if [ "$fallback" ] && [ "$fallback" != "$address" ]; then
