@@ -20,39 +20,46 @@ const SITUATIONS = {
   'slow device': { found: { DeviceSlow: 1, VolumeNoRedundancy: 1 } },
   'full pool': { found: { PoolFull: 1, VolumeIoErrors: 1 } },
   'missing device and nearly full pool': { found: { DeviceMissing: 1, PoolNearFull: 1 } },
+  'bad network': { found: { NetworkPathDown: 2, NodeFlapping: 1, VolumeCongested: 1, HostStandbyMissing: 1 } },
 };
 
 // One cell per situation: the value of each query, or - for no data, and the initial of the color.
 const EXPECTED = `
-cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r   | 1 y
-cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g   | 0 g
-cluster: Unreachable nodes          | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g
-cluster: Unavailable volumes        | 0 g   | 0 g   | 1 r   | - o | 0 g   | 0 g   | 0 g
-cluster: Volumes with I/O errors    | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g
-cluster: Volumes with data loss     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
-cluster: Volumes without redundancy | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g   | 0 g
-cluster: Degraded volumes           | 0 g   | 1 y   | - o   | - o | 1 y   | 1 y   | 1 y
-cluster: Failed devices             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 1 y
-cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g   | 0 g
-cluster: Nearly full pools          | 0 g   | 0 g   | - o   | - o | 0 g   | 1 y   | 1 y
-cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g
-node: Nodes down                    | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g
-node: Versions                      | 1 b   | 1 b   | 1 b   | - o | 1 b   | 1 b   | 1 b
-node: Shortest uptime               | 180 b | 180 b | 180 b | - o | 180 b | 180 b | 180 b
-node: Failed config reloads         | 0 b   | 0 b   | 0 b   | - o | 0 b   | 0 b   | 0 b
-node: Volumes served                | 1 b   | 1 b   | 0 b   | - o | 1 b   | 1 b   | 1 b
-volume: Health                      | 0 g   | 2 y   | 4 r   | 4 r | 2 y   | 2 y   | 2 y
-volume: In-sync replicas            | 2,2 b | 1,2 b | - o   | - o | 1,2 b | 2,2 b | 2,2 b
-volume: Resync remaining            | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y
-volume: Resync ETA                  | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y
-volume: Lost blocks (24h)           | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
-volume: Last scrub                  | - o   | - o   | - o   | - o | - o   | - o   | - o
-volume: Usage and size              | 4,8 b | 4,8 b | - o   | - o | 4,8 b | 4,8 b | 4,8 b
-control: Leader                     | 1 g   | 1 g   | 0 r   | - o | 1 g   | 1 g   | 1 g
-control: Tolerated failures         | 1 g   | 0 y   | - o   | - o | 1 g   | 1 g   | 1 g
-control: Voters                     | 3 b   | 3 b   | 3 b   | - o | 3 b   | 3 b   | 3 b
-control: Failed members             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g
-control: Failovers (24h)            | 0 b   | 0 b   | 0 b   | 0 b | 0 b   | 0 b   | 0 b`
+cluster: Health                     | 0 g   | 1 y   | 2 r   | 3 r | 1 y   | 2 r   | 1 y   | 1 y
+cluster: Quorum                     | 0 g   | 1 y   | 2 r   | - o | 0 g   | 0 g   | 0 g   | 0 g
+cluster: Unreachable nodes          | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g   | 0 g
+cluster: Unavailable volumes        | 0 g   | 0 g   | 1 r   | - o | 0 g   | 0 g   | 0 g   | 0 g
+cluster: Volumes with I/O errors    | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g   | 0 g
+cluster: Volumes with data loss     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g
+cluster: Volumes without redundancy | 0 g   | 1 y   | - o   | - o | 1 y   | 0 g   | 0 g   | 0 g
+cluster: Degraded volumes           | 0 g   | 1 y   | - o   | - o | 1 y   | 1 y   | 1 y   | 1 y
+cluster: Failed devices             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 1 y   | 0 g
+cluster: Slow devices and nodes     | 0 g   | 0 g   | - o   | - o | 1 y   | 0 g   | 0 g   | 0 g
+cluster: Nearly full pools          | 0 g   | 0 g   | - o   | - o | 0 g   | 1 y   | 1 y   | 0 g
+cluster: Full pools                 | 0 g   | 0 g   | - o   | - o | 0 g   | 1 r   | 0 g   | 0 g
+cluster: Failed network links       | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 2 y
+cluster: Flapping nodes             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
+cluster: Congested volumes          | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
+cluster: Missing standby paths      | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 1 y
+cluster: Nodes low on resources     | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g
+cluster: No space for rebuilds      | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g
+node: Nodes down                    | 0 g   | 1 y   | 2 y   | 3 y | 0 g   | 0 g   | 0 g   | 0 g
+node: Versions                      | 1 b   | 1 b   | 1 b   | - o | 1 b   | 1 b   | 1 b   | 1 b
+node: Shortest uptime               | 180 b | 180 b | 180 b | - o | 180 b | 180 b | 180 b | 180 b
+node: Failed config reloads         | 0 b   | 0 b   | 0 b   | - o | 0 b   | 0 b   | 0 b   | 0 b
+node: Volumes served                | 1 b   | 1 b   | 0 b   | - o | 1 b   | 1 b   | 1 b   | 1 b
+volume: Health                      | 0 g   | 2 y   | 4 r   | 4 r | 2 y   | 2 y   | 2 y   | 2 y
+volume: In-sync replicas            | 2,2 b | 1,2 b | - o   | - o | 1,2 b | 2,2 b | 2,2 b | 2,2 b
+volume: Resync remaining            | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y  | -1 y
+volume: Resync ETA                  | 0 g   | -1 y  | - o   | - o | -1 y  | -1 y  | -1 y  | -1 y
+volume: Lost blocks (24h)           | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g
+volume: Last scrub                  | - o   | - o   | - o   | - o | - o   | - o   | - o   | - o
+volume: Usage and size              | 4,8 b | 4,8 b | - o   | - o | 4,8 b | 4,8 b | 4,8 b | 4,8 b
+control: Leader                     | 1 g   | 1 g   | 0 r   | - o | 1 g   | 1 g   | 1 g   | 1 g
+control: Tolerated failures         | 1 g   | 0 y   | - o   | - o | 1 g   | 1 g   | 1 g   | 1 g
+control: Voters                     | 3 b   | 3 b   | 3 b   | - o | 3 b   | 3 b   | 3 b   | 3 b
+control: Failed members             | 0 g   | 0 g   | - o   | - o | 0 g   | 0 g   | 0 g   | 0 g
+control: Failovers (24h)            | 0 b   | 0 b   | 0 b   | 0 b | 0 b   | 0 b   | 0 b   | 0 b`
   .trim()
   .split('\n')
   .map((line) => line.split(/ +\| /));
