@@ -73,6 +73,9 @@ pub struct NodeSummary {
     /// The addresses that do not work.
     #[serde(skip_serializing_if = "AddressReport::is_empty")]
     pub addresses: AddressReport,
+    /// The nodes that are up, but whose reports do not arrive (CONTROL C56).
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent_peers: BTreeSet<NodeId>,
 }
 
 /// The network addresses that a node cannot use (CONTROL C52).

@@ -1,4 +1,4 @@
-//! Conditions of the network addresses of nodes (CONTROL C52).
+//! Conditions of the network addresses of nodes (CONTROL C52, C56).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +18,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         for address in &report.summary.addresses.failed {
             reporters.entry(address).or_default().insert(id);
         }
+        check_silent_peers(view, id, &report.summary.silent_peers, found);
         let missing = Vec::from_iter(report.summary.addresses.missing.iter().map(String::as_str));
         if !missing.is_empty() {
             found.push(Kind::AddressMissing.on(
@@ -37,6 +38,36 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         }
     }
     raise_failures(view, &failures, found);
+}
+
+/// Raises a condition if a node receives nothing from others that are reporting. It takes precedence over one about a
+/// single address of that node.
+fn check_silent_peers(
+    view: ClusterView<'_>,
+    id: NodeId,
+    silent: &BTreeSet<NodeId>,
+    found: &mut Vec<Condition>,
+) {
+    let senders = silent.iter().filter(|peer| view.is_live(**peer) && view.report(**peer).is_some());
+    let names = Vec::from_iter(senders.map(|peer| view.state.node_name(*peer)));
+    if !names.is_empty()
+        && let Some(member) = view.state.nodes.get(&id).and_then(|node| view.state.members.get(&node.member))
+    {
+        let addresses = Vec::from_iter(member.addresses().map(String::as_str)).join(" and ");
+        found.push(Kind::NetworkPathDown.on(
+            Object::Node(id),
+            format!("link to {addresses} is down from {}, and there is no other path", abbreviate(&names)),
+            "check the route, MTU and firewalls between these nodes; until then, they cannot replicate to or vote for \
+             each other",
+        ));
+    }
+}
+
+fn abbreviate(names: &[String]) -> String {
+    if names.len() <= NAMED_NODES_MAX {
+        return names.join(", ");
+    }
+    format!("{} and {} more", names[..NAMED_NODES_MAX].join(", "), names.len() - NAMED_NODES_MAX)
 }
 
 /// An address that some nodes cannot reach.
@@ -63,10 +94,8 @@ fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: 
             "all other nodes".to_owned()
         } else if names.is_empty() {
             continue;
-        } else if names.len() > NAMED_NODES_MAX {
-            format!("{} and {} more", names[..NAMED_NODES_MAX].join(", "), names.len() - NAMED_NODES_MAX)
         } else {
-            names.join(", ")
+            abbreviate(&names)
         };
         causes
             .entry(failure.node)

@@ -103,21 +103,29 @@ impl Observation {
         }
     }
 
-    /// Returns a blocker unless the up-to-date voters on the `remaining` nodes form a majority.
+    /// Returns a blocker unless up-to-date voters on the `remaining` nodes form a majority that one of them reaches.
     fn quorum_blocker(&self, remaining: &BTreeSet<NodeId>) -> Option<String> {
-        let members = remaining.iter().filter_map(|id| Some(self.state.nodes.get(id)?.member));
-        let current = members.filter(|member| {
+        let members = remaining.iter().filter_map(|id| Some((*id, self.state.nodes.get(id)?.member)));
+        let current = members.filter(|(_, member)| {
             self.followers
                 .get(member)
                 .is_none_or(|follower| !follower.diverged && follower.lag_entries <= LAG_ENTRIES_MAX)
         });
         let total = self.voters.len();
         // A sole voter transfers its vote to a learner when it shuts down or enters maintenance (CONTROL C7).
-        let voters = current.filter(|member| total == 1 || self.voters.contains(member)).count();
+        let left = current.filter(|(_, member)| total == 1 || self.voters.contains(member));
+        let left = Vec::from_iter(left.map(|(node, _)| node));
+        let view = self.view();
+        let hears =
+            |node, peer| view.report(node).is_some_and(|report| !report.summary.silent_peers.contains(&peer));
+        let votes_for =
+            |leader| left.iter().filter(|voter| hears(leader, **voter) && hears(**voter, leader)).count();
+        let voters = left.iter().map(|leader| votes_for(*leader)).max().unwrap_or(0);
         if voters > total / 2 {
             return None;
         }
-        Some(format!("the control plane would lose its quorum, with {voters} of {total} voters left"))
+        let clause = if voters < left.len() { " that reach each other" } else { "" };
+        Some(format!("the control plane would lose its quorum, with {voters} of {total} voters left{clause}"))
     }
 }
 

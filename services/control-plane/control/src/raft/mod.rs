@@ -20,6 +20,7 @@
 //! | `pending` | in-flight proposals and reads |
 //! | `failure_detector` | peer reachability |
 //! | `report_exchange` | delivery of node reports |
+//! | `silent_peers` | the nodes whose reports do not arrive |
 //! | `address_book` | addresses of members that have moved |
 //! | `digest` | state divergence detection |
 //! | `salvage` | offline state extraction after quorum loss |
@@ -44,6 +45,7 @@ mod ready;
 mod report_exchange;
 mod reports;
 mod salvage;
+mod silent_peers;
 mod snapshot;
 mod snapshot_transfers;
 mod startup;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
+use super::silent_peers::SilentPeers;
 use crate::ids::{MemberId, NodeId, VolumeId};
 use crate::rebuild_outlook::RebuildOutlook;
 use crate::report::{NodeReport, NodeSummary, Reports, VolumeReport};
@@ -46,6 +47,7 @@ pub(super) struct ReportExchange {
     pub(super) submitted: Option<(NodeId, NodeReport)>,
     /// Added to the local report while this member leads.
     pub(super) rebuild_outlook: RebuildOutlook,
+    pub(super) silent_peers: SilentPeers,
     /// The last local report that was sent, and the number of reports sent.
     sent: NodeReport,
     sent_count: u64,

@@ -19,6 +19,8 @@ impl<S: Storage> Member<S> {
             .followers
             .retain(|_, status| !status.is_reachable || status.diverged || status.lag_entries > 0);
         report.summary.rebuild_outlook = self.exchange.rebuild_outlook.clone();
+        report.summary.silent_peers = self.exchange.silent_peers.nodes();
+        report.summary.silent_peers.remove(&node);
         self.exchange.reports.insert(node, report.clone());
         self.exchange.submitted = Some((node, report));
     }
@@ -35,6 +37,7 @@ impl<S: Storage> Member<S> {
 
     pub(super) fn tick_reports(&mut self) {
         self.exchange.reports.advance(TICK, |node| self.state.nodes.contains_key(&node));
+        self.exchange.silent_peers.advance(TICK, &self.state, &self.exchange.reports);
         self.exchange.sent_age = self.exchange.sent_age.saturating_add(TICK);
         if self.is_in_large_cluster() {
             self.exchange.discard_repetition();
