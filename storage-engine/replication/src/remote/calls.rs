@@ -18,7 +18,7 @@ use ashlar_io::{Instance, Instant, LinkMode, World};
 use ashlar_store::Version;
 use slab::Slab;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, Flow};
 use super::message::{
     Address, CallId, CallSequence, Envelope, Request, Response, ShardKey, Watermark, encode_header,
 };
@@ -242,7 +242,7 @@ impl<W: World> Calls<W> {
         self.message_queued.notify_waiter();
     }
 
-    /// Lets the volumes of all unsent calls take turns.
+    /// Lets the flows of all unsent calls take turns.
     #[inline(never)]
     fn share_connection(&self) {
         let slots = self.slots.borrow();
@@ -252,7 +252,7 @@ impl<W: World> Calls<W> {
                 && call.request.id == id
             {
                 let bytes = HEADER_BYTES + call.data.as_deref().map_or(0, <[u8]>::len);
-                backlog.push(id, call.request.body.volume(), bytes as u64);
+                backlog.push(id, Flow::of(&call.request.body), bytes as u64);
             }
         }
     }
@@ -263,7 +263,7 @@ impl<W: World> Calls<W> {
     }
 
     /// Dequeues the next message, if there is one, and replaces `header` with its header. Requests go in the order of
-    /// their calls, except that volumes take turns in [`LinkMode::ShortQueue`].
+    /// their calls, except that flows take turns in [`LinkMode::ShortQueue`].
     pub(super) fn next_message(
         &self,
         header: &mut Vec<u8>,

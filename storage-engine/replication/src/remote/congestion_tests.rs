@@ -8,18 +8,21 @@ use std::time::Duration;
 use ashlar_io::{Buffer as _, CoreId, Dial as _, Instance, Link as _, PrimaryEpoch, World};
 use ashlar_sim::SimWorld;
 use ashlar_sim::network::{Bandwidth, Network, SimDial, SimLink, Subnet};
+use ashlar_store::lane::Origin;
+use ashlar_store::{ExtentIndex, ShardIndex, Version};
 use futures_util::future::{Either, select};
 
 use super::calls::{PendingCall, Recipient};
 use super::cross_core_tests::TestNode;
 use super::fencing::{TakeoverLedger as _, TakeoverRecord};
 use super::message::{
-    CallId, CallSequence, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response, Watermark,
-    decode_header, to_bytes,
+    Address, CallId, CallSequence, Change, Envelope, Hello, HelloResponse, PROTOCOL, Request, Response,
+    UpdateHeader, Watermark, decode_header, to_bytes,
 };
 use super::server::Identity;
 use super::session::Session;
 use super::tests::{MemoryLedger, VOLUME, identity, simulate};
+use crate::membership::ReplicaId;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -59,14 +62,34 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Queues a request with the largest payload.
+    fn call(&self, request: Request) -> PendingCall<'_, SimWorld> {
+        let mut payload = self.world.spare_buffer(32);
+        payload.fill(0);
+        self.session.call(Recipient::AnyInstance, request, Some(payload.freeze()))
+    }
+
     /// Queues `seconds` worth of data.
     fn fill(&self, seconds: usize) -> Vec<PendingCall<'_, SimWorld>> {
-        let call = |_| {
-            let mut payload = self.world.spare_buffer(32);
-            payload.fill(0);
-            self.session.call(Recipient::AnyInstance, Request::Ping, Some(payload.freeze()))
+        (0..8 * seconds).map(|_| self.call(Request::Ping)).collect()
+    }
+
+    /// Queues an update, whose contents the server ignores.
+    fn write(&self, origin: Origin) -> PendingCall<'_, SimWorld> {
+        let address = Address {
+            volume: VOLUME,
+            replica: ReplicaId(VOLUME.0),
+            shard: ShardIndex(0),
+            epoch: PrimaryEpoch(1),
         };
-        (0..8 * seconds).map(call).collect()
+        let update = UpdateHeader {
+            extent: ExtentIndex(0),
+            delta: None,
+            version: Version::ZERO,
+            origin,
+            change: Change::Free,
+        };
+        self.call(Request::Apply { address, update })
     }
 
     fn has_lease(&self) -> bool {
@@ -145,6 +168,17 @@ fn light_volume_overtakes_a_backlog() {
         let started = fixture.world.now();
         fixture.session.release(VOLUME, PrimaryEpoch(1)).await;
         assert!(fixture.world.now().since(started) < SECOND);
+    });
+}
+
+#[test]
+fn copy_overtakes_the_host_writes_of_its_volume() {
+    run(async |fixture| {
+        let _calls = Vec::from_iter((0..80).map(|_| fixture.write(Origin::Shard)));
+        fixture.world.sleep(SECOND).await;
+        let started = fixture.world.now();
+        assert!(fixture.write(Origin::Copy).await.is_ok());
+        assert!(fixture.world.now().since(started) < 2 * SECOND);
     });
 }
 

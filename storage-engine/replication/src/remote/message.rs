@@ -121,15 +121,6 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Returns `None` for a request that concerns the whole session.
-    pub(crate) fn volume(&self) -> Option<VolumeId> {
-        match self {
-            Self::Renew | Self::Ping | Self::Echo | Self::Probe { .. } => None,
-            Self::TakeOver { volume, .. } | Self::Release { volume, .. } => Some(*volume),
-            Self::Shard { address, .. } | Self::Apply { address, .. } => Some(address.volume),
-        }
-    }
-
     pub(crate) fn addresses(&self, shard: ShardKey) -> bool {
         match self {
             Self::Shard { address, .. } | Self::Apply { address, .. } => address.key() == shard,
