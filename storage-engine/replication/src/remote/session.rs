@@ -35,6 +35,9 @@ use crate::peer::{DataOf, PeerError};
 /// Delay before a reconnect. It doubles with each failed attempt.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(10);
 const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// How long the handshake at a new address does not count as silence. On a full link it takes four slow round trips,
+/// and TCP repeats a lost SYN only after a second.
+const REROUTE_GRACE: Duration = Duration::from_millis(1_500);
 /// How long the lease connection outlasts the congestion, so that a load in bursts does not open one for each.
 const LEASE_CONNECTION_LINGER: Duration = Duration::from_secs(30);
 /// Time without a new request after which commit watermarks are sent on their own. Far longer than the gap between the
@@ -81,7 +84,8 @@ pub struct Session<W: World, D: Dial<Buffer = W::Buffer>> {
     refusal_waker: AtomicWaker,
     /// Notified when the remote node is to be reached at another of its addresses.
     rerouted: Notify,
-    rerouted_at: Cell<Instant>,
+    /// When the handshake at that address has ended, or its [`REROUTE_GRACE`] ends.
+    rerouting_until: Cell<Instant>,
     is_closed: Cell<bool>,
     closed: Notify,
 }
@@ -109,7 +113,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
             is_refusal_new: Cell::default(),
             refusal_waker: AtomicWaker::new(),
             rerouted: Notify::new(),
-            rerouted_at: Cell::default(),
+            rerouting_until: Cell::default(),
             is_closed: Cell::default(),
             closed: Notify::new(),
         });
@@ -233,7 +237,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     async fn follow_route(&self) {
         loop {
             self.dial.rerouted().await;
-            self.rerouted_at.set(self.world.now());
+            self.rerouting_until.set(self.world.now() + REROUTE_GRACE);
             if let Some(link) = &*self.link.borrow() {
                 link.close();
             }
@@ -260,6 +264,7 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
         self.lease.set_grantor(Some(instance));
         let link = Rc::new(link);
         *self.link.borrow_mut() = Some(Rc::clone(&link));
+        self.rerouting_until.update(|until| until.min(self.world.now()));
         self.progress.reconnect(self.world.now());
         self.calls.connect(instance, self.world.now());
         Ok(link)
@@ -488,10 +493,10 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     }
 
     /// Returns the time since the remote process last answered, on either connection. A new address is selected only if
-    /// it has answered probes, so that counts too, and leaves time for the handshake.
+    /// it has answered probes, so the node is not silent while it is being connected there.
     pub(super) fn silent_for(&self) -> Duration {
         let answered_at = self.progress.received_at().max(self.lease.renewed_at());
-        self.world.now().since(answered_at.max(self.rerouted_at.get()))
+        self.world.now().since(answered_at.max(self.rerouting_until.get()))
     }
 
     /// Returns whether a full link explains why the requests that `matches` selects have not completed within

@@ -178,7 +178,7 @@ impl Dial for MovingDial {
 }
 
 #[test]
-fn new_address_ends_a_stuck_attempt_and_restarts_the_silence() {
+fn new_address_ends_a_stuck_attempt_and_gets_time_for_its_handshake() {
     simulate(async |world: SimWorld| {
         let network = Network::new(world.simulation());
         let listener = network.listen(2, &world);
@@ -186,7 +186,10 @@ fn new_address_ends_a_stuck_attempt_and_restarts_the_silence() {
         let dial = MovingDial { world: world.clone(), network: network.clone(), has_moved: Cell::new(false) };
         let session = Session::new(world.clone(), dial, identity(1), CoreId::FIRST);
         let _link = listener.accept().await;
-        assert!(session.silent_for() < LEASE / 2);
+        world.sleep(LEASE).await;
+        assert_eq!(session.silent_for(), Duration::ZERO);
+        world.sleep(2 * LEASE).await;
+        assert!(session.silent_for() > LEASE, "a handshake that never ends is a failure");
         session.close();
     });
 }

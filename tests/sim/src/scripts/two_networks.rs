@@ -63,7 +63,7 @@ pub(super) async fn first_network_fails(h: &Harness) {
     h.ensure(is_unchanged, "the loss of one network caused a failover or an eviction (C52)").await;
 }
 
-/// The primary's Raft connections take half a second to move, as on a busy node.
+/// The primary's Raft connections take more than a second to move, as after a lost SYN.
 pub(super) async fn slow_reconnect_causes_no_failover(h: &Harness) {
     add_second_network(h).await;
     let [mut primary, replica] = h.roles().await;
@@ -74,7 +74,7 @@ pub(super) async fn slow_reconnect_causes_no_failover(h: &Harness) {
     let epoch = h.volume().primary_epoch;
     h.cluster.network.cut(Component::Switch(Subnet::First));
     h.cluster.control_blocked.borrow_mut().insert(primary);
-    h.sleep_ms(900).await;
+    h.sleep_ms(1_900).await;
     h.cluster.control_blocked.take();
     h.sleep_ms(2_000).await;
     h.ensure(h.volume().primary_epoch == epoch, "the reconnect caused a failover (C52)").await;

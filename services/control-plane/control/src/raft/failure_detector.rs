@@ -19,6 +19,10 @@ const SMALL_CLUSTER_MEMBERS: usize = 5;
 /// Heartbeats skipped after each one that a learner of a larger cluster answers.
 const SKIPPED_HEARTBEATS: usize = 2;
 
+/// Ticks for which the timeouts of a member stand still when its traffic moves to another address. On a full link the
+/// handshakes take several slow round trips, and TCP repeats a lost SYN only after a second.
+const REROUTE_TICKS: usize = 15;
+
 impl<S: Storage> Member<S> {
     /// Advances every member's time since last contact by one tick.
     pub(super) fn tick_failure_detector(&mut self) {
@@ -31,6 +35,12 @@ impl<S: Storage> Member<S> {
         });
         for id in members.keys().copied().chain(leader) {
             self.ticks_since_contact.entry(id).or_insert(0);
+        }
+        for (member, ticks) in std::mem::take(&mut self.rerouting) {
+            self.restart_timeouts(member);
+            if ticks > 1 {
+                self.rerouting.insert(member, ticks - 1);
+            }
         }
     }
 
@@ -55,13 +65,17 @@ impl<S: Storage> Member<S> {
         }
     }
 
-    /// Restarts the timeouts of `member`, because another of its addresses has answered probes and is being connected
-    /// (CONTROL C52). On a busy node, the handshakes could otherwise outlast them. One that has expired stays so.
+    /// Suspends the timeouts of `member`, because another of its addresses has answered probes and is being connected
+    /// (CONTROL C52). One that has expired stays so.
     pub fn report_rerouted(&mut self, member: MemberId) {
         self.report_unreachable(member);
-        if !self.is_reachable(member) {
-            return;
+        if self.is_reachable(member) {
+            self.restart_timeouts(member);
+            self.rerouting.insert(member, REROUTE_TICKS);
         }
+    }
+
+    fn restart_timeouts(&mut self, member: MemberId) {
         self.ticks_since_contact.insert(member, 0);
         if self.raft_leader() == Some(member) {
             self.node.raft.election_elapsed = 0;

@@ -96,6 +96,8 @@ pub struct Member<S: Storage> {
     pub(super) exchange: ReportExchange,
     /// Ticks since the last message from each peer.
     pub(super) ticks_since_contact: BTreeMap<MemberId, usize>,
+    /// The peers whose traffic has just moved to another address, with the ticks until their timeouts run again.
+    pub(super) rerouting: BTreeMap<MemberId, usize>,
     /// The last leader that this member followed.
     pub(super) previous_leader: Option<MemberId>,
     pub(super) vote_transfer: Option<VoteTransfer>,

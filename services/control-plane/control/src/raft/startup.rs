@@ -172,6 +172,7 @@ impl<S: Storage> Member<S> {
             digest,
             exchange: ReportExchange::default(),
             ticks_since_contact: BTreeMap::new(),
+            rerouting: BTreeMap::new(),
             previous_leader: None,
             vote_transfer: None,
             completions: Vec::new(),
