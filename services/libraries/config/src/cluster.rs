@@ -194,7 +194,10 @@ fn peer_address(validator: &mut Validator<'_>, text: &Spanned<String>) -> Option
         }),
     };
     if !is_valid {
-        let message = format!("{address:?} is invalid; expected HOST:PORT, such as \"node1.example:4421\"");
+        let message = format!(
+            "{address:?} is invalid; expected HOST:PORT, such as \"192.0.2.1:4421\", \"[2001:db8::1]:4421\" or \
+             \"node1.example:4421\""
+        );
         validator.reject(text.span(), message);
         return None;
     }

@@ -39,7 +39,7 @@ pub struct PortalSettings {
 #[error("{text:?} is not a valid address; expected {allowed}")]
 pub(super) struct AddressError {
     text: String,
-    allowed: &'static str,
+    allowed: String,
 }
 
 /// Parses `IP:PORT`. The port is optional if there is a default.
@@ -52,8 +52,10 @@ pub(super) fn address(text: &str, default_port: Option<u16>) -> Result<SocketAdd
         (Ok(ip), Some(port)) => Ok(SocketAddr::new(ip, port)),
         _ => {
             let allowed = match default_port {
-                Some(_) => "IP or IP:PORT, such as \"192.0.2.1:4420\" or \"[2001:db8::1]:4420\"",
-                None => "IP:PORT, such as \"127.0.0.1:9420\" or \"[::1]:9420\"",
+                Some(port) => {
+                    format!("IP or IP:PORT, such as \"192.0.2.1:{port}\" or \"[2001:db8::1]:{port}\"")
+                }
+                None => "IP:PORT, such as \"127.0.0.1:9420\" or \"[::1]:9420\"".to_owned(),
             };
             Err(AddressError { text: text.to_owned(), allowed })
         }

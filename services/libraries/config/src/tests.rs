@@ -203,7 +203,7 @@ fn validates_cluster_table() {
         ("listen = []", "list of 1 to 4 different strings"),
         ("listen = [\"192.0.2.1\", 7]", "list of 1 to 4 different strings"),
         ("advertise = [\"a:1\", \"a:1\"]", "list of 1 to 4 different strings"),
-        ("listen = [\"192.0.2.1\", \"192.0.2\"]", "is not a valid address"),
+        ("listen = [\"192.0.2.1\", \"192.0.2\"]", "such as \"192.0.2.1:4421\""),
         ("listen = \"127.0.0.1:4420\"", "choose another port for cluster traffic"),
         ("listen = \"127.0.0.1\"\nadvertise = \"nowhere\"", "expected HOST:PORT"),
         ("listen = \"127.0.0.1\"\nname = \"A b\"", "is not a valid name"),
