@@ -99,8 +99,11 @@ fn main() -> ExitCode {
         }
     };
     if arguments.check {
-        // Only a warning: the node can run with a missing device, which may appear later.
+        // Only warnings: the node can run with a missing device or address, which may appear later.
         for problem in check_devices(&config.pools) {
+            eprintln!("warning: {problem}");
+        }
+        for problem in cluster::check_addresses(&config) {
             eprintln!("warning: {problem}");
         }
         return print(&format!("{source} is valid\n"));

@@ -59,6 +59,7 @@ use tokio::sync::mpsc;
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
 use self::local_addresses::AdvertisedAddresses;
+pub use self::local_addresses::check_addresses;
 use self::security::DiscoveryKeys;
 pub use self::transfers::TRANSFER_COMMAND;
 use crate::config::{ClusterSettings, Config, DeviceSource, Name};
