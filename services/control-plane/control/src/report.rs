@@ -86,6 +86,8 @@ pub struct AddressReport {
     pub missing: BTreeSet<String>,
     /// Addresses of other members, which it reaches at another one.
     pub failed: BTreeSet<String>,
+    /// Those of `failed` that answer again, but have not been stable for long enough.
+    pub recovering: BTreeSet<String>,
 }
 
 impl AddressReport {

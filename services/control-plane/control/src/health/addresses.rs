@@ -5,22 +5,45 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
 use crate::ids::NodeId;
+use crate::report::STALE_AFTER;
 
 /// Maximum number of nodes that one cause names.
 const NAMED_NODES_MAX: usize = 3;
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    check_missing(view, found);
     let mut reporters = BTreeMap::<&str, BTreeSet<NodeId>>::new();
+    let mut unanswered = BTreeSet::<&str>::new();
     let mut reporting_count = 0;
     for &id in view.live_nodes {
         let Some(report) = view.report(id) else { continue };
         reporting_count += 1;
-        for address in &report.summary.addresses.failed {
+        let addresses = &report.summary.addresses;
+        for address in &addresses.failed {
             reporters.entry(address).or_default().insert(id);
         }
         check_silent_peers(view, id, &report.summary.silent_peers, found);
+        unanswered.extend(addresses.failed.difference(&addresses.recovering).map(String::as_str));
+    }
+    let mut failures = Vec::new();
+    for (&node, info) in view.state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
+        let Some(member) = view.state.members.get(&info.member) else { continue };
+        for (position, address) in member.addresses().enumerate() {
+            let Some(from) = reporters.get(address.as_str()) else { continue };
+            let is_total = from.len() + usize::from(view.report(node).is_some()) >= reporting_count;
+            let is_down = unanswered.contains(address.as_str());
+            failures.push(FailedAddress { node, position, address, from, is_total, is_down });
+        }
+    }
+    raise_failures(view, &failures, found);
+}
+
+/// A node that lacks its only cluster address is down and cannot register, but its reports still arrive.
+fn check_missing(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    for &id in view.state.nodes.keys() {
+        let Some((report, age)) = view.reports.latest(id) else { continue };
         let missing = Vec::from_iter(report.summary.addresses.missing.iter().map(String::as_str));
-        if !missing.is_empty() {
+        if age < STALE_AFTER && !missing.is_empty() {
             found.push(Kind::AddressMissing.on(
                 Object::Node(id),
                 format!("no interface has the listen address {}", missing.join(", ")),
@@ -28,16 +51,6 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             ));
         }
     }
-    let mut failures = Vec::new();
-    for (&node, info) in view.state.nodes.iter().filter(|(id, _)| view.is_live(**id)) {
-        let Some(member) = view.state.members.get(&info.member) else { continue };
-        for (position, address) in member.addresses().enumerate() {
-            let Some(from) = reporters.remove(address.as_str()) else { continue };
-            let is_total = from.len() + usize::from(view.report(node).is_some()) >= reporting_count;
-            failures.push(FailedAddress { node, position, address, from, is_total });
-        }
-    }
-    raise_failures(view, &failures, found);
 }
 
 /// Raises a condition if a node receives nothing from others that are reporting. It takes precedence over one about a
@@ -76,9 +89,11 @@ struct FailedAddress<'a> {
     /// Its position among the node's addresses, which stands for the network.
     position: usize,
     address: &'a str,
-    from: BTreeSet<NodeId>,
+    from: &'a BTreeSet<NodeId>,
     /// Whether no other node reaches it.
     is_total: bool,
+    /// Whether some node still gets no answer, instead of only waiting for it to be stable.
+    is_down: bool,
 }
 
 fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: &mut Vec<Condition>) {
@@ -86,6 +101,21 @@ fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: 
     let disconnected = BTreeSet::from_iter(total.map(|failure| (failure.node, failure.position)));
     let mut causes = BTreeMap::<NodeId, Vec<String>>::new();
     for failure in failures {
+        let address = failure.address;
+        // The probes for one of two nodes reach the other, which says nothing about a link.
+        if let Some(other) =
+            failures.iter().find(|other| other.address == address && other.node != failure.node)
+        {
+            found.push(Kind::NetworkPathDown.on(
+                Object::Node(failure.node),
+                format!(
+                    "its address {address} is also configured on node {}",
+                    view.state.node_name(other.node)
+                ),
+                "correct `cluster.listen` or `cluster.advertise` on one of them, and restart ashlard there",
+            ));
+            continue;
+        }
         // A node whose own cable has failed reaches no peer on that network, which is no evidence against them.
         let witnesses =
             failure.from.iter().filter(|node| !disconnected.contains(&(**node, failure.position)));
@@ -97,17 +127,19 @@ fn raise_failures(view: ClusterView<'_>, failures: &[FailedAddress<'_>], found: 
         } else {
             abbreviate(&names)
         };
-        causes
-            .entry(failure.node)
-            .or_default()
-            .push(format!("link to {} is down from {from}", failure.address));
+        let cause = if failure.is_down {
+            format!("link to {address} is down from {from}")
+        } else {
+            format!("link to {address} works again from {from}, but is not yet stable")
+        };
+        causes.entry(failure.node).or_default().push(cause);
     }
     for (node, causes) in causes {
         found.push(Kind::NetworkPathDown.on(
             Object::Node(node),
             causes.join("; "),
             "check the cable, switch, MTU and firewall of that network; traffic uses another address until this one \
-             is stable",
+             has been stable for 10 s, or for up to 5 minutes after repeated failures",
         ));
     }
 }

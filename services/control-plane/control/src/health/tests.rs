@@ -83,14 +83,55 @@ fn cut_between_two_followers_is_reported_and_keeps_the_third_node_running() {
     expect(&seen, VolumeHealth::Healthy, &["NodeStatusUnknown node n3"]);
 }
 
-#[test]
-fn failed_link_is_attributed_to_the_node_that_nobody_reaches() {
+/// Returns a healthy cluster in which node N has the addresses `aN` and `bN`.
+fn with_two_networks() -> Observation {
     let mut seen = healthy();
     for node in 1..=3 {
         let member = seen.state.members.get_mut(&MemberId(node)).expect("member exists");
         member.address = format!("a{node}");
         member.fallback_addresses = vec![format!("b{node}")];
     }
+    seen
+}
+
+#[test]
+fn repaired_link_is_not_called_down() {
+    let mut seen = with_two_networks();
+    for node in [2, 3] {
+        report(&mut seen, node, |report| _ = report.summary.addresses.failed.insert("a1".to_owned()));
+    }
+    for (node, cause) in [(2, "link to a1 is down"), (3, "link to a1 works again")] {
+        report(&mut seen, node, |report| _ = report.summary.addresses.recovering.insert("a1".to_owned()));
+        expect(&seen, VolumeHealth::Healthy, &[cause]);
+    }
+}
+
+#[test]
+fn address_of_two_nodes_is_not_blamed_on_a_link() {
+    let mut seen = with_two_networks();
+    seen.state.members.get_mut(&MemberId(2)).expect("member exists").fallback_addresses =
+        vec!["b1".to_owned()];
+    report(&mut seen, 3, |report| _ = report.summary.addresses.failed.insert("b1".to_owned()));
+    let expected = ["n1: its address b1 is also configured on node n2", "n2: its address b1 is also"];
+    expect(&seen, VolumeHealth::Healthy, &expected);
+}
+
+#[test]
+fn missing_address_is_reported_for_a_node_that_it_keeps_from_registering() {
+    let mut seen = with_two_networks();
+    seen.live_nodes = nodes([1, 2]);
+    report(&mut seen, 3, |report| {
+        report.summary.instance = Some(Instance(id(99)));
+        report.summary.addresses.missing.insert("a3".to_owned());
+    });
+    assert_eq!(find(&seen, Kind::AddressMissing).object, Object::Node(NodeId(id(3))));
+    seen.reports.advance(STALE_AFTER, |_| true);
+    assert!(seen.conditions().iter().all(|condition| condition.kind != Kind::AddressMissing));
+}
+
+#[test]
+fn failed_link_is_attributed_to_the_node_that_nobody_reaches() {
+    let mut seen = with_two_networks();
     let fail = |seen: &mut Observation, node, address: &str| {
         report(seen, node, |report| _ = report.summary.addresses.failed.insert(address.to_owned()));
     };

@@ -90,6 +90,10 @@ impl Path {
         self.is_warm() && self.missed <= 1
     }
 
+    fn is_reported(&self) -> bool {
+        self.failed_rounds >= REPORT_ROUNDS
+    }
+
     fn has_recovered(&self) -> bool {
         self.stable_rounds >= self.hold_rounds && self.suspicion == 0
     }
@@ -215,7 +219,13 @@ impl RouteSelector {
     /// Returns the addresses that have failed while their member was reachable, and have not recovered yet.
     pub fn failed_addresses(&self) -> BTreeSet<String> {
         let paths = self.members.values().flat_map(|set| &set.paths);
-        paths.filter(|path| path.failed_rounds >= REPORT_ROUNDS).map(|path| path.address.clone()).collect()
+        paths.filter(|path| path.is_reported()).map(|path| path.address.clone()).collect()
+    }
+
+    /// Returns those of [`Self::failed_addresses`] that answer again.
+    pub fn recovering_addresses(&self) -> BTreeSet<String> {
+        let paths = self.members.values().flat_map(|set| &set.paths);
+        paths.filter(|path| path.is_reported() && path.is_warm()).map(|path| path.address.clone()).collect()
     }
 }
 

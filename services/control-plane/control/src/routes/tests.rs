@@ -60,8 +60,10 @@ fn traffic_moves_within_half_a_second_and_returns_when_stable() {
     assert!(fixture.failed().is_empty());
     fixture.run(&["b"], REPORT_ROUNDS);
     assert_eq!(fixture.selector.routes()["a"], ["b"]);
+    assert!(fixture.selector.recovering_addresses().is_empty());
     assert_eq!(fixture.run(BOTH, HOLD_ROUNDS_MIN), "b");
     assert_eq!(fixture.failed(), ["a"]);
+    assert!(fixture.selector.recovering_addresses().contains("a"));
     assert_eq!(fixture.run(BOTH, 1), "a");
     assert!(fixture.failed().is_empty());
 }

@@ -224,7 +224,9 @@ pub(super) async fn run(plane: Arc<ControlPlane>, report: Arc<Mutex<AddressRepor
             }
         }
         plane.routes().publish(selector.routes());
-        report.lock().failed = selector.failed_addresses();
+        let mut addresses = report.lock();
+        addresses.failed = selector.failed_addresses();
+        addresses.recovering = selector.recovering_addresses();
     }
 }
 
