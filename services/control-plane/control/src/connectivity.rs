@@ -43,7 +43,11 @@ pub struct MissingPath {
 impl fmt::Display for MissingPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, volume, node, command } = self;
-        write!(f, "host {host} has no path to volume {volume} on node {node}; on that host, run `{command}`")
+        write!(
+            f,
+            "host {host} has no path to volume {volume} on node {node}; check that no firewall blocks it, and on that \
+             host, run `{command}`"
+        )
     }
 }
 

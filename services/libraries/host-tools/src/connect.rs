@@ -168,9 +168,10 @@ impl ErrorContext {
 
 fn classify_error(error: &HostError) -> (Exit, Option<&'static str>) {
     match error {
-        HostError::Connect { .. } => {
-            (Exit::Unavailable, Some("check the address and that the target is running"))
-        }
+        HostError::Connect { .. } => (
+            Exit::Unavailable,
+            Some("check the address, that the target is running, and that no firewall blocks it"),
+        ),
         HostError::TimedOut { .. } => (
             Exit::Unavailable,
             Some("check the network, its firewalls and the target's load, or increase --timeout"),

@@ -5,7 +5,7 @@ use super::storage::awaits_resources;
 use super::{Condition, Kind, Object, Observation};
 use crate::ids::NodeId;
 use crate::reconcile::drain::{DrainProgress, node_progress};
-use crate::state::SchedulingState;
+use crate::state::{ControlMember, SchedulingState};
 use crate::{ClusterView, MissingPath};
 
 fn describe_shortage(view: ClusterView<'_>, node: NodeId, shortage: &str) -> String {
@@ -30,9 +30,13 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             let remedy = format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}");
             raise(Kind::NodeDown, "no longer a member", &remedy);
         } else if !view.is_live(id) {
-            let mut cause = match view.state.address(id) {
-                Some(address) if !address.is_empty() => format!("unreachable at {address}"),
-                _ => "unreachable".to_owned(),
+            let addresses =
+                view.state.members.get(&node.member).into_iter().flat_map(ControlMember::addresses);
+            let addresses = Vec::from_iter(addresses.map(String::as_str)).join(" and ");
+            let mut cause = if addresses.is_empty() {
+                "unreachable".to_owned()
+            } else {
+                format!("unreachable at {addresses}")
             };
             let pending = outlook.into_iter().flat_map(|outlook| &outlook.pending);
             let local = pending.filter(|(pool, _)| view.state.node_of(**pool) == Some(id));
@@ -42,8 +46,8 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             raise(
                 Kind::NodeDown,
                 &cause,
-                "start ashlard on it, or check its log and its network; if addresses have changed, set \
-                 `cluster.seeds` on it",
+                "start ashlard on it, or check its log, `cluster.listen`, links and firewall; if the addresses of the \
+                 other nodes have changed, set `cluster.seeds` on it",
             );
         } else if let Some(report) = view.report(id) {
             if let Some(shortage) = &report.summary.resource_shortage {

@@ -124,6 +124,7 @@ fn missing_address_is_reported_for_a_node_that_it_keeps_from_registering() {
         report.summary.instance = Some(Instance(id(99)));
         report.summary.addresses.missing.insert("a3".to_owned());
     });
+    assert_eq!(find(&seen, Kind::NodeDown).cause, "unreachable at a3 and b3");
     assert_eq!(find(&seen, Kind::AddressMissing).object, Object::Node(NodeId(id(3))));
     seen.reports.advance(STALE_AFTER, |_| true);
     assert!(seen.conditions().iter().all(|condition| condition.kind != Kind::AddressMissing));
