@@ -44,8 +44,6 @@ const EXCESSIVE_RETRY: Duration = Duration::from_secs(300);
 /// For how long a delay is reported, so that the condition of a volume does not follow each burst of writes.
 const REPORT_TIME: Duration = Duration::from_secs(60);
 
-const REASON: &str = "the replica's device, node or link is slow, or its node is flapping or stopping";
-
 /// Returns whether some primary is about to remove a replica on `node` from an in-sync set. A volume's first segment
 /// stands for all, since it is the only one that is never unwritten.
 pub(crate) fn awaits_removal(state: &State, node: NodeId) -> bool {
@@ -194,13 +192,15 @@ pub(super) async fn drop_replicas<E: Environment>(
     if avoided.is_empty() {
         return Ok(());
     }
+    let mut reasons = BTreeMap::new();
     let mut in_sync = Vec::new();
     let mut out_of_sync = Vec::new();
     for (index, segment) in unwritten.others(volume) {
         for (&id, replica) in segment.replicas.iter().filter(|(id, _)| avoided.contains(*id)) {
+            let reason = *reasons.entry(replica.pool).or_insert_with(|| state.avoidance_reason(replica.pool));
             match replica.in_sync {
-                Some(_) => in_sync.push((index, segment, id)),
-                None => out_of_sync.push((index, id)),
+                Some(_) => in_sync.push((index, segment, id, reason)),
+                None => out_of_sync.push((index, id, reason)),
             }
         }
     }
@@ -208,20 +208,20 @@ pub(super) async fn drop_replicas<E: Environment>(
         let id = primary.id();
         let suspended = node.engine().on_all_cores(move |core| async move {
             let Some(volume) = core.volume(id) else { return };
-            for (segment, replica) in out_of_sync {
-                volume.suspend_replica(segment, replica, REASON);
+            for (segment, replica, reason) in out_of_sync {
+                volume.suspend_replica(segment, replica, reason);
             }
         });
         suspended.await?;
     }
     if !in_sync.is_empty() {
         let located = locator.locate_replicas(primary.id(), volume).await?;
-        in_sync.retain(|(index, segment, _)| {
+        in_sync.retain(|(index, segment, ..)| {
             slow.good(state, segment).any(|good| located.shard_count(*index, good) == volume.shards)
         });
-        let removals = in_sync
-            .into_iter()
-            .map(|(index, segment, replica)| remove(primary, index, segment.membership_epoch, replica));
+        let removals = in_sync.into_iter().map(|(index, segment, replica, reason)| {
+            remove(primary, index, segment.membership_epoch, replica, reason)
+        });
         // The next pass reconsiders a removal that fails.
         node.timeout(REMOVAL_TIMEOUT, join_all(removals)).await;
     }
@@ -233,9 +233,10 @@ async fn remove<E: Environment>(
     segment: SegmentIndex,
     expected_epoch: MembershipEpoch,
     replica: ReplicaId,
+    reason: &str,
 ) {
     let (reply, response) = oneshot::channel();
-    let change = MemberChange::Remove(RemovalReason::Failed(REASON.to_owned()));
+    let change = MemberChange::Remove(RemovalReason::Failed(reason.to_owned()));
     let request = MembershipRequest { segment, expected_epoch, replica, change, reply };
     if primary.membership_requests().send(request).await.is_ok() {
         let _ = response.await;

@@ -35,4 +35,41 @@ impl State {
         let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
         on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
     }
+
+    /// Explains why a primary leaves out a replica in `pool` that has not failed. The text is in the past tense,
+    /// because it is shown until the replica is resynced.
+    pub fn avoidance_reason(&self, pool: PoolId) -> &'static str {
+        let Some(id) = self.node_of(pool) else { return "its pool was removed" };
+        if self.nodes.get(&id).is_some_and(|node| node.is_stopping) {
+            "its node was shutting down"
+        } else if self.is_flapping(id) {
+            "its node was held out for flapping"
+        } else if self.impairment(id) == Some(Impairment::CpuStarved) {
+            "its node was starved of CPU time"
+        } else if self.devices.values().any(|device| device.pool == pool && device.is_slow) {
+            "its device was slow"
+        } else {
+            "its link was slow or lossy"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{cluster, id};
+    use crate::state::Node;
+
+    #[test]
+    fn avoidance_reason_names_one_cause() {
+        let reason = |change: fn(&mut Node)| {
+            let mut state = cluster(0);
+            change(state.nodes.get_mut(&NodeId(id(1))).expect("node exists"));
+            state.avoidance_reason(PoolId(id(1)))
+        };
+        assert!(reason(|node| node.is_stopping = true).contains("shutting down"));
+        assert!(reason(|node| node.dropouts.is_held = true).contains("flapping"));
+        assert!(reason(|node| node.impairment = Some(Impairment::CpuStarved)).contains("CPU"));
+        assert!(reason(|node| node.impairment = Some(Impairment::Network)).contains("link"));
+    }
 }
