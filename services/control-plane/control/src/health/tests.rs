@@ -224,6 +224,14 @@ fn report_from_before_a_restart_proves_nothing() {
 }
 
 #[test]
+fn replica_that_was_never_placed_is_not_said_to_have_failed() {
+    let mut seen = healthy();
+    volume(&mut seen).replica_count = 3;
+    expect(&seen, VolumeHealth::Degraded, &["2 of 3 replicas are in sync; no other replica has been placed"]);
+    assert!(find(&seen, Kind::VolumeDegraded).remedy.contains("maintenance"));
+}
+
+#[test]
 fn redundancy_counts_reachable_replicas_against_the_requested_number() {
     let mut seen = healthy();
     let pool = PoolId(id(3));

@@ -476,9 +476,14 @@ impl<'a> VolumeCheck<'a> {
                 pools.extend(others());
             }
         }
-        let restore = "restore the replica's node or device, or provide capacity for a rebuild";
         if fewest == desired {
             return None;
+        }
+        let mut summary = format!("{fewest} of {desired} replicas are in sync");
+        let mut restore = "restore the replica's node, device or link, or provide capacity for a rebuild";
+        if pools.is_empty() && !is_recovering {
+            summary += "; no other replica has been placed yet";
+            restore = "provide a node with free capacity that is up, and neither cordoned nor in maintenance";
         }
         let (kind, remedy) = if is_recovering {
             (Kind::VolumeResyncing, "wait; `ashlar operation list` shows the progress")
@@ -487,7 +492,6 @@ impl<'a> VolumeCheck<'a> {
         } else {
             (Kind::VolumeDegraded, restore)
         };
-        let summary = format!("{fewest} of {desired} replicas are in sync");
         let mut condition =
             self.condition(kind, &summary, self.faults(&pools, "is out of sync", symptoms), remedy);
         if !is_recovering
