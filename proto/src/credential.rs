@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::error::Elapsed;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
@@ -64,9 +65,14 @@ pub enum ConnectError {
 
 /// Returns the message of the innermost source error. Outer transport errors carry no detail.
 pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
+    let Some(mut innermost) = error.source() else { return error.to_string() };
     while let Some(source) = innermost.source() {
         innermost = source;
+    }
+    // The text of this error is "deadline has elapsed".
+    let payload = innermost.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    if payload.is_some_and(|payload| payload.is::<Elapsed>()) {
+        return "timed out".to_owned();
     }
     innermost.to_string()
 }
@@ -125,4 +131,21 @@ pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Resul
     } else {
         ConnectError::Unreachable(errors.join("; "))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("transport error")]
+    struct TransportError(#[source] io::Error);
+
+    #[tokio::test]
+    async fn connection_timeout_is_reported_as_timed_out() {
+        let result = tokio::time::timeout(Duration::ZERO, std::future::pending::<()>()).await;
+        let timeout = io::Error::new(io::ErrorKind::TimedOut, result.expect_err("future never completes"));
+        assert_eq!(root_cause(&TransportError(timeout)), "timed out");
+        assert_eq!(root_cause(&TransportError(io::Error::other("refused"))), "refused");
+    }
 }

@@ -129,7 +129,7 @@ impl EndpointArgs {
             let path = api.display();
             let unreachable = |reason: String| {
                 Failure::new(Exit::Unavailable, action, format!("{path}: {reason}")).hint(
-                    "check that ashlard is running, or set --api or ASHLAR_API to an accessible socket or \
+                    "check that ashlard is running and reachable, or set --api or ASHLAR_API to an accessible socket or \
                      credential file, for example that of another node",
                 )
             };
