@@ -83,15 +83,6 @@ pub(super) struct ExpiredOutages {
     pub(super) allows_early: bool,
 }
 
-/// Why a replica in a slow pool is replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SlowReplacement {
-    /// The pool has been slow for the rebuild delay.
-    Due,
-    /// The replica holds up writes, and the segment cannot do without it. Nothing is wrong if there is no room yet.
-    Early,
-}
-
 /// A segment's replicas, classified by what must happen to them.
 pub(crate) struct ClassifiedSegment<'a> {
     pub(super) id: SegmentId,
@@ -104,8 +95,8 @@ pub(crate) struct ClassifiedSegment<'a> {
     pub(super) evict: Vec<(ReplicaId, Replica)>,
     /// Out-of-sync replicas that are not expected to return.
     pub(super) lost: Vec<(ReplicaId, Replica)>,
-    /// Set if a replica is evicted only because its pool is slow.
-    replaces_slow: Option<SlowReplacement>,
+    /// Whether a replica is evicted only because its pool is slow.
+    replaces_slow: bool,
     /// The targets of the parent, if the segment has one.
     pub(super) parent: Option<Vec<Target>>,
     /// The segments that have an ancestor in this one.
@@ -130,10 +121,9 @@ impl ClassifiedSegment<'_> {
         self.keep.len() < self.desired()
     }
 
-    /// Returns whether the segment would need no further replica yet, were it not for an early replacement.
-    pub(super) fn is_only_early(&self) -> bool {
-        self.replaces_slow == Some(SlowReplacement::Early)
-            && self.keep.len() + self.evict.len() >= self.desired()
+    /// Returns whether the segment needs another replica only to replace a slow one, which it can keep otherwise.
+    pub(super) fn only_replaces_slow(&self) -> bool {
+        self.replaces_slow && self.keep.len() + self.evict.len() >= self.desired()
     }
 
     /// Reserves capacity for one more replica. Returns `None` if a clone has to wait for its parent.
@@ -202,7 +192,7 @@ impl ClassifiedSegment<'_> {
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
         let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
-        if !self.lost.is_empty() || self.replaces_slow.is_some() {
+        if !self.lost.is_empty() || self.replaces_slow {
             // A replacement in a slow pool would be replaced in turn.
             excluded.extend(state.slow_pools());
         }
@@ -369,23 +359,20 @@ impl<'a> Classifier<'a> {
         has_lost_blocks && segment.all.replicas.get(&id).is_some_and(is_absent)
     }
 
-    /// Returns why a segment's replica in `pool` is replaced for being slow, if it is.
+    /// Returns whether a segment's replica in `pool` is replaced for being slow.
     ///
     /// With fewer than two replicas elsewhere, a primary can only choose between waiting for this one and keeping a
     /// single copy. The rebuild delay would prolong either.
-    fn slow_replacement(&self, segment: &ClassifiedSegment<'_>, pool: PoolId) -> Option<SlowReplacement> {
+    fn is_too_slow(&self, segment: &ClassifiedSegment<'_>, pool: PoolId) -> bool {
         if !self.slow_pools.contains(&pool) {
-            return None;
-        }
-        if self.expired.pools.contains(&pool) {
-            return Some(SlowReplacement::Due);
+            return false;
         }
         let state = self.view.state;
         let others = segment.all.replicas.values().filter(|other| !self.slow_pools.contains(&other.pool));
         let is_needed = others.count() < 2;
         let is_harmful = state.node_of(pool).is_some_and(|node| state.is_flapping(node))
             || self.view.is_delayed_by(segment.id.volume, pool);
-        (self.expired.allows_early && is_needed && is_harmful).then_some(SlowReplacement::Early)
+        self.expired.pools.contains(&pool) || (self.expired.allows_early && is_needed && is_harmful)
     }
 
     fn classify(&self, id: SegmentId, volume: &'a Volume, all: &'a Segment) -> ClassifiedSegment<'a> {
@@ -419,7 +406,7 @@ impl<'a> Classifier<'a> {
             keep: Vec::new(),
             evict: Vec::new(),
             lost: Vec::new(),
-            replaces_slow: None,
+            replaces_slow: false,
             parent,
             dependents: Vec::new(),
         };
@@ -442,9 +429,9 @@ impl<'a> Classifier<'a> {
                 segment.lost.push((id, replica));
             } else if must_move && !is_awaited {
                 segment.evict.push((id, replica));
-            } else if !is_awaited && let Some(reason) = self.slow_replacement(&segment, replica.pool) {
+            } else if !is_awaited && self.is_too_slow(&segment, replica.pool) {
                 // It stays until its replacement is in sync (CONTROL C19).
-                segment.replaces_slow = Some(reason);
+                segment.replaces_slow = true;
                 segment.evict.push((id, replica));
             } else {
                 segment.keep.push((id, replica));

@@ -225,7 +225,7 @@ fn plan_placements(
     let state = view.state;
     let slow = state.slow_pools();
     incomplete.sort_by_cached_key(|segment| {
-        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.is_only_early(), segment.id)
+        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.only_replaces_slow(), segment.id)
     });
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
     let rebuilds = active_rebuilds(classifier);
@@ -242,7 +242,7 @@ fn plan_placements(
             _ => (Reservation::Decided(segment.reserve(view, &mut capacity)), &mut capacity),
         };
         let has_room = matches!(reservation, Reservation::Decided(Ok(Some(_))));
-        if !has_room && segment.is_only_early() {
+        if !has_room && segment.only_replaces_slow() {
             continue;
         }
         let Reservation::Decided(reserved) = reservation else {

@@ -213,6 +213,8 @@ fn slow_replica_that_is_in_sync_stays_until_its_replacement_is() {
     let impairment = Some(Impairment::CpuStarved);
     apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(2)), impairment });
     assert_eq!(run_pass(&mut state, &ExpiredOutages::default()), [1, 2].into());
+    let without_room = plan_replicas(view(&state, &nodes([1, 2])), expired.clone(), &mut IdGenerator::new(0));
+    assert!(without_room.plan.blocked.is_empty(), "a segment that has all its replicas is not failing");
     for _ in 0..2 {
         assert_eq!(run_pass(&mut state, &expired), [1, 2, 3].into());
     }
