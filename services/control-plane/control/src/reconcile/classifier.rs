@@ -179,6 +179,13 @@ impl ClassifiedSegment<'_> {
         })
     }
 
+    /// A slow replica is better than a single copy, but no better than a slow one that the segment can still resync.
+    fn accepts_slow_pool(&self, state: &State, slow: &BTreeSet<PoolId>) -> bool {
+        let is_up = |pool| state.node_of(pool).is_some_and(|node| !state.is_down(node));
+        self.keep.len() + self.evict.len() < 2
+            && !self.all.replicas.values().any(|replica| slow.contains(&replica.pool) && is_up(replica.pool))
+    }
+
     /// Reserves capacity in one of the `allowed` pools, or in any pool of the volume's class that is not `too_small`.
     fn reserve_among(
         &self,
@@ -194,7 +201,10 @@ impl ClassifiedSegment<'_> {
         let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
         if !self.lost.is_empty() || self.replaces_slow {
             // A replacement in a slow pool would be replaced in turn.
-            excluded.extend(state.slow_pools());
+            let slow = state.slow_pools();
+            if !self.accepts_slow_pool(state, &slow) {
+                excluded.extend(slow);
+            }
         }
         excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
         let request = ReplicaRequest {

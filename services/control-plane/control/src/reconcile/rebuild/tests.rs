@@ -279,6 +279,21 @@ fn flapping_replica_is_replaced_at_once_only_where_it_is_needed() {
 }
 
 #[test]
+fn last_copy_is_rebuilt_on_a_flapping_node_if_there_is_no_other() {
+    let mut state = cluster(1);
+    set_primary(&mut state, 1, 1);
+    change(&mut state, 1, ReplicaId(id(12)), None);
+    hold(&mut state, 3);
+    let live_nodes = nodes([1, 3]);
+    let expired = ExpiredOutages { nodes: nodes([2]), pools: [PoolId(id(3))].into(), allows_early: true };
+    for command in plan_pass(&state, &live_nodes, &expired) {
+        apply_ok(&mut state, command);
+    }
+    assert_eq!(pools(&state), [1, 3].into());
+    assert_eq!(plan_pass(&state, &live_nodes, &expired), []);
+}
+
+#[test]
 fn several_flapping_nodes_do_not_fill_the_others() {
     let mut state = cluster(10);
     state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 10 * SEGMENT_BYTES;
