@@ -7,7 +7,7 @@
 //! | none | never | at once |
 //!
 //! The replicas of a node that is shutting down need only one good replica and no delayed write, because writes would
-//! wait for its lease to expire.
+//! wait for its lease to expire. Those of a node that is only flapping always need two.
 //!
 //! This is an ordinary removal from the in-sync set (PROTOCOL R2). Unlike that of a failed replica, it is voluntary, so
 //! it is attempted only right after a good replica has responded, and is not retried on a newer in-sync set.
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::{NodeId, PoolId, ReplicaId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::{Replica, State, Volume};
 use ashlar_io::{Bug, Instant, MembershipEpoch, SegmentIndex};
 use ashlar_replication::{RemovalReason, WriteDelay};
 use ashlar_volume::Platform;
@@ -83,6 +83,16 @@ impl Effect {
         self.excessive_at.take_if(|at| now.since(*at) >= EXCESSIVE_RETRY);
         if self.is_delaying && delay.mean() >= limits.single_copy {
             self.excessive_at = Some(now);
+        }
+    }
+
+    /// Implements the table at the top of this module.
+    fn calls_for_drop(&self, replica: &Replica, avoidance: Avoidance, good_count: usize) -> bool {
+        match (good_count, avoidance) {
+            (0, _) | (1, Avoidance::WhenRedundant) => false,
+            (_, Avoidance::Always) => true,
+            (1, Avoidance::WhenDelaying) => self.excessive_at.is_some(),
+            _ => self.is_delaying || replica.in_sync.is_none(),
         }
     }
 
@@ -162,13 +172,8 @@ impl SlowReplicas {
         for segment in &volume.segments {
             for (&id, replica) in &segment.replicas {
                 let Some(effect) = self.effects.get(&id) else { continue };
-                let is_avoided = match slow.good(state, segment).count() {
-                    0 => false,
-                    _ if slow.avoidance(replica.pool) == Some(Avoidance::Always) => true,
-                    1 => effect.excessive_at.is_some(),
-                    _ => effect.is_delaying || replica.in_sync.is_none(),
-                };
-                if is_avoided {
+                let Some(avoidance) = slow.avoidance(replica.pool) else { continue };
+                if effect.calls_for_drop(replica, avoidance, slow.good(state, segment).count()) {
                     avoided.insert(id);
                 }
             }
@@ -276,6 +281,16 @@ mod tests {
         assert!(effect.is_reported());
         add_window(&mut effect, REPORT_TIME + 2 * WINDOW, &[]);
         assert!(!effect.is_reported());
+    }
+
+    #[test]
+    fn pause_at_a_dropout_does_not_reduce_a_mirror_to_one_copy() {
+        let replica = Replica { pool: PoolId(uuid::Uuid::nil()), in_sync: None, is_blank: false };
+        let mut effect = Effect::default();
+        add_window(&mut effect, WINDOW, &[1_500]);
+        assert!(effect.calls_for_drop(&replica, Avoidance::WhenDelaying, 1));
+        assert!(!effect.calls_for_drop(&replica, Avoidance::WhenRedundant, 1));
+        assert!(effect.calls_for_drop(&replica, Avoidance::WhenRedundant, 2));
     }
 
     #[test]

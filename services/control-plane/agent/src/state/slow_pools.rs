@@ -18,6 +18,8 @@ pub struct LatencyLimits {
 /// When the replicas in a pool leave the I/O path. None does unless its segment has a good replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Avoidance {
+    /// If they delay writes and two good replicas remain. The pause at a dropout says nothing about later writes.
+    WhenRedundant,
     /// If they delay writes.
     WhenDelaying,
     /// At once, because they are about to fail.
@@ -34,7 +36,7 @@ impl SlowPools {
         if state.is_slow(primary) {
             return Self::default();
         }
-        let slow = state.slow_pools().into_iter();
+        let slow = state.measured_slow_pools().into_iter();
         let mut pools: BTreeMap<_, _> = slow.map(|pool| (pool, Avoidance::WhenDelaying)).collect();
         let has_slow_link = |from, to| state.impairment(from) == Some(Impairment::Link(to));
         let is_stopping = |node| state.nodes.get(&node).is_some_and(|node| node.is_stopping && !node.is_down);
@@ -44,6 +46,9 @@ impl SlowPools {
             } else if has_slow_link(pool.node, primary) || has_slow_link(primary, pool.node) {
                 pools.insert(id, Avoidance::WhenDelaying);
             }
+        }
+        for (&id, _) in state.pools.iter().filter(|(_, pool)| state.is_flapping(pool.node)) {
+            pools.entry(id).or_insert(Avoidance::WhenRedundant);
         }
         Self(pools)
     }

@@ -89,9 +89,8 @@ impl Observation {
     /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not
     /// depend on the size of the cluster.
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
-        let mut slow_pools = self.state.slow_pools();
         // Between its dropouts, a flapping node has its normal speed.
-        slow_pools.retain(|pool| self.state.node_of(*pool).is_none_or(|node| !self.state.is_flapping(node)));
+        let slow_pools = self.state.measured_slow_pools();
         let outlook = self.view().rebuild_outlook();
         move |id| {
             let mut found = Vec::new();

@@ -26,14 +26,19 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| node.dropouts.is_held)
     }
 
-    /// Returns the pools that are slow for every primary. One slow device is enough, because the shards of a replica
-    /// are spread over the devices of its pool. The pools of a flapping node count as slow, because each of its
-    /// dropouts pauses the writes.
-    pub fn slow_pools(&self) -> BTreeSet<PoolId> {
-        let is_slow = |node| self.is_slow(node) || self.is_flapping(node);
-        let on_slow_nodes = self.pools.iter().filter(|(_, pool)| is_slow(pool.node)).map(|(id, _)| *id);
+    /// Returns the pools that were measured to be slow for every primary. One slow device is enough, because the shards
+    /// of a replica are spread over the devices of its pool.
+    pub fn measured_slow_pools(&self) -> BTreeSet<PoolId> {
+        let on_slow_nodes = self.pools.iter().filter(|(_, pool)| self.is_slow(pool.node)).map(|(id, _)| *id);
         let devices = self.devices.values().filter(|device| device.is_slow && !device.is_missing);
         on_slow_nodes.chain(devices.map(|device| device.pool)).collect()
+    }
+
+    /// Also includes the pools of flapping nodes, because each dropout pauses the writes.
+    pub fn slow_pools(&self) -> BTreeSet<PoolId> {
+        let mut slow = self.measured_slow_pools();
+        slow.extend(self.pools.iter().filter(|(_, pool)| self.is_flapping(pool.node)).map(|(id, _)| *id));
+        slow
     }
 
     /// Explains why a primary leaves out a replica in `pool` that has not failed. The text is in the past tense,
