@@ -12,6 +12,14 @@ groups:
           summary: '{{ $labels.object }} is unreachable'
           runbook_url: docs/runbooks/AshlarNodeDown.md
 
+      - alert: AshlarNodeRestarting
+        expr: changes(ashlar_start_time_seconds[30m]) > 3
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: '{{ $labels.instance }} keeps restarting'
+          runbook_url: docs/runbooks/AshlarNodeRestarting.md
+
       - alert: AshlarClusterUnreachable
         expr: count by (cluster) (up{job="ashlar"} == 0) == count by (cluster) (up{job="ashlar"})
         for: 2m

@@ -17,6 +17,21 @@ tests:
               summary: 'node b is unreachable'
               runbook_url: docs/runbooks/AshlarNodeDown.md
 
+  - name: AshlarNodeRestarting (ticket)
+    interval: 1m
+    input_series:
+      - series: 'ashlar_start_time_seconds{cluster="main", instance="a"}'
+        values: '0x10 600x30 2400+60x20'
+    alert_rule_test:
+      - { alertname: AshlarNodeRestarting, eval_time: 40m }
+      - alertname: AshlarNodeRestarting
+        eval_time: 55m
+        exp_alerts:
+          - exp_labels: { cluster: main, instance: a, severity: ticket }
+            exp_annotations:
+              summary: 'a keeps restarting'
+              runbook_url: docs/runbooks/AshlarNodeRestarting.md
+
   - name: AshlarClusterUnreachable (page)
     interval: 1m
     input_series:
