@@ -3,8 +3,9 @@
 //! Each connection is tracked through a duplicate of its socket. Shutting that down ends the connection wherever its
 //! owner runs, so data cores check nothing.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -43,25 +44,27 @@ impl PeerGuard {
     }
 }
 
-/// The established connections with other nodes, in both directions.
+/// The established connections with other nodes, in both directions. They are grouped by remote IP address, because
+/// each late probe looks for those of one address among thousands (CONTROL C52).
 #[derive(Debug, Default)]
-pub(super) struct Connections(Mutex<Vec<Weak<Tracked>>>);
+pub(super) struct Connections(Mutex<BTreeMap<Option<IpAddr>, Vec<Weak<Tracked>>>>);
 
 impl Connections {
     pub(super) fn track(&self, peer: Peer, socket: impl AsFd, closing: Closing) -> io::Result<PeerGuard> {
         let socket = TcpStream::from(socket.as_fd().try_clone_to_owned()?);
         let tracked = Arc::new(Tracked { peer, remote: socket.peer_addr().ok(), socket, closing });
         let mut all = self.0.lock();
-        if all.len() == all.capacity() {
-            all.retain(|other| other.strong_count() > 0);
+        let group = all.entry(tracked.remote.map(|remote| remote.ip())).or_default();
+        if group.len() == group.capacity() {
+            group.retain(|other| other.strong_count() > 0);
         }
-        all.push(Arc::downgrade(&tracked));
+        group.push(Arc::downgrade(&tracked));
         Ok(PeerGuard(tracked))
     }
 
     pub(super) fn any_to(&self, address: SocketAddr, condition: impl Fn(BorrowedFd<'_>) -> bool) -> bool {
         let all = self.0.lock();
-        let mut open = all.iter().filter_map(Weak::upgrade);
+        let mut open = all.get(&Some(address.ip())).into_iter().flatten().filter_map(Weak::upgrade);
         open.any(|tracked| tracked.remote == Some(address) && condition(tracked.socket.as_fd()))
     }
 
@@ -71,7 +74,7 @@ impl Connections {
         let close = |tracked: &Tracked| {
             let _ = tracked.socket.shutdown(Shutdown::Both);
         };
-        self.0.lock().retain(|weak| {
+        let keep = |weak: &Weak<Tracked>| {
             let Some(tracked) = weak.upgrade() else { return false };
             let Err(reason) = check(&tracked.peer) else { return true };
             let address = tracked.remote.map(tracing::field::display);
@@ -86,6 +89,10 @@ impl Connections {
                 }
             }
             false
+        };
+        self.0.lock().retain(|_, group| {
+            group.retain(keep);
+            !group.is_empty()
         });
     }
 }
