@@ -75,6 +75,8 @@ pub struct InsufficientCapacity {
     pub eligible: Vec<String>,
     /// Why pools that have enough unprovisioned capacity cannot be used.
     pub obstacles: Vec<String>,
+    /// A pool has the capacity, but only beyond its limit (CONTROL C55). The two lists are then empty.
+    pub is_withheld: bool,
 }
 
 impl std::error::Error for InsufficientCapacity {}
@@ -171,6 +173,8 @@ pub struct CapacityTracker<'a> {
     device_limits: DeviceLimits,
     /// The pools that a capacity check has chosen for segments with clones, which those can follow (CONTROL C34).
     pub(crate) planned: BTreeMap<SegmentId, Vec<PoolId>>,
+    /// Whether the next reservations must stay within the limits of [`Self::set_limits`]. All count toward them.
+    pub(crate) enforces_limits: bool,
 }
 
 impl<'a> CapacityTracker<'a> {
@@ -179,13 +183,14 @@ impl<'a> CapacityTracker<'a> {
         let is_usable =
             |candidate: &Candidate<'_>| candidate.node.is_schedulable() && is_live(candidate.pool.node);
         let candidates = candidates(view).filter(is_usable).collect();
-        Self { view, candidates, device_limits: view.state.device_limits(), planned: BTreeMap::new() }
+        let device_limits = view.state.device_limits();
+        Self { view, candidates, device_limits, planned: BTreeMap::new(), enforces_limits: false }
     }
 
-    /// Lowers the free bytes of each pool to at most its `room`.
-    pub(crate) fn restrict(&mut self, room: impl Fn(PoolId) -> u64) {
+    /// Limits the bytes that are reserved in each pool from now on.
+    pub(crate) fn set_limits(&mut self, limit_bytes: impl Fn(PoolId) -> u64) {
         for candidate in &mut self.candidates {
-            candidate.free_bytes = candidate.free_bytes.min(room(candidate.id));
+            candidate.allowed_bytes = limit_bytes(candidate.id);
         }
     }
 
@@ -220,32 +225,43 @@ impl<'a> CapacityTracker<'a> {
         let is_in_unused_domain = |candidate: &Candidate<'_>| {
             candidate.domain_name(domain).is_some_and(|domain_name| !taken.contains(&domain_name))
         };
+        let enforces_limits = self.enforces_limits;
+        let is_allowed = |candidate: &Candidate<'_>| !enforces_limits || candidate.allowed_bytes >= bytes;
         let rank = |candidate: &&mut Candidate<'_>| {
-            (!candidate.is_impaired, candidate.free_ppm(bytes), std::cmp::Reverse(candidate.id))
+            let id = std::cmp::Reverse(candidate.id);
+            (is_allowed(candidate), !candidate.is_impaired, candidate.free_ppm(bytes), id)
         };
-        if let Some(best) = self
+        let best = self
             .candidates
             .iter_mut()
             .filter(|candidate| fits(candidate) && is_in_unused_domain(candidate))
-            .max_by_key(rank)
-        {
-            best.provision(bytes);
-            return Ok(best.id);
-        }
-        let eligible = self
-            .candidates
-            .iter()
-            .filter(|candidate| fits(candidate))
-            .filter_map(|candidate| candidate.domain_name(domain));
-        Err(InsufficientCapacity {
+            .max_by_key(rank);
+        let is_withheld = match best {
+            Some(best) if is_allowed(best) => {
+                best.provision(bytes);
+                return Ok(best.id);
+            }
+            Some(_) => true,
+            None => false,
+        };
+        let mut shortage = InsufficientCapacity {
             needed: u32::try_from(taken.len() + 1).unwrap_or(u32::MAX),
             domain: domain.clone(),
             class: Some(class.to_owned()),
             bytes,
             placed: 0,
-            eligible: eligible.chain(taken.iter().cloned()).collect::<BTreeSet<_>>().into_iter().collect(),
-            obstacles: obstacles(self.view, Some(class), bytes, |node| !self.view.is_live(node)),
-        })
+            eligible: Vec::new(),
+            obstacles: Vec::new(),
+            is_withheld,
+        };
+        if !is_withheld {
+            let fitting = self.candidates.iter().filter(|candidate| fits(candidate));
+            let mut eligible = taken;
+            eligible.extend(fitting.filter_map(|candidate| candidate.domain_name(domain)));
+            shortage.eligible = eligible.into_iter().collect();
+            shortage.obstacles = obstacles(self.view, Some(class), bytes, |node| !self.view.is_live(node));
+        }
+        Err(shortage)
     }
 }
 
@@ -289,6 +305,8 @@ struct Candidate<'a> {
     node: &'a Node,
     /// Available bytes, less earlier placements in this run.
     free_bytes: u64,
+    /// What remains of the limit of [`CapacityTracker::set_limits`].
+    allowed_bytes: u64,
     /// Provisioned bytes, including earlier placements in this run.
     provisioned_bytes: u64,
     /// The pool is slow or its node is impaired, so it is a last resort.
@@ -305,6 +323,7 @@ impl<'a> Candidate<'a> {
             pool,
             node: view.state.nodes.get(&pool.node)?,
             free_bytes,
+            allowed_bytes: u64::MAX,
             provisioned_bytes,
             is_impaired: view.state.is_impaired(pool.node),
         })
@@ -312,6 +331,7 @@ impl<'a> Candidate<'a> {
 
     fn provision(&mut self, bytes: u64) {
         self.free_bytes -= bytes;
+        self.allowed_bytes = self.allowed_bytes.saturating_sub(bytes);
         self.provisioned_bytes += bytes;
     }
 
@@ -491,6 +511,7 @@ fn shortage(
         placed: 0,
         eligible: eligible.into_iter().collect(),
         obstacles: Vec::new(),
+        is_withheld: false,
     }
 }
 

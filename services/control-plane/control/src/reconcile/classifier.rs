@@ -22,6 +22,13 @@ pub struct PlacementError {
     shortage: Box<InsufficientCapacity>,
 }
 
+impl PlacementError {
+    /// See [`InsufficientCapacity::is_withheld`].
+    pub(super) fn is_withheld(&self) -> bool {
+        self.shortage.is_withheld
+    }
+}
+
 /// Draining nodes, and the replicas on draining devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainSet {

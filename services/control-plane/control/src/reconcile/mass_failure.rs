@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
-use super::classifier::{ClassifiedSegment, Classifier, PlacementError};
+use super::classifier::ClassifiedSegment;
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::rebuild_outlook::MASS_FAILURE_FILL_PERCENT_MAX;
@@ -17,66 +17,34 @@ use crate::scheduler::CapacityTracker;
 /// The number of nodes that make a mass failure. A cluster is expected to have the space for the loss of one.
 const DOWN_NODES_MIN: usize = 2;
 
-/// The result of asking for space within the limit.
-pub(super) enum Reservation {
-    /// The limit makes no difference. The result is that of [`ClassifiedSegment::reserve`].
-    Decided(Result<Option<PoolId>, PlacementError>),
-    /// The replica would fit only beyond the limit.
-    Withheld,
+fn has_failed(view: ClusterView<'_>, node: NodeId) -> bool {
+    !view.is_live(node) || view.state.is_flapping(node)
 }
 
-/// The capacity for one pass of rebuilds during a mass failure.
-pub(super) struct MassFailure<'a> {
-    view: ClusterView<'a>,
-    /// The nodes that are down or flapping, except those that an operator has given up.
-    awaited: BTreeSet<NodeId>,
-    limited: CapacityTracker<'a>,
-    /// Only tells withheld rebuilds from impossible ones.
-    unlimited: CapacityTracker<'a>,
-}
-
-impl<'a> MassFailure<'a> {
-    /// Returns `None` unless several nodes with replicas are down or flapping.
-    pub(super) fn detect(classifier: &Classifier<'a>) -> Option<Self> {
-        let view = classifier.view;
-        let state = view.state;
-        // Replaced replicas stay provisioned while their node is down, so progress does not end a mass failure.
-        let used = state.pools.values().filter(|pool| pool.provisioned_bytes > 0);
-        let mut awaited = BTreeSet::from_iter(used.map(|pool| pool.node));
-        awaited.retain(|node| !view.is_live(*node) || state.is_flapping(*node));
-        if awaited.len() < DOWN_NODES_MIN || state.has_bug(Bug::RebuildFillsSurvivors) {
-            return None;
-        }
-        awaited.retain(|node| !state.is_draining(*node) && !state.is_given_up(*node));
+/// Sets the limit of each pool if several nodes with replicas are down or flapping.
+pub(super) fn set_limits(view: ClusterView<'_>, capacity: &mut CapacityTracker<'_>) {
+    // Replaced replicas stay provisioned while their node is down, so progress does not end a mass failure.
+    let used = view.state.pools.values().filter(|pool| pool.provisioned_bytes > 0);
+    let failed = BTreeSet::from_iter(used.map(|pool| pool.node).filter(|node| has_failed(view, *node)));
+    if failed.len() >= DOWN_NODES_MIN && !view.state.has_bug(Bug::RebuildFillsSurvivors) {
         let incoming = incoming_bytes(view);
-        let mut limited = classifier.capacity();
-        limited.restrict(|pool| room(view, pool, incoming.get(&pool).copied().unwrap_or(0)));
-        Some(Self { view, awaited, limited, unlimited: classifier.capacity() })
+        capacity.set_limits(|pool| limit_bytes(view, pool, incoming.get(&pool).copied().unwrap_or(0)));
     }
+}
 
-    /// Returns whether the limit applies to the next replica of a segment.
-    pub(super) fn limits(&self, segment: &ClassifiedSegment<'_>) -> bool {
-        let is_awaited =
-            |pool| self.view.state.node_of(pool).is_some_and(|node| self.awaited.contains(&node));
-        let leaving = segment.lost.iter().chain(&segment.evict);
-        let awaited = leaving.filter(|(_, replica)| is_awaited(replica.pool)).count();
-        segment.keep.len() + awaited >= segment.desired()
-    }
+/// Returns whether a pool's node is down or flapping, and no operator has drained it or given it up.
+pub(super) fn is_awaited(view: ClusterView<'_>, pool: PoolId) -> bool {
+    let state = view.state;
+    state
+        .node_of(pool)
+        .is_some_and(|node| has_failed(view, node) && !state.is_draining(node) && !state.is_given_up(node))
+}
 
-    pub(super) fn reserve(&mut self, segment: &ClassifiedSegment<'_>) -> Reservation {
-        let limited = segment.reserve(self.view, &mut self.limited);
-        let unlimited = segment.reserve(self.view, &mut self.unlimited);
-        match (limited, unlimited) {
-            (Ok(pool), _) => Reservation::Decided(Ok(pool)),
-            (Err(_), Ok(_)) => Reservation::Withheld,
-            (Err(_), Err(error)) => Reservation::Decided(Err(error)),
-        }
-    }
-
-    /// Returns the capacity within the limit.
-    pub(super) fn capacity(&mut self) -> &mut CapacityTracker<'a> {
-        &mut self.limited
-    }
+/// Returns whether the limits apply to a segment, because it would need no new replica if the awaited nodes returned.
+pub(super) fn is_limited(view: ClusterView<'_>, segment: &ClassifiedSegment<'_>) -> bool {
+    let leaving = segment.lost.iter().chain(&segment.evict);
+    let awaited = leaving.filter(|(_, replica)| is_awaited(view, replica.pool)).count();
+    segment.keep.len() + awaited >= segment.desired()
 }
 
 /// Returns the size of the unfinished rebuilds in each pool.
@@ -96,7 +64,7 @@ fn incoming_bytes(view: ClusterView<'_>) -> BTreeMap<PoolId, u64> {
 
 /// Returns how many bytes may be rebuilt in a pool. Beyond its share of the physical capacity, new replicas are assumed
 /// to be fully written.
-fn room(view: ClusterView<'_>, id: PoolId, incoming_bytes: u64) -> u64 {
+fn limit_bytes(view: ClusterView<'_>, id: PoolId, incoming_bytes: u64) -> u64 {
     let Some(pool) = view.state.pools.get(&id) else { return 0 };
     let room_in = |bytes: u64| {
         (bytes.div_ceil(100) * MASS_FAILURE_FILL_PERCENT_MAX).saturating_sub(pool.provisioned_bytes)

@@ -10,10 +10,9 @@ use std::time::Duration;
 use ashlar_io::Bug;
 
 use super::candidates::Candidates;
-use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages};
-use super::flatten;
-use super::mass_failure::{MassFailure, Reservation};
+use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages, PlacementError};
 use super::runner::{Plan, Reconciler, Timers};
+use super::{flatten, mass_failure};
 use crate::command::Placement;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
@@ -233,28 +232,25 @@ fn plan_placements(
     let max = rebuilds_max(view);
     let limit = |pool: PoolId| max.saturating_sub(if slow.contains(&pool) { suspended } else { 0 });
     let mut capacity = classifier.capacity();
+    mass_failure::set_limits(view, &mut capacity);
     let mut active = rebuilds.len() - suspended;
-    let mut mass_failure = MassFailure::detect(classifier);
     let mut unplaced = Unplaced::default();
     for segment in incomplete {
-        let (reservation, capacity) = match &mut mass_failure {
-            Some(failure) if failure.limits(&segment) => (failure.reserve(&segment), failure.capacity()),
-            _ => (Reservation::Decided(segment.reserve(view, &mut capacity)), &mut capacity),
-        };
-        let has_room = matches!(reservation, Reservation::Decided(Ok(Some(_))));
-        if !has_room && segment.only_replaces_slow() {
+        capacity.enforces_limits = mass_failure::is_limited(view, &segment);
+        let reserved = segment.reserve(view, &mut capacity);
+        if !matches!(reserved, Ok(Some(_))) && segment.only_replaces_slow() {
             continue;
         }
-        let Reservation::Decided(reserved) = reservation else {
+        if reserved.as_ref().is_err_and(PlacementError::is_withheld) {
             unplaced.withheld_bytes += segment.volume.segment_space(segment.id.index.into());
             continue;
-        };
+        }
         let is_stranded = segment.all.parent().is_some_and(|parent| match reserved {
             Ok(Some(_)) => false,
             Ok(None) => Rebuild::is_blocked(state, parent),
             Err(_) => true,
         });
-        if is_stranded && segment.reserve_flattened(state, capacity).is_some() {
+        if is_stranded && segment.reserve_flattened(state, &mut capacity).is_some() {
             unplaced.stranded.insert(segment.id.volume);
             continue;
         }

@@ -137,18 +137,47 @@ fn mass_failure_does_not_fill_the_survivors_until_a_node_is_given_up() {
         (plan.commands.len(), rebuild.outlook().withheld_bytes / SEGMENT_BYTES)
     };
     assert_eq!(plan(&state), (10, 0), "node 4 is empty, so only one node counts");
-    let segment = SegmentId { volume: VolumeId(id(1)), index: 0 };
-    let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
-    let new = Placement { replica: ReplicaId(id(999)), pool: PoolId(id(4)) };
-    apply_ok(&mut state, Command::PlaceReplica { segment, epoch, new, old: None });
+    place_replica(&mut state, 1, 4, None);
     assert_eq!(plan(&state), (8, 2), "the survivors are filled (C55)");
-    for node in nodes([2, 4]) {
-        apply_ok(&mut state, Command::SetNodeDown { node, is_down: true });
-        apply_ok(&mut state, Command::RebuildNode { node });
-    }
+    give_up(&mut state, 2);
+    give_up(&mut state, 4);
     assert_eq!(plan(&state), (10, 0));
     apply_ok(&mut state, Command::SetNodeDown { node: NodeId(id(2)), is_down: false });
     assert!(!state.is_given_up(NodeId(id(2))));
+}
+
+/// Volumes 1 to 4 lose a replica on node 4, which is given up, and volumes 5 to 10 one on node 2.
+#[test]
+fn rebuilds_without_a_limit_count_toward_that_of_the_others() {
+    let mut state = cluster(10);
+    start(&mut state, 4, 4);
+    add_pool(&mut state, 4, 4);
+    state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 10 * SEGMENT_BYTES;
+    for volume in 1..=10 {
+        let old = ReplicaId(id(volume * 10 + 2));
+        set_primary(&mut state, volume, 1);
+        change(&mut state, volume, old, None);
+        if volume <= 4 {
+            place_replica(&mut state, volume, 4, Some(old));
+        }
+    }
+    give_up(&mut state, 4);
+    let expired = ExpiredOutages { nodes: nodes([2, 4]), ..ExpiredOutages::default() };
+    assert_eq!(plan_pass(&state, &nodes([1, 3]), &expired).len(), 8);
+}
+
+/// Adds a blank replica to a volume. Its ID follows the pattern of the fixture.
+fn place_replica(state: &mut State, volume: u128, pool: u128, old: Option<ReplicaId>) {
+    let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
+    let epoch = state.volumes[&segment.volume].segments[0].membership_epoch;
+    let new = Placement { replica: ReplicaId(id(volume * 10 + pool)), pool: PoolId(id(pool)) };
+    apply_ok(state, Command::PlaceReplica { segment, epoch, new, old });
+}
+
+fn give_up(state: &mut State, node: u128) {
+    let node = NodeId(id(node));
+    apply_ok(state, Command::SetNodeDown { node, is_down: true });
+    apply_ok(state, Command::RebuildNode { node });
 }
 
 #[test]
