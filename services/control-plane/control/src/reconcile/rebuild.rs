@@ -279,13 +279,14 @@ fn replaced_replica(
     segment: &ClassifiedSegment<'_>,
     pool: PoolId,
 ) -> Option<ReplicaId> {
-    // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first.
+    // A pool cannot hold two replicas of a segment, so a lost one in the chosen pool goes first. One that may
+    // return goes last, or the replacement of the others would escape the limit for mass failures.
     segment
         .lost
         .iter()
         .filter(|(_, lost)| !segment.is_pinned(lost.pool))
         .filter(|(id, lost)| lost.pool == pool || !classifier.may_have_lost_blocks(segment, *id))
-        .min_by_key(|(_, lost)| lost.pool != pool)
+        .min_by_key(|(_, lost)| (lost.pool != pool, mass_failure::is_awaited(classifier.view, lost.pool)))
         .map(|(id, _)| *id)
 }
 

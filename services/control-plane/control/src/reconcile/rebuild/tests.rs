@@ -166,6 +166,24 @@ fn rebuilds_without_a_limit_count_toward_that_of_the_others() {
     assert_eq!(plan_pass(&state, &nodes([1, 3]), &expired).len(), 8);
 }
 
+#[test]
+fn replica_on_a_node_that_is_given_up_is_replaced_before_one_that_may_return() {
+    for given_up in [2, 4] {
+        let mut state = cluster(1);
+        start(&mut state, 4, 4);
+        add_pool(&mut state, 4, 4);
+        set_primary(&mut state, 1, 1);
+        change(&mut state, 1, ReplicaId(id(12)), None);
+        place_replica(&mut state, 1, 4, None);
+        state.volumes.get_mut(&VolumeId(id(1))).expect("volume exists").replica_count = 3;
+        give_up(&mut state, given_up);
+        let expired = ExpiredOutages { nodes: nodes([2, 4]), ..ExpiredOutages::default() };
+        let commands = plan_pass(&state, &nodes([1, 3]), &expired);
+        let [Command::PlaceReplica { old, .. }] = &commands[..] else { panic!("unexpected {commands:?}") };
+        assert_eq!(*old, Some(ReplicaId(id(10 + given_up))));
+    }
+}
+
 /// Adds a blank replica to a volume. Its ID follows the pattern of the fixture.
 fn place_replica(state: &mut State, volume: u128, pool: u128, old: Option<ReplicaId>) {
     let segment = SegmentId { volume: VolumeId(id(volume)), index: 0 };
