@@ -3,6 +3,7 @@
 //!
 //! The proposer runs the scheduler. Applying the command only checks that the capacity is still available.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -171,6 +172,8 @@ pub struct CapacityTracker<'a> {
     view: ClusterView<'a>,
     candidates: Vec<Candidate<'a>>,
     device_limits: DeviceLimits,
+    /// See [`State::slow_pools`], which visits every device.
+    pub(crate) slow_pools: BTreeSet<PoolId>,
     /// The pools that a capacity check has chosen for segments with clones, which those can follow (CONTROL C34).
     pub(crate) planned: BTreeMap<SegmentId, Vec<PoolId>>,
     /// Whether the next reservations must stay within the limits of [`Self::set_limits`]. All count toward them.
@@ -184,7 +187,8 @@ impl<'a> CapacityTracker<'a> {
             |candidate: &Candidate<'_>| candidate.node.is_schedulable() && is_live(candidate.pool.node);
         let candidates = candidates(view).filter(is_usable).collect();
         let device_limits = view.state.device_limits();
-        Self { view, candidates, device_limits, planned: BTreeMap::new(), enforces_limits: false }
+        let slow_pools = view.state.slow_pools();
+        Self { view, candidates, device_limits, slow_pools, planned: BTreeMap::new(), enforces_limits: false }
     }
 
     /// Limits the bytes that are reserved in each pool from now on.
@@ -216,7 +220,7 @@ impl<'a> CapacityTracker<'a> {
     ) -> Result<PoolId, InsufficientCapacity> {
         let ReplicaRequest { bytes, class, domain, others, excluded } = *request;
         let known = others.iter().filter_map(|id| Candidate::new(self.view, *id)?.domain_name(domain));
-        let taken: BTreeSet<String> = known.collect();
+        let taken = BTreeSet::from_iter(known);
         let fits = |candidate: &Candidate<'_>| {
             accepts(candidate.id, candidate.pool, candidate.free_bytes)
                 && candidate.free_bytes >= bytes
@@ -258,10 +262,19 @@ impl<'a> CapacityTracker<'a> {
             let fitting = self.candidates.iter().filter(|candidate| fits(candidate));
             let mut eligible = taken;
             eligible.extend(fitting.filter_map(|candidate| candidate.domain_name(domain)));
-            shortage.eligible = eligible.into_iter().collect();
+            shortage.eligible = eligible.into_iter().map(Cow::into_owned).collect();
             shortage.obstacles = obstacles(self.view, Some(class), bytes, |node| !self.view.is_live(node));
         }
         Err(shortage)
+    }
+}
+
+/// Returns the failure domain of a pool, or `None` if its `node` does not have the topology label.
+pub(crate) fn domain_name<'a>(node: &'a Node, pool: &Pool, domain: &FailureDomain) -> Option<Cow<'a, str>> {
+    match domain {
+        FailureDomain::Device => Some(Cow::Owned(format!("{}/{}", node.name, pool.name))),
+        FailureDomain::Node => Some(Cow::Borrowed(node.name.as_str())),
+        FailureDomain::Topology(key) => Some(Cow::Borrowed(node.topology.get(key)?.as_str())),
     }
 }
 
@@ -335,13 +348,8 @@ impl<'a> Candidate<'a> {
         self.provisioned_bytes += bytes;
     }
 
-    /// Returns the pool's failure domain, or `None` if its node does not have the topology label.
-    fn domain_name(&self, domain: &FailureDomain) -> Option<String> {
-        match domain {
-            FailureDomain::Device => Some(format!("{}/{}", self.node.name, self.pool.name)),
-            FailureDomain::Node => Some(self.node.name.clone()),
-            FailureDomain::Topology(key) => self.node.topology.get(key).cloned(),
-        }
+    fn domain_name(&self, domain: &FailureDomain) -> Option<Cow<'a, str>> {
+        domain_name(self.node, self.pool, domain)
     }
 
     /// Returns the free share of the pool after placing `bytes`, in parts per million. Integers keep the ranking
@@ -394,7 +402,7 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
         let mut domains = BTreeMap::<String, u64>::new();
         for candidate in candidates {
             if let Some(name) = candidate.domain_name(&request.required) {
-                let bytes = domains.entry(name).or_default();
+                let bytes = domains.entry(name.into_owned()).or_default();
                 *bytes = combine(*bytes, candidate.free_bytes / EXTENT_BYTES * EXTENT_BYTES);
             }
         }
@@ -502,14 +510,14 @@ fn shortage(
         .iter()
         .filter(has_capacity)
         .filter_map(|candidate| candidate.domain_name(&request.required));
-    let eligible: BTreeSet<String> = eligible.collect();
+    let eligible = BTreeSet::from_iter(eligible);
     InsufficientCapacity {
         needed: request.replica_count,
         domain: request.required.clone(),
         class: request.class.clone(),
         bytes,
         placed: 0,
-        eligible: eligible.into_iter().collect(),
+        eligible: eligible.into_iter().map(Cow::into_owned).collect(),
         obstacles: Vec::new(),
         is_withheld: false,
     }

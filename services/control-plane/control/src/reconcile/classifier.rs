@@ -206,12 +206,10 @@ impl ClassifiedSegment<'_> {
         };
         let current = self.all.replicas.values().find_map(|replica| state.pools.get(&replica.pool));
         let mut excluded = [pools(&self.evict).as_slice(), too_small].concat();
-        if !self.lost.is_empty() || self.replaces_slow {
+        let is_replacement = !self.lost.is_empty() || self.replaces_slow;
+        if is_replacement && !self.accepts_slow_pool(state, &capacity.slow_pools) {
             // A replacement in a slow pool would be replaced in turn.
-            let slow = state.slow_pools();
-            if !self.accepts_slow_pool(state, &slow) {
-                excluded.extend(slow);
-            }
+            excluded.extend(capacity.slow_pools.iter().copied());
         }
         excluded.extend(pools(&self.lost).into_iter().filter(|pool| self.is_pinned(*pool)));
         let request = ReplicaRequest {
