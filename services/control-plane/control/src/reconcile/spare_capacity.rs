@@ -1,22 +1,23 @@
 //! Estimates whether the replicas of each node could be rebuilt on the others (CONTROL C11).
 //!
 //! The estimate places each replica in the emptiest pool that may take it, as a rebuild would. It visits every segment,
-//! so only the leader makes it, and only after the state or the space of a pool has changed.
+//! so only the leader makes it, and only after the state or the space of a pool has changed. It runs on the Raft thread
+//! and compares every replica with every pool, so that comparison looks nothing up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::ClusterView;
 use crate::ids::{NodeId, PoolId};
 use crate::revision::StateRevision;
-use crate::scheduler::is_separate;
-use crate::state::{SchedulingState, Segment, State, Volume};
+use crate::scheduler::domain_name;
+use crate::state::{FailureDomain, SchedulingState, State};
 
 /// Minimum time between two estimates.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The space of a pool on a live node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Space {
     /// Bytes that can be provisioned.
     available_bytes: u64,
@@ -26,12 +27,71 @@ struct Space {
     written_percent: u64,
 }
 
-/// A replica that would have to be rebuilt.
-struct Loss<'a> {
-    volume: &'a Volume,
-    segment: &'a Segment,
-    pool: PoolId,
-    bytes: u64,
+/// A pool's place in the cluster.
+#[derive(Clone, Copy)]
+struct Location<'a> {
+    /// Its position among all pools.
+    index: usize,
+    node: NodeId,
+    class: &'a str,
+    /// The number of its failure domain, or `None` if its node does not have the topology label.
+    domain: Option<usize>,
+}
+
+/// The pools as volumes with one kind of failure domain see them.
+#[derive(Default)]
+struct Layout<'a> {
+    pools: BTreeMap<PoolId, Location<'a>>,
+    /// The pools that may take a replica, by class.
+    destinations: BTreeMap<&'a str, Vec<Location<'a>>>,
+}
+
+impl<'a> Layout<'a> {
+    fn new(state: &'a State, spaces: &BTreeMap<PoolId, Space>, kind: &FailureDomain) -> Self {
+        let mut layout = Self::default();
+        let mut numbers = BTreeMap::new();
+        for (index, (&id, pool)) in state.pools.iter().enumerate() {
+            let Some(node) = state.nodes.get(&pool.node) else { continue };
+            let domain = domain_name(node, pool, kind).map(|name| *numbers.entry(name).or_insert(index));
+            let location = Location { index, node: pool.node, class: &pool.class, domain };
+            layout.pools.insert(id, location);
+            // A maintenance ends soon, so its node counts as a destination.
+            if domain.is_some() && spaces.contains_key(&id) && node.scheduling == SchedulingState::Ready {
+                layout.destinations.entry(location.class).or_default().push(location);
+            }
+        }
+        layout
+    }
+}
+
+/// The cluster after the loss of one node.
+struct Aftermath {
+    /// What the rebuilds so far have left of each pool, by [`Location::index`].
+    spaces: Vec<Space>,
+    /// The size of the replicas that have not fitted.
+    shortfall_bytes: u64,
+}
+
+impl Aftermath {
+    /// Places a replica from the pool `lost` in one of `destinations`. If there are none, more space would not help.
+    fn rebuild(&mut self, bytes: u64, lost: usize, destinations: impl Iterator<Item = usize>) {
+        let data_bytes = bytes / 100 * self.spaces[lost].written_percent;
+        let mut destinations = destinations.peekable();
+        if destinations.peek().is_none() {
+            return;
+        }
+        let fitting = destinations.filter(|index| {
+            let space = &self.spaces[*index];
+            space.available_bytes >= bytes && space.writable_bytes >= data_bytes
+        });
+        match fitting.max_by_key(|index| self.spaces[*index].available_bytes) {
+            Some(index) => {
+                self.spaces[index].available_bytes -= bytes;
+                self.spaces[index].writable_bytes -= data_bytes;
+            }
+            None => self.shortfall_bytes = self.shortfall_bytes.saturating_add(bytes),
+        }
+    }
 }
 
 /// The latest estimate, and what it was made from.
@@ -83,71 +143,45 @@ fn spaces(view: ClusterView<'_>) -> BTreeMap<PoolId, Space> {
     spaces
 }
 
+/// Nodes that are down are included, because their rebuilds may be yet to come.
 fn shortfalls(state: &State, spaces: &BTreeMap<PoolId, Space>) -> BTreeMap<NodeId, u64> {
-    let mut losses = BTreeMap::<NodeId, Vec<Loss<'_>>>::new();
+    let initial = Vec::from_iter(state.pools.keys().map(|id| spaces.get(id).copied().unwrap_or_default()));
+    let mut layouts = BTreeMap::new();
+    let mut aftermaths = BTreeMap::new();
     for volume in state.volumes.values() {
+        let layout =
+            &*layouts.entry(&volume.domain).or_insert_with(|| Layout::new(state, spaces, &volume.domain));
         for (index, segment) in (0..).zip(&volume.segments) {
             let bytes = volume.segment_space(index);
-            for pool in segment.replicas.values().map(|replica| replica.pool) {
-                if spaces.contains_key(&pool)
-                    && let Some(node) = state.node_of(pool)
-                {
-                    losses.entry(node).or_default().push(Loss { volume, segment, pool, bytes });
+            let replicas = Vec::from_iter(
+                segment.replicas.values().filter_map(|replica| layout.pools.get(&replica.pool)),
+            );
+            for lost in &replicas {
+                let survivors = replicas.iter().filter(|other| other.node != lost.node);
+                let taken = Vec::from_iter(survivors.map(|survivor| survivor.domain));
+                if taken.is_empty() || taken.len() >= volume.replica_count as usize {
+                    continue;
                 }
+                let class = volume.class.as_deref().unwrap_or(lost.class);
+                let Some(pools) = layout.destinations.get(class) else { continue };
+                let allowed =
+                    pools.iter().filter(|pool| pool.node != lost.node && !taken.contains(&pool.domain));
+                let aftermath = aftermaths
+                    .entry(lost.node)
+                    .or_insert_with(|| Aftermath { spaces: initial.clone(), shortfall_bytes: 0 });
+                aftermath.rebuild(bytes, lost.index, allowed.map(|pool| pool.index));
             }
         }
     }
-    let by_node = losses.iter().map(|(node, losses)| (*node, shortfall(state, spaces, *node, losses)));
+    let by_node = aftermaths.into_iter().map(|(node, aftermath)| (node, aftermath.shortfall_bytes));
     by_node.filter(|(_, bytes)| *bytes > 0).collect()
-}
-
-/// Returns the bytes of the `losses` of `node` that have a possible destination, but for which none has space.
-fn shortfall(state: &State, spaces: &BTreeMap<PoolId, Space>, node: NodeId, losses: &[Loss<'_>]) -> u64 {
-    // A maintenance ends soon, so its node counts as a destination.
-    let is_destination = |pool: PoolId| {
-        let owner =
-            state.node_of(pool).filter(|owner| *owner != node).and_then(|owner| state.nodes.get(&owner));
-        owner.is_some_and(|owner| owner.scheduling == SchedulingState::Ready)
-    };
-    let destinations = spaces.iter().filter(|(pool, _)| is_destination(**pool));
-    let mut by_available =
-        BTreeSet::from_iter(destinations.map(|(pool, space)| (space.available_bytes, *pool)));
-    let mut written = BTreeMap::<PoolId, u64>::new();
-    let mut missing_bytes = 0_u64;
-    for loss in losses {
-        let pools = || loss.segment.replicas.values().map(|replica| replica.pool);
-        let survivors = || pools().filter(|pool| state.node_of(*pool) != Some(node));
-        if !(1..loss.volume.replica_count as usize).contains(&survivors().count()) {
-            continue;
-        }
-        let class_of = |pool: PoolId| state.pools.get(&pool).map(|pool| &pool.class);
-        let class = loss.volume.class.as_ref().or(class_of(loss.pool));
-        let is_allowed = |pool: PoolId| {
-            class_of(pool) == class && is_separate(state, &loss.volume.domain, pool, survivors())
-        };
-        let data_bytes = loss.bytes / 100 * spaces[&loss.pool].written_percent;
-        let holds_data = |pool: PoolId| {
-            written.get(&pool).copied().unwrap_or(0).saturating_add(data_bytes)
-                <= spaces[&pool].writable_bytes
-        };
-        let mut large_enough =
-            by_available.iter().rev().copied().take_while(|(bytes, _)| *bytes >= loss.bytes);
-        let found = large_enough.find(|(_, pool)| is_allowed(*pool) && holds_data(*pool));
-        if let Some((available_bytes, pool)) = found {
-            by_available.remove(&(available_bytes, pool));
-            by_available.insert((available_bytes - loss.bytes, pool));
-            *written.entry(pool).or_default() += data_bytes;
-        } else if by_available.iter().any(|(_, pool)| is_allowed(*pool)) {
-            missing_bytes = missing_bytes.saturating_add(loss.bytes);
-        }
-    }
-    missing_bytes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fixture::{SEGMENT_BYTES, cluster, id, nodes, view};
+    use crate::ids::VolumeId;
 
     /// Returns the segments that would not fit after the loss of nodes 1 to 3.
     fn missing_segments(state: &State) -> [u64; 3] {
@@ -165,6 +199,29 @@ mod tests {
         assert_eq!(missing_segments(&state), [2, 2, 0]);
         state.pools.get_mut(&spare).expect("pool exists").class = "hdd".to_owned();
         assert_eq!(missing_segments(&state), [0, 0, 0], "no amount of space would allow a rebuild");
+    }
+
+    #[test]
+    fn shortfall_remains_when_its_node_goes_down() {
+        let mut state = cluster(5);
+        state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 3 * SEGMENT_BYTES;
+        let spaces = spaces(view(&state, &nodes([1, 3])));
+        assert_eq!(shortfalls(&state, &spaces).get(&NodeId(id(2))), Some(&(2 * SEGMENT_BYTES)));
+    }
+
+    #[test]
+    fn space_in_the_zone_of_a_surviving_replica_is_of_no_use() {
+        let mut state = cluster(5);
+        for (node, zone) in [(1, "a"), (2, "b"), (3, "b")] {
+            let node = state.nodes.get_mut(&NodeId(id(node))).expect("node exists");
+            node.topology.insert("zone".to_owned(), zone.to_owned());
+        }
+        for volume in 1..=5 {
+            let volume = state.volumes.get_mut(&VolumeId(id(volume))).expect("volume exists");
+            volume.domain = FailureDomain::Topology("zone".to_owned());
+        }
+        state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 3 * SEGMENT_BYTES;
+        assert_eq!(missing_segments(&state), [0, 2, 0]);
     }
 
     #[test]
