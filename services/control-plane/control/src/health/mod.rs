@@ -87,7 +87,7 @@ impl Observation {
     }
 
     /// Returns a function that lists the conditions of one volume, most severe first. The cost of a call does not
-    /// depend on the size of the cluster.
+    /// depend on the number of volumes.
     pub fn volume_checker(&self) -> impl Fn(VolumeId) -> Vec<Condition> {
         // Between its dropouts, a flapping node has its normal speed.
         let slow_pools = self.state.measured_slow_pools();

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
+use crate::ids::PoolId;
 use crate::rebuild_outlook::{MASS_FAILURE_FILL_PERCENT_MAX, RebuildOutlook, RebuildStart};
 use crate::report::ResyncReport;
 use crate::scheduler::is_separate;
 use crate::size::Size;
-use crate::state::{BackgroundPriority, Replica, Volume};
+use crate::state::{BackgroundPriority, Node, Replica, Volume};
 
 const HOUR_S: u64 = 3600;
 
@@ -96,34 +97,35 @@ pub(super) fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) 
     );
 }
 
-/// Returns when the first of a volume's pending rebuilds starts. A replica that has no other failure domain to go to,
-/// such as one of three on three nodes, has none.
+/// Returns when the first of a volume's pending rebuilds starts, unless its replica has nowhere to go, as with three
+/// on three nodes. That is checked only for the first, because it takes a visit of every pool.
 pub(super) fn next_start(
     view: ClusterView<'_>,
     outlook: &RebuildOutlook,
     volume: &Volume,
 ) -> Option<RebuildStart> {
+    let pending = (0_u64..).zip(&volume.segments).flat_map(|(index, segment)| {
+        let absent = segment.replicas.values().filter(|replica| replica.in_sync.is_none());
+        absent.filter_map(move |replica| Some((*outlook.pending.get(&replica.pool)?, index, replica.pool)))
+    });
+    let (start, index, pool) = pending.min()?;
+    has_destination(view, volume, index, pool).then_some(start)
+}
+
+/// Returns whether another pool could take the replica that segment `index` has in the pool `lost`.
+fn has_destination(view: ClusterView<'_>, volume: &Volume, index: u64, lost: PoolId) -> bool {
     let state = view.state;
-    let mut earliest = None;
-    for segment in &volume.segments {
-        for replica in segment.replicas.values().filter(|replica| replica.in_sync.is_none()) {
-            let Some(&start) = outlook.pending.get(&replica.pool) else { continue };
-            if earliest.is_some_and(|earliest| earliest <= start) {
-                continue;
-            }
-            let others =
-                || segment.replicas.values().map(|other| other.pool).filter(|pool| *pool != replica.pool);
-            let has_destination = state.pools.keys().any(|&pool| {
-                pool != replica.pool
-                    && view.is_pool_live(pool)
-                    && is_separate(state, &volume.domain, pool, others())
-            });
-            if has_destination {
-                earliest = Some(start);
-            }
-        }
-    }
-    earliest
+    let Some(segment) = volume.segments.get(index as usize) else { return false };
+    let class = volume.class.as_ref().or(state.pools.get(&lost).map(|pool| &pool.class));
+    let others = || segment.replicas.values().map(|other| other.pool).filter(|pool| *pool != lost);
+    state.pools.iter().any(|(&id, pool)| {
+        id != lost
+            && Some(&pool.class) == class
+            && view.is_live(pool.node)
+            && state.nodes.get(&pool.node).is_some_and(Node::is_schedulable)
+            && is_separate(state, &volume.domain, id, others())
+            && view.available_bytes(id) >= volume.segment_space(index)
+    })
 }
 
 /// Estimates the rebuilds that have not started. A segment is assumed to be as full as the pool of its source.

@@ -176,8 +176,17 @@ fn pending_rebuild_is_announced_if_it_has_a_destination() {
     });
     let start = "the rebuild starts in 29 min";
     expect(&seen, VolumeHealth::Degraded, &["QuorumAtRisk", start, start]);
-    seen.state.pools.remove(&PoolId(id(3)));
-    assert!(!seen.volume_checker()(VOLUME)[0].cause.contains("rebuild"));
+    let obstacles: [fn(&mut crate::State); 4] = [
+        |state| _ = state.pools.remove(&PoolId(id(3))),
+        |state| state.pools.get_mut(&PoolId(id(3))).expect("pool exists").capacity_bytes = 1,
+        |state| "hdd".clone_into(&mut state.pools.get_mut(&PoolId(id(3))).expect("pool exists").class),
+        |state| set_scheduling(state, 3, SchedulingState::Cordoned),
+    ];
+    for obstacle in obstacles {
+        let mut seen = seen.clone();
+        obstacle(&mut seen.state);
+        assert!(!seen.volume_checker()(VOLUME)[0].cause.contains("rebuild"));
+    }
 }
 
 #[test]

@@ -59,7 +59,7 @@ impl Rebuild {
         &self.outlook
     }
 
-    /// Returns when the delay ends for each pool with an outage that has not expired.
+    /// Returns when the delay ends for each pool with an outage that has not expired. A drain does not wait for it.
     fn pending(
         &self,
         state: &State,
@@ -69,6 +69,7 @@ impl Rebuild {
         let mut pending = BTreeMap::new();
         for (&id, pool) in &state.pools {
             if pool.provisioned_bytes == 0
+                || state.is_draining(pool.node)
                 || expired.pools.contains(&id)
                 || expired.nodes.contains(&pool.node)
             {
