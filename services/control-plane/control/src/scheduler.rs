@@ -119,25 +119,25 @@ impl fmt::Display for InsufficientCapacity {
 /// Maximum number of obstacles that an error lists.
 const OBSTACLES_MAX: usize = 5;
 
-/// Explains why pools of `class` with `bytes` of unprovisioned capacity are ruled out.
+/// Explains why pools of `class` with `bytes` of unprovisioned capacity are ruled out. `is_absent` selects the nodes
+/// that cannot be used because they are in maintenance or down.
 fn obstacles(
     view: ClusterView<'_>,
     class: Option<&str>,
     bytes: u64,
-    is_down: impl Fn(NodeId) -> bool,
+    is_absent: impl Fn(NodeId, &Node) -> bool,
 ) -> Vec<String> {
     let explain = |(id, pool): (&PoolId, &Pool)| {
         let node = view.state.nodes.get(&pool.node)?;
         let name = &node.name;
         if class.is_some_and(|class| class != pool.class) || pool.free_bytes() < bytes {
             None
-        } else if node.maintenance.is_some() {
-            Some(format!("node {name} is in maintenance"))
         } else if node.scheduling != SchedulingState::Ready {
             let state = if view.state.is_draining(pool.node) { "draining or drained" } else { "cordoned" };
             Some(format!("node {name} is {state} (undo with `ashlar node uncordon {name}`)"))
-        } else if is_down(pool.node) {
-            Some(format!("node {name} is down"))
+        } else if is_absent(pool.node, node) {
+            let state = if node.maintenance.is_some() { "in maintenance" } else { "down" };
+            Some(format!("node {name} is {state}"))
         } else if view.available_bytes(*id) < bytes {
             let reason = match view.pool_usage(*id) {
                 Some(_) => format!("it is at least {OVERCOMMIT_USAGE_PERCENT_MAX}% used"),
@@ -263,7 +263,8 @@ impl<'a> CapacityTracker<'a> {
             let mut eligible = taken;
             eligible.extend(fitting.filter_map(|candidate| candidate.domain_name(domain)));
             shortage.eligible = eligible.into_iter().map(Cow::into_owned).collect();
-            shortage.obstacles = obstacles(self.view, Some(class), bytes, |node| !self.view.is_live(node));
+            let is_absent = |id: NodeId, node: &Node| node.maintenance.is_some() || !self.view.is_live(id);
+            shortage.obstacles = obstacles(self.view, Some(class), bytes, is_absent);
         }
         Err(shortage)
     }
@@ -372,11 +373,8 @@ pub fn place(
     let mut placed = 0;
     let mut segments = Vec::new();
     for &bytes in &request.segments {
-        let chosen = place_segment(&mut candidates, request, bytes).map_err(|shortage| {
-            // A new volume can have replicas on nodes that are down.
-            let obstacles = obstacles(view, request.class.as_deref(), bytes, |_| false);
-            InsufficientCapacity { placed, obstacles, ..shortage }
-        })?;
+        let chosen = place_segment(view, &mut candidates, request, bytes)
+            .map_err(|shortage| InsufficientCapacity { placed, ..shortage })?;
         segments.push(chosen);
         placed += bytes;
     }
@@ -421,7 +419,7 @@ pub fn capacity(view: ClusterView<'_>, request: &PlacementRequest) -> Capacity {
     for &bytes in &request.segments {
         let fitting = by_domain(&candidates, u64::max).get(replicas - 1).map_or(0, |free| bytes.min(*free));
         largest_bytes += fitting;
-        if place_segment(&mut candidates, request, bytes).is_err() {
+        if place_segment(view, &mut candidates, request, bytes).is_err() {
             break;
         }
     }
@@ -451,6 +449,7 @@ fn candidates(view: ClusterView<'_>) -> impl Iterator<Item = Candidate<'_>> {
 }
 
 fn place_segment(
+    view: ClusterView<'_>,
     candidates: &mut [Candidate<'_>],
     request: &PlacementRequest,
     bytes: u64,
@@ -487,21 +486,24 @@ fn place_segment(
             )
         };
         let Some(best) = candidates.iter_mut().filter(free).max_by_key(rank) else {
-            return Err(shortage(candidates, request, bytes, &chosen));
+            let is_absent = |node: &Node| node.maintenance.is_some() && !survives_maintenance;
+            return Err(shortage(view, candidates, request, bytes, &chosen, is_absent));
         };
         best.provision(bytes);
         taken.extend(best.domain_name(&request.required));
-        survives_maintenance |= stays_up(best.node);
+        survives_maintenance |= stays_up(best.node) && is_online(best.id);
         chosen.push(best.id);
     }
     Ok(chosen)
 }
 
 fn shortage(
+    view: ClusterView<'_>,
     candidates: &[Candidate<'_>],
     request: &PlacementRequest,
     bytes: u64,
     chosen: &[PoolId],
+    is_absent: impl Fn(&Node) -> bool,
 ) -> InsufficientCapacity {
     // Pools already chosen for this segment had enough capacity too.
     let has_capacity =
@@ -509,6 +511,7 @@ fn shortage(
     let eligible = candidates
         .iter()
         .filter(has_capacity)
+        .filter(|candidate| !is_absent(candidate.node))
         .filter_map(|candidate| candidate.domain_name(&request.required));
     let eligible = BTreeSet::from_iter(eligible);
     InsufficientCapacity {
@@ -518,7 +521,7 @@ fn shortage(
         bytes,
         placed: 0,
         eligible: eligible.into_iter().map(Cow::into_owned).collect(),
-        obstacles: Vec::new(),
+        obstacles: obstacles(view, request.class.as_deref(), bytes, |_, node| is_absent(node)),
         is_withheld: false,
     }
 }
@@ -757,6 +760,20 @@ mod tests {
             state.nodes.get_mut(&node(number)).expect("node exists").is_down = true;
         }
         assert_eq!(placed(&state, 3), None);
+    }
+
+    #[test]
+    fn placement_error_names_a_maintenance_only_if_it_is_the_obstacle() {
+        let mut state = cluster(&[("a", 40), ("b", 40), ("c", 5)]);
+        let node = |number| NodeId(Uuid::from_u128(number));
+        let error = |state: &State, replica_count| {
+            let request = request(replica_count, 1, FailureDomain::Node);
+            place(state, &request).expect_err("too few nodes").to_string()
+        };
+        state.nodes.get_mut(&node(1)).expect("node exists").maintenance = Some("reboot".to_owned());
+        assert!(error(&state, 3).contains(": n1, n2; add nodes"));
+        state.nodes.get_mut(&node(2)).expect("node exists").is_down = true;
+        assert!(error(&state, 2).contains(": n2; node n1 is in maintenance; add nodes"));
     }
 
     #[test]
