@@ -100,7 +100,8 @@ impl<B: Bucket> Repository<B> {
         survey: &Survey,
         cluster: Uuid,
     ) -> Result<u64, BackupError> {
-        let names = self.name_records().await?;
+        // The listing covers the whole target, and a recovery adopts every series in it.
+        let names = if series.renamed_to.is_some() { self.name_records().await? } else { BTreeSet::new() };
         let renames = names.iter().filter(|record| record.series == series.id).map(|record| record.revision);
         let terms = survey.owners.iter().map(|owner| owner.term);
         let highest = renames.chain(terms).chain(survey.counters()).max().unwrap_or(0);

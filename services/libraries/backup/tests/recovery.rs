@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ashlar_backup::{LiveObjects, Owner};
+use ashlar_backup::{LiveObjects, Owner, SeriesName};
 use uuid::Uuid;
 
 use super::{KEY, SAMPLE, backup, files, manifest, open, put_run, put_sample, restore, series};
@@ -25,6 +25,20 @@ async fn settings_are_secret_authentic_and_replaced_only_by_newer_ones() {
     assert_eq!(target.open_settings(&series(), &stored), Ok(b"\"host-5\"".to_vec()));
     stored.revision = 6;
     assert!(target.open_settings(&series(), &stored).is_err(), "an old record passes for a new one");
+}
+
+#[tokio::test]
+async fn only_the_adoption_of_a_renamed_series_depends_on_name_records() {
+    const REVISION: u64 = 1 << 40;
+    let directory = tempfile::tempdir().expect("create directory");
+    let target = open(directory.path(), None).await;
+    put_sample(&target).await;
+    let renamed = SeriesName { renamed_to: Some("shop".to_owned()), ..series() };
+    target.put_name(&renamed, REVISION).await.expect("store name");
+    let survey = target.survey(&series()).await.expect("survey series");
+    let cluster = Uuid::from_u128(9);
+    assert!(target.take_over(&series(), &survey, cluster).await.expect("adopt series") < REVISION);
+    assert!(target.take_over(&renamed, &survey, cluster).await.expect("adopt series") > REVISION);
 }
 
 #[tokio::test]
