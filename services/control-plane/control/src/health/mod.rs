@@ -141,4 +141,6 @@ pub fn member_failed(cause: &str) -> Condition {
 }
 
 #[cfg(test)]
+mod scale_tests;
+#[cfg(test)]
 mod tests;
