@@ -30,6 +30,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// does not fail a healthy device.
 const PROBE_STEPS: u32 = 4;
 
+/// Why a health probe has not succeeded. An error sorts first, because it is conclusive.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(crate) enum ProbeFailure {
+    #[error("{0}")]
+    Error(String),
+    #[error("device did not respond within {} s", PROBE_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
 /// One lane's copy of a shard.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ShardSize {
@@ -206,19 +215,25 @@ impl<C: CoreCalls> DataCore<C> {
         }
     }
 
-    /// Probes a device through this core's lanes. Returns the reason if it has failed.
-    pub(crate) async fn probe(&self, device: DeviceId) -> Option<String> {
+    /// Probes a device through this core's lanes. Returns `None` if it works.
+    pub(crate) async fn probe(&self, device: DeviceId) -> Option<ProbeFailure> {
         let lanes = self.lanes_of(device);
         if let Some(stopped) = lanes.iter().find_map(Lane::stopped) {
-            return Some(stopped.to_string());
+            return Some(ProbeFailure::Error(stopped.to_string()));
         }
         let mut probe = pin!(lanes.first()?.probe());
         for _ in 0..PROBE_STEPS {
             if let Some(result) = until(self.world().sleep(PROBE_TIMEOUT / PROBE_STEPS), &mut probe).await {
-                return result.err().map(|error| error.to_string());
+                return result.err().map(|error| ProbeFailure::Error(error.to_string()));
             }
         }
-        Some(format!("device did not respond within {} s", PROBE_TIMEOUT.as_secs()))
+        Some(ProbeFailure::TimedOut)
+    }
+
+    /// Returns the bytes that this core has read from and written to a device since it was attached.
+    pub(crate) fn transferred_bytes(&self, device: DeviceId) -> u64 {
+        let lanes = self.lanes_of(device);
+        lanes.iter().flat_map(|lane| self.platform.disk_counts(lane.disk())).map(|counts| counts.bytes).sum()
     }
 
     /// Drops the stopped lanes of a device. Its replicas are evicted in the background, because that needs a quorum.

@@ -44,7 +44,7 @@ pub use activity::{CoreActivity, LaneActivity};
 pub use ashlar_store::qos::NetworkThrottle;
 pub use encryption::Protection;
 pub use io_gate::{GateCalls, IoGate};
-pub(crate) use lanes::{Deletion, LaneStatus, ShardSize};
+pub(crate) use lanes::{Deletion, LaneStatus, ProbeFailure, ShardSize};
 pub use membership::{CoreMembership, InSyncSets, MemberChange, MembershipRequest};
 pub use open_volume::{Eviction, OpenVolume, Peer, Shards};
 pub use platform::{BufferOf, CoreAddress, CorePlatform, DiskOf, OperationCounts, RequestOf, RequestStage};

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use ashlar_io::{BLOCK_BYTES, DeviceId, Instant};
 use futures_util::future::join_all;
 
 use super::attacher::Attacher;
+use crate::data_core::ProbeFailure;
 use crate::devices::{Device, Devices, Discovery, ScanScope};
 use crate::error::EngineError;
 use crate::lanes::Lanes;
@@ -136,12 +138,7 @@ impl<P: Platform> DevicePoller<P> {
             Ok(0) => Some("device was unplugged or truncated".to_owned()),
             Ok(bytes) if bytes < expected => Some(format!("device shrank from {expected} to {bytes} bytes")),
             Ok(_) => {
-                let cores = self.platform.core_allocator().lane_cores(id);
-                let probes = cores
-                    .into_iter()
-                    .map(|core| self.platform.run_on(core, move |core| async move { core.probe(id).await }));
-                let probes: Result<Vec<_>, _> = join_all(probes).await.into_iter().collect();
-                let reason = probes.ok()?.into_iter().flatten().next()?;
+                let reason = self.probe(id).await?.to_string();
                 // The probe may never have reached the device (CONTROL C56).
                 if self.platform.is_starved(&device.handle) {
                     return None;
@@ -151,6 +148,39 @@ impl<P: Platform> DevicePoller<P> {
             }
             Err(error) => Some(error.to_string()),
         }
+    }
+
+    /// Probes a device on all its cores. Returns `None` if it works.
+    ///
+    /// A probe can time out in the queue of a device that is only slow. Detaching that would take its replicas from
+    /// all volumes, so it is kept if it has completed other I/O meanwhile (CONTROL C19).
+    async fn probe(&self, id: DeviceId) -> Option<ProbeFailure> {
+        let cores = self.platform.core_allocator().lane_cores(id);
+        let probes = cores
+            .into_iter()
+            .map(|core| self.platform.run_on(core, move |core| async move { core.probe(id).await }));
+        let mut probes = pin!(join_all(probes));
+        let mut bytes_before = None;
+        // Starting the count later leaves out what a device has completed just before it hung.
+        let results = match until(self.platform.sleep(POLL_INTERVAL), &mut probes).await {
+            Some(results) => results,
+            None => {
+                bytes_before = self.transferred_bytes(id).await;
+                probes.await
+            }
+        };
+        let results: Result<Vec<_>, _> = results.into_iter().collect();
+        let failure = results.ok()?.into_iter().flatten().min()?;
+        if failure == ProbeFailure::TimedOut && self.transferred_bytes(id).await != bytes_before {
+            return None;
+        }
+        Some(failure)
+    }
+
+    /// Returns `None` at shutdown.
+    async fn transferred_bytes(&self, id: DeviceId) -> Option<u64> {
+        let cores = self.platform.on_all_cores(move |core| async move { core.transferred_bytes(id) }).await;
+        Some(cores.ok()?.into_iter().sum())
     }
 
     async fn attach_found(&mut self, scope: ScanScope) -> Result<(), EngineError> {

@@ -184,6 +184,20 @@ pub(super) async fn slow_reader_stays_in_sync(h: &Harness) {
     h.with_fault(GrayFault::SlowReads, &[primary], body).await;
 }
 
+/// A drive completes writes while its health probes time out, as behind a long queue. It stays attached.
+pub(super) async fn drive_with_progress_is_not_detached(h: &Harness) {
+    let [primary, slow] = h.roles().await;
+    h.write(primary, 0).await;
+    let drive = h.drive(slow, 0);
+    drive.device.set_slowdown(Duration::from_secs(5), Duration::ZERO);
+    for _ in 0..16 {
+        h.write(primary, 0).await;
+        h.sleep_ms(500).await;
+        h.ensure(h.is_in_sync(slow), "a drive that makes progress was detached").await;
+    }
+    drive.device.set_slowdown(Duration::ZERO, Duration::ZERO);
+}
+
 /// The last good replica becomes slow too. It stays in sync, and the evicted one returns for redundancy.
 pub(super) async fn last_good_drive_slows_down(h: &Harness) {
     let [first, last] = h.roles().await;

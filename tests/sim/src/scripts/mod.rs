@@ -111,6 +111,7 @@ scripts! {
     gray::idle_volume_keeps_slow_replica: PAIR,
     gray::mirror_keeps_mildly_slow_replica: DURABLE_PAIR,
     gray::slow_reader_stays_in_sync: PAIR,
+    gray::drive_with_progress_is_not_detached: DURABLE_PAIR,
     gray::last_good_drive_slows_down: PAIR,
     gray::starved_leader: Setup { replicas: 3, ..PAIR },
     gray::starved_leader_waits_longer: Setup { replicas: 3, ..PAIR },
