@@ -38,7 +38,7 @@ pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     raise_failures(view, &failures, found);
 }
 
-/// A node that lacks its only cluster address is down and cannot register, but its reports still arrive.
+/// Also uses the reports of unregistered instances, because a node that lacks its only cluster address cannot register.
 fn check_missing(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     for &id in view.state.nodes.keys() {
         let Some((report, age)) = view.reports.latest(id) else { continue };
