@@ -11,7 +11,7 @@
 //! has been lost repeatedly, only connections that carry bulk data count.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _};
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::pin;
@@ -26,6 +26,7 @@ use ashlar_control_server::pki::PeerGuard;
 use ashlar_control_server::{ControlPlane, data_links, timers};
 use ashlar_reactor::net::{TcpStatus, time_since_last_ack};
 use parking_lot::Mutex;
+use rustix::net::SendFlags;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 /// Minimum time between two versions of the cluster state.
@@ -49,6 +50,9 @@ const LARGE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Maximum average number of large probes in a round, which limits them to 1.5 MB/s.
 const LARGE_PER_ROUND_MAX: u32 = 16;
 
+/// Time without progress from which a probe that is not simply in flight counts as lost: four rounds.
+const LOSS_TIME: Duration = Duration::from_millis(350);
+
 /// Number of packets in flight from which a connection carries bulk data.
 const BULK_SEGMENTS_MIN: u32 = 4;
 
@@ -70,10 +74,19 @@ fn large_probe(status: &TcpStatus) -> &'static [u8] {
     if has_space { &LARGE_PROBE[..bytes] } else { &[0] }
 }
 
-/// Returns whether an acknowledgment on a connection with the status `other` shows that a late `probe` is only on a
-/// full link.
-fn explains_delay(probe: &TcpStatus, other: &TcpStatus) -> bool {
-    probe.retransmits == 0 || (other.retransmits == 0 && other.unacked_segments >= BULK_SEGMENTS_MIN)
+/// Sends a probe in a packet of its own, to which the kernel appends nothing. Fails if the send buffer is full, which
+/// takes a stall.
+fn send(socket: &TcpStream, probe: &[u8]) -> io::Result<usize> {
+    Ok(rustix::net::send(socket, probe, SendFlags::EOR | SendFlags::NOSIGNAL)?)
+}
+
+/// Returns whether a probe has been dropped several times. One that this machine drops never counts as sent.
+fn is_lost(status: &TcpStatus, stalled_for: Duration) -> bool {
+    stalled_for >= LOSS_TIME && (status.retransmits > 0 || status.unacked_segments == 0)
+}
+
+fn carries_bulk_data(status: &TcpStatus) -> bool {
+    status.retransmits == 0 && status.unacked_segments >= BULK_SEGMENTS_MIN
 }
 
 /// A connection that carries probes.
@@ -93,11 +106,11 @@ struct Connection {
 impl Connection {
     async fn open(plane: &ControlPlane, disk: DiskId, address: &str) -> io::Result<Self> {
         let peer = tokio::net::lookup_host(address).await?.next().ok_or(ErrorKind::NotFound)?;
-        let (mut socket, guard) = data_links::connect_for_probes(plane, peer, disk).await?;
+        let (socket, guard) = data_links::connect_for_probes(plane, peer, disk).await?;
         // The last message of the handshake has acknowledged all that was sent.
         let status = TcpStatus::read(socket.as_fd())?;
         let bytes_acked = status.bytes_acked;
-        let proof_bytes = bytes_acked + socket.write(large_probe(&status))? as u64;
+        let proof_bytes = bytes_acked + send(&socket, large_probe(&status))? as u64;
         let now = Instant::now();
         Ok(Self {
             socket,
@@ -127,11 +140,11 @@ impl Connection {
         if is_large {
             self.large_probed_at = now;
         }
-        // This fails if the send buffer is full, which takes a stall.
-        self.socket.write_all(if is_large { large_probe(&status) } else { &[0] })?;
+        send(&self.socket, if is_large { large_probe(&status) } else { &[0] })?;
+        let needs_bulk_data = is_lost(&status, now - self.progressed_at);
         let has_answered = |socket: BorrowedFd<'_>| {
             time_since_last_ack(socket).is_ok_and(|age| age < elapsed)
-                && TcpStatus::read(socket).is_ok_and(|other| explains_delay(&status, &other))
+                && (!needs_bulk_data || TcpStatus::read(socket).is_ok_and(|other| carries_bulk_data(&other)))
         };
         Ok(bytes_acked >= self.proof_bytes
             && (has_progressed || plane.any_connection_to(self.peer, has_answered)))
@@ -263,17 +276,17 @@ mod tests {
     }
 
     #[test]
-    fn only_bulk_data_explains_a_probe_that_is_lost_repeatedly() {
+    fn lost_probe_is_told_from_a_queued_one_and_bulk_data_from_heartbeats() {
         let status = |retransmits, unacked_segments| TcpStatus {
             retransmits,
             unacked_segments,
             ..TcpStatus::default()
         };
-        let heartbeats = status(0, 1);
-        assert!(explains_delay(&status(0, 3), &heartbeats));
-        let lost = status(1, 3);
-        assert!(!explains_delay(&lost, &heartbeats));
-        assert!(!explains_delay(&lost, &status(1, 50)));
-        assert!(explains_delay(&lost, &status(0, 50)));
+        assert!(!is_lost(&status(0, 3), STALL_TIMEOUT), "it is in a queue");
+        assert!(is_lost(&status(1, 3), LOSS_TIME));
+        assert!(is_lost(&status(0, 0), LOSS_TIME), "this machine drops it");
+        assert!(!is_lost(&status(0, 0), PROBE_INTERVAL));
+        assert!(carries_bulk_data(&status(0, 50)));
+        assert!(!carries_bulk_data(&status(0, 1)) && !carries_bulk_data(&status(1, 50)));
     }
 }
