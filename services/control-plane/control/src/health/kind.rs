@@ -140,8 +140,8 @@ kinds! {
     /// Links between nodes are slow, lose packets or drop large packets. They are avoided if other links are much
     /// faster. Otherwise the condition is on the cluster.
     NetworkSlow: Warning,
-    /// One of a node's cluster addresses is unreachable, or has not been stable since. Traffic uses another one,
-    /// if there is one.
+    /// One of a node's cluster addresses is unreachable, has not been stable since, or is also configured on another
+    /// node. Traffic uses another one, if there is one.
     NetworkPathDown: Warning,
     /// A node is configured to listen on an address that none of its interfaces has.
     AddressMissing: Warning,
