@@ -99,12 +99,12 @@ kinds! {
     VolumeResyncing: Warning,
     /// At the current rate, the resyncs and rebuilds of degraded volumes will take more than 12 hours.
     RebuildSlow: Warning,
-    /// Several nodes are down, and some of their replicas are not rebuilt because that would fill a pool beyond 80%.
+    /// Several nodes are down or flapping, and rebuilding all their replicas would fill a pool beyond 80%.
     RebuildWithheld: Warning,
     /// If a node were lost, the others would lack the space to rebuild its replicas. Replicas that have no other
     /// failure domain to go to, such as three on three nodes, do not count.
     SpareCapacityLow: Warning,
-    /// An in-sync replica is on a slow device or node, so writes are slow. It stays for redundancy.
+    /// Writes have lately waited for a slow replica, or there is no other. It stays for redundancy.
     VolumeSlow: Warning,
     /// In the last 30 s, I/O has waited for 5 s because the link to a replica is full. Redundancy is not affected.
     VolumeCongested: Warning,
