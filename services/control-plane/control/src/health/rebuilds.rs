@@ -88,8 +88,8 @@ pub(super) fn check_withheld(view: ClusterView<'_>, found: &mut Vec<Condition>) 
         down.len(),
         Size(bytes)
     );
-    let remedy =
-        "restore the nodes or add capacity; to use the remaining space, run `ashlar node rebuild NAME`";
+    let remedy = "restore the nodes or add capacity; to use the remaining space, run `ashlar node rebuild NAME`, or \
+        `ashlar node drain NAME` if it is flapping";
     found.push(
         Kind::RebuildWithheld
             .on(Object::Cluster, cause, remedy)
