@@ -29,7 +29,7 @@ pub use drive::{DriveInfo, Smart};
 pub use epoch::{MembershipEpoch, PrimaryEpoch};
 pub use ids::{CoreId, DeviceId, Instance, NodeId, PoolId, ReplicaId, VolumeId};
 pub use index::{ExtentIndex, SegmentIndex, ShardIndex};
-pub use link::{Dial, Link, LinkError, LinkMode, LinkSecurity, URGENT_SOCKET_PRIORITY};
+pub use link::{Dial, Link, LinkError, LinkMode, LinkSecurity, PROGRESS_BYTES, URGENT_SOCKET_PRIORITY};
 
 /// Per-core runtime environment of the storage engine.
 pub trait World: Clone + 'static {

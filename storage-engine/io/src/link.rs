@@ -34,6 +34,10 @@ impl LinkError {
 /// `SO_PRIORITY` of the connections that carry leases and heartbeats: the highest that needs no privilege.
 pub const URGENT_SOCKET_PRIORITY: u32 = 6;
 
+/// How many bytes must arrive to count as progress. A connection that carries less in a second counts as failed, so
+/// that one that only trickles cannot stall hosts (PROTOCOL R35).
+pub const PROGRESS_BYTES: usize = 16 << 10;
+
 /// What a connection is tuned for. It affects only timing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkMode {
@@ -62,6 +66,16 @@ pub trait Link: 'static {
     /// Receives the next message: replaces the contents of `header` and returns the payload. Only one task may call
     /// this at a time, and canceling it makes the connection unusable.
     fn receive(&self, header: &mut Vec<u8>) -> impl Future<Output = Result<Option<Self::Buffer>, LinkError>>;
+
+    /// Like [`Self::receive`], and calls `on_progress` whenever another [`PROGRESS_BYTES`] have arrived. On a full
+    /// link, a large message can outlast a timeout. The default is for links whose messages arrive all at once.
+    fn receive_with_progress(
+        &self,
+        header: &mut Vec<u8>,
+        _on_progress: impl Fn(),
+    ) -> impl Future<Output = Result<Option<Self::Buffer>, LinkError>> {
+        self.receive(header)
+    }
 
     /// Tunes the sending direction, as far as the transport can.
     fn set_mode(&self, _mode: LinkMode) {}

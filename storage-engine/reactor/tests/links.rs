@@ -1,5 +1,6 @@
 //! Tests of peer links: messages arrive intact, or the connection fails.
 
+use std::cell::Cell;
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -80,8 +81,11 @@ fn check_delivery(pair: impl AsyncFnOnce(Listener) -> (TcpLink, TcpLink) + Send 
         ashlar_reactor::spawn(async move {
             for number in 0..count {
                 let mut header = vec![1];
-                let data = server.receive(&mut header).await.expect("receive message");
+                let reports = Cell::new(0);
+                let report = || reports.update(|count| count + 1);
+                let data = server.receive_with_progress(&mut header, report).await.expect("receive message");
                 assert_eq!(header, vec![number as u8; header_bytes(number)]);
+                assert!(reports.get() >= header.len() >> 20, "no receive takes more than 1 MiB");
                 let len = data.as_ref().map_or(0, |data| data.len());
                 assert_eq!(len, number % 4 * 4096);
                 assert!(data.iter().flat_map(|data| data.iter()).all(|byte| *byte == number as u8));

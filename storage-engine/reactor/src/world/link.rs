@@ -126,25 +126,33 @@ fn try_read_header(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Op
 }
 
 /// Reads a message up to its data. `header` must be empty.
-async fn read_header(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Prefix, LinkError> {
+async fn read_header(
+    reader: &mut RecordReader,
+    header: &mut Vec<u8>,
+    on_progress: &dyn Fn(),
+) -> Result<Prefix, LinkError> {
     let mut prefix = [0; Prefix::BYTES];
-    reader.read_exact(&mut prefix).await?;
+    reader.read_exact(&mut prefix, on_progress).await?;
     let prefix = Prefix::decode(prefix)?;
     while header.len() < prefix.header_bytes {
         let from = header.len();
         header.resize(prefix.header_bytes.min(from + HEADER_STEP_BYTES), 0);
-        reader.read_exact(&mut header[from..]).await?;
+        reader.read_exact(&mut header[from..], on_progress).await?;
     }
     Ok(prefix)
 }
 
 #[inline]
-async fn read_message(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result<Option<IoBuf>, LinkError> {
+async fn read_message(
+    reader: &mut RecordReader,
+    header: &mut Vec<u8>,
+    on_progress: &dyn Fn(),
+) -> Result<Option<IoBuf>, LinkError> {
     header.clear();
     header.shrink_to(HEADER_STEP_BYTES);
     let prefix = match try_read_header(reader, header)? {
         Some(prefix) => prefix,
-        None => read_header(reader, header).await?,
+        None => read_header(reader, header, on_progress).await?,
     };
     if prefix.data_bytes == 0 {
         return Ok(None);
@@ -153,7 +161,7 @@ async fn read_message(reader: &mut RecordReader, header: &mut Vec<u8>) -> Result
     let mut data = ReactorWorld.spare_buffer(prefix.data_bytes / BLOCK_BYTES);
     let rest = reader.read(&mut data);
     if !rest.is_empty() {
-        reader.read_exact(rest).await?;
+        reader.read_exact(rest, on_progress).await?;
     }
     Ok(Some(data))
 }
@@ -171,8 +179,16 @@ impl Link for TcpLink {
     }
 
     async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<IoBuf>, LinkError> {
+        self.receive_with_progress(header, || {}).await
+    }
+
+    async fn receive_with_progress(
+        &self,
+        header: &mut Vec<u8>,
+        on_progress: impl Fn(),
+    ) -> Result<Option<IoBuf>, LinkError> {
         let mut reader = self.reader.take().ok_or_else(broken)?;
-        let data = read_message(&mut reader, header).await.inspect_err(|_| self.close())?;
+        let data = read_message(&mut reader, header, &on_progress).await.inspect_err(|_| self.close())?;
         self.reader.set(Some(reader));
         self.has_received.set(true);
         Ok(data)

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_io::{Instant, LinkError, LinkMode};
+use ashlar_io::{Instant, LinkError, LinkMode, PROGRESS_BYTES};
 use ashlar_tls::{Decryptor, Encryptor};
 
 use super::framing::{Framing, Layout, tls_error};
@@ -284,11 +284,20 @@ pub(super) struct RecordReader {
     content: Range<usize>,
     /// Offset in `buffer` of the first unverified record.
     next_record: usize,
+    /// The bytes that have arrived since progress was last reported.
+    unreported_bytes: usize,
 }
 
 impl RecordReader {
     pub(super) fn new(stream: Stream, framing: Framing<Decryptor>) -> Self {
-        Self { stream, framing, buffer: Some(WireBuffer::new()), content: 0..0, next_record: 0 }
+        Self {
+            stream,
+            framing,
+            buffer: Some(WireBuffer::new()),
+            content: 0..0,
+            next_record: 0,
+            unreported_bytes: 0,
+        }
     }
 
     /// Returns the unread content of the current record, which may be empty.
@@ -315,14 +324,23 @@ impl RecordReader {
     }
 
     /// Fills `destination`. End of stream is an error. After an error or cancellation, the reader must be dropped.
-    pub(super) async fn read_exact(&mut self, mut destination: &mut [u8]) -> Result<(), LinkError> {
+    /// Calls `on_progress` whenever another [`PROGRESS_BYTES`] have arrived.
+    pub(super) async fn read_exact(
+        &mut self,
+        mut destination: &mut [u8],
+        on_progress: &dyn Fn(),
+    ) -> Result<(), LinkError> {
         loop {
             destination = self.read(destination);
             if destination.is_empty() {
                 return Ok(());
             }
             while !self.verify_next_record()? {
-                self.receive().await?;
+                self.unreported_bytes += self.receive().await?;
+                if self.unreported_bytes >= PROGRESS_BYTES {
+                    self.unreported_bytes = 0;
+                    on_progress();
+                }
             }
         }
     }
@@ -339,8 +357,8 @@ impl RecordReader {
         Ok(true)
     }
 
-    /// Discards the verified records and receives more bytes.
-    async fn receive(&mut self) -> Result<(), LinkError> {
+    /// Discards the verified records and receives more bytes. Returns their number.
+    async fn receive(&mut self) -> Result<usize, LinkError> {
         let mut buffer = self.buffer.take().ok_or_else(broken)?;
         let was_full = buffer.filled == buffer.bytes.len();
         buffer.discard(std::mem::take(&mut self.next_record), crate::now());
@@ -350,12 +368,13 @@ impl RecordReader {
         }
         let (result, bytes) = self.stream.receive_into(buffer.bytes, buffer.filled).await;
         buffer.bytes = bytes;
-        match result.map_err(|error| LinkError::Failed(error.to_string()))? {
-            0 => return Err(LinkError::Failed("connection closed by peer".to_owned())),
-            received => buffer.filled += received,
+        let received = result.map_err(|error| LinkError::Failed(error.to_string()))?;
+        if received == 0 {
+            return Err(LinkError::Failed("connection closed by peer".to_owned()));
         }
+        buffer.filled += received;
         self.buffer = Some(buffer);
-        Ok(())
+        Ok(received)
     }
 }
 

@@ -249,3 +249,32 @@ fn server_sends_a_receipt_while_no_request_completes() {
         assert_eq!(header, to_bytes(&(Vec::<CallId>::new(), None::<Envelope<Response>>)));
     });
 }
+
+#[test]
+fn parts_of_a_message_count_as_progress_in_both_directions() {
+    simulate(async |world: SimWorld| {
+        let network = Network::new(world.simulation());
+        // The largest message takes longer than the timeout of a connection.
+        network.set_bandwidth(0, Subnet::First, Some(Bandwidth::new(40_000)));
+        let listener = network.listen(1, &world);
+        let server = TestNode::start(&world, MemoryLedger::default(), identity(2), 1).1.remove(0);
+        let spawner = world.clone();
+        world.spawn(async move {
+            loop {
+                let link = listener.accept().await;
+                let server = Rc::clone(&server);
+                spawner.spawn(async move { server.serve(link).await });
+            }
+        });
+        let session = Session::new(world.clone(), network.dialer(0, &world, 1), identity(1), CoreId::FIRST);
+        session.add_peer();
+        session.renew().await.expect("renew lease");
+        let mut payload = world.spare_buffer(32);
+        payload.fill(0);
+        let mut echo = pin!(session.call(Recipient::AnyInstance, Request::Echo, Some(payload.freeze())));
+        while let Either::Right(_) = select(&mut echo, pin!(world.sleep(SECOND / 10))).await {
+            assert!(session.silent_for() < SECOND);
+        }
+        assert!(!session.take_activity().has_timed_out);
+    });
+}

@@ -50,7 +50,7 @@ struct ResponseQueue<W: World> {
     others: RefCell<VecDeque<QueuedResponse<W>>>,
     /// Number of requests whose response has not been sent.
     reserved: Cell<u32>,
-    /// When the first request arrived that no message has followed.
+    /// When the first data arrived that no message has followed.
     silent_since: Cell<Option<Instant>>,
     /// Whether a message must be sent even without a response.
     is_receipt_due: Cell<bool>,
@@ -79,8 +79,8 @@ impl<W: World> ResponseQueue<W> {
         Responder { id, queue: Rc::downgrade(self), _in_flight: in_flight }
     }
 
-    /// Queues a receipt if requests keep arriving and none completes. The client could otherwise not tell a full
-    /// link to a slow device from a link that has failed (PROTOCOL R35).
+    /// Queues a receipt if requests or parts of them keep arriving and none completes. The client could otherwise not
+    /// tell a full link from one that has failed (PROTOCOL R35).
     #[inline]
     fn record_arrival(&self, now: Instant) {
         match self.silent_since.get() {
@@ -183,8 +183,9 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
         }
         let responses = ResponseQueue::<W>::new();
         let is_current = || client.is_newest(session) || self.world.bug(Bug::ServeReplacedConnection);
+        let record_arrival = || responses.record_arrival(self.world.now());
         let receiving = async {
-            while let Ok(data) = link.receive(&mut header).await
+            while let Ok(data) = link.receive_with_progress(&mut header, record_arrival).await
                 && is_current()
             {
                 // Watermarks take effect before the request that carries them, and before all later ones.
@@ -194,7 +195,7 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
                     break;
                 };
                 let Some(Envelope { id, body }) = request else { continue };
-                responses.record_arrival(self.world.now());
+                record_arrival();
                 while responses.reserved.get() >= REQUESTS_MAX {
                     responses.sent.notified().await;
                 }

@@ -33,7 +33,7 @@ struct Marker {
 /// What a session knows about the flow of its messages.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// When the latest message arrived.
+    /// When the latest message, or a part of one, arrived.
     received_at: Cell<Instant>,
     /// When the outstanding marker was sent.
     marker_sent_at: Cell<Option<Instant>>,

@@ -310,8 +310,9 @@ impl<W: World, D: Dial<Buffer = W::Buffer>> Session<W, D> {
     /// Dispatches responses to their calls until the connection fails.
     async fn receive_responses(&self, link: &D::Link) {
         let mut header = Vec::new();
-        while let Ok(data) = link.receive(&mut header).await {
-            self.progress.record_received(self.world.now());
+        let record_received = || self.progress.record_received(self.world.now());
+        while let Ok(data) = link.receive_with_progress(&mut header, record_received).await {
+            record_received();
             let acknowledge = |id| self.calls.complete(id, Ok((Response::Done, None)));
             let Ok(response) = decode_header(&header, acknowledge) else {
                 tracing::warn!("received malformed replication response");

@@ -17,7 +17,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_io::sync::Notify;
-use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, World};
+use ashlar_io::{BLOCK_BYTES, Dial, Link, LinkError, PROGRESS_BYTES, World};
 
 use self::interface::Interface;
 use self::transfer::SendQueue;
@@ -100,6 +100,8 @@ struct Endpoint {
     inbox: RefCell<VecDeque<QueuedMessage>>,
     waker: RefCell<Option<Waker>>,
     received_bytes: Cell<u64>,
+    /// The bytes that have arrived in packets since progress was last reported.
+    unreported_bytes: Cell<u64>,
     interface: Rc<Interface>,
     /// Used only if the bandwidth is limited.
     send_queue: RefCell<SendQueue>,
@@ -391,6 +393,10 @@ impl Inner {
 }
 
 impl Endpoint {
+    fn has_progress(&self) -> bool {
+        self.unreported_bytes.get() >= PROGRESS_BYTES as u64
+    }
+
     fn wake(&self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -451,6 +457,7 @@ impl Dial for SimDial {
             inbox: RefCell::default(),
             waker: RefCell::default(),
             received_bytes: Cell::new(0),
+            unreported_bytes: Cell::new(0),
             interface: network.interface(machine, subnet),
             send_queue: RefCell::default(),
             has_space: Notify::new(),
@@ -574,7 +581,22 @@ impl Link for SimLink {
     }
 
     async fn receive(&self, header: &mut Vec<u8>) -> Result<Option<SimBuffer>, LinkError> {
-        poll_fn(|context| self.poll_receive(context, header)).await
+        self.receive_with_progress(header, || {}).await
+    }
+
+    async fn receive_with_progress(
+        &self,
+        header: &mut Vec<u8>,
+        on_progress: impl Fn(),
+    ) -> Result<Option<SimBuffer>, LinkError> {
+        poll_fn(|context| {
+            if self.local().has_progress() {
+                self.local().unreported_bytes.set(0);
+                on_progress();
+            }
+            self.poll_receive(context, header)
+        })
+        .await
     }
 
     fn close(&self) {

@@ -116,7 +116,12 @@ impl Connection {
         let mut queue = sender.send_queue.borrow_mut();
         queue.in_flight_bytes -= bytes;
         queue.arrived_bytes += bytes;
-        self.ends[1 - side].received_bytes.update(|received| received + bytes);
+        let receiver = &self.ends[1 - side];
+        receiver.received_bytes.update(|received| received + bytes);
+        receiver.unreported_bytes.update(|unreported| unreported + bytes);
+        if receiver.has_progress() {
+            receiver.wake();
+        }
         while let Some(message) = queue.pop_arrived() {
             self.deliver(&network, side, message);
         }
