@@ -109,7 +109,14 @@ pub(super) async fn restore_during_replica_creation(h: &Harness) {
     let backup = h.cluster.versioned_state();
     let volume = h.volume_id();
     let [_, second, new] = h.roles().await;
-    if h.cluster.leader().map(|leader| leader.environment.machine) == h.serving() {
+    // The partition below must not separate the leader from either node.
+    let leader = || h.cluster.leader().map(|leader| leader.environment.machine);
+    if leader() == Some(new) {
+        h.kill(new);
+        h.wait("another leader", || leader().is_some()).await;
+        h.settle().await;
+    }
+    if leader() == h.serving() {
         h.switch_over(second).await;
     }
     let primary = h.primary().await;
