@@ -9,6 +9,7 @@ use std::rc::Rc;
 use ashlar_io::{Bug, World};
 use ashlar_store::lane::ReadData;
 use ashlar_store::{Blocks, ExtentIndex, Layer};
+use futures_util::future::join_all;
 
 use super::content::Content;
 use super::error::ShardError;
@@ -30,16 +31,6 @@ pub(crate) struct Divergence {
     pub(crate) lost: u64,
 }
 
-fn is_same<B: std::ops::Deref<Target = [u8]>>(left: &ReadData<B>, right: &ReadData<B>) -> bool {
-    match (left, right) {
-        (ReadData::Buffer(left), ReadData::Buffer(right)) => **left == **right,
-        (ReadData::Buffer(data), ReadData::Zeroes) | (ReadData::Zeroes, ReadData::Buffer(data)) => {
-            is_filled_with(data, 0)
-        }
-        (ReadData::Zeroes, ReadData::Zeroes) => true,
-    }
-}
-
 /// Returns whether two valid blocks of a delta are equivalent in it.
 fn agrees(left: &StoredBlock, right: &StoredBlock) -> bool {
     let inherits = |block: &StoredBlock| block.state == BlockState::Valid(Content::Inherited);
@@ -47,7 +38,8 @@ fn agrees(left: &StoredBlock, right: &StoredBlock) -> bool {
 }
 
 impl<W: World, P: Peer<W>> ShardState<W, P> {
-    /// Reads blocks of the delta of `layer` from all in-sync replicas. Returns whether all are valid and identical.
+    /// Has all in-sync replicas read blocks of the delta of `layer`. Returns whether all are valid and identical. Only
+    /// their digests cross the network, so writes to the blocks wait for one round trip.
     pub(crate) async fn is_identical(
         self: &Rc<Self>,
         layer: Layer,
@@ -56,16 +48,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     ) -> bool {
         let lock = self.lock(index, blocks, LockMode::Shared).await;
         let Some(extent) = self.in_layer(layer, index) else { return true };
-        let mut first = None;
-        for member in self.members.in_sync() {
-            let Ok(data) = self.read_from(&member, &lock, extent.scope(), index, blocks).await else {
-                return false;
-            };
-            match &first {
-                Some(first) if !is_same(first, &data) => return false,
-                Some(_) => {}
-                None => first = Some(data),
-            }
+        let members = self.members.in_sync();
+        let digests = members
+            .iter()
+            .map(|member| self.call(member, &lock, member.peer.digest(extent.scope(), index, blocks)));
+        let digests: Result<Vec<_>, _> = join_all(digests).await.into_iter().collect();
+        if !digests.is_ok_and(|digests| digests.windows(2).all(|pair| pair[0] == pair[1])) {
+            return false;
         }
         self.lost.remove(extent, blocks);
         true
@@ -184,6 +173,6 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
         let Some(delta) = extent.delta else { return false };
         let view = self.group.history.view(self.id.segment.index, delta);
         let read = self.read_from(member, lock, view, extent.index, block).await;
-        read.is_ok_and(|data| !is_same(&data, &ReadData::Zeroes))
+        matches!(read, Ok(ReadData::Buffer(data)) if !is_filled_with(&data, 0))
     }
 }

@@ -8,6 +8,7 @@ use ashlar_control::command::IntegrityChange;
 use ashlar_control::health::{Kind, Object};
 use ashlar_control::state::{Access, EXTENT_BYTES, Scrub, ScrubCounts, ScrubStage};
 use ashlar_io::World;
+use ashlar_sim::network::Subnet;
 use ashlar_sim::value::Value;
 use ashlar_store::EXTENT_BLOCKS;
 use ashlar_volume::ScrubSettings;
@@ -51,6 +52,16 @@ async fn ensure_scrub_finds(h: &Harness, lost_blocks: u64) {
     let counts = scrub(h).await;
     let message = format!("expected a scrub to find {lost_blocks} lost blocks (C46): {counts:?}");
     h.ensure(counts.verified_bytes > 0 && counts.lost_blocks == lost_blocks, &message).await;
+}
+
+/// The replicas read their own data, and only digests cross the network (PROTOCOL R28).
+pub(super) async fn scrub_sends_no_data(h: &Harness) {
+    let [_, replica] = h.roles().await;
+    h.write_block(0).await;
+    let sent_bytes = || h.cluster.network.sent_bytes(replica, Subnet::First);
+    let before = sent_bytes();
+    let counts = scrub(h).await;
+    h.ensure(sent_bytes() - before < counts.verified_bytes / 8, "a scrub sent data to the primary").await;
 }
 
 fn corrupt(h: &Harness, nodes: [usize; 2], block: u64, value: Value) {

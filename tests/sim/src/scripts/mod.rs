@@ -195,6 +195,7 @@ scripts! {
     import::drive_is_added_before_pool_is_released: DURABLE_PAIR,
     import::restore_after_import: Setup { replicas: 1, ..DURABLE_PAIR },
     integrity::lost_blocks_outlive_primaries: DURABLE_PAIR,
+    integrity::scrub_sends_no_data: DURABLE_PAIR,
     integrity::clone_inherits_lost_block: Setup { cache: Cache::Durable, ..FAMILY },
     integrity::scrub_resumes_on_new_primary:
         Setup { extents: 6, cores: Some(1), scrub: Some(integrity::SLOW_SCRUB), ..DURABLE_PAIR },
