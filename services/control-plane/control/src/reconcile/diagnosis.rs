@@ -126,7 +126,9 @@ impl<'a> Diagnosis<'a> {
         }
         let Some(&(cause, probe)) = self.culprits.get(&id) else { return Verdict::Normal };
         let Some(reference) = median(self.links_without(id).map(|link| link.rate)) else {
-            return Verdict::Unknown;
+            // A link that cannot be compared says nothing about the CPU.
+            let was_starved = self.state.impairment(id) == Some(Impairment::CpuStarved);
+            return if was_starved { Verdict::Normal } else { Verdict::Unknown };
         };
         let is_busy = !probe.is_blocked() && node.load >= BUSY_NODE_RATE.min(reference / 2);
         let is_minority = self.culprits.len() * 2 < self.nodes.len();

@@ -119,6 +119,28 @@ fn late_node_is_starved_unless_it_is_busy_or_its_peers_stall_too() {
 }
 
 #[test]
+fn slow_link_of_a_pair_does_not_keep_a_node_on_record_as_starved() {
+    let verdict = |cause| {
+        let mut state = cluster(0);
+        apply_ok(&mut state, Command::SetImpairment { node: NodeId(id(1)), impairment: Some(cause) });
+        let live = nodes([1, 2]);
+        let mut reports = Reports::default();
+        for number in 1..=2 {
+            let mut report = NodeReport::default();
+            report.summary.instance = Some(Instance(id(number)));
+            report.summary.measurements =
+                Measurements { round: 1, threshold_us: 10_000, ..Measurements::default() };
+            slow_down_links(number, &mut report.summary.measurements, &[[1, 2]]);
+            reports.insert(NodeId(id(number)), report);
+        }
+        let diagnosis = Diagnosis::new(ClusterView { reports: &reports, ..view(&state, &live) });
+        diagnosis.node(NodeId(id(1)), diagnosis.nodes[&NodeId(id(1))])
+    };
+    assert_eq!(verdict(Impairment::CpuStarved), Verdict::Normal);
+    assert_eq!(verdict(Impairment::Network), Verdict::Unknown);
+}
+
+#[test]
 fn hold_down_grows_with_each_relapse_and_is_forgotten_later() {
     let mut history = History::default();
     let mut rounds =
