@@ -169,7 +169,8 @@ impl HostPath {
             return self.read(extent + used + 1..extent + used + 2).await;
         }
         // Half of the requests of a dense run still overlap often.
-        let span = if used > BLOCKS && random.coin() { used } else { BLOCKS };
+        let may_be_large = used > BLOCKS && !self.cluster.is_load_light.get();
+        let span = if may_be_large && random.coin() { used } else { BLOCKS };
         let first = extent + random.below(span);
         let blocks = first..random.between(first + 1, (extent + span).min(first + REQUEST_BLOCKS_MAX));
         let has_fua = self.cluster.settings.faults.has(FaultClass::Fua);

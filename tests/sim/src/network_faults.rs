@@ -50,7 +50,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(120);
 /// What hosts do while links fail.
 #[derive(Debug, Clone, Copy)]
 enum Load {
-    /// One small write at a time.
+    /// Small requests only. A few large ones take longer than [`PAUSE_MAX`] on the slowest links, without any fault.
     Light,
     /// Bursts without a break, each of which keeps a link busy for this long.
     Saturating(Duration),
@@ -233,7 +233,9 @@ impl NetworkFaults {
             }
             Ok(())
         };
+        self.cluster.is_load_light.set(matches!(load, Load::Light));
         let ((), result) = join(period, writes).await;
+        self.cluster.is_load_light.set(false);
         result
     }
 

@@ -137,6 +137,8 @@ pub(crate) struct Cluster {
     pub(crate) is_unexport_delayed: Cell<bool>,
     /// A machine whose agent is not notified of changes to the cluster state.
     pub(crate) frozen_machine: Cell<Option<usize>>,
+    /// Set while random requests must be too small to fill a slow link.
+    pub(crate) is_load_light: Cell<bool>,
     pub(crate) full_periods: Cell<FullPeriods>,
     pub(crate) settings: ClusterSettings,
     machines: RefCell<Vec<Rc<Machine>>>,
@@ -169,6 +171,7 @@ impl Cluster {
             is_listing_delayed: Cell::new(false),
             is_unexport_delayed: Cell::new(false),
             frozen_machine: Cell::new(None),
+            is_load_light: Cell::default(),
             full_periods: Cell::default(),
             settings,
             machines: RefCell::default(),
