@@ -31,12 +31,16 @@ pub enum RemovalReason {
     Incomplete(String),
     /// The replica returned an error or timed out.
     Failed(String),
+    /// Nothing listens at the address of the replica's node, which a blocked link cannot cause (CONTROL C53).
+    Refused,
 }
 
 impl fmt::Display for RemovalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Incomplete(reason) | Self::Failed(reason)) = self;
-        f.write_str(reason)
+        match self {
+            Self::Incomplete(reason) | Self::Failed(reason) => f.write_str(reason),
+            Self::Refused => f.write_str("the replica's node refuses connections"),
+        }
     }
 }
 

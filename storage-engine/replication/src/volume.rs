@@ -298,7 +298,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         segment: SegmentIndex,
         replica: ReplicaId,
         shards: &[ShardIndex],
-        reason: &str,
+        reason: RemovalReason,
     ) -> Result<(), MembershipError> {
         let Some(segment) = self.segment(segment) else { return Ok(()) };
         // A resync that kept retrying would attach the replica again.
@@ -309,7 +309,7 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
         };
         // The replica may have resynced while the removal was pending. Remove it again to cancel its pending addition.
         while segment.members.set().contains(replica) || affected_shards().any(is_required) {
-            segment.members.remove(replica, RemovalReason::Failed(reason.to_owned())).await?;
+            segment.members.remove(replica, reason.clone()).await?;
         }
         for shard in affected_shards() {
             shard.0.detach(replica);

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_io::{PrimaryEpoch, SegmentIndex};
 use ashlar_reactor::now;
+use ashlar_replication::RemovalReason;
 use ashlar_store::ShardIndex;
 use ashlar_tests::loop_device::RateLimit;
 use ashlar_tests::statistics::median;
@@ -27,7 +28,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), String> {
     let shards: Vec<ShardIndex> = peers.iter().map(|(shard, _)| *shard).collect();
     let mut points = Vec::new();
     for _ in 0..settings.rounds {
-        let removed = fixture.volume.detach(SegmentIndex::FIRST, replica, &shards, "resync benchmark").await;
+        let removed =
+            fixture.volume.detach(SegmentIndex::FIRST, replica, &shards, RemovalReason::Refused).await;
         removed.map_err(|error| format!("remove replica: {error}"))?;
         fixture.fill().await?;
         let throttle = fixture::throttled(&devices, RateLimit::Bytes(settings.mib_per_s << 20))?;

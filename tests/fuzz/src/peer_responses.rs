@@ -148,7 +148,7 @@ async fn run_primary(world: &SimWorld, dial: Patched<SimDial>) -> Result<(), Box
     volume.read(&piece(0, 8192)).await?;
     volume.write_unaligned(&piece(512, 512), &[7; 512]).await?;
     volume.flush().await?;
-    volume.detach(SegmentIndex::FIRST, REPLICAS[1], &[ShardIndex(0)], "detached by the fuzz target").await?;
+    volume.detach(SegmentIndex::FIRST, REPLICAS[1], &[ShardIndex(0)], RemovalReason::Refused).await?;
     let mut block = world.spare_buffer(1);
     block.fill(8);
     volume.write(&piece(4096, 4096), block.freeze()).await?;

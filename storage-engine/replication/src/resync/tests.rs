@@ -7,6 +7,7 @@ use ashlar_io::{MembershipEpoch, SegmentIndex, World};
 use ashlar_sim::SimWorld;
 use ashlar_store::{Blocks, ExtentIndex, ShardIndex};
 
+use crate::RemovalReason;
 use crate::fake::{
     Behavior, MemoryPeer, Mirror, TestVolume, assert_holds, blocks, data, first_byte, replica, run, segment,
     shard, write,
@@ -177,13 +178,14 @@ fn detached_replica_is_released_and_can_be_replaced() {
         write(&world, &shard(&volume), ExtentIndex(0), blocks(0, 8), 1).await;
         // With no I/O in flight, only the explicit detach can remove the replica.
         volume
-            .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
+            .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], RemovalReason::Refused)
             .await
             .expect("another replica is in sync");
         assert_eq!(mirror.members(), [replica(0)]);
         world.sleep(5000 * MS).await;
         assert_eq!(Rc::strong_count(&mirror.peers[1]), 1, "volume no longer references the peer");
-        let last = volume.detach(SegmentIndex::FIRST, replica(0), &[ShardIndex(0)], "a test").await;
+        let last =
+            volume.detach(SegmentIndex::FIRST, replica(0), &[ShardIndex(0)], RemovalReason::Refused).await;
         assert_eq!(last, Err(MembershipError::LastMember(replica(0))));
         write(&world, &shard(&volume), ExtentIndex(1), blocks(0, 8), 2).await;
         let fresh = MemoryPeer::new(&world, segment());
@@ -204,7 +206,7 @@ fn detaching_a_replica_ends_its_resync() {
         let detach = async {
             world.sleep(12 * MS).await;
             volume
-                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
+                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], RemovalReason::Refused)
                 .await
                 .expect("another replica is in sync");
         };
@@ -227,7 +229,7 @@ fn replica_that_is_detached_while_its_updates_drain_stays_detached() {
             let detach = async {
                 world.sleep(MS).await;
                 volume
-                    .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
+                    .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], RemovalReason::Refused)
                     .await
                     .expect("another replica is in sync");
                 mirror.peers[1].set_behavior(Behavior::Healthy);
@@ -268,7 +270,7 @@ fn resync_racing_with_removal_does_not_diverge() {
         mirror.membership.delay.set(1000 * MS);
         let detach = async {
             volume
-                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], "a test")
+                .detach(SegmentIndex::FIRST, replica(1), &[ShardIndex(0)], RemovalReason::Refused)
                 .await
                 .expect("another replica is in sync");
         };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_io::{DeviceId, DiskError, DiskOperation, ReplicaId, VolumeId, World};
-use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError};
+use ashlar_replication::{Layout, LocalPeer, MembershipError, PeerError, RemovalReason};
 use ashlar_store::lane::{
     DamageReport, JournalPosition, Lane, LaneConfig, LaneCounters, LaneLocation, Occupancy, OpenError,
     ShardStage, SlabMap, SpaceLimit,
@@ -247,7 +247,8 @@ impl<C: CoreCalls> DataCore<C> {
             let mut evictions = BTreeMap::new();
             volume.for_each_local(|(segment, replica, shard), peer| {
                 if peer.device() == device {
-                    let new = || Eviction { segment, replica, shards: Vec::new(), reason: reason.to_owned() };
+                    let reason = RemovalReason::Failed(reason.to_owned());
+                    let new = || Eviction { segment, replica, shards: Vec::new(), reason };
                     evictions.entry((segment, replica)).or_insert_with(new).shards.push(shard);
                 }
             });

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use ashlar_io::{CoreId, Instance, World};
 use ashlar_replication::remote::NodePeer;
-use ashlar_replication::{Peer as _, PeerError};
+use ashlar_replication::{Peer as _, PeerError, RemovalReason};
 use ashlar_store::ShardIndex;
 use futures_util::future::join_all;
 
@@ -111,7 +111,7 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
     let probes = expired.into_iter().map(|((segment, replica), peer)| async move {
         let shards = ShardIndex::all(volume.shards.layout().shards()).collect();
         if is_refused::<C>(&peer) {
-            let reason = "the replica's node refuses connections".to_owned();
+            let reason = RemovalReason::Refused;
             return Some((Eviction { segment, replica, shards, reason }, PeerError::TimedOut));
         }
         let renewed = until(volume.world.sleep(RENEW_TIMEOUT), peer.renew_lease()).await;
@@ -119,7 +119,10 @@ async fn evict_expired<C: CoreCalls>(volume: &OpenVolume<C>) {
         match renewed.unwrap_or(Err(PeerError::TimedOut)) {
             Ok(_) | Err(PeerError::Fenced { .. }) => None,
             Err(PeerError::TimedOut) if is_responding::<C>(&peer) => None,
-            Err(error) => Some((Eviction { segment, replica, shards, reason: error.to_string() }, error)),
+            Err(error) => {
+                let reason = RemovalReason::Failed(error.to_string());
+                Some((Eviction { segment, replica, shards, reason }, error))
+            }
         }
     });
     let mut unreachable = Vec::new();

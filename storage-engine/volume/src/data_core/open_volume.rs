@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, SegmentIndex, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, ResyncError, Volume, WriteDelay};
+use ashlar_replication::{InSyncSet, MembershipError, RemovalReason, ResyncError, Volume, WriteDelay};
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
@@ -45,7 +45,7 @@ pub struct Eviction {
     /// The shards that are unavailable.
     pub shards: Vec<ShardIndex>,
     /// The cause, shown in the volume's status.
-    pub reason: String,
+    pub reason: RemovalReason,
 }
 
 /// State of the latest resync of a replica.
@@ -116,7 +116,7 @@ impl<C: ServerCalls> OpenVolume<C> {
     /// Returns the first failure, typically because a replica is the last one in sync.
     pub(super) async fn evict(&self, evictions: Vec<Eviction>) -> Result<(), MembershipError> {
         let evict = async |Eviction { segment, replica, shards, reason }| {
-            self.shards.detach(segment, replica, &shards, &reason).await
+            self.shards.detach(segment, replica, &shards, reason).await
         };
         let results = stream::iter(evictions).map(evict).buffer_unordered(CONCURRENT_EVICTIONS_MAX);
         results.fold(Ok(()), async |first, result| first.and(result)).await

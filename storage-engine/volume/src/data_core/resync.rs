@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ashlar_io::ReplicaId;
-use ashlar_replication::{InSyncSet, PeerError, ResyncError, ShardError};
+use ashlar_replication::{InSyncSet, PeerError, RemovalReason, ResyncError, ShardError};
 use ashlar_store::{Layer, SegmentId, ShardIndex};
 
 use super::open_volume::{Eviction, Resync};
@@ -69,6 +69,7 @@ impl<C: CoreCalls> DataCore<C> {
                     Ok(()) => "replica stopped".to_owned(),
                     Err(error) => error.to_string(),
                 };
+                let reason = RemovalReason::Failed(reason);
                 volume.evict_stopped(vec![Eviction { segment, replica, shards, reason }]).await;
             }
             // Without host I/O, nothing else notices that the source's device was reopened (PROTOCOL R3).

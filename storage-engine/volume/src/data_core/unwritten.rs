@@ -5,6 +5,7 @@
 //! cores before the next starts, so that no core returns zeroes after another has accepted a write.
 
 use ashlar_io::{Bug, SegmentIndex, VolumeId, World as _};
+use ashlar_replication::RemovalReason;
 
 use super::first_writes::FirstWrites;
 use super::io_gate::request_failed;
@@ -56,7 +57,7 @@ impl<C: CoreCalls> DataCore<C> {
             let Some(peer) = peer.upgrade() else { continue };
             if peer.local().is_some_and(|local| local.is_stopped()) {
                 let (segment, replica, shard) = *key;
-                let reason = "device failed".to_owned();
+                let reason = RemovalReason::Failed("device failed".to_owned());
                 evictions.push(Eviction { segment, replica, shards: vec![shard], reason });
             }
         }

@@ -325,6 +325,20 @@ pub(super) async fn replica_drops_large_packets(h: &Harness) {
     network.set_payload_loss(primary, faulty, false);
 }
 
+/// The removal of a replica whose process has ended waits for no check of the links (CONTROL C53).
+pub(super) async fn refusal_needs_no_link_check(h: &Harness) {
+    let primary = h.leading_primary().await;
+    let killed = (primary + 1) % 3;
+    h.write(primary, 0).await;
+    // A check of this link would take over a second.
+    let other = (primary + 2) % 3;
+    h.cluster.network.set_payload_loss(primary, other, true);
+    h.kill(killed);
+    h.sleep_ms(500).await;
+    h.ensure(!h.is_in_sync(killed), "the eviction was held back").await;
+    h.cluster.network.set_payload_loss(primary, other, false);
+}
+
 /// The primary and leader cannot write its metadata, and then the next primary stops.
 pub(super) async fn full_state_disk(h: &Harness) {
     let full = h.leading_primary().await;

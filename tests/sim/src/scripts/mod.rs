@@ -121,6 +121,7 @@ scripts! {
     gray::primary_drops_large_packets: Setup { replicas: 3, ..PAIR },
     gray::primary_receives_no_large_packets: PAIR,
     gray::replica_drops_large_packets: Setup { replicas: 3, ..PAIR },
+    gray::refusal_needs_no_link_check: Setup { replicas: 3, ..DURABLE_PAIR },
     gray::full_state_disk: BUSY_TRIPLE,
     two_networks::first_network_fails: Setup { replicas: 3, ..DURABLE_PAIR },
     two_networks::write_arrives_on_abandoned_network: DURABLE_PAIR,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_control::ids::{DeviceId, NodeId, PoolId, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, Segment, State, Volume};
 use ashlar_io::SegmentIndex;
+use ashlar_replication::RemovalReason;
 use ashlar_store::ShardIndex;
 use ashlar_volume::ShardCores;
 use ashlar_volume::data_core::Eviction;
@@ -68,7 +69,7 @@ fn incomplete_replicas(volume: &Volume, pool: PoolId, stored: &ShardCores) -> Ve
             let is_missing = |shard: &ShardIndex| !stored.contains_key(&(index, replica, *shard));
             let shards: Vec<ShardIndex> = ShardIndex::all(volume.shards).filter(is_missing).collect();
             if !shards.is_empty() {
-                let reason = "a device is missing on the replica's node".to_owned();
+                let reason = RemovalReason::Failed("a device is missing on the replica's node".to_owned());
                 evictions.push(Eviction { segment: index, replica, shards, reason });
             }
         }

@@ -9,7 +9,7 @@ use ashlar_control::ids::{Instance, ReplicaId, VolumeId};
 use ashlar_control::state::{PrimaryChangeCause, State, Volume};
 use ashlar_control::takeover::ReachedReplicas;
 use ashlar_io::{Bug, CoreId, PrimaryEpoch, SegmentIndex};
-use ashlar_replication::InSyncSet;
+use ashlar_replication::{InSyncSet, RemovalReason};
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use ashlar_volume::data_core::{Eviction, MembershipRequest, ShardPlan, ShardRoute};
@@ -167,7 +167,7 @@ impl<E: Environment> OpenVolume<E> {
         {
             for removed in before.replicas.keys().filter(|replica| !after.replicas.contains_key(replica)) {
                 let shards = ShardIndex::all(volume.shards).collect();
-                let reason = "replica was removed by the control plane".to_owned();
+                let reason = RemovalReason::Failed("replica was removed by the control plane".to_owned());
                 evictions.push(Eviction { segment, replica: *removed, shards, reason });
                 sets.push((segment, in_sync_set_of(after)));
             }
