@@ -19,7 +19,7 @@ const SMALL_CLUSTER_MEMBERS: usize = 5;
 /// Heartbeats skipped after each one that a learner of a larger cluster answers.
 const SKIPPED_HEARTBEATS: usize = 2;
 
-/// Ticks for which the timeouts of a member stand still when its traffic moves to another address. On a full link the
+/// Ticks for which the timeouts of a member are suspended when its traffic moves to another address. On a full link the
 /// handshakes take several slow round trips, and TCP repeats a lost SYN only after a second.
 const REROUTE_TICKS: usize = 15;
 
