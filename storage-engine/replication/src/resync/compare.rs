@@ -57,6 +57,13 @@ enum Shortcut {
     RuledOut,
 }
 
+/// What the checksums said about the blocks of a run before it was locked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Forecast {
+    AllDiffer,
+    SomeMayMatch,
+}
+
 fn action_for(source: Checksum, destination: Checksum) -> Action {
     match (source.has_data(), destination.has_data()) {
         (true, _) if source == destination => Action::CompareDigest,
@@ -223,14 +230,16 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
                     .iter()
                     .filter(|&&block| matches!(action(block), Action::Copy | Action::CompareDigest))
                     .count();
-                let copies =
-                    due.iter().filter(|&&block| self.action(block, source, destination) == Action::Copy);
+                let is_copy = |block: &&u32| self.action(**block, source, destination) == Action::Copy;
+                let copies = due.iter().filter(is_copy).count() as u32;
+                let differs = source.is_some() && destination.is_some() && copies == blocks.count();
+                let forecast = if differs { Forecast::AllDiffer } else { Forecast::SomeMayMatch };
                 // One block stands for the checksum page.
-                self.pace(reads as u32 + 1, copies.count() as u32).await;
+                self.pace(reads as u32 + 1, copies).await;
                 let _slot = self.shard.group.core.resync_slots.acquire().await;
                 check_attached(self.member)?;
                 let Some(lock) = self.lock(blocks, LockMode::Exclusive).await else { return Ok(()) };
-                self.resync_run(lock, blocks).await?;
+                self.resync_run(lock, blocks, forecast).await?;
             }
             self.progress.compared(bytes);
         }
@@ -361,11 +370,24 @@ impl<W: World, P: Peer<W>> ExtentResync<'_, W, P> {
         if action == Action::CompareDigest && is_unchanged { Action::Skip } else { action }
     }
 
-    async fn resync_run(&self, mut lock: RangeLock, blocks: Blocks) -> Result<(), ResyncError> {
-        let destination = self.shard.checksums(self.member, &lock, self.extent.get()).await;
-        let destination = destination.map_err(ResyncError::Replica)?;
+    async fn resync_run(
+        &self,
+        mut lock: RangeLock,
+        blocks: Blocks,
+        forecast: Forecast,
+    ) -> Result<(), ResyncError> {
         let source = self.source_checksums(&lock).await;
-        let block_action = |block| self.action(block, source.as_ref(), Some(&destination));
+        let is_all_data = |sums: &ExtentChecksums| {
+            (blocks.first()..blocks.end()).all(|block| sums[block as usize].has_data())
+        };
+        // A copy is always correct, so a rebuild needs no round trip for checksums.
+        let destination = if forecast == Forecast::AllDiffer && source.as_ref().is_some_and(is_all_data) {
+            None
+        } else {
+            let checksums = self.shard.checksums(self.member, &lock, self.extent.get()).await;
+            Some(checksums.map_err(ResyncError::Replica)?)
+        };
+        let block_action = |block| self.action(block, source.as_ref(), destination.as_ref());
         for (range, action) in group_runs(blocks, max_read_blocks::<W>(), block_action) {
             match action {
                 Action::Skip => {}
