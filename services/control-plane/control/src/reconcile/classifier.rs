@@ -321,7 +321,7 @@ impl<'a> Classifier<'a> {
 
     /// Returns the capacity that is available for new replicas.
     pub(crate) fn capacity(&self) -> CapacityTracker<'a> {
-        CapacityTracker::new(self.view, |node| {
+        CapacityTracker::new(self.view, self.slow_pools.clone(), |node| {
             self.view.is_live(node) && !self.draining.nodes.contains(&node)
         })
     }
