@@ -26,7 +26,7 @@ pub struct EndpointArgs {
     #[arg(long, value_name = "PATH")]
     api: Option<PathBuf>,
     /// Name of the context to use. Defaults to $ASHLAR_CONTEXT
-    #[arg(long, value_name = "NAME", conflicts_with = "api")]
+    #[arg(long, value_name = "CONTEXT", conflicts_with = "api")]
     context: Option<String>,
 }
 

@@ -29,6 +29,7 @@ pub(crate) enum ContextCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UseArgs {
     /// Context name. Omit to unset the current context and use the local node
+    #[arg(value_name = "CONTEXT")]
     name: Option<String>,
 }
 
@@ -45,6 +46,7 @@ pub(crate) struct AddArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NameArgs {
     /// Context name
+    #[arg(value_name = "CONTEXT")]
     name: String,
 }
 

@@ -63,6 +63,7 @@ pub(crate) struct RefreshArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
     /// Credential name
+    #[arg(value_name = "CREDENTIAL")]
     name: String,
     #[command(flatten)]
     node: ApiArgs,

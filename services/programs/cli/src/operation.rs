@@ -70,6 +70,7 @@ pub(crate) struct ShowArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
     /// Operation ID, from `ashlar operation list`
+    #[arg(value_name = "OPERATION")]
     id: String,
     #[command(flatten)]
     node: ApiArgs,

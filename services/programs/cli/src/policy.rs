@@ -34,6 +34,7 @@ pub(crate) enum PolicyCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
     /// Policy name, such as nightly
+    #[arg(value_name = "POLICY")]
     name: String,
     #[command(flatten)]
     node: ApiArgs,
@@ -81,7 +82,7 @@ struct ScopeArgs {
 #[group(required = true, multiple = false)]
 struct ActionArgs {
     /// Make backups in this target
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "TARGET")]
     target: Option<String>,
     /// Take snapshots
     #[arg(long)]

@@ -54,6 +54,7 @@ pub(crate) struct QueryArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetArgs {
     /// Pool name (NODE/POOL) or ID
+    #[arg(value_name = "POOL")]
     name: String,
     /// Total that may be provisioned, as a percentage of the capacity: 100 disables overcommit, 200 allows twice the
     /// capacity, and 10000 is the maximum. Writes to unallocated space fail when the pool is full
@@ -67,6 +68,7 @@ pub(crate) struct SetArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
     /// Pool name (NODE/POOL) or ID
+    #[arg(value_name = "POOL")]
     name: String,
     #[command(flatten)]
     watch: WatchArgs,

@@ -20,6 +20,7 @@ pub(crate) struct CompletionArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ManArgs {
     /// Output directory for one page per command. If omitted, the main page is printed
+    #[arg(value_name = "DIR")]
     directory: Option<PathBuf>,
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct TargetArgs {
     #[arg(long, default_value_t = 1)]
     nsid: u32,
     /// Volume to use. Replaces --address and --subsystem
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "VOLUME")]
     volume: Option<String>,
     #[command(flatten)]
     endpoint: EndpointArgs,

@@ -16,6 +16,7 @@ use crate::wait::WaitArgs;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AcknowledgeArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     #[command(flatten)]
     node: ApiArgs,

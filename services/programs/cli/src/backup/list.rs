@@ -21,7 +21,7 @@ pub(crate) struct ListArgs {
     /// Volume name. Defaults to all volumes
     volume: Option<String>,
     /// Target name. Defaults to all targets
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "TARGET")]
     target: Option<String>,
     /// Read this directory or s3://BUCKET/PREFIX directly, without a cluster
     #[arg(long, value_name = "URL", conflicts_with = "target")]

@@ -110,6 +110,7 @@ pub(crate) struct DeleteArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteSeriesArgs {
     /// Series ID, from `ashlar backup show`
+    #[arg(value_name = "ID")]
     series: String,
     #[command(flatten)]
     target: TargetArg,

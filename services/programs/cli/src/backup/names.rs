@@ -7,7 +7,7 @@ use clap::Args;
 #[derive(Debug, Clone, Args)]
 pub(super) struct TargetArg {
     /// Target name. Needed only if there is more than one candidate
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "TARGET")]
     pub(super) target: Option<String>,
 }
 

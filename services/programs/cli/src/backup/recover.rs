@@ -42,6 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
     /// Volume names or series IDs, or VOLUME@NAME to choose the backup [default: all that had not been deleted]
+    #[arg(value_name = "BACKUP")]
     volumes: Vec<String>,
     /// Only the volumes with this label. Can be repeated
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]

@@ -71,6 +71,7 @@ pub(crate) struct RestoreArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PromoteArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Keep the last backup that the standby has applied, even if newer ones exist. Needs no access to the target
     #[arg(long)]

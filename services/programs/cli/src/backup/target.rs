@@ -91,6 +91,7 @@ pub(crate) struct AddArgs {
 #[command(group(ArgGroup::new("change").required(true).multiple(true)))]
 pub(crate) struct UpdateArgs {
     /// Target name
+    #[arg(value_name = "TARGET")]
     name: String,
     /// Maximum bytes per second of all nodes together, such as 10M. At least 64K, or 0 for unlimited
     #[arg(long, value_name = "SIZE", value_parser = parse_size, group = "change")]
@@ -109,6 +110,7 @@ pub(crate) struct UpdateArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RemoveArgs {
     /// Target name
+    #[arg(value_name = "TARGET")]
     name: String,
     /// Also delete its policies and schedules, and forget its backups. Those can be restored after adding it again
     #[arg(long)]

@@ -24,7 +24,7 @@ use crate::key::keyring_failure;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SalvageArgs {
     /// Paths of the block devices or files that store the volume, from any number of nodes
-    #[arg(required = true)]
+    #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// Name or ID of the volume
     #[arg(long)]

@@ -15,6 +15,7 @@ use crate::operation;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DrainArgs {
     /// Node name or ID
+    #[arg(value_name = "NODE")]
     name: String,
     /// Return without waiting for the drain to complete
     #[arg(long)]

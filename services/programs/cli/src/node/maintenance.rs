@@ -15,7 +15,7 @@ use crate::wait::WaitArgs;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CheckArgs {
     /// Names or IDs of the nodes that would be stopped together
-    #[arg(required = true, value_name = "NAME")]
+    #[arg(required = true, value_name = "NODE")]
     names: Vec<String>,
     #[command(flatten)]
     node: ApiArgs,
@@ -25,6 +25,7 @@ pub(crate) struct CheckArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct StartArgs {
     /// Node name or ID
+    #[arg(value_name = "NODE")]
     name: String,
     /// Reason to show in `ashlar cluster check`
     #[arg(long, default_value = "started with the CLI")]

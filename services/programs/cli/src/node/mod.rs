@@ -51,6 +51,7 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
     /// Node name or ID
+    #[arg(value_name = "NODE")]
     name: String,
     #[command(flatten)]
     node: ApiArgs,

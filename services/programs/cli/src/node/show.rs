@@ -17,6 +17,7 @@ use crate::watch::WatchArgs;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
     /// Node name or ID
+    #[arg(value_name = "NODE")]
     name: String,
     #[command(flatten)]
     watch: WatchArgs,

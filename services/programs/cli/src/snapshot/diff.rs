@@ -20,6 +20,7 @@ use super::names::{members, resource_name};
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DiffArgs {
     /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    #[arg(value_name = "SNAPSHOT")]
     name: String,
     /// Snapshot to compare with. Without it, the allocated ranges are listed
     #[arg(long, value_name = "SNAPSHOT")]

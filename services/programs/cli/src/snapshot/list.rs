@@ -31,6 +31,7 @@ pub(crate) struct ListArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
     /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    #[arg(value_name = "SNAPSHOT")]
     name: String,
     #[command(flatten)]
     watch: WatchArgs,

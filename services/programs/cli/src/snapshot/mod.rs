@@ -49,6 +49,7 @@ pub(crate) struct CreateArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
     /// VOLUME@NAME, or the name or ID of a snapshot or a whole group
+    #[arg(value_name = "SNAPSHOT")]
     name: String,
     /// Confirm that the snapshot's data will be destroyed
     #[arg(long)]

@@ -59,6 +59,7 @@ struct SourceArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FlattenArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Return without waiting for the copy to complete
     #[arg(long)]

@@ -142,6 +142,7 @@ impl NewVolumeArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConnectArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Print the commands for this host, including its secret keys
     #[arg(long, value_name = "NQN")]

@@ -22,6 +22,7 @@ const BLOCK_BYTES: u64 = 4096;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ScrubArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Return without waiting for the scrub to finish
     #[arg(long)]
@@ -37,6 +38,7 @@ pub(crate) struct ScrubArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AcceptArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Start of the range in which to accept lost blocks
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_size)]

@@ -79,6 +79,7 @@ pub(crate) enum VolumeCommand {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DeleteArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Confirm that the volume's data will be destroyed
     #[arg(long)]

@@ -11,6 +11,7 @@ use clap::Args;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ClearArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Confirm that fenced hosts may write again
     #[arg(long)]

@@ -19,6 +19,7 @@ use crate::watch::WatchArgs;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
     /// Volume name or ID. Defaults to a summary of all volumes
+    #[arg(value_name = "VOLUME")]
     name: Option<String>,
     #[command(flatten)]
     watch: WatchArgs,

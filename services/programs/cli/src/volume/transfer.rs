@@ -51,6 +51,7 @@ pub(crate) struct ImportArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportArgs {
     /// A snapshot as VOLUME@NAME, or a volume, of which a temporary snapshot is taken
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     source: String,
     #[command(flatten)]
     sink: SinkArgs,

@@ -20,6 +20,7 @@ use super::security::{self, Mechanism};
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RenameArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// New name
     new_name: String,
@@ -31,6 +32,7 @@ pub(crate) struct RenameArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ResizeArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// New size. Volumes cannot shrink
     #[arg(value_parser = parse_volume_size)]
@@ -43,6 +45,7 @@ pub(crate) struct ResizeArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     #[command(flatten)]
     settings: VolumeSettings,
@@ -93,6 +96,7 @@ struct VolumeSettings {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GrantArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Host NQN (on Linux, see /etc/nvme/hostnqn)
     #[arg(required_unless_present = "allow_any_host")]
@@ -114,6 +118,7 @@ pub(crate) struct GrantArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RevokeArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Host NQN (on Linux, see /etc/nvme/hostnqn)
     #[arg(required_unless_present = "all")]
@@ -129,8 +134,10 @@ pub(crate) struct RevokeArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MoveArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Node to become the primary. It needs no replica
+    #[arg(value_name = "NODE")]
     to: String,
     /// Move even if hosts have no path to the node. Their I/O stalls until they connect to it
     #[arg(long)]
@@ -143,6 +150,7 @@ pub(crate) struct MoveArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Node whose replica becomes authoritative
     #[arg(long, value_name = "NODE")]

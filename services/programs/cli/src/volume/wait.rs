@@ -14,6 +14,7 @@ use crate::wait::{WaitArgs, Waiter};
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VolumeWaitArgs {
     /// Volume name or ID
+    #[arg(value_name = "VOLUME")]
     name: String,
     /// Condition to wait for
     #[arg(long = "for", value_enum, default_value = "healthy")]
