@@ -7,6 +7,7 @@ use prost::Message;
 
 /// The .proto files to compile.
 const FILES: &[&str] = &[
+    "ashlar/v1/attachment.proto",
     "ashlar/v1/backup.proto",
     "ashlar/v1/backup_recovery.proto",
     "ashlar/v1/cluster.proto",
