@@ -503,6 +503,10 @@ bugs! {
     KeepOldDescription = "B20",
     /// A recovered volume admits a host without the keys that it had.
     RecoverGrantWithoutKeys = "B20",
+    /// A host attaches a volume without regard to the hosts that have access to it.
+    AttachDespiteOtherHost = "C60",
+    /// A host's credential attaches a volume that it does not name.
+    AttachOutsideCredential = "C61",
     /// A maintenance starts although its check did not know of another.
     AdmitConcurrentMaintenance = "C51",
     /// The dropouts of a node are not counted.

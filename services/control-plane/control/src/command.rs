@@ -1,6 +1,7 @@
 //! State machine commands. Each carries its preconditions and all nondeterministic inputs, such as IDs, placements and
 //! the time (CONTROL C8).
 
+mod attachments;
 mod backups;
 mod encryption;
 mod integrity;
@@ -27,6 +28,7 @@ use crate::state::{
     WriteCache,
 };
 
+pub use self::attachments::NewAttachment;
 pub use self::backups::{AdoptedSeries, BackupChange, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
@@ -351,6 +353,8 @@ pub enum Command {
         /// The certificate fingerprint, role and expiry.
         credential: Credential,
     },
+    /// Changes the volumes that a host's credential may attach (CONTROL C61). Needs feature level 14.
+    UpdateCredential { name: String, add: BTreeSet<VolumeId>, remove: BTreeSet<VolumeId> },
     /// Revokes a credential.
     RemoveCredential {
         /// The credential name.
@@ -419,6 +423,8 @@ pub enum Command {
         /// Reject the grant if another host has access or is still being revoked.
         exclusive: bool,
     },
+    /// Attaches a volume to a host. Needs feature level 14.
+    AttachVolume { attachment: NewAttachment },
     /// Adds or renews a host's registration, and removes those that have expired.
     RegisterHost {
         /// The host's CSI node ID.
@@ -602,6 +608,7 @@ impl Command {
             | Self::SetHosts { .. }
             | Self::GrantHost { .. }
             | Self::GrantReadOnlyHost { .. }
+            | Self::AttachVolume { .. }
             | Self::RegisterHost { .. }
             | Self::RequireSecurity { .. }
             | Self::SetLabels { .. }
@@ -634,6 +641,7 @@ impl Command {
             | Self::Batch { .. }
             | Self::MarkNodeLost { .. }
             | Self::AddCredential { .. }
+            | Self::UpdateCredential { .. }
             | Self::RemoveCredential { .. }
             | Self::MovePool { .. }
             | Self::RemoveNode { .. }

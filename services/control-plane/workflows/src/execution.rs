@@ -55,6 +55,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::AlreadyExists(_) => Reason::NameTaken,
         Rejection::NotFound(_) => Reason::NoSuchResource,
         Rejection::InUse(_) => Reason::VolumeInUse,
+        Rejection::TooFrequent(_) => Reason::RateLimited,
         Rejection::Incomplete(_) => Reason::VolumeIncomplete,
         Rejection::NoSpace { .. } => Reason::NoSpace,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,

@@ -1,15 +1,24 @@
 //! Commands for management API credentials.
 
+use std::collections::BTreeSet;
+
 use super::Rejection;
+use crate::ids::VolumeId;
 use crate::state::{Credential, State};
 
 /// Maximum number of credentials.
 const CREDENTIALS_MAX: usize = 1000;
 
+/// Maximum number of volumes of a host's credential. Each can take one entry of the host registry.
+const HOST_VOLUMES_MAX: usize = 1024;
+
 /// How long an expired credential stays listed, so that operators can see why it is rejected.
 const EXPIRED_RETENTION_MS: u64 = 30 * 24 * 3600 * 1000;
 
 pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Result<(), Rejection> {
+    if let Some(scope) = &credential.host {
+        check_volume_count(&scope.volumes)?;
+    }
     let now_ms = state.now_ms;
     state
         .credentials
@@ -22,6 +31,42 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
         return Err(Rejection::Invalid(text));
     }
     state.credentials.insert(name.to_owned(), credential.clone());
+    Ok(())
+}
+
+fn check_volume_count(volumes: &BTreeSet<VolumeId>) -> Result<(), Rejection> {
+    if volumes.len() > HOST_VOLUMES_MAX {
+        return Err(Rejection::Invalid(format!("a credential can name at most {HOST_VOLUMES_MAX} volumes")));
+    }
+    Ok(())
+}
+
+/// Changes the volumes of a host's credential, and drops those that no longer exist.
+pub(super) fn update(
+    state: &mut State,
+    name: &str,
+    add: &BTreeSet<VolumeId>,
+    remove: &BTreeSet<VolumeId>,
+) -> Result<(), Rejection> {
+    let credential = state.credentials.get(name).cloned();
+    let mut credential = credential.ok_or_else(|| Rejection::NotFound(format!("credential {name}")))?;
+    let Some(scope) = &mut credential.host else {
+        return Err(Rejection::Invalid(format!("credential {name} is not for a host, and has no volumes")));
+    };
+    for volume in remove.iter().filter_map(|id| state.known_volume(*id)) {
+        if let Some(attachment) = volume.attachment_of(&scope.nqn) {
+            return Err(Rejection::InUse(format!(
+                "volume {0} is attached to that host; first detach it there, or run `ashlar volume revoke {0} {1}`",
+                volume.name, attachment.name
+            )));
+        }
+    }
+    scope.volumes.extend(add);
+    // A restored control plane learns of some volumes only when all nodes have reported.
+    let knows_all = state.unreported_nodes().is_empty();
+    scope.volumes.retain(|id| !remove.contains(id) && (!knows_all || state.known_volume(*id).is_some()));
+    check_volume_count(&scope.volumes)?;
+    state.credentials.insert(name.to_owned(), credential);
     Ok(())
 }
 
@@ -50,6 +95,7 @@ mod tests {
                 certificate: format!("hash of {name}"),
                 role: CredentialRole::Viewer,
                 expires_at_ms,
+                host: None,
             },
         };
         let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();

@@ -125,7 +125,12 @@ fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
     )))
 }
 
-fn create(state: &mut State, nqn: &str, keys: &KeySet, is_ephemeral: bool) -> Result<(), Rejection> {
+pub(super) fn create(
+    state: &mut State,
+    nqn: &str,
+    keys: &KeySet,
+    is_ephemeral: bool,
+) -> Result<(), Rejection> {
     check(keys)?;
     check_not_revoked(state, keys)?;
     let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral, uses_tls: false };

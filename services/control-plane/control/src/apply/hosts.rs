@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Rejection, records};
+use super::{Rejection, attachments, records};
 use crate::ids::VolumeId;
 use crate::state::{ANY_HOST, Mechanism, State, VolumeChange};
 
@@ -31,6 +31,7 @@ fn change(
     if !hosts.is_subset(&volume.hosts) {
         volume.check_complete()?;
         records::check_not_reverting(volume)?;
+        attachments::check_new_grants(volume, &hosts)?;
     }
     check_count(hosts.len().max(revoking.len()))?;
     check_requirements(&volume.name, &hosts, &volume.required_security)?;

@@ -2,6 +2,7 @@
 
 mod adoption;
 mod alterations;
+mod attachments;
 mod backup_changes;
 mod backup_damage;
 mod backup_notes;
@@ -133,6 +134,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
         Command::ChangePki { change } => pki::change(state, change)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
+        Command::UpdateCredential { name, add, remove } => credentials::update(state, name, add, remove)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,
         Command::SetAddress { member, disk, address, fallback_addresses, previous, token } => {
             join_tokens::set_address(state, *member, *disk, address, fallback_addresses, *previous, *token)?
@@ -182,6 +184,9 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,
         Command::GrantReadOnlyHost { volume, host, exclusive } => {
             hosts::grant_read_only(state, *volume, host, *exclusive)?
+        }
+        Command::AttachVolume { attachment } => {
+            atomically(state, |next| attachments::attach(next, attachment))?
         }
         Command::RegisterHost { name } => host_registry::register(state, name)?,
         Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,

@@ -594,9 +594,10 @@ fn member_node_and_credential_problems_are_reported() {
     for (name, days) in [("old", 0), ("soon", 3), ("late", 300)] {
         let role = CredentialRole::Viewer;
         let expires_at_ms = days * 86_400_000;
-        seen.state
-            .credentials
-            .insert(name.to_owned(), Credential { role, certificate: String::new(), expires_at_ms });
+        seen.state.credentials.insert(
+            name.to_owned(),
+            Credential { role, certificate: String::new(), expires_at_ms, host: None },
+        );
     }
     let expected = [
         "Diverged node n2",

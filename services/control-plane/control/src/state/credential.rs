@@ -1,8 +1,11 @@
 //! Secrets and management API credentials.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use crate::ids::VolumeId;
 
 /// A string that is redacted in debug output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,8 @@ pub enum CredentialRole {
     CsiController,
     /// For the CSI node plugin: stages the volumes attached to a host.
     CsiNode,
+    /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`]. Needs feature level 14.
+    Host,
 }
 
 impl fmt::Display for CredentialRole {
@@ -36,6 +41,7 @@ impl fmt::Display for CredentialRole {
             Self::Viewer => "viewer",
             Self::CsiController => "csi-controller",
             Self::CsiNode => "csi-node",
+            Self::Host => "host",
         })
     }
 }
@@ -50,4 +56,20 @@ pub struct Credential {
     pub role: CredentialRole,
     /// Expiry time, in milliseconds since the Unix epoch.
     pub expires_at_ms: u64,
+    /// Set if, and only if, the role is [`CredentialRole::Host`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<HostScope>,
+}
+
+/// What a host's credential is bound to (CONTROL C61).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostScope {
+    /// The host's own NQN.
+    pub nqn: String,
+    /// The volumes that it may attach. A name would pass to whichever volume gets it next.
+    pub volumes: BTreeSet<VolumeId>,
+    /// The cluster time at which the host has its full allowance of new attachments again.
+    #[serde(default)]
+    pub allowance_full_ms: u64,
 }

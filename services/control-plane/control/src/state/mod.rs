@@ -2,6 +2,7 @@
 
 mod admission;
 mod adoption;
+mod attachment;
 mod background;
 mod backup_damage;
 mod backup_job;
@@ -58,12 +59,13 @@ use crate::revision::StateRevision;
 
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
+pub use attachment::{HostAttachment, Sharing, is_attachment};
 pub use background::BackgroundPriority;
 pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
 pub use backup_job::{JobFailure, RunLink};
 pub use cache::{CacheRecord, CacheReport, WaitStage};
 pub use condition::{ConditionKey, Object};
-pub use credential::{Credential, CredentialRole, Secret};
+pub use credential::{Credential, CredentialRole, HostScope, Secret};
 pub use dropouts::{Dropouts, LostBy};
 pub use encryption::{EncryptionSettings, KeyUsage, VolumeEncryption};
 pub use event::{

@@ -54,6 +54,9 @@ pub enum Rejection {
     /// The resource is still in use.
     #[error("{0}")]
     InUse(String),
+    /// The caller has exceeded a rate limit.
+    #[error("{0}")]
+    TooFrequent(String),
     /// Formatting would destroy an existing file system.
     #[error("volume {0} already has a file system of type {1}")]
     AlreadyFormatted(String, String),

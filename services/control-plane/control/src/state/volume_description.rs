@@ -9,14 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ANY_HOST, FailureDomain, Host, IoLimits, Mechanism, Policy, Provisioning, Rejection, Series, SeriesKey,
-    State, Volume, WriteCache,
+    State, Volume, WriteCache, is_attachment,
 };
 use crate::apply::BACKUPS_MAX;
 use crate::ids::{SeriesId, VolumeId};
 use crate::revision::GarbageRevision;
-
-/// Starts the NQN of a Kubernetes attachment. Its grant ends with its pod, and the CSI plugin makes a new one.
-const ATTACHMENT_PREFIX: &str = "nqn.2026-01.io.ashlar:csi.";
 
 /// The settings of a volume that can change, and those that a manifest has no field for.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -89,7 +86,7 @@ impl HostProtection {
 impl State {
     fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
         let placement = volume.requested_placement();
-        let hosts = volume.hosts.iter().filter(|nqn| *nqn != ANY_HOST && !nqn.starts_with(ATTACHMENT_PREFIX));
+        let hosts = volume.hosts.iter().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
         let grant = |nqn: &String| Grant {
             is_read_only: volume.read_only_hosts.contains(nqn),
             keys: HostProtection::of(self.host(nqn)),
@@ -174,7 +171,7 @@ impl State {
     /// # Errors
     /// Returns the reason why it must be left out.
     pub fn check_recovered_grant(&self, nqn: &str, grant: Grant) -> Result<(), &'static str> {
-        if nqn == ANY_HOST || nqn.starts_with(ATTACHMENT_PREFIX) {
+        if nqn == ANY_HOST || is_attachment(nqn) {
             return Err("it does not name a permanent host");
         }
         match self.host(nqn) {

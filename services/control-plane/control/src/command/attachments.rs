@@ -1,0 +1,23 @@
+//! The command with which a host attaches a volume.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::VolumeId;
+use crate::state::KeySet;
+
+/// An attachment to make, unless the host has one (CONTROL C60).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewAttachment {
+    pub volume: VolumeId,
+    /// The host's own NQN.
+    pub host_nqn: String,
+    /// The NQN of a [`crate::state::HostAttachment`] of that host, which includes the access mode.
+    pub nqn: String,
+    /// The host cannot write.
+    pub read_only: bool,
+    /// Empty if the host does not authenticate.
+    pub keys: KeySet,
+    /// The name of the host credential that must permit it, or `None` for an administrator.
+    pub credential: Option<String>,
+}
