@@ -42,6 +42,9 @@ const FIELDS: &[&str] = &[
     "priority",
     "volume",
     "volumes",
+    "add_volumes",
+    "remove_volumes",
+    "shared",
     "snapshot",
     "source",
     "target",
@@ -54,6 +57,9 @@ const FIELDS: &[&str] = &[
 
 /// Fields that are recorded in redacted form, because a full host NQN can give access to a volume.
 const HOST_FIELDS: &[&str] = &["host_nqn", "host_nqns"];
+
+/// The method that hosts poll. Its successful calls are not recorded, because they would displace all others.
+const POLLED_METHOD: &str = "AttachmentService/GetAttachment";
 
 /// Size of the largest request whose fields are recorded. Only a restore legitimately exceeds it.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -114,6 +120,9 @@ struct Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
+        if self.method == POLLED_METHOD && self.code == Code::Ok {
+            return;
+        }
         let principal = self.principal.0.get();
         let mut suppressed = 0;
         if principal.is_none() && self.code != Code::Ok {

@@ -19,6 +19,7 @@ use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
 use crate::audit::set_principal;
+use crate::host_scope::HostCredential;
 use crate::roles;
 
 /// Maximum number of concurrent watches per node. Every state change wakes all of them.
@@ -108,6 +109,9 @@ async fn authorize_client(
     let permitted = match certificate {
         Some(certificate) => authenticate(&plane, certificate).await.and_then(|(name, role)| {
             set_principal(&request, || format!("credential:{name}"));
+            if role == CredentialRole::Host {
+                request.extensions_mut().insert(HostCredential(name));
+            }
             authorize(role, &method)
         }),
         None => Err(Reason::BadCredential.status("client certificate required")),

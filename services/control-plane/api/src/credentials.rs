@@ -1,22 +1,28 @@
 //! Credential API handlers.
 
+use std::collections::BTreeSet;
+
 use ashlar_control::Command;
-use ashlar_control::state::{self, CredentialRole};
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{self, CredentialRole, HostScope, State};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::credential_service_server::CredentialService;
 use ashlar_proto::v1::{
     CreateCredentialRequest, CreateCredentialResponse, Credential, CredentialRole as ProtoRole,
-    DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest, ListCredentialsResponse,
+    CredentialVolume, DeleteCredentialRequest, DeleteCredentialResponse, ListCredentialsRequest,
+    ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
 };
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
 
+use crate::attachments::check_own_nqn;
 use crate::context::Api;
 use crate::convert::timestamp;
+use crate::hosts::redact;
 
 /// Default and maximum lifetime of a credential.
 const TTL_S: i64 = 365 * 24 * 3600;
@@ -28,7 +34,13 @@ const NAME_MAX: usize = 63;
 /// Maximum certificate size, enough for a 4096-bit RSA key.
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 
-fn to_proto(name: &str, credential: &state::Credential) -> Credential {
+fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Credential {
+    let describe = |id: &VolumeId| {
+        Some(CredentialVolume { uid: id.to_string(), display_name: state.visible_volume(*id)?.name.clone() })
+    };
+    let mut volumes =
+        Vec::from_iter(credential.host.iter().flat_map(|scope| &scope.volumes).filter_map(describe));
+    volumes.sort_by(|a, b| a.display_name.cmp(&b.display_name));
     Credential {
         name: format!("credentials/{name}"),
         display_name: name.to_owned(),
@@ -37,14 +49,34 @@ fn to_proto(name: &str, credential: &state::Credential) -> Credential {
             CredentialRole::Viewer => ProtoRole::Viewer,
             CredentialRole::CsiController => ProtoRole::CsiController,
             CredentialRole::CsiNode => ProtoRole::CsiNode,
+            CredentialRole::Host => ProtoRole::Host,
         }
         .into(),
         expire_time: Some(timestamp(credential.expires_at_ms / 1000)),
+        host_nqn: credential.host.as_ref().map(|scope| scope.nqn.clone()).unwrap_or_default(),
+        volumes,
+    }
+}
+
+fn resolve_volumes(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+    names.iter().map(|name| resolve_in(state, resource_id("volumes", name)?)).collect()
+}
+
+fn parse_scope(state: &State, request: &CreateCredentialRequest) -> Result<Option<HostScope>, Status> {
+    let CreateCredentialRequest { host_nqn, volumes, .. } = request;
+    if request.role() == ProtoRole::Host {
+        check_own_nqn(host_nqn)?;
+        let volumes = resolve_volumes(state, volumes)?;
+        Ok(Some(HostScope { nqn: host_nqn.clone(), volumes, allowance_full_ms: 0 }))
+    } else if host_nqn.is_empty() && volumes.is_empty() {
+        Ok(None)
+    } else {
+        Err(Reason::InvalidField.status("host_nqn and volumes apply only to the host role"))
     }
 }
 
 /// Validates a request and builds the credential to store.
-fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential, Status> {
+fn parse_request(state: &State, request: &CreateCredentialRequest) -> Result<state::Credential, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -58,6 +90,7 @@ fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential,
         ProtoRole::Viewer => CredentialRole::Viewer,
         ProtoRole::CsiController => CredentialRole::CsiController,
         ProtoRole::CsiNode => CredentialRole::CsiNode,
+        ProtoRole::Host => CredentialRole::Host,
         ProtoRole::Unspecified => return Err(invalid("role: field is required".to_owned())),
     };
     if !(1..=CERTIFICATE_BYTES_MAX).contains(&request.certificate.len()) {
@@ -72,7 +105,8 @@ fn parse_request(request: &CreateCredentialRequest) -> Result<state::Credential,
         return Err(invalid(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s")));
     }
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-    Ok(state::Credential { certificate: fingerprint(&request.certificate), role, expires_at_ms })
+    let host = parse_scope(state, request)?;
+    Ok(state::Credential { certificate: fingerprint(&request.certificate), role, expires_at_ms, host })
 }
 
 #[tonic::async_trait]
@@ -82,10 +116,12 @@ impl CredentialService for Api {
         request: Request<ListCredentialsRequest>,
     ) -> Result<Response<ListCredentialsResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let credentials = self.plane.read(|state| {
-            state.credentials.iter().map(|(name, credential)| to_proto(name, credential)).collect()
-        });
-        Ok(Response::new(ListCredentialsResponse { credentials: credentials.await? }))
+        let state = self.plane.read(State::clone).await?;
+        let mut credentials = Vec::from_iter(
+            state.credentials.iter().map(|(name, credential)| to_proto(&state, name, credential)),
+        );
+        redact(&request, credentials.iter_mut().map(|credential| &mut credential.host_nqn));
+        Ok(Response::new(ListCredentialsResponse { credentials }))
     }
 
     async fn create_credential(
@@ -94,10 +130,14 @@ impl CredentialService for Api {
     ) -> Result<Response<CreateCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let request = request.into_inner();
-        let credential = parse_request(&request)?;
+        let state = self.plane.read(State::clone).await?;
+        let credential = parse_request(&state, &request)?;
+        if credential.host.is_some() {
+            self.check_upgrade_is_finalized().await?;
+        }
         self.plane.wait_for_certificate().await?;
         let name = request.display_name.clone();
-        let created = to_proto(&request.display_name, &credential);
+        let created = to_proto(&state, &request.display_name, &credential);
         self.workflows().submit(Command::AddCredential { name, credential }).await?;
         let read = self.plane.read(|state| {
             (
@@ -107,6 +147,23 @@ impl CredentialService for Api {
         });
         let (ca_certificate, addresses) = read.await?;
         Ok(Response::new(CreateCredentialResponse { credential: Some(created), ca_certificate, addresses }))
+    }
+
+    async fn update_credential(
+        &self,
+        request: Request<UpdateCredentialRequest>,
+    ) -> Result<Response<UpdateCredentialResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        let UpdateCredentialRequest { name, add_volumes, remove_volumes } = request.get_ref();
+        let name = resource_id("credentials", name)?;
+        self.check_upgrade_is_finalized().await?;
+        let state = self.plane.read(State::clone).await?;
+        let add = resolve_volumes(&state, add_volumes)?;
+        let remove = resolve_volumes(&state, remove_volumes)?;
+        self.workflows().submit(Command::UpdateCredential { name: name.to_owned(), add, remove }).await?;
+        let state = self.plane.read(State::clone).await?;
+        let credential = state.credentials.get(name).map(|credential| to_proto(&state, name, credential));
+        Ok(Response::new(UpdateCredentialResponse { credential }))
     }
 
     async fn delete_credential(

@@ -82,6 +82,15 @@ fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet
     Ok(keys)
 }
 
+pub(crate) fn keys_to_proto(keys: &KeySet) -> HostKeys {
+    let text = |key_type| keys.get(&key_type).map(|secret| secret.0.clone()).unwrap_or_default();
+    HostKeys {
+        host_key: text(KeyType::Host),
+        controller_key: text(KeyType::Controller),
+        tls_key: text(KeyType::Tls),
+    }
+}
+
 fn to_proto(nqn: &str, host: &state::Host) -> Host {
     let key_state = match host.keys {
         Keys::Active(_) => KeyState::Active,
@@ -122,7 +131,7 @@ fn host_not_found(nqn: &str) -> Status {
 }
 
 /// Redacts NQNs for the viewer role, as `VolumeService` does.
-fn redact<'a, T>(request: &Request<T>, nqns: impl Iterator<Item = &'a mut String>) {
+pub(crate) fn redact<'a, T>(request: &Request<T>, nqns: impl Iterator<Item = &'a mut String>) {
     if request.extensions().get() == Some(&CredentialRole::Viewer) {
         for nqn in nqns {
             *nqn = redact_host_nqn(nqn);
@@ -201,13 +210,7 @@ impl HostService for Api {
                 redact_host_nqn(nqn)
             ))
         })?;
-        let text = |key_type| keys.get(&key_type).map(|secret| secret.0.clone()).unwrap_or_default();
-        let keys = HostKeys {
-            host_key: text(KeyType::Host),
-            controller_key: text(KeyType::Controller),
-            tls_key: text(KeyType::Tls),
-        };
-        Ok(Response::new(GetHostKeysResponse { keys: Some(keys) }))
+        Ok(Response::new(GetHostKeysResponse { keys: Some(keys_to_proto(keys)) }))
     }
 
     async fn create_host(

@@ -20,6 +20,7 @@
 //! | `reservations` | NVMe reservations in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `maintenance` | checking whether nodes can be stopped |
+//! | `attachments`, `host_scope` | the attachment service, and what a host's credential may do |
 //! | `socket` | connections on the Unix socket |
 //! | `host_paths` | refreshing a node's host paths before a drain or switchover |
 //! | `host_registry` | registration of the hosts that run a CSI node plugin |
@@ -31,6 +32,7 @@
 //! | `context`, `workflow_client`, `target_view` | handler state |
 //! | `convert`, `pagination` | conversions, and the pages of listings |
 
+mod attachments;
 mod audit;
 mod authorization;
 mod backup_recovery;
@@ -48,6 +50,7 @@ mod events;
 mod health;
 mod host_paths;
 mod host_registry;
+mod host_scope;
 mod hosts;
 mod images;
 mod integrity;

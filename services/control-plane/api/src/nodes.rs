@@ -31,10 +31,7 @@ impl Api {
 
     /// Commits a command that members of version 0.4 would halt at.
     async fn commit_after_upgrade(&self, command: Command) -> Result<(), Status> {
-        if !self.plane.read(|state| state.feature_level.allows_io()).await? {
-            let text = "the upgrade from version 0.4 is not finalized; run `ashlar cluster finalize-upgrade`";
-            return Err(Reason::NotReady.status(text));
-        }
+        self.check_upgrade_is_finalized().await?;
         self.commit(command).await.map(drop)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{HostAttachment, State};
 use ashlar_proto::control::v1::ConfirmRevokedRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
 use ashlar_proto::reason::Reason;
@@ -25,7 +26,33 @@ const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:stranger";
 /// Delay between confirmation attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Returns the NQNs under which `host`, which is an NQN or the name in an attachment, has or had access to a volume.
+pub(crate) fn grants_of(state: &State, id: VolumeId, host: &str) -> Vec<String> {
+    let Some(volume) = state.volumes.get(&id) else { return Vec::new() };
+    let is_of_host = |nqn: &&String| match HostAttachment::parse(nqn) {
+        Some(attachment) if attachment.name == host || attachment.belongs_to(host) => true,
+        _ => *nqn == host,
+    };
+    volume.hosts.iter().chain(&volume.revoking_hosts).filter(is_of_host).cloned().collect()
+}
+
 impl Api {
+    /// Revokes the access of hosts, and waits until they are fenced.
+    pub(crate) async fn revoke_and_fence(&self, volume: VolumeId, hosts: Vec<String>) -> Result<(), Status> {
+        let api = self.clone();
+        // Continue if the client disconnects, because nothing else would complete the revocation.
+        let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
+            for host in &hosts {
+                api.workflows().submit(Command::RevokeHost { volume, host: host.clone() }).await?;
+            }
+            for host in hosts {
+                api.complete_revocation(volume, host).await?;
+            }
+            Ok::<(), Status>(())
+        });
+        revoked.await?
+    }
+
     /// Waits until a revoked host is fenced, and records that.
     pub(crate) async fn complete_revocation(&self, volume: VolumeId, host: String) -> Result<(), Status> {
         self.wait_for_revocation(volume, &host).await?;

@@ -1,7 +1,7 @@
 //! Role-based access control for the management API.
 
 use ashlar_control::state::CredentialRole;
-use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Viewer};
+use ashlar_control::state::CredentialRole::{Admin, CsiController, CsiNode, Host, Viewer};
 
 /// The path prefix of management API methods.
 const PACKAGE: &str = "/ashlar.v1.";
@@ -9,8 +9,12 @@ const PACKAGE: &str = "/ashlar.v1.";
 /// Every API method and the roles that may call it. Calls of methods that `Viewer` may not call are audited.
 ///
 /// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and
-/// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to.
+/// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to. `Host` is
+/// limited to the NQN and the volumes of its credential.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
+    ("AttachmentService/AttachVolume", &[Admin, Host]),
+    ("AttachmentService/DetachVolume", &[Admin, Host]),
+    ("AttachmentService/GetAttachment", &[Admin, Host]),
     ("BackupRecoveryService/ApplyRecovery", &[Admin]),
     // A plan lists the NQNs of hosts.
     ("BackupRecoveryService/PlanRecovery", &[Admin]),
@@ -46,6 +50,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("CredentialService/CreateCredential", &[Admin]),
     ("CredentialService/DeleteCredential", &[Admin]),
     ("CredentialService/ListCredentials", &[Admin, Viewer]),
+    ("CredentialService/UpdateCredential", &[Admin]),
     ("DeviceService/AddDevice", &[Admin]),
     ("DeviceService/ImportDevices", &[Admin]),
     ("DeviceService/ListDevices", &[Admin, Viewer]),
@@ -117,7 +122,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("VolumeService/GrantHost", &[Admin, CsiController]),
     ("VolumeService/ListVolumes", &[Admin, Viewer, CsiController]),
     ("VolumeService/MoveVolume", &[Admin]),
-    ("VolumeService/RecordFormat", &[Admin, CsiNode]),
+    ("VolumeService/RecordFormat", &[Admin, CsiNode, Host]),
     ("VolumeService/RecoverVolume", &[Admin]),
     ("VolumeService/RegisterHost", &[Admin, CsiNode]),
     ("VolumeService/RevertVolume", &[Admin]),

@@ -17,6 +17,7 @@ use ashlar_control_server::auth::TlsConnection;
 use ashlar_proto::control::v1::layer_service_server::LayerServiceServer;
 use ashlar_proto::control::v1::member_service_server::MemberServiceServer;
 use ashlar_proto::control::v1::replica_service_server::ReplicaServiceServer;
+use ashlar_proto::v1::attachment_service_server::AttachmentServiceServer;
 use ashlar_proto::v1::backup_recovery_service_server::BackupRecoveryServiceServer;
 use ashlar_proto::v1::backup_service_server::BackupServiceServer;
 use ashlar_proto::v1::cluster_service_server::ClusterServiceServer;
@@ -150,6 +151,7 @@ fn member_routes(api: &Api) -> Routes {
 
 fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
     let mut routes = forwardable_routes(api)
+        .add_service(AttachmentServiceServer::new(api.clone()))
         .add_service(BackupRecoveryServiceServer::new(api.clone()))
         .add_service(BackupServiceServer::new(api.clone()))
         .add_service(CredentialServiceServer::new(api.clone()))

@@ -2,9 +2,10 @@
 
 use ashlar_control::command::{IntegrityChange, SnapshotChange};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy};
+use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy, State};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
+use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
@@ -32,6 +33,7 @@ use crate::operations::{
     accept_operation_name, flatten_operation_name, revert_operation_name, scrub_operation_name,
 };
 use crate::pagination::truncate_page;
+use crate::revocation::grants_of;
 use crate::volume_requests::find;
 
 /// Page limits in volumes and bytes. They keep a response below the 4 MiB gRPC message limit even after live status is
@@ -71,11 +73,15 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
     Ok(ListVolumesResponse { volumes: all, next_page_token })
 }
 
+fn check_nqn(nqn: &str) -> Result<(), Status> {
+    Nqn::parse(nqn)
+        .map(drop)
+        .map_err(|error| Reason::InvalidField.status(format!("host_nqn: {nqn:?}: {error}")))
+}
+
 impl Api {
-    /// Validates a request that grants or revokes one host's access.
-    async fn resolve_for_host(&self, name: &str, nqn: &str) -> Result<VolumeId, Status> {
-        Nqn::parse(nqn)
-            .map_err(|error| Reason::InvalidField.status(format!("host_nqn: {nqn:?}: {error}")))?;
+    /// Resolves the volume of a request that grants or revokes one host's access.
+    async fn resolve_for_host(&self, name: &str) -> Result<VolumeId, Status> {
         let id = self.resolve_mutable(resource_id("volumes", name)?).await?;
         if self.plane.read(move |state| find(state, id)).await?.is_some_and(|volume| volume.allow_any_host) {
             let text = "the volume allows any host; per-host access does not apply";
@@ -247,7 +253,8 @@ impl VolumeService for Api {
     ) -> Result<Response<GrantHostResponse>, Status> {
         let GrantHostRequest { name, host_nqn: host, exclusive, read_only, generate_keys: is_keyed } =
             request.into_inner();
-        let volume = self.resolve_for_host(&name, &host).await?;
+        check_nqn(&host)?;
+        let volume = self.resolve_for_host(&name).await?;
         let command = if is_keyed {
             let keys = generate_keys(DEFAULT_KEY_TYPES)?;
             Command::ChangeHost {
@@ -268,14 +275,17 @@ impl VolumeService for Api {
         request: Request<RevokeHostRequest>,
     ) -> Result<Response<RevokeHostResponse>, Status> {
         let RevokeHostRequest { name, host_nqn: host } = request.into_inner();
-        let api = self.clone();
-        let volume = self.resolve_for_host(&name, &host).await?;
-        // Continue if the client disconnects, because nothing else would complete the revocation.
-        let revoked = ashlar_telemetry::grpc::run_to_completion(async move {
-            api.workflows().submit(Command::RevokeHost { volume, host: host.clone() }).await?;
-            api.complete_revocation(volume, host).await
-        });
-        revoked.await??;
+        let is_name = Name::parse(&host).is_ok();
+        if !is_name {
+            check_nqn(&host)?;
+        }
+        let volume = self.resolve_for_host(&name).await?;
+        let mut hosts = grants_of(&self.plane.read(State::clone).await?, volume, &host);
+        // An update of the list may have removed the NQN without waiting for its writes.
+        if !is_name && !hosts.contains(&host) {
+            hosts.push(host);
+        }
+        self.revoke_and_fence(volume, hosts).await?;
         Ok(Response::new(RevokeHostResponse { volume: Some(self.get(volume).await?) }))
     }
 
@@ -300,6 +310,7 @@ impl VolumeService for Api {
         request: Request<RecordFormatRequest>,
     ) -> Result<Response<RecordFormatResponse>, Status> {
         check_host(&request, &request.get_ref().host_nqn)?;
+        self.check_host_may_format(&request).await?;
         let RecordFormatRequest { name, host_nqn: host, filesystem, done } = request.into_inner();
         let volume = self.resolve_mutable(resource_id("volumes", &name)?).await?;
         let format = Format { filesystem, is_done: done };

@@ -46,28 +46,47 @@ fn generate_key(name: &str) -> Result<(KeyPair, rcgen::Certificate), rcgen::Erro
     Ok((key, certificate))
 }
 
+/// What a new credential may do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Permissions {
+    /// Everything that the role allows.
+    Role(Role),
+    /// Attach some volumes to one host.
+    Host {
+        /// The host's own NQN.
+        nqn: String,
+        /// Resource names.
+        volumes: Vec<String>,
+    },
+}
+
 /// Generates a key and registers its certificate. Returns the credential and the contents of its file.
 pub fn register(
     node: &ApiArgs,
     name: &str,
-    role: Role,
+    permissions: Permissions,
     ttl: Duration,
 ) -> Outcome<(Credential, CredentialFile)> {
     let action = &format!("creating credential {name}");
     let (key, certificate) = generate_key(name).map_err(|error| Failure::new(Exit::Failed, action, error))?;
-    let role = match role {
-        Role::Admin => CredentialRole::Admin,
-        Role::Viewer => CredentialRole::Viewer,
-        Role::CsiController => CredentialRole::CsiController,
-        Role::CsiNode => CredentialRole::CsiNode,
-    };
     let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
-    let request = CreateCredentialRequest {
+    let mut request = CreateCredentialRequest {
         display_name: name.to_owned(),
-        role: role.into(),
         certificate: certificate.der().to_vec(),
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
+        ..CreateCredentialRequest::default()
     };
+    match permissions {
+        Permissions::Role(Role::Admin) => request.set_role(CredentialRole::Admin),
+        Permissions::Role(Role::Viewer) => request.set_role(CredentialRole::Viewer),
+        Permissions::Role(Role::CsiController) => request.set_role(CredentialRole::CsiController),
+        Permissions::Role(Role::CsiNode) => request.set_role(CredentialRole::CsiNode),
+        Permissions::Host { nqn, volumes } => {
+            request.set_role(CredentialRole::Host);
+            request.host_nqn = nqn;
+            request.volumes = volumes;
+        }
+    }
     let response = node.call(action, async |channel| {
         // A request that timed out may have been committed, and its key is gone.
         let explain = |status: Status| match Reason::from_status(&status) {

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::credentials::{Role, fetch_all, refreshed, register, revoke};
+use ashlar_client::credentials::{Permissions, Role, fetch_all, refreshed, register, revoke};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::parse_duration;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::{Credential, CredentialRole, GetClusterRequest};
+use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
+use ashlar_proto::v1::{Credential, CredentialRole, GetClusterRequest, UpdateCredentialRequest};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -27,9 +28,11 @@ pub(crate) enum CredentialCommand {
     List(ListArgs),
     /// Create a credential and write it to a file for use with `--api`
     Create(CreateArgs),
+    /// Change the volumes that a host's credential may attach
+    Update(UpdateArgs),
     /// Update the CA certificate and the member addresses in a credential file or context
     Refresh(RefreshArgs),
-    /// Delete a credential, revoking its access
+    /// Delete a credential, revoking its access to the API. A host keeps the volumes that it has attached
     Delete(DeleteArgs),
 }
 
@@ -43,9 +46,31 @@ pub(crate) struct CreateArgs {
     /// Role to grant
     #[arg(long, value_enum, default_value = "viewer")]
     role: Role,
+    /// Create a credential that can only attach volumes to the host with this NQN (see its /etc/nvme/hostnqn)
+    #[arg(long, value_name = "NQN", conflicts_with = "role")]
+    host: Option<String>,
+    /// Volume that the host may attach. Can be repeated
+    #[arg(long = "volume", value_name = "VOLUME", value_delimiter = ',', requires = "host")]
+    volumes: Vec<String>,
     /// Credential lifetime
     #[arg(long, value_name = "TIME", default_value = "8760h", value_parser = parse_duration)]
     ttl: Duration,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Options of `ashlar credential update`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct UpdateArgs {
+    /// Credential name
+    #[arg(value_name = "CREDENTIAL")]
+    name: String,
+    /// Volume that the host may attach from now on. Can be repeated
+    #[arg(long, value_name = "VOLUME", value_delimiter = ',', required_unless_present = "remove_volume")]
+    add_volume: Vec<String>,
+    /// Volume that the host may no longer attach. Can be repeated
+    #[arg(long, value_name = "VOLUME", value_delimiter = ',')]
+    remove_volume: Vec<String>,
     #[command(flatten)]
     node: ApiArgs,
 }
@@ -74,6 +99,7 @@ pub(crate) fn run(command: &CredentialCommand, format: Format) -> Outcome {
     match command {
         CredentialCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         CredentialCommand::Create(args) => create(args),
+        CredentialCommand::Update(args) => update(args),
         CredentialCommand::Refresh(args) => refresh(args),
         CredentialCommand::Delete(args) => delete(args),
     }
@@ -85,8 +111,20 @@ fn role_name(credential: &Credential) -> &'static str {
         CredentialRole::Viewer => "viewer",
         CredentialRole::CsiController => "csi-controller",
         CredentialRole::CsiNode => "csi-node",
+        CredentialRole::Host => "host",
         CredentialRole::Unspecified => "?",
     }
+}
+
+fn volume_names(credential: &Credential) -> String {
+    match (credential.role(), credential.volumes.as_slice()) {
+        (CredentialRole::Host, []) => "none".to_owned(),
+        (_, volumes) => Vec::from_iter(volumes.iter().map(|volume| volume.display_name.as_str())).join(", "),
+    }
+}
+
+fn resource_names(volumes: &[String]) -> Vec<String> {
+    volumes.iter().map(|volume| format!("volumes/{volume}")).collect()
 }
 
 fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
@@ -96,10 +134,19 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
         let rendered = credentials.iter().map(output::message);
         return output::document(&json!({ "credentials": rendered.collect::<Outcome<Vec<_>>>()? }));
     }
-    let mut rows = table(&[Column::Id("name"), Column::Text("role"), Column::Text("expires")]);
+    let has_hosts = credentials.iter().any(|credential| credential.role() == CredentialRole::Host);
+    let mut columns = vec![Column::Id("name"), Column::Text("role"), Column::Text("expires")];
+    if has_hosts {
+        columns.push(Column::Text("volumes"));
+    }
+    let mut rows = table(&columns);
     for credential in &credentials {
         let expires = credential.expire_time.as_ref().map_or_else(String::new, ToString::to_string);
-        rows.add_row([credential.display_name.clone(), role_name(credential).to_owned(), expires]);
+        let mut cells = vec![credential.display_name.clone(), role_name(credential).to_owned(), expires];
+        if has_hosts {
+            cells.push(volume_names(credential));
+        }
+        rows.add_row(cells);
     }
     Ok(render_table(&rows))
 }
@@ -110,24 +157,50 @@ fn create(args: &CreateArgs) -> Outcome {
     // Create the file first, without overwriting, so that an unusable path fails before the credential is registered.
     let file = fs::File::options().write(true).create_new(true).mode(0o600).open(&args.file);
     let mut file = file.map_err(|error| Failure::file(&writing, &error))?;
-    let created = register(&args.node, &args.name, args.role, args.ttl).and_then(|(credential, contents)| {
-        let text = serde_json::to_vec_pretty(&contents);
-        let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
-        let written = file.write_all(&text).and_then(|()| file.sync_all());
-        written.map_err(|error| Failure::file(&writing, &error))?;
-        Ok(credential)
-    });
+    let permissions = match &args.host {
+        Some(nqn) => Permissions::Host { nqn: nqn.trim().to_owned(), volumes: resource_names(&args.volumes) },
+        None => Permissions::Role(args.role),
+    };
+    let created =
+        register(&args.node, &args.name, permissions, args.ttl).and_then(|(credential, contents)| {
+            let text = serde_json::to_vec_pretty(&contents);
+            let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
+            let written = file.write_all(&text).and_then(|()| file.sync_all());
+            written.map_err(|error| Failure::file(&writing, &error))?;
+            Ok(credential)
+        });
     let credential = created.inspect_err(|_| {
         // Remove the empty or incomplete file.
         let _ = fs::remove_file(&args.file);
     })?;
     let file = args.file.display();
     let expires = credential.expire_time.unwrap_or_default();
+    let usage = match args.volumes.first() {
+        Some(volume) => {
+            format!("copy {file} to the host, and there run `ashlar volume attach {volume} --api FILE`")
+        }
+        None => format!("use it with --api {file} or ASHLAR_API"),
+    };
     output::print_success(&format!(
-        "credential {} created (role {}, expires {expires}); use it with --api {file} or ASHLAR_API",
+        "credential {} created (role {}, expires {expires}); {usage}",
         args.name,
         role_name(&credential),
     ))
+}
+
+fn update(args: &UpdateArgs) -> Outcome {
+    let name = &args.name;
+    let request = UpdateCredentialRequest {
+        name: format!("credentials/{name}"),
+        add_volumes: resource_names(&args.add_volume),
+        remove_volumes: resource_names(&args.remove_volume),
+    };
+    let response = args.node.call(&format!("updating credential {name}"), async |channel| {
+        CredentialServiceClient::new(channel).update_credential(request).await
+    })?;
+    let credential = response.into_inner().credential.unwrap_or_default();
+    let summary = format!("credential {name} updated; volumes: {}", volume_names(&credential));
+    output::print_updated(&credential, &summary)
 }
 
 fn refresh(args: &RefreshArgs) -> Outcome {

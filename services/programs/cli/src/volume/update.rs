@@ -120,7 +120,7 @@ pub(crate) struct RevokeArgs {
     /// Volume name or ID
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// Host NQN (on Linux, see /etc/nvme/hostnqn)
+    /// Host NQN (on Linux, see /etc/nvme/hostnqn), or the name of a host that has attached the volume
     #[arg(required_unless_present = "all")]
     host: Option<String>,
     /// Revoke access from all hosts and turn off --allow-any-host
@@ -331,10 +331,14 @@ pub(super) fn revoke(args: &RevokeArgs) -> Outcome {
     let host_nqn = host.clone();
     let (had_access, volume) = node.call(&action, async |channel| {
         let before = fetch_volume(channel.clone(), name).await?;
-        let had_access = before.host_nqns.contains(host) || before.revoking_host_nqns.contains(host);
         let request = RevokeHostRequest { name: resource, host_nqn };
         let volume = VolumeServiceClient::new(channel).revoke_host(request).await?.into_inner().volume;
-        Ok((had_access, volume.unwrap_or_default()))
+        let volume = volume.unwrap_or_default();
+        // The host may have had access under the NQN of an attachment.
+        let remains =
+            |nqn: &String| volume.host_nqns.contains(nqn) || volume.revoking_host_nqns.contains(nqn);
+        let had_access = !before.host_nqns.iter().chain(&before.revoking_host_nqns).all(remains);
+        Ok((had_access, volume))
     })?;
     if !had_access {
         return Err(Failure::new(Exit::NotFound, action, "host does not have access")

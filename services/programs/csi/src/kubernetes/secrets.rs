@@ -117,7 +117,8 @@ impl CredentialSecret<'_> {
             Step::Issue => {
                 let (random, ..) = Uuid::new_v4().as_fields();
                 let name = format!("{}{random:08x}", self.prefix());
-                let (_, file) = credentials::register(api, &name, self.role, LIFETIME)?;
+                let (_, file) =
+                    credentials::register(api, &name, credentials::Permissions::Role(self.role), LIFETIME)?;
                 secret["metadata"]["annotations"][CLUSTER_ANNOTATION] = cluster.uid.as_str().into();
                 secret["metadata"]["annotations"][CREDENTIAL_ANNOTATION] = name.as_str().into();
                 if let Err(failure) = save(secret, file) {

@@ -32,14 +32,18 @@ const UNKNOWN_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8
 
 /// Creates a credential and returns the path of its file.
 fn create(member: &Member, name: &str, role: CredentialRole) -> std::path::PathBuf {
+    register(
+        member,
+        CreateCredentialRequest { display_name: name.to_owned(), role: role.into(), ..Default::default() },
+    )
+}
+
+/// Like [`create`], for a request that lacks only the certificate.
+pub(crate) fn register(member: &Member, request: CreateCredentialRequest) -> std::path::PathBuf {
+    let file = member.dir.join(&request.display_name);
     let key = rcgen::KeyPair::generate().expect("generate key");
     let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("sign certificate");
-    let request = CreateCredentialRequest {
-        display_name: name.to_owned(),
-        role: role.into(),
-        certificate: certificate.der().to_vec(),
-        ttl: None,
-    };
+    let request = CreateCredentialRequest { certificate: certificate.der().to_vec(), ..request };
     let response = api(&member.dir, async |channel| {
         Ok(CredentialServiceClient::new(channel).create_credential(request).await?.into_inner())
     });
@@ -50,21 +54,20 @@ fn create(member: &Member, name: &str, role: CredentialRole) -> std::path::PathB
         certificate: certificate.pem(),
         key: key.serialize_pem(),
     };
-    let file = member.dir.join(name);
     std::fs::write(&file, serde_json::to_vec(&credential).expect("serialize credential"))
         .expect("write file");
     file
 }
 
 /// Runs `work` on a channel authenticated with the credential in `file`.
-fn with_credential<T>(file: &Path, work: impl AsyncFnOnce(Channel) -> T) -> T {
+pub(crate) fn with_credential<T>(file: &Path, work: impl AsyncFnOnce(Channel) -> T) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
     runtime.block_on(async { work(connect(file, TIMEOUT).await.expect("connect to member")).await })
 }
 
 /// Calls any method with a `GetVolumeRequest` for a nonexistent volume, which is enough to exercise authorization.
 /// Returns when the response starts.
-async fn call(channel: &Channel, path: &str, host_nqn: &str) -> Result<(), Status> {
+pub(crate) async fn call(channel: &Channel, path: &str, host_nqn: &str) -> Result<(), Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.expect("channel is ready");
     let codec = ProstCodec::<GetVolumeRequest, ()>::default();
@@ -91,7 +94,7 @@ fn methods() -> BTreeSet<String> {
 }
 
 /// Starts a single-node cluster with one pool.
-fn single_node(dir: &Path) -> Member {
+pub(crate) fn single_node(dir: &Path) -> Member {
     let disk = device(dir, "disk");
     let pool =
         format!("[[pool]]\nname = \"fast\"\n[[device]]\npath = \"{}\"\npool = \"fast\"\n", disk.display());
@@ -143,7 +146,7 @@ fn authorization_matches_the_role_table() {
     }
 }
 
-fn create_db(member: &Member, host_nqns: Vec<String>) {
+pub(crate) fn create_db(member: &Member, host_nqns: Vec<String>) {
     let request = CreateVolumeRequest {
         display_name: "db".to_owned(),
         size_bytes: 64 << 20,

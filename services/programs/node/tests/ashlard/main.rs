@@ -1,5 +1,6 @@
 //! Black-box tests of `ashlard`: command line, configuration, signals, metrics, volumes and clustering.
 
+mod attachments;
 mod cluster;
 mod cluster_devices;
 mod command_line;

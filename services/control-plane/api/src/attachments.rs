@@ -1,0 +1,249 @@
+//! `AttachmentService` handlers (CONTROL C60).
+
+use ashlar_control::Command;
+use ashlar_control::command::NewAttachment;
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{ANY_HOST, HostAttachment, KeySet, Sharing, State, is_attachment};
+use ashlar_nvme::Nqn;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::attachment_service_server::AttachmentService;
+use ashlar_proto::v1::{
+    AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, DetachVolumeResponse,
+    GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin,
+};
+use ashlar_workflows::lookup::{
+    check_adopted, check_all_reported, resolve_in, resource_id, volume_not_found,
+};
+use tonic::{Request, Response, Status};
+use uuid::Uuid;
+
+use crate::context::Api;
+use crate::host_scope::HostCredential;
+use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys, keys_to_proto};
+use crate::volume_requests::{find, read_or_stale};
+
+/// Checks the NQN with which a host identifies itself.
+pub(crate) fn check_own_nqn(host_nqn: &str) -> Result<(), Status> {
+    Nqn::parse(host_nqn).map_err(|error| Reason::InvalidField.status(format!("host_nqn: {error}")))?;
+    if is_attachment(host_nqn) {
+        return Err(Reason::InvalidField.status("host_nqn: expected the host's own NQN, not an attachment's"));
+    }
+    Ok(())
+}
+
+/// The host and the volume that a request names.
+struct Subject<'a> {
+    /// `None` for an administrator.
+    credential: Option<&'a HostCredential>,
+    host_nqn: &'a str,
+    /// A name or an ID.
+    volume: &'a str,
+}
+
+/// An attachment that a volume lists, as allowed or as being revoked.
+struct Listed {
+    volume: VolumeId,
+    attachment: HostAttachment,
+    is_revoked: bool,
+}
+
+impl<'a> Subject<'a> {
+    fn new<T>(request: &'a Request<T>, name: &'a str, host_nqn: &'a str) -> Result<Self, Status> {
+        check_own_nqn(host_nqn)?;
+        Ok(Self { credential: request.extensions().get(), host_nqn, volume: resource_id("volumes", name)? })
+    }
+
+    /// Returns the host's attachment. Without one, the result is the same for all volumes, so a host learns nothing
+    /// about those of others, and can clean up after a volume was deleted or taken from its credential.
+    fn find_attachment(&self, state: &State) -> Result<Option<Listed>, Status> {
+        if let Some(credential) = self.credential {
+            credential.check_host(state, self.host_nqn)?;
+        }
+        let Some(id) = state.find_volume(self.volume) else { return Ok(None) };
+        let Some(volume) = state.known_volume(id) else { return Ok(None) };
+        let listed = volume.hosts.iter().chain(&volume.revoking_hosts);
+        let mut attachments = listed.filter_map(|nqn| HostAttachment::parse(nqn));
+        let Some(attachment) = attachments.find(|attachment| attachment.belongs_to(self.host_nqn)) else {
+            return Ok(None);
+        };
+        if let Some(credential) = self.credential {
+            credential.find_volume(state, self.volume)?;
+        }
+        let is_revoked = !volume.hosts.contains(&attachment.to_string());
+        Ok(Some(Listed { volume: id, attachment, is_revoked }))
+    }
+
+    /// Fails while the recovery of the control plane could still find an attachment.
+    fn check_absence_is_final(&self, state: &State) -> Result<(), Status> {
+        let id = match self.credential {
+            Some(credential) => credential.find_volume(state, self.volume).ok(),
+            None => state.find_volume(self.volume),
+        };
+        match id {
+            Some(id) => check_adopted(state, id).map(drop),
+            None => check_all_reported(state, &format!("volume {}", self.volume)),
+        }
+    }
+
+    fn not_attached(&self) -> Status {
+        Reason::NoSuchResource.status(format!("volume {} is not attached to this host", self.volume))
+    }
+}
+
+/// Keeps the fields that the attachment `nqn` needs. A list of what to remove would disclose every field added later.
+fn visible_part(volume: Volume, nqn: &str) -> Volume {
+    let own = |nqns: Vec<String>| Vec::from_iter(nqns.into_iter().filter(|listed| listed == nqn));
+    Volume {
+        name: volume.name,
+        uid: volume.uid,
+        display_name: volume.display_name,
+        size_bytes: volume.size_bytes,
+        block_size: volume.block_size,
+        health: volume.health,
+        subsystem_nqn: volume.subsystem_nqn,
+        addresses: volume.addresses,
+        required_security: volume.required_security,
+        read_only: volume.read_only,
+        filesystem: volume.filesystem,
+        formatting: volume.formatting,
+        origin: volume.origin.map(|_| VolumeOrigin::default()),
+        host_nqns: own(volume.host_nqns),
+        read_only_host_nqns: own(volume.read_only_host_nqns),
+        keyed_host_nqns: own(volume.keyed_host_nqns),
+        connected_host_nqns: own(volume.connected_host_nqns),
+        ..Volume::default()
+    }
+}
+
+impl Api {
+    async fn describe_attachment(&self, state: &State, listed: &Listed) -> Result<Attachment, Status> {
+        let nqn = listed.attachment.to_string();
+        let mut volume =
+            find(state, listed.volume).ok_or_else(|| volume_not_found(&listed.volume.to_string()))?;
+        let read_only = volume.read_only || volume.read_only_host_nqns.contains(&nqn);
+        let needs_keys = volume.keyed_host_nqns.contains(&nqn);
+        let keys = state.host(&nqn).and_then(|host| host.keys.current()).map(keys_to_proto);
+        self.add_live_status(std::slice::from_mut(&mut volume)).await;
+        Ok(Attachment {
+            host_id: listed.attachment.id.to_string(),
+            keys_lost: needs_keys && keys.is_none(),
+            keys,
+            shared: Sharing::of(&nqn) == Sharing::Shared,
+            read_only,
+            connected: volume.connected_host_nqns.contains(&nqn),
+            volume: Some(visible_part(volume, &nqn)),
+            nqn,
+        })
+    }
+
+    /// Waits until the hosts that have lost their access to a volume can no longer write to it.
+    async fn fence_former_hosts(&self, volume: VolumeId) -> Result<(), Status> {
+        self.wait_for_all_revocations(volume, false).await.map_err(|status| match Reason::from_status(&status) {
+            // The original message has the NQN of another host.
+            Some(reason @ Reason::HostRemains) => reason.status(
+                "the volume's previous host may still have writes in flight; check that the volume is available, \
+                 and try again",
+            ),
+            _ => status,
+        })
+    }
+}
+
+#[tonic::async_trait]
+impl AttachmentService for Api {
+    async fn attach_volume(
+        &self,
+        request: Request<AttachVolumeRequest>,
+    ) -> Result<Response<AttachVolumeResponse>, Status> {
+        let AttachVolumeRequest { name, host_nqn, host_name, shared, read_only, authenticate } =
+            request.get_ref();
+        let subject = Subject::new(&request, name, host_nqn)?;
+        self.check_upgrade_is_finalized().await?;
+        let state = self.plane.read(State::clone).await?;
+        let id = match subject.credential {
+            Some(credential) => {
+                credential.check_host(&state, host_nqn)?;
+                credential.find_volume(&state, subject.volume)?
+            }
+            None => resolve_in(&state, subject.volume)?,
+        };
+        let volume = check_adopted(&state, id)?;
+        if volume.hosts.contains(ANY_HOST) {
+            let text =
+                format!("volume {} allows any host, so other hosts cannot be kept from it", volume.name);
+            return Err(Reason::AnyHostAllowed.status(text));
+        }
+        if volume.attachment_of(host_nqn).is_none() {
+            self.fence_former_hosts(id).await?;
+        }
+
+        let credential = subject.credential.map(|credential| credential.0.clone());
+        let sharing = if *shared { Sharing::Shared } else { Sharing::Exclusive };
+        let new =
+            HostAttachment::new(credential.as_ref().unwrap_or(host_name), host_nqn, sharing, Uuid::new_v4());
+        let needs_keys = *authenticate || !volume.required_security.is_empty();
+        let attachment = NewAttachment {
+            volume: id,
+            host_nqn: host_nqn.clone(),
+            nqn: new.to_string(),
+            read_only: *read_only,
+            keys: if needs_keys { generate_keys(DEFAULT_KEY_TYPES)? } else { KeySet::new() },
+            credential,
+        };
+        self.workflows().submit(Command::AttachVolume { attachment }).await?;
+
+        let state = self.plane.read(State::clone).await?;
+        let attachment = state.visible_volume(id).and_then(|volume| volume.attachment_of(host_nqn));
+        let attachment =
+            attachment.ok_or_else(|| Reason::Changed.status("the attachment was revoked concurrently"))?;
+        let already_existed = attachment != new;
+        let listed = Listed { volume: id, attachment, is_revoked: false };
+        let attachment = Some(self.describe_attachment(&state, &listed).await?);
+        Ok(Response::new(AttachVolumeResponse { attachment, already_existed }))
+    }
+
+    async fn get_attachment(
+        &self,
+        request: Request<GetAttachmentRequest>,
+    ) -> Result<Response<GetAttachmentResponse>, Status> {
+        let GetAttachmentRequest { name, host_nqn } = request.get_ref();
+        let subject = Subject::new(&request, name, host_nqn)?;
+        let mut quorum_error = None;
+        // Hosts must be able to connect without a quorum, because I/O does not need one.
+        let read = read_or_stale(self.plane.read(State::clone), |error| {
+            quorum_error = Some(error);
+            self.plane.read_local(State::clone)
+        });
+        let state = read.await?;
+        let Some(listed) = subject.find_attachment(&state)?.filter(|listed| !listed.is_revoked) else {
+            if let Some(error) = quorum_error {
+                return Err(error);
+            }
+            subject.check_absence_is_final(&state)?;
+            return Err(subject.not_attached());
+        };
+        Ok(Response::new(GetAttachmentResponse {
+            attachment: Some(self.describe_attachment(&state, &listed).await?),
+            stale: quorum_error.is_some(),
+            api_addresses: state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
+            ca_certificate: state.ca_bundle(),
+        }))
+    }
+
+    async fn detach_volume(
+        &self,
+        request: Request<DetachVolumeRequest>,
+    ) -> Result<Response<DetachVolumeResponse>, Status> {
+        let DetachVolumeRequest { name, host_nqn } = request.get_ref();
+        let subject = Subject::new(&request, name, host_nqn)?;
+        let state = self.plane.read(State::clone).await?;
+        match subject.find_attachment(&state)? {
+            Some(Listed { volume, attachment, .. }) => {
+                check_adopted(&state, volume)?;
+                self.revoke_and_fence(volume, vec![attachment.to_string()]).await?;
+            }
+            None => subject.check_absence_is_final(&state)?,
+        }
+        Ok(Response::new(DetachVolumeResponse {}))
+    }
+}
