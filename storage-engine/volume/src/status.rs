@@ -234,12 +234,18 @@ impl<P: Platform> StatusReporter<P> {
         Ok(specs.iter().map(status).collect())
     }
 
-    /// Returns the allocated bytes of each open replica of a volume on this node.
+    /// Returns the allocated bytes of each open replica of `volumes` on this node.
     ///
     /// # Errors
     /// Fails if the node is shutting down.
-    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
-        let cores = self.platform.on_all_cores(move |core| async move { core.extent_counts(volume) }).await?;
+    pub async fn replica_usage(
+        &self,
+        volumes: Vec<VolumeId>,
+    ) -> Result<BTreeMap<ReplicaId, u64>, EngineError> {
+        let cores = self.platform.on_all_cores(move |core| async move {
+            Vec::from_iter(volumes.iter().flat_map(|volume| core.extent_counts(*volume)))
+        });
+        let cores = cores.await?;
         let mut bytes = BTreeMap::new();
         for (replica, extents) in cores.into_iter().flatten() {
             *bytes.entry(replica).or_default() += extents * EXTENT_BYTES;

@@ -39,7 +39,7 @@ enum Request {
     BackUpRecord(VolumeId, Reply<()>),
     ReportHostPaths(Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
-    ReplicaUsage(VolumeId, Reply<BTreeMap<ReplicaId, u64>>),
+    ReplicaUsage(Vec<VolumeId>, Reply<BTreeMap<ReplicaId, u64>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
     AddDevice(PathBuf, String, OnOtherPool, Reply<DeviceId>),
@@ -142,8 +142,11 @@ impl AgentHandle {
     }
 
     /// See [`ashlar_volume::status::StatusReporter::replica_usage`].
-    pub async fn replica_usage(&self, volume: VolumeId) -> Result<BTreeMap<ReplicaId, u64>, AgentError> {
-        self.call(|reply| Request::ReplicaUsage(volume, reply)).await
+    pub async fn replica_usage(
+        &self,
+        volumes: Vec<VolumeId>,
+    ) -> Result<BTreeMap<ReplicaId, u64>, AgentError> {
+        self.call(|reply| Request::ReplicaUsage(volumes, reply)).await
     }
 
     /// See [`ashlar_volume::status::StatusReporter::device_statuses`].
@@ -204,8 +207,8 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::BackUpRecord(volume, reply) => respond(reply, agent.back_up_record(volume).await),
         Request::ReportHostPaths(reply) => respond(reply, agent.report_host_paths().await),
         Request::VolumeStatuses(reply) => respond(reply, agent.volume_statuses().await),
-        Request::ReplicaUsage(volume, reply) => {
-            let usage = agent.engine().reporter().replica_usage(volume).await;
+        Request::ReplicaUsage(volumes, reply) => {
+            let usage = agent.engine().reporter().replica_usage(volumes).await;
             respond(reply, usage.map_err(AgentError::from));
         }
         Request::DeviceStatuses(reply) => {

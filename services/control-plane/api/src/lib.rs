@@ -12,6 +12,7 @@
 //! | `member`, `replicas`, `layers` | the services for other members |
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
+//! | `volume_usage` | the space that volumes use |
 //! | `snapshots`, `policies`, `keys` | the snapshot, policy and key services |
 //! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and their thread |
 //! | `rebalance` | the settings and progress of rebalancing |
@@ -77,6 +78,7 @@ mod transfer_thread;
 mod volume_report;
 mod volume_requests;
 mod volume_status;
+mod volume_usage;
 mod volumes;
 mod workflow_client;
 

@@ -99,7 +99,9 @@ impl ReplicaService for Api {
         request: Request<MeasureReplicasRequest>,
     ) -> Result<Response<MeasureReplicasResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let bytes = self.agent.replica_usage(volume_id(&request.get_ref().volume)?).await;
+        let volumes: Result<Vec<_>, Status> =
+            request.get_ref().volumes.iter().map(|id| volume_id(id)).collect();
+        let bytes = self.agent.replica_usage(volumes?).await;
         let bytes = bytes.map_err(|error| to_status(&error))?.into_iter();
         let allocated_bytes = bytes.map(|(replica, bytes)| (replica.to_string(), bytes)).collect();
         Ok(Response::new(MeasureReplicasResponse { allocated_bytes }))

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{self, Primary, State};
+use ashlar_control::state::{Primary, State};
+use ashlar_proto::control::v1::DescribeRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
-use ashlar_proto::control::v1::{DescribeRequest, MeasureReplicasRequest};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{Volume, VolumeHealth};
 use futures_util::future::join_all;
@@ -84,40 +84,6 @@ impl Api {
                 }
             }
         }
-    }
-
-    /// Returns the bytes that one replica of a volume has allocated, if a replica of every segment can be measured.
-    pub(crate) async fn used_bytes(&self, volume: &Volume) -> Option<u64> {
-        // Replicas are open only while the volume is served.
-        if matches!(volume.health(), VolumeHealth::Unknown | VolumeHealth::Unavailable) {
-            return None;
-        }
-        let state = &self.plane.read_local(State::clone).await.ok()?;
-        let key = volume.name.strip_prefix("volumes/")?;
-        let id = state.find_volume(key).or_else(|| state.find_hidden(key))?;
-        let stored = state.volumes.get(&id)?;
-        let nodes = BTreeSet::from_iter(stored.pools().into_iter().filter_map(|pool| state.node_of(pool)));
-        let measure = |node| async move {
-            let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
-            let request = self.plane.peer_request(MeasureReplicasRequest { volume: id.to_string() });
-            let response = tokio::time::timeout(PRIMARY_TIMEOUT, client.measure_replicas(request)).await;
-            Some((node, response.ok()?.ok()?.into_inner().allocated_bytes))
-        };
-        let calls = Vec::from_iter(nodes.into_iter().filter(|node| !state.is_down(*node)).map(measure));
-        let measured = BTreeMap::from_iter(join_all(calls).await.into_iter().flatten());
-        let segment_bytes = |segment: &state::Segment| {
-            let in_sync = segment.replicas.iter().filter(|(_, replica)| replica.in_sync.is_some());
-            let sizes = in_sync.filter_map(|(id, replica)| {
-                let by_replica = measured.get(&state.node_of(replica.pool)?)?;
-                Some(by_replica.get(&id.to_string()).copied().unwrap_or(0))
-            });
-            sizes.max()
-        };
-        let mut total = 0_u64;
-        for segment in &stored.segments {
-            total = total.saturating_add(segment_bytes(segment)?);
-        }
-        Some(total)
     }
 
     /// Fails if a host is or may be connected to a volume's primary. A host can still connect right after the check.

@@ -101,6 +101,9 @@ impl VolumeService for Api {
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
+        if request.get_ref().include_usage {
+            self.add_usage(&mut response.volumes).await;
+        }
         for volume in &mut response.volumes {
             redact_host_nqns(&request, volume);
         }
@@ -129,7 +132,7 @@ impl VolumeService for Api {
             }
         }
         if *include_usage {
-            volume.used_bytes = self.used_bytes(&volume).await;
+            self.add_usage(std::slice::from_mut(&mut volume)).await;
         }
         redact_host_nqns(&request, &mut volume);
         Ok(Response::new(GetVolumeResponse { volume: Some(volume) }))
@@ -455,7 +458,7 @@ mod tests {
             ..Volume::default()
         };
         let all = [volume("a", "1"), volume("b", "1"), volume("b", "2"), volume("c", "1"), volume("d", "1")];
-        let mut request = ListVolumesRequest { page_size: 2, page_token: String::new() };
+        let mut request = ListVolumesRequest { page_size: 2, ..Default::default() };
         let mut seen = Vec::new();
         loop {
             let page = page(all.to_vec(), &request).expect("valid page token");
@@ -471,6 +474,9 @@ mod tests {
         let largest = Volume { host_nqns: vec!["n".repeat(223); 1024], ..volume("e", "1") };
         let first = page(vec![largest; 20], &ListVolumesRequest::default()).expect("list first page");
         assert!((1..20).contains(&first.volumes.len()) && first.encoded_len() < 4 << 20);
-        assert!(page(Vec::new(), &ListVolumesRequest { page_token: "x".to_owned(), page_size: 0 }).is_err());
+        assert!(
+            page(Vec::new(), &ListVolumesRequest { page_token: "x".to_owned(), ..Default::default() })
+                .is_err()
+        );
     }
 }

@@ -50,14 +50,22 @@ pub fn end_maintenance(api: &ApiArgs, node: &str) -> Outcome {
 
 /// Fetches all pages of ListVolumes.
 pub async fn all_volumes(channel: Channel) -> Result<Vec<Volume>, Status> {
+    volume_pages(channel, ListVolumesRequest::default()).await
+}
+
+/// Like [`all_volumes`], and has the nodes measure `used_bytes`.
+pub async fn all_volumes_with_usage(channel: Channel) -> Result<Vec<Volume>, Status> {
+    volume_pages(channel, ListVolumesRequest { include_usage: true, ..Default::default() }).await
+}
+
+async fn volume_pages(channel: Channel, mut request: ListVolumesRequest) -> Result<Vec<Volume>, Status> {
     let mut client = VolumeServiceClient::new(channel);
     let mut volumes = Vec::new();
-    let mut page_token = String::new();
     loop {
-        let page = client.list_volumes(ListVolumesRequest { page_size: 0, page_token }).await?.into_inner();
+        let page = client.list_volumes(request.clone()).await?.into_inner();
         volumes.extend(page.volumes);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
             return Ok(volumes);
         }
     }

@@ -2,7 +2,7 @@
 
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
-use ashlar_client::requests::all_volumes;
+use ashlar_client::requests::all_volumes_with_usage;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{ListVolumesResponse, PopulationType, Volume};
 use ashlar_proto::volume_claim;
@@ -14,7 +14,7 @@ use crate::watch::ListArgs;
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing volumes";
     args.watch.show(|| {
-        let volumes = args.node.call(action, all_volumes)?;
+        let volumes = args.node.call(action, all_volumes_with_usage)?;
         format.render(&ListVolumesResponse { volumes, ..Default::default() }, |all| render(&all.volumes))
     })
 }
@@ -44,6 +44,7 @@ fn render(volumes: &[Volume]) -> String {
     let mut columns = vec![
         Column::Text("volume"),
         Column::Number("size"),
+        Column::Number("used"),
         Column::Text("health"),
         Column::Number("replicas"),
         Column::Text("primary"),
@@ -59,6 +60,7 @@ fn render(volumes: &[Volume]) -> String {
         let mut cells = vec![
             volume.display_name.clone(),
             format_bytes(volume.size_bytes),
+            volume.used_bytes.map_or_else(|| "?".to_owned(), format_bytes),
             match activity(volume) {
                 Some(activity) => format!("{} ({activity})", health_name(volume.health())),
                 None => health_name(volume.health()).to_owned(),
@@ -107,11 +109,12 @@ mod tests {
             subsystem_nqn: "nqn".to_owned(),
             primary_node: node.to_owned(),
             replica_count: 2,
+            used_bytes: (name == "db").then_some(12 << 20),
             ..Volume::default()
         };
         let text = render(&[volume("db", "b"), volume("log", "node-c")]);
         assert_eq!(text.lines().count(), 3, "{text}");
-        for expected in ["db", "1 GiB", "degraded", " 2 ", "node-c"] {
+        for expected in ["db", "1 GiB", "12 MiB", " ? ", "degraded", " 2 ", "node-c"] {
             assert!(text.contains(expected), "{expected} in {text}");
         }
     }

@@ -34,7 +34,8 @@ pub(super) fn restart_on_invalid_token(status: Status) -> Status {
 impl Controller {
     pub(super) async fn list(&self, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
         let page_size = non_negative("max_entries", request.max_entries)?;
-        let page_request = v1::ListVolumesRequest { page_size, page_token: request.starting_token };
+        let page_request =
+            v1::ListVolumesRequest { page_size, page_token: request.starting_token, ..Default::default() };
         let page = self.cluster.list_volumes(page_request).await.map_err(restart_on_invalid_token)?;
         let entry = |volume| Entry { volume: Some(to_csi_volume(volume)), status: Some(status(volume)) };
         let entries = page.volumes.iter().map(entry).collect();
