@@ -206,7 +206,7 @@ impl AttachmentService for Api {
         &self,
         request: Request<GetAttachmentRequest>,
     ) -> Result<Response<GetAttachmentResponse>, Status> {
-        let GetAttachmentRequest { name, host_nqn } = request.get_ref();
+        let GetAttachmentRequest { name, host_nqn, include_usage } = request.get_ref();
         let subject = Subject::new(&request, name, host_nqn)?;
         let mut quorum_error = None;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
@@ -222,8 +222,12 @@ impl AttachmentService for Api {
             subject.check_absence_is_final(&state)?;
             return Err(subject.not_attached());
         };
+        let mut attachment = self.describe_attachment(&state, &listed).await?;
+        if *include_usage {
+            self.add_usage(attachment.volume.as_mut_slice()).await;
+        }
         Ok(Response::new(GetAttachmentResponse {
-            attachment: Some(self.describe_attachment(&state, &listed).await?),
+            attachment: Some(attachment),
             stale: quorum_error.is_some(),
             api_addresses: state.members.values().flat_map(|member| member.addresses().cloned()).collect(),
             ca_certificate: state.ca_bundle(),

@@ -46,7 +46,7 @@ async fn attach(channel: Channel, name: &str, host: &str) -> Result<Attachment, 
 }
 
 async fn get(channel: Channel, host: &str) -> Result<Attachment, Status> {
-    let request = GetAttachmentRequest { name: DB.to_owned(), host_nqn: own_nqn(host) };
+    let request = GetAttachmentRequest { name: DB.to_owned(), host_nqn: own_nqn(host), include_usage: false };
     let response = AttachmentServiceClient::new(channel).get_attachment(request).await?;
     Ok(response.into_inner().attachment.unwrap_or_default())
 }
