@@ -132,6 +132,10 @@ pub fn entries(
     for subsystem in inventory.subsystems.values().filter(|subsystem| subsystem.hosts.allows(host)) {
         for portal in inventory.portals.iter().filter(|portal| !portal.discovery_only) {
             let Some(address) = advertised_address(portal, local) else { continue };
+            // A host on another machine would connect to itself.
+            if address.ip().is_loopback() && !local.ip().is_loopback() {
+                continue;
+            }
             let tls = tls(&subsystem.security, portal.tls);
             entries.push(entry(binding, SubsystemType::Nvm, &subsystem.nqn, address, port_id(portal), tls));
         }

@@ -435,6 +435,21 @@ impl<F: OpenBackend> Target<F> {
         Ok(listen)
     }
 
+    /// Stops listening on all portals but those in `port_ids`, which maps their bound addresses to their new PORTIDs.
+    /// Established connections stay open.
+    pub async fn retain_portals(&self, port_ids: BTreeMap<SocketAddr, u16>) -> Result<(), ChangeError> {
+        let replies = self.publish(|inventory, _| {
+            let renumber =
+                |portal: &Portal| Some(Portal { port_id: *port_ids.get(&portal.listen)?, ..*portal });
+            inventory.portals = inventory.portals.iter().filter_map(renumber).collect();
+            Ok(())
+        })?;
+        await_all(replies).await?;
+        let kept = Vec::from_iter(port_ids.into_keys());
+        let close = move |state: Rc<CoreState<F>>| async move { state.acceptors.retain(&kept) };
+        self.shared.run_on(ACCEPT_CORE, close).await?.ok_or(ChangeError::Stopped)
+    }
+
     /// Returns a number that changes after the result of [`Self::connected`] has changed. Wakes no core.
     pub fn connection_generation(&self) -> u64 {
         self.shared.connection_generation()

@@ -30,7 +30,7 @@ pub(crate) fn listen<F: OpenBackend>(
     state.acceptors.set_nic_nodes(nic_nodes);
     let listener = Listener::bind(&portal.listen)?;
     let address = listener.local_address();
-    let stop = state.acceptors.add_portal();
+    let stop = state.acceptors.add_portal(address);
     let state = Rc::clone(state);
     ashlar_reactor::spawn(async move {
         // Either the target or the core stops.

@@ -14,7 +14,8 @@ use crate::transport::log_limiter::LogLimiter;
 /// Active listeners, and per-peer counts of connections that have not completed Connect.
 #[derive(Default)]
 pub(crate) struct Acceptors {
-    portals: RefCell<Vec<Rc<Notify>>>,
+    /// The signal that stops the listener on each address.
+    portals: RefCell<BTreeMap<SocketAddr, Rc<Notify>>>,
     /// NUMA nodes of the local addresses, as of the last time a portal was added.
     nic_nodes: RefCell<BTreeMap<IpAddr, NumaNode>>,
     unbound: RefCell<HashMap<IpAddr, usize>>,
@@ -62,16 +63,21 @@ impl Acceptors {
     }
 
     /// Returns the signal on which the portal's listener must stop.
-    pub(super) fn add_portal(&self) -> Rc<Notify> {
+    pub(super) fn add_portal(&self, address: SocketAddr) -> Rc<Notify> {
         let stop = Rc::new(Notify::new());
-        self.portals.borrow_mut().push(Rc::clone(&stop));
+        self.portals.borrow_mut().insert(address, Rc::clone(&stop));
         stop
+    }
+
+    /// Stops listening on the portals whose addresses are not in `kept`.
+    pub(crate) fn retain(&self, kept: &[SocketAddr]) {
+        for (_, stop) in self.portals.borrow_mut().extract_if(.., |address, _| !kept.contains(address)) {
+            stop.notify_one();
+        }
     }
 
     /// Stops listening on all portals.
     pub(crate) fn remove_all(&self) {
-        for stop in self.portals.take() {
-            stop.notify_one();
-        }
+        self.retain(&[]);
     }
 }

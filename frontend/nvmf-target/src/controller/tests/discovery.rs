@@ -65,6 +65,18 @@ fn tls_is_advertised_where_the_portal_or_the_subsystem_requires_it() {
 }
 
 #[test]
+fn loopback_portal_is_listed_only_for_local_hosts() {
+    let portals = vec![portal("192.0.2.7:4420"), portal("127.0.0.1:4420")];
+    let inventory = with_portals([subsystem(SUBSYSTEM, [])], portals.clone(), 1);
+    let listed = |portal: &Portal| {
+        let entries = entries_for(&inventory, &nqn(HOST), TCP_BINDING, portal.listen);
+        Vec::from_iter(entries.iter().map(|entry| entry.address().expect("decode ASCII field").to_owned()))
+    };
+    assert_eq!(listed(&portals[0]), ["192.0.2.7", "192.0.2.7"]);
+    assert_eq!(listed(&portals[1]), ["127.0.0.1", "192.0.2.7", "127.0.0.1"]);
+}
+
+#[test]
 fn log_lists_accessible_subsystems_on_every_portal() {
     let denied = Subsystem { hosts: HostAccess::default(), ..subsystem(TWO, []) };
     let mut advertised = portal("[::]:4421");
