@@ -130,7 +130,7 @@ export default board('cluster', 'Cluster', 'Overview of cluster health, performa
       title: 'Failed network links',
       description: 'Nodes with an address that is unreachable or missing. Their traffic uses another network.',
       unit: 'short',
-      queries: { count: conditions('NetworkPathDown', 'AddressMissing') },
+      queries: { count: conditions('NetworkPathDown', 'AddressMissing', 'AddressUnusable') },
       colors: WARNING,
     }),
     statPanel({

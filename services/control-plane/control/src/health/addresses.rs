@@ -1,6 +1,7 @@
-//! Conditions of the network addresses of nodes (CONTROL C52, C56).
+//! Conditions of the network addresses of nodes (CONTROL C52, C56, C57).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use super::{Condition, Kind, Object};
 use crate::ClusterView;
@@ -12,6 +13,7 @@ const NAMED_NODES_MAX: usize = 3;
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
     check_missing(view, found);
+    check_loopback(view, found);
     let mut reporters = BTreeMap::<&str, BTreeSet<NodeId>>::new();
     let mut unanswered = BTreeSet::<&str>::new();
     let mut reporting_count = 0;
@@ -47,7 +49,42 @@ fn check_missing(view: ClusterView<'_>, found: &mut Vec<Condition>) {
             found.push(Kind::AddressMissing.on(
                 Object::Node(id),
                 format!("no interface has the listen address {}", missing.join(", ")),
-                "bring the interface up, which needs no restart; or correct `listen` and restart ashlard",
+                "bring the interface up, which needs no restart; or run `ashlar cluster listen` on the node; or, if \
+                 its configuration file has the address, correct `listen` and restart ashlard",
+            ));
+        }
+    }
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+}
+
+/// Reports the nodes that the cluster's other machines, or their hosts, cannot connect to.
+fn check_loopback(view: ClusterView<'_>, found: &mut Vec<Condition>) {
+    let state = view.state;
+    for (&id, node) in &state.nodes {
+        let Some(member) = state.members.get(&node.member) else { continue };
+        // A witness needs no portal.
+        let lacks_portal = !node.addresses.is_empty()
+            && node.addresses.iter().all(|portal| is_loopback(portal))
+            && state.pools.values().any(|pool| pool.node == id);
+        let (cause, setting) = if is_loopback(&member.address) {
+            (format!("other machines cannot connect to its loopback address {}", member.address), "[cluster]")
+        } else if lacks_portal {
+            let portals = node.addresses.join(", ");
+            (format!("hosts on other machines cannot connect to its loopback portal {portals}"), "[[portal]]")
+        } else {
+            continue;
+        };
+        if state.members.iter().any(|(other, peer)| *other != node.member && !is_loopback(&peer.address)) {
+            found.push(Kind::AddressUnusable.on(
+                Object::Node(id),
+                cause,
+                format!(
+                    "run `ashlar cluster listen --address IP` on the node; or, if its configuration file has the \
+                     address, correct `listen` in {setting} and restart ashlard"
+                ),
             ));
         }
     }

@@ -145,6 +145,8 @@ kinds! {
     NetworkPathDown: Warning,
     /// A node is configured to listen on an address that none of its interfaces has.
     AddressMissing: Warning,
+    /// In a cluster of several machines, a node has only loopback addresses for other nodes, or for hosts.
+    AddressUnusable: Warning,
     /// A node's state directory is full or cannot be written. The node is avoided as primary.
     StateDiskFull: Warning,
     /// In the last 10 s, `ashlard` has lacked file descriptors, memory or threads. Its devices stay attached, but new
@@ -237,6 +239,7 @@ impl Kind {
             | Self::NetworkSlow
             | Self::NetworkPathDown
             | Self::AddressMissing
+            | Self::AddressUnusable
             | Self::StateDiskFull
             | Self::NodeResourcesLow
             | Self::PoolNearFull

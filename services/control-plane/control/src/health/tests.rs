@@ -95,6 +95,24 @@ fn with_two_networks() -> Observation {
 }
 
 #[test]
+fn loopback_addresses_are_reported_only_in_a_cluster_of_several_machines() {
+    let mut seen = healthy();
+    let set_address = |seen: &mut Observation, member, address: &str| {
+        seen.state.members.get_mut(&MemberId(member)).expect("member exists").address = address.to_owned();
+    };
+    for member in 1..=3 {
+        set_address(&mut seen, member, &format!("127.0.0.1:{member}"));
+    }
+    seen.state.nodes.get_mut(&NodeId(id(1))).expect("node exists").addresses = vec!["[::1]:4420".to_owned()];
+    expect(&seen, VolumeHealth::Healthy, &[]);
+    set_address(&mut seen, 1, "10.0.0.1:4421");
+    set_address(&mut seen, 2, "10.0.0.2:4421");
+    let portal =
+        "AddressUnusable node n1: hosts on other machines cannot connect to its loopback portal [::1]:4420";
+    expect(&seen, VolumeHealth::Healthy, &[portal, "n3: other machines cannot connect"]);
+}
+
+#[test]
 fn repaired_link_is_not_called_down() {
     let mut seen = with_two_networks();
     for node in [2, 3] {
