@@ -62,6 +62,8 @@ reasons! {
     AmbiguousCluster = "AMBIGUOUS_CLUSTER", FailedPrecondition;
     /// The join token is unknown, expired, already used by another node, or was revoked by the removal of a member.
     BadToken = "BAD_TOKEN", PermissionDenied;
+    /// Other nodes or hosts cannot use an address, or this node cannot listen on it.
+    AddressUnusable = "ADDRESS_UNUSABLE", FailedPrecondition;
     /// The member is the only voter.
     LastMember = "LAST_MEMBER", FailedPrecondition;
     /// The client certificate matches no credential, or the credential has expired or been deleted.

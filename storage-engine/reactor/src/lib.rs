@@ -68,5 +68,5 @@ pub use error::Error;
 pub use file::{File, FileKind, Geometry, OpenOptions};
 pub use frozen::FrozenBuf;
 pub use sync::{FifoMutex, JoinHandle, Notify, drained, first, next_iteration, spawn_join, yield_now};
-pub use sys::lock_code;
+pub use sys::{interface_addresses, lock_code};
 pub use timer::{Elapsed, sleep, sleep_until, timeout};

@@ -120,7 +120,7 @@ pub(crate) fn bind_memory(region: libc::iovec, node: NumaNode) -> io::Result<()>
 }
 
 /// Returns the IP addresses of this machine with the names of their interfaces, or nothing on failure.
-pub(crate) fn interface_addresses() -> Vec<(String, IpAddr)> {
+pub fn interface_addresses() -> Vec<(String, IpAddr)> {
     let mut list = std::ptr::null_mut();
     let mut addresses = Vec::new();
     // SAFETY: the list is valid from a successful `getifaddrs` until `freeifaddrs`. Each entry has a name, and its

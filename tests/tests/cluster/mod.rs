@@ -30,6 +30,7 @@ mod recovery;
 mod reinstall;
 mod rename;
 mod resync;
+mod setup;
 mod single_node;
 mod slow_disk;
 mod snapshot_api;

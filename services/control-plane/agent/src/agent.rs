@@ -202,6 +202,13 @@ impl<E: Environment> Agent<E> {
         self.node.spawn(Rc::clone(&self.registration).run(info, Rc::clone(&self.failures)));
     }
 
+    /// Registers other portal addresses than those passed to [`Self::start_registration`].
+    pub fn set_portals(&self, addresses: Vec<String>) {
+        let registration = Rc::clone(&self.registration);
+        // The registration may be waiting for a quorum, which may need the new addresses. The tasks keep their order.
+        self.node.spawn(async move { registration.set_portals(addresses).await });
+    }
+
     /// Waits until the cluster state is known and all its relevant volumes are exported. A host that connected earlier
     /// would be rejected with an unknown subsystem and would not retry (NVME N12).
     pub async fn wait_until_exported(&self) {

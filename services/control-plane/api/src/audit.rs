@@ -34,6 +34,7 @@ const FIELDS: &[&str] = &[
     "member_id",
     "node",
     "node_name",
+    "addresses",
     "allow_any_host",
     "path",
     "role",

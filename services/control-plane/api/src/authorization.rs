@@ -131,8 +131,11 @@ async fn authorize_client(
 }
 
 /// The methods allowed without a certificate: a joining node authenticates with a token, and a restore has no key.
-const ANONYMOUS_METHODS: [&str; 2] =
-    ["/ashlar.v1.ClusterService/AddMember", "/ashlar.control.v1.MemberService/CheckLeader"];
+const ANONYMOUS_METHODS: [&str; 3] = [
+    "/ashlar.v1.ClusterService/AddMember",
+    "/ashlar.v1.ClusterService/CheckJoin",
+    "/ashlar.control.v1.MemberService/CheckLeader",
+];
 
 /// Maximum number of anonymous requests that a node receives at the same time.
 const ANONYMOUS_REQUESTS_MAX: usize = 64;

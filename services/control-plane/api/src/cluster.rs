@@ -1,5 +1,6 @@
 //! Cluster API handlers: status, membership, backup and restore.
 
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +13,13 @@ use ashlar_control::membership::{self, JoinRequest, MembershipError, RemovalStep
 use ashlar_control::raft::{MemberChange, MemberChangeError, RaftStatus};
 use ashlar_control::state::ControlMember;
 use ashlar_control::{ClusterView, Command, Entry, FeatureLevel};
-use ashlar_control_server::ControlPlaneError;
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::dialer::endpoint;
 use ashlar_control_server::leader::{Delivery, LEADER_WAIT_MAX, Leader, no_leader, raft_error_status};
 use ashlar_control_server::metrics::tolerated_failures;
 use ashlar_control_server::pki::{PublicKey, fingerprint};
 use ashlar_control_server::raft_driver::{LocalMember, RaftError, RaftHandle};
+use ashlar_control_server::{ControlPlaneError, JoinOptions};
 use ashlar_proto::BACKUP_BYTES_MAX;
 use ashlar_proto::CLUSTER_ADDRESSES_MAX;
 use ashlar_proto::reason::Reason;
@@ -26,13 +27,15 @@ use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::cluster_service_server::ClusterService;
 use ashlar_proto::v1::local_cluster_service_server::LocalClusterService;
 use ashlar_proto::v1::{
-    AddMemberRequest, AddMemberResponse, BackupClusterRequest, BackupClusterResponse, CheckMembersRequest,
-    CheckMembersResponse, Cluster, CreateClusterRequest, CreateClusterResponse, CreateJoinTokenRequest,
-    CreateJoinTokenResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetClusterRequest,
-    GetClusterResponse, GetHealthRequest, GetHealthResponse, JoinClusterRequest, JoinClusterResponse, Member,
-    MemberRole, RecoverClusterRequest, RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse,
-    RestoreClusterRequest, RestoreClusterResponse, RotateCaRequest, RotateCaResponse,
+    AddMemberRequest, AddMemberResponse, BackupClusterRequest, BackupClusterResponse, CheckJoinRequest,
+    CheckJoinResponse, CheckMembersRequest, CheckMembersResponse, Cluster, CreateClusterRequest,
+    CreateClusterResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, FinalizeUpgradeRequest,
+    FinalizeUpgradeResponse, GetClusterRequest, GetClusterResponse, GetHealthRequest, GetHealthResponse,
+    JoinClusterRequest, JoinClusterResponse, Member, MemberRole, RecoverClusterRequest,
+    RecoverClusterResponse, RemoveMemberRequest, RemoveMemberResponse, RestoreClusterRequest,
+    RestoreClusterResponse, RotateCaRequest, RotateCaResponse, SetAddressesRequest, SetAddressesResponse,
 };
+use ashlar_telemetry::grpc::run_to_completion;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tokio_stream::Stream;
@@ -40,6 +43,7 @@ use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
 use crate::context::Api;
+use crate::node_addresses::{AddressSource, NodeAddresses};
 
 /// Timeout for fetching the status from the leader before falling back to the local view.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,7 +128,7 @@ impl ClusterService for Api {
         if cluster.members.is_empty() {
             cluster.members.push(Member {
                 id: contacted_id,
-                address: self.plane.address().to_owned(),
+                address: self.plane.address(),
                 role: MemberRole::Learner.into(),
                 ..Member::default()
             });
@@ -156,15 +160,28 @@ impl ClusterService for Api {
         let secret = self.plane.generate_join_secret().await?;
         let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
         self.commit(Command::AddToken { hash: fingerprint(secret.as_bytes()), expires_at_ms }).await?;
-        let mut addresses = self.plane.fallback_addresses();
-        addresses.insert(0, self.plane.address().to_owned());
         Ok(Response::new(CreateJoinTokenResponse {
-            token: format!("{}/{secret}", addresses.join(",")),
+            token: format!("{}/{secret}", self.plane.addresses().join(",")),
             expire_time: Some(Timestamp {
                 seconds: i64::try_from(expires_at_ms / 1000).unwrap_or(i64::MAX),
                 nanos: 0,
             }),
         }))
+    }
+
+    async fn check_join(
+        &self,
+        request: Request<CheckJoinRequest>,
+    ) -> Result<Response<CheckJoinResponse>, Status> {
+        let CheckJoinRequest { member, portals, list_peers } = request.into_inner();
+        let member = member.unwrap_or_default();
+        check_addresses(&member)?;
+        // This authorizes the caller, before it can have this node connect anywhere.
+        self.plan_join(&member).await?;
+        self.plane.check_path_to(&member, &portals).await?;
+        let peers = if list_peers { self.plane.reachable_peers().await? } else { Vec::new() };
+        let portals = self.open_portals().iter().map(SocketAddr::to_string).collect();
+        Ok(Response::new(CheckJoinResponse { portals, peers }))
     }
 
     async fn add_member(
@@ -178,26 +195,11 @@ impl ClusterService for Api {
             Delivery::Direct
         };
         let request = request.into_inner();
-        let disk =
-            Uuid::parse_str(&request.disk).map_err(|_| Reason::InvalidField.status("disk: invalid UUID"))?;
+        let disk = parse_disk(&request)?;
         check_addresses(&request)?;
-        let disk = DiskId(disk);
         let key = PublicKey::parse(&request.public_key);
         if delivery == Delivery::Direct {
-            let join = JoinRequest {
-                token_hash: fingerprint(request.secret.as_bytes()),
-                disk,
-                node: Uuid::parse_str(&request.node_uid).ok().map(NodeId),
-                name: request.node_name.clone(),
-                address: request.address.clone(),
-            };
-            let key = key.as_ref().map(PublicKey::fingerprint).unwrap_or_default();
-            let planned = self.plane.read(move |state| {
-                let command = membership::plan_join(state, join, now_ms())?;
-                membership::check_join_key(state, disk, &key).map(|()| command)
-            });
-            self.commit(planned.await?.map_err(membership_status)?).await?;
-            self.plane.check_joining_node(request.feature_level).await?;
+            self.commit(self.plan_join(&request).await?).await?;
         }
         let response = self.plane.call_leader(delivery, |leader| {
             let member = ControlMember {
@@ -259,6 +261,27 @@ impl ClusterService for Api {
 }
 
 impl Api {
+    /// Checks a node's request to join, and returns the command that redeems its token.
+    async fn plan_join(&self, request: &AddMemberRequest) -> Result<Command, Status> {
+        let disk = parse_disk(request)?;
+        let join = JoinRequest {
+            token_hash: fingerprint(request.secret.as_bytes()),
+            disk,
+            node: Uuid::parse_str(&request.node_uid).ok().map(NodeId),
+            name: request.node_name.clone(),
+            address: request.address.clone(),
+        };
+        let key =
+            PublicKey::parse(&request.public_key).as_ref().map(PublicKey::fingerprint).unwrap_or_default();
+        let planned = self.plane.read(move |state| {
+            let command = membership::plan_join(state, join, now_ms())?;
+            membership::check_join_key(state, disk, &key).map(|()| command)
+        });
+        let command = planned.await?.map_err(membership_status)?;
+        self.plane.check_joining_node(request.feature_level).await?;
+        Ok(command)
+    }
+
     /// Probes each member directly. Without a leader there are no heartbeats, and operators need accurate reachability
     /// to decide on recovery.
     async fn probe_reachability(&self, cluster: &mut Cluster) -> Result<(), Status> {
@@ -296,6 +319,10 @@ async fn add_learner(raft: &RaftHandle, mut member: ControlMember) -> Result<Add
         AddMemberResponse { cluster: uid, incarnation, member_id: id.0, members, ..Default::default() }
     });
     response.await.map_err(raft_error_status)
+}
+
+fn parse_disk(request: &AddMemberRequest) -> Result<DiskId, Status> {
+    Uuid::parse_str(&request.disk).map(DiskId).map_err(|_| Reason::InvalidField.status("disk: invalid UUID"))
 }
 
 fn check_addresses(request: &AddMemberRequest) -> Result<(), Status> {
@@ -410,11 +437,25 @@ impl LocalClusterService for Api {
         &self,
         request: Request<CreateClusterRequest>,
     ) -> Result<Response<CreateClusterResponse>, Status> {
-        if self.plane.is_unjoined() && !request.get_ref().force {
+        let CreateClusterRequest { force, addresses } = request.into_inner();
+        let is_unjoined = self.plane.is_unjoined();
+        if is_unjoined && !force {
             self.check_no_stored_replicas().await?;
         }
-        let plane = Arc::clone(&self.plane);
-        run_to_completion(async move { plane.bootstrap().await }).await?;
+        let api = self.clone();
+        let create = async move {
+            // A member's addresses must not change even briefly, since its request is going to fail.
+            let source = if is_unjoined && !addresses.is_empty() {
+                AddressSource::Named(&addresses)
+            } else {
+                AddressSource::Unchanged
+            };
+            let plane = Arc::clone(&api.plane);
+            let bootstrap =
+                |_: NodeAddresses| async move { plane.bootstrap().await.map_err(lifecycle_status) };
+            api.with_addresses(source, bootstrap).await
+        };
+        run_to_completion(create).await??;
         Ok(Response::new(CreateClusterResponse { cluster: Some(self.wait_for_new_cluster().await?) }))
     }
 
@@ -453,14 +494,36 @@ impl LocalClusterService for Api {
         &self,
         request: Request<JoinClusterRequest>,
     ) -> Result<Response<JoinClusterResponse>, Status> {
-        let plane = Arc::clone(&self.plane);
-        let JoinClusterRequest { token, leave_current } = request.into_inner();
-        let join = async move {
-            let joined = plane.join(&token, leave_current).await;
-            joined.inspect_err(|error| tracing::warn!(%error, "failed to join cluster"))
+        let JoinClusterRequest { token, leave_current, addresses, skip_portal_check } = request.into_inner();
+        let api = self.clone();
+        let work = async move {
+            let source = if !leave_current && !api.plane.is_unjoined() {
+                // The request is going to fail.
+                AddressSource::Unchanged
+            } else if addresses.is_empty() {
+                AddressSource::RouteTo(&token)
+            } else {
+                AddressSource::Named(&addresses)
+            };
+            let join = |_: NodeAddresses| async {
+                let checked_portals = if skip_portal_check { None } else { Some(api.open_portals()) };
+                let options = JoinOptions { leave_current, checked_portals };
+                api.plane.join(&token, &options).await.map_err(lifecycle_status)
+            };
+            let joined = api.with_addresses(source, join).await;
+            joined.inspect_err(|status| tracing::warn!(error = status.message(), "failed to join cluster"))
         };
-        let id = run_to_completion(join).await?;
+        let id = run_to_completion(work).await??;
         Ok(Response::new(JoinClusterResponse { member_id: id.0 }))
+    }
+
+    async fn set_addresses(
+        &self,
+        request: Request<SetAddressesRequest>,
+    ) -> Result<Response<SetAddressesResponse>, Status> {
+        let addresses = request.into_inner().addresses;
+        let api = self.clone();
+        run_to_completion(async move { api.replace_addresses(&addresses).await }).await?.map(Response::new)
     }
 }
 
@@ -479,15 +542,15 @@ async fn restore(api: &Api, backup: Backup, options: RecoverClusterRequest) -> R
         }
         plane.restore(backup).await
     })
-    .await?;
+    .await?
+    .map_err(lifecycle_status)?;
     api.wait_for_new_cluster().await
 }
 
-/// Runs `work` to completion even if the client disconnects, and converts its error to a gRPC status.
-async fn run_to_completion<T: Send + 'static>(
-    work: impl Future<Output = Result<T, ControlPlaneError>> + Send + 'static,
-) -> Result<T, Status> {
-    ashlar_telemetry::grpc::run_to_completion(work).await?.map_err(|error| match error {
+/// Converts a failure to create, join or restore a cluster.
+fn lifecycle_status(error: ControlPlaneError) -> Status {
+    match error {
+        ControlPlaneError::JoinCheck(_) => Reason::AddressUnusable.status(error.to_string()),
         ControlPlaneError::AlreadyInCluster(_) => Reason::AlreadyInCluster.status(error.to_string()),
         ControlPlaneError::InvalidToken => Reason::InvalidField.status(error.to_string()),
         ControlPlaneError::Unreachable { .. } => Reason::NotReady.status(error.to_string()),
@@ -500,5 +563,5 @@ async fn run_to_completion<T: Send + 'static>(
             Reason::NotReady.status(error.to_string())
         }
         other => Status::internal(other.to_string()),
-    })
+    }
 }

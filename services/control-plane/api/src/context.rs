@@ -12,10 +12,11 @@ use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
 use ashlar_transfer::Supervisor;
 use ashlar_workflows::Workflows;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use crate::node_addresses::AddressRequest;
 use crate::target_view::TargetView;
 use crate::transfer_thread::TransferThread;
 
@@ -37,6 +38,8 @@ pub struct Api {
     pub(crate) cores: CoresHandle,
     pub(crate) origin: RequestOrigin,
     pub(crate) transfers: TransferThread,
+    /// Leads to the node's listeners. The lock is held until a change of addresses is final or undone.
+    pub(crate) listeners: Arc<Mutex<mpsc::Sender<AddressRequest>>>,
     /// Serializes device additions, so that two devices are not given the same unused pool name.
     pub(crate) add_device_lock: Arc<Mutex<()>>,
 }
@@ -52,6 +55,7 @@ impl Api {
         target: impl TargetView,
         cores: CoresHandle,
         supervisor: Supervisor,
+        listeners: mpsc::Sender<AddressRequest>,
     ) -> io::Result<Self> {
         let target = Arc::new(target);
         let origin = RequestOrigin::Local;
@@ -63,6 +67,7 @@ impl Api {
             cores,
             origin,
             transfers,
+            listeners: Arc::new(Mutex::new(listeners)),
             add_device_lock,
         })
     }

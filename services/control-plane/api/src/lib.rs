@@ -26,6 +26,7 @@
 //! | `host_paths` | refreshing a node's host paths before a drain or switchover |
 //! | `host_registry` | registration of the hosts that run a CSI node plugin |
 //! | `connections` | the NVMe controllers of all nodes |
+//! | `address_selection`, `node_addresses` | the addresses of this node: selecting and changing them |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `default_pools` | the pool of a device that is added without one |
 //! | `device_format` | formatting of devices that are being added |
@@ -33,6 +34,7 @@
 //! | `context`, `workflow_client`, `target_view` | handler state |
 //! | `convert`, `pagination` | conversions, and the pages of listings |
 
+mod address_selection;
 mod attachments;
 mod audit;
 mod authorization;
@@ -59,6 +61,7 @@ mod keys;
 mod layers;
 mod maintenance;
 mod member;
+mod node_addresses;
 mod nodes;
 mod operations;
 mod pagination;
@@ -86,6 +89,7 @@ pub use audit::AUDIT_TARGET;
 pub use context::Api;
 pub use convert::call_error;
 pub use device_format::{PrepareError, format_unowned};
+pub use node_addresses::{AddressRequest, NodeAddresses};
 pub use request_metrics::{RequestCounts, RequestMetrics};
 pub use server::{Listeners, listen, serve};
 pub use target_view::TargetView;

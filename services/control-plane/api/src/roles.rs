@@ -38,6 +38,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("BackupService/VerifyBackup", &[Admin]),
     // Authorized by a join token instead.
     ("ClusterService/AddMember", &[]),
+    ("ClusterService/CheckJoin", &[]),
     // A backup lists the NQNs of hosts, which are enough to gain access.
     ("ClusterService/BackupCluster", &[Admin]),
     ("ClusterService/CheckMembers", &[Admin, Viewer]),
@@ -78,6 +79,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("LocalClusterService/JoinCluster", &[]),
     ("LocalClusterService/RecoverCluster", &[]),
     ("LocalClusterService/RestoreCluster", &[]),
+    ("LocalClusterService/SetAddresses", &[]),
     ("NodeService/CheckStop", &[Admin, Viewer]),
     ("NodeService/CordonNode", &[Admin]),
     ("NodeService/DrainNode", &[Admin]),

@@ -53,14 +53,15 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
         let registered = local.address.as_str();
         let fallbacks = if level.allows_io() { plane.fallback_addresses() } else { Vec::new() };
         leaderless_polls = if has_leader { 0 } else { leaderless_polls + 1 };
-        let has_moved = registered != plane.address();
+        let current = plane.address();
+        let has_moved = registered != current;
         if has_moved {
             if has_duplicate(&plane, identity, registered).await {
                 let evidence = format!("the node at {registered} has a copy of the same control directory");
                 plane.stop_duplicate(&evidence).await;
                 return;
             }
-            tracing::info!(previous = registered, current = plane.address(), "member address has changed");
+            tracing::info!(previous = registered, current, "member address has changed");
         }
         let is_outdated = has_moved || fallbacks != local.fallback_addresses;
         if is_outdated || !is_registered || leaderless_polls >= LEADERLESS_POLLS_MAX {
@@ -82,7 +83,7 @@ pub(crate) async fn run(plane: Weak<ControlPlane>, raft: Weak<RaftHandle>, ident
             }
         }
         // Advertise even without a quorum, which may be unable to form until peers know this address.
-        raft.advertise(identity.id, plane.address());
+        raft.advertise(identity.id, &current);
     }
 }
 
@@ -129,7 +130,7 @@ async fn register(
     let command = Command::SetAddress {
         member: identity.id,
         disk: identity.disk,
-        address: plane.address().to_owned(),
+        address: plane.address(),
         fallback_addresses,
         previous: tokens.committed,
         token: tokens.proposed?,

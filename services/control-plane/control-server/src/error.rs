@@ -17,7 +17,8 @@ pub enum ControlPlaneError {
     /// The node already belongs to a cluster.
     #[error(
         "this node is already a member of cluster {0}; if that cluster is lost, pass `--leave-current` to \
-         `ashlar cluster join`, `ashlar cluster restore` or `ashlar cluster recover`"
+         `ashlar cluster join`, `ashlar cluster restore` or `ashlar cluster recover`; to change this node's \
+         addresses, run `ashlar cluster listen`"
     )]
     AlreadyInCluster(Uuid),
     /// The member record cannot be read or written.
@@ -65,6 +66,9 @@ pub enum ControlPlaneError {
     /// The member named in the token is unreachable.
     #[error("failed to reach member at {address}: {reason}")]
     Unreachable { address: String, reason: String },
+    /// This node and a member cannot connect to each other. Contains the cause and the remedy.
+    #[error("{0}. Nothing was changed, and the token is still valid")]
+    JoinCheck(String),
     /// The member rejected the join request.
     #[error("member at {address} rejected the join request: {}", status.message())]
     Rejected { address: String, status: Box<Status> },

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`plane`] | the [`ControlPlane`] handle, which the other modules extend, and the state of its member |
 //! | `membership`, `lifecycle` | creating, joining and leaving a cluster; starting and stopping the member |
+//! | `join_check` | the connection checks before a join |
 //! | `error` | the errors of those operations |
 //! | `storage`, `control_directory` | the type-erased databases; archiving and replacing their directory |
 //! | `raft_driver` | the thread that owns the Raft member and runs the reconcilers |
@@ -55,6 +56,7 @@ mod clock_sampler;
 mod control_directory;
 mod error;
 mod health;
+mod join_check;
 mod lifecycle;
 mod member_record;
 mod membership;
@@ -72,6 +74,7 @@ mod upgrade;
 pub use dialer::connect_to_join;
 pub use error::ControlPlaneError;
 pub use leader::MEMBER_HEADER;
+pub use membership::{JoinOptions, token_addresses};
 pub use operations::with_progress;
 pub use plane::{ControlPlane, Settings};
 pub use raft_driver::RaftError;

@@ -95,7 +95,12 @@ impl ControlPlane {
         self: &Arc<Self>,
         record: MemberRecord,
     ) -> Result<(), ControlPlaneError> {
-        let settings = self.settings.clone();
+        let address = self.address();
+        let settings = Settings {
+            address: address.clone(),
+            fallback_addresses: self.fallback_addresses(),
+            ..self.settings.clone()
+        };
         let counters = Arc::clone(&self.counters);
         let seed_peers =
             record.membership.iter().flat_map(|membership| membership.seed_peers.clone()).collect();
@@ -126,7 +131,7 @@ impl ControlPlane {
         let setup = DriverSetup {
             member,
             reconcilers: Reconcilers::new(self.settings.rebuild_after, random_seed()),
-            address: self.address(),
+            address: &address,
             dialer: self.dialer.clone(),
             routes: Arc::clone(&self.routes),
             seed_peers,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_io::LinkSecurity;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::connection::Connection;
 use crate::connection_limits::{ConnectionClass, ConnectionLimits};
@@ -52,9 +52,11 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// Accepts connections until the receiver for TLS connections is dropped. The listeners share the connection limits.
-pub async fn accept_loop(mut listeners: Vec<TcpListener>, acceptor: Acceptor) {
+/// Accepts connections on the latest of `sockets`, until the receiver for TLS connections is dropped. The listeners
+/// share the connection limits.
+pub async fn accept_loop(mut sockets: watch::Receiver<Vec<Arc<TcpListener>>>, acceptor: Acceptor) {
     let limits = Arc::<ConnectionLimits>::default();
+    let mut listeners = sockets.borrow_and_update().clone();
     loop {
         // Further connections wait in the accept backlog.
         limits.wait_for_handshake_slot().await;
@@ -68,6 +70,10 @@ pub async fn accept_loop(mut listeners: Vec<TcpListener>, acceptor: Acceptor) {
         });
         let accepted = tokio::select! {
             accepted = accept => accepted,
+            Ok(()) = sockets.changed() => {
+                listeners = sockets.borrow_and_update().clone();
+                continue;
+            }
             () = acceptor.tls.closed() => return,
         };
         let Ok((stream, from)) = accepted else {
@@ -138,10 +144,8 @@ mod tests {
         let address = listener.local_addr().expect("get listen address");
         let (links, mut accepted) = mpsc::channel(1);
         let (tls, mut handshakes) = mpsc::channel(1);
-        tokio::spawn(accept_loop(
-            vec![listener],
-            Acceptor { links, link_security: LinkSecurity::Plaintext, tls },
-        ));
+        let (_, sockets) = watch::channel(vec![Arc::new(listener)]);
+        tokio::spawn(accept_loop(sockets, Acceptor { links, link_security: LinkSecurity::Plaintext, tls }));
         let connect = async |bytes: &[u8]| {
             let mut stream = TcpStream::connect(address).await.expect("connect");
             stream.write_all(bytes).await.expect("send first bytes");

@@ -1,6 +1,7 @@
 //! Creating, joining and leaving a cluster.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_control::FeatureLevel;
@@ -19,10 +20,20 @@ use uuid::Uuid;
 use crate::control_directory::{archive_path, check_not_interrupted, rename_durably, staging_path};
 use crate::dialer::connect_to_join;
 use crate::error::ControlPlaneError;
+use crate::join_check;
 use crate::member_record::{ClusterMembership, MemberRecord};
 use crate::pki::{self, Keyring, PublicKey};
 use crate::plane::ControlPlane;
 use crate::split_brain::first_reachable;
+
+/// How a node joins a cluster.
+#[derive(Debug, Clone)]
+pub struct JoinOptions {
+    /// Whether the node leaves its current cluster once the new one has accepted it.
+    pub leave_current: bool,
+    /// The node's portals, or `None` to check neither those nor the portals of the members.
+    pub checked_portals: Option<Vec<SocketAddr>>,
+}
 
 impl ControlPlane {
     /// Loads or creates the member record. Fails if the node already belongs to a cluster.
@@ -61,22 +72,21 @@ impl ControlPlane {
         self.start_member(record).await
     }
 
-    /// Joins a cluster and returns the new member ID. With `leave_current`, the node leaves its current cluster once
-    /// the new one has accepted it.
+    /// Joins a cluster and returns the new member ID.
     ///
     /// # Errors
-    /// Fails if the node is already in a cluster, the member is unreachable or rejects the request, or storage fails.
-    /// The call can be retried with the same token.
+    /// Fails if the node is already in a cluster, a member is unreachable, cannot reach this node or rejects the
+    /// request, or storage fails. The call can be retried with the same token.
     pub async fn join(
         self: &Arc<Self>,
         token: &str,
-        leave_current: bool,
+        options: &JoinOptions,
     ) -> Result<MemberId, ControlPlaneError> {
         let _guard = self.membership_lock.lock().await;
-        let previous_disk = if leave_current { self.disk_to_abandon() } else { None };
+        let previous_disk = if options.leave_current { self.disk_to_abandon() } else { None };
         let TokenParts { addresses, secret } = parse_token(token).ok_or(ControlPlaneError::InvalidToken)?;
         let mut record = match previous_disk {
-            Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.settings.address, secret),
+            Some(previous_disk) => MemberRecord::for_rejoin(previous_disk, &self.address(), secret),
             None => {
                 let record = self.unjoined_record()?;
                 // Persist the disk ID first, so that a retry after a lost response is recognized.
@@ -93,19 +103,27 @@ impl ControlPlane {
             public_key: PublicKey::of(&node_key)?.to_bytes(),
             secret: secret.to_owned(),
             disk: record.disk.to_string(),
-            address: self.settings.address.clone(),
+            address: self.address(),
             fallback_addresses: self.fallback_addresses(),
             node_name: self.settings.name.clone(),
             node_uid: self.settings.node.unwrap_or(record.disk.0).to_string(),
             feature_level: FeatureLevel::NEWEST.0,
         };
-        let response = ClusterServiceClient::new(channel).add_member(request).await;
-        let reason = response.as_ref().err().and_then(Reason::from_status);
-        if reason == Some(Reason::MemberRemoved) && previous_disk.is_none() {
+        let response = async {
+            let portals = options.checked_portals.as_deref();
+            join_check::check_members(address, channel.clone(), fingerprint, &request, portals).await?;
+            let added = ClusterServiceClient::new(channel).add_member(request).await;
+            added.map_err(|status| join_error(address, status))
+        };
+        let response = response.await;
+        if let Err(ControlPlaneError::Rejected { status, .. }) = &response
+            && Reason::from_status(status) == Some(Reason::MemberRemoved)
+            && previous_disk.is_none()
+        {
             // The disk ID is revoked, so the next attempt needs another.
             MemberRecord::new().save(&self.settings.directory)?;
         }
-        let response = response.map_err(|status| join_error(address, status))?.into_inner();
+        let response = response?.into_inner();
         let mut membership = parse_membership(record.disk, &response)
             .ok_or_else(|| ControlPlaneError::InvalidResponse(address.to_owned()))?;
         prefer_reachable(&mut membership.seed_peers, &response.members).await;
@@ -164,7 +182,7 @@ impl ControlPlane {
 }
 
 /// Converts the failure of a join request to the member at `address`.
-fn join_error(address: &str, status: Status) -> ControlPlaneError {
+pub(crate) fn join_error(address: &str, status: Status) -> ControlPlaneError {
     let address = address.to_owned();
     match Reason::from_status(&status) {
         // The peer does not speak the member protocol.
@@ -172,6 +190,11 @@ fn join_error(address: &str, status: Status) -> ControlPlaneError {
             let reason = format!("{}; check that this is a node's [cluster] address", status.message());
             ControlPlaneError::Unreachable { address, reason }
         }
+        Some(Reason::AddressUnusable) => {
+            ControlPlaneError::JoinCheck(format!("the member at {address} {}", status.message()))
+        }
+        // Version 0.4 does not know `CheckJoin`, and so demands a certificate for it.
+        Some(Reason::OtherCluster) => ControlPlaneError::InvalidResponse(address),
         Some(_) => ControlPlaneError::Rejected { address, status: Box::new(status) },
     }
 }
@@ -189,7 +212,14 @@ async fn connect_to_any<'a>(
         }
     }
     reasons.dedup();
-    Err(ControlPlaneError::Unreachable { address: addresses.join(" or "), reason: reasons.join(", ") })
+    let remedy = if addresses.iter().all(|address| join_check::is_loopback(address)) {
+        "a loopback address works only on the cluster's own machine; to open the cluster, run `ashlar cluster \
+         listen --address IP` there and create a new token"
+    } else {
+        "check that ashlard is running there and that no firewall blocks the port, then use the same token again"
+    };
+    let reason = format!("{}; {remedy}", reasons.join(", "));
+    Err(ControlPlaneError::Unreachable { address: addresses.join(" or "), reason })
 }
 
 /// Gives a new member an address that works for each peer. It selects routes only once it has received the state.
@@ -223,6 +253,11 @@ fn parse_token(token: &str) -> Option<TokenParts<'_>> {
         return None;
     }
     Some(TokenParts { addresses, secret })
+}
+
+/// Returns the addresses of the member that a join token names, or nothing if it is malformed.
+pub fn token_addresses(token: &str) -> Vec<&str> {
+    parse_token(token).map(|parts| parts.addresses).unwrap_or_default()
 }
 
 /// Parses the membership from a join response.

@@ -117,7 +117,7 @@ impl Peers {
 
     /// Starts naming this member's address in its streams.
     pub(crate) fn advertise(&mut self, address: &str) {
-        if self.local_address.is_none() {
+        if self.local_address.as_deref() != Some(address) {
             self.local_address = Some(address.to_owned());
             self.queues.clear();
         }

@@ -24,7 +24,7 @@ use crate::storage::OpenStorage;
 pub struct Settings {
     /// The directory that holds the member's files.
     pub directory: PathBuf,
-    /// The advertised peer address, as `HOST:PORT`.
+    /// The advertised peer address at startup, as `HOST:PORT`.
     pub address: String,
     /// The addresses that peers use while that one fails, in order of preference, as far as they are known at startup.
     pub fallback_addresses: Vec<String>,
@@ -79,6 +79,7 @@ pub struct ControlPlane {
     pub(crate) dialer: Dialer,
     pub(crate) channels: ChannelCache,
     pub(crate) routes: Arc<RouteTable>,
+    address: Mutex<String>,
     fallback_addresses: Mutex<Vec<String>>,
     /// Serializes bootstrap, join, restore and leave.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
@@ -97,6 +98,7 @@ impl ControlPlane {
         let dialer = Dialer::Member(Arc::clone(&pki));
         Self {
             routes: Arc::new(RouteTable::new()),
+            address: Mutex::new(settings.address.clone()),
             fallback_addresses: Mutex::new(settings.fallback_addresses.clone()),
             settings,
             counters: Arc::default(),
@@ -186,8 +188,18 @@ impl ControlPlane {
     }
 
     /// Returns this node's advertised peer address.
-    pub fn address(&self) -> &str {
-        &self.settings.address
+    pub fn address(&self) -> String {
+        self.address.lock().clone()
+    }
+
+    /// Replaces the advertised peer address. A running member registers it within a few seconds.
+    pub fn set_address(&self, address: String) {
+        *self.address.lock() = address;
+    }
+
+    /// Returns all advertised addresses, in order of preference.
+    pub fn addresses(&self) -> Vec<String> {
+        std::iter::once(self.address()).chain(self.fallback_addresses()).collect()
     }
 
     /// Returns the addresses that peers use while [`Self::address`] fails.

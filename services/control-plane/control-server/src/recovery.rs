@@ -175,7 +175,7 @@ impl ControlPlane {
             let addresses =
                 Vec::from_iter(state.members.values().flat_map(ControlMember::addresses).cloned());
             for address in addresses {
-                if address != self.settings.address && presents_certificate(&address).await {
+                if address != self.address() && presents_certificate(&address).await {
                     return Err(ControlPlaneError::StillRunning(address));
                 }
             }
@@ -207,9 +207,10 @@ impl ControlPlane {
         let _guard = self.membership_lock.lock().await;
         let record = self.unjoined_record()?;
         let settings = self.settings.clone();
+        let address = self.address();
         let result = tokio::task::spawn_blocking(move || {
             let Backup { incarnation, state } = backup;
-            let member = ControlMember::new(record.disk, settings.address);
+            let member = ControlMember::new(record.disk, address);
             let archive = latest_archive(&settings.directory).ok().filter(|archive| archive.exists());
             let predecessor = Predecessor { state, incarnation, directory: archive.as_deref() };
             bootstrap_incarnation(

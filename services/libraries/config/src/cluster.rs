@@ -14,7 +14,7 @@ use crate::portals::{self, DEFAULT_IP, address};
 use crate::validator::Validator;
 
 /// Default port for traffic between nodes.
-const CLUSTER_PORT: u16 = 4421;
+pub(super) const CLUSTER_PORT: u16 = 4421;
 
 /// Maximum address length: a DNS name plus a port.
 const ADDRESS_BYTES_MAX: usize = 253 + 6;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -50,6 +50,10 @@ pub struct Config {
     pub traces: Option<TraceSettings>,
     /// NVMe/TCP portals. Never empty.
     pub portals: Vec<PortalSettings>,
+    /// Whether `portals` are set explicitly, so that [`Config::with_addresses`] keeps them.
+    pub has_explicit_portals: bool,
+    /// The same for the addresses in `cluster`.
+    pub has_explicit_cluster_address: bool,
     /// The algorithms with which hosts may authenticate.
     pub dhchap: Algorithms,
     /// Directory for persistent node state.
@@ -95,6 +99,20 @@ impl Config {
     pub fn parse(path: &Path, text: &str, machine: &Machine) -> Result<Config, ConfigError> {
         validate(text, machine).map_err(|problems| ConfigError::Invalid { path: path.to_owned(), problems })
     }
+
+    /// Returns the configuration of a node to which `ashlar cluster init`, `join` or `listen` has assigned `addresses`.
+    /// They precede the default loopback address, which local hosts and clients may be using (CONTROL C57).
+    pub fn with_addresses(&self, addresses: &[IpAddr]) -> Config {
+        let all = || addresses.iter().copied().chain([portals::DEFAULT_IP]);
+        let mut config = self.clone();
+        if !self.has_explicit_portals {
+            config.portals = all().map(portals::default_portal).collect();
+        }
+        if !self.has_explicit_cluster_address {
+            config.cluster.listen = all().map(|ip| SocketAddr::new(ip, cluster::CLUSTER_PORT)).collect();
+        }
+        config
+    }
 }
 
 /// Returns the configuration, or all its problems in line order.
@@ -131,6 +149,9 @@ pub(super) fn validate(text: &str, machine: &Machine) -> Result<Config, Vec<Prob
         metrics: metrics(&mut validator, &document),
         traces: traces::settings(&mut validator, &document.traces),
         portals: portals::settings(&mut validator, &document.portal),
+        has_explicit_portals: !document.portal.is_empty(),
+        has_explicit_cluster_address: document.cluster.listen.is_some()
+            || document.cluster.advertise.is_some(),
         dhchap: security::algorithms(&mut validator, &document.dhchap),
         keyring: security::keyring(&mut validator, &document.encryption, &state_directory),
         state_directory,

@@ -62,13 +62,17 @@ pub(super) fn address(text: &str, default_port: Option<u16>) -> Result<SocketAdd
     }
 }
 
+pub(super) fn default_portal(ip: IpAddr) -> PortalSettings {
+    let listen = SocketAddr::new(ip, PORT);
+    PortalSettings { listen, advertise: None, discovery_only: false, require_tls: false }
+}
+
 pub(super) fn settings(
     validator: &mut Validator<'_>,
     tables: &[Spanned<PortalTable>],
 ) -> Vec<PortalSettings> {
     if tables.is_empty() {
-        let listen = SocketAddr::new(DEFAULT_IP, PORT);
-        return vec![PortalSettings { listen, advertise: None, discovery_only: false, require_tls: false }];
+        return vec![default_portal(DEFAULT_IP)];
     }
     if let Some(table) = tables.get(PORTALS_MAX) {
         validator.reject(table.span(), format!("too many portals; the maximum is {PORTALS_MAX}"));

@@ -309,3 +309,16 @@ fn read_error_includes_path() {
         "failed to read configuration /nonexistent/a.toml: No such file or directory (os error 2)"
     );
 }
+
+#[test]
+fn assigned_addresses_apply_only_where_the_file_has_none() {
+    let listeners = |text: &str| {
+        let config = config(text).with_addresses(&[[10, 0, 0, 1].into()]);
+        let all = config.cluster.listen.iter().chain(config.portals.iter().map(|portal| &portal.listen));
+        Vec::from_iter(all.map(SocketAddr::to_string)).join(" ")
+    };
+    // The packaged file of version 0.4 has only this table.
+    assert_eq!(listeners("[cluster]\n"), "10.0.0.1:4421 127.0.0.1:4421 10.0.0.1:4420 127.0.0.1:4420");
+    assert_eq!(listeners(PORTAL), "10.0.0.1:4421 127.0.0.1:4421 127.0.0.1:4420");
+    assert_eq!(listeners("[cluster]\nlisten = '127.0.0.1'"), "127.0.0.1:4421 10.0.0.1:4420 127.0.0.1:4420");
+}

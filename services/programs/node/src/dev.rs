@@ -359,8 +359,9 @@ async fn form_cluster(nodes: &mut [NodeProcess]) -> Result<(), DevError> {
                 let request = CreateJoinTokenRequest { ttl: None };
                 let token = ClusterServiceClient::new(first.clone()).create_join_token(request).await;
                 let token = token.map_err(|status| node.error(status.message()))?.into_inner().token;
-                let joined =
-                    local_client.join_cluster(JoinClusterRequest { token, leave_current: false }).await;
+                let joined = local_client
+                    .join_cluster(JoinClusterRequest { token, ..JoinClusterRequest::default() })
+                    .await;
                 joined.map_err(|status| node.error(status.message()))?;
             }
             Some(_) => {}

@@ -5,23 +5,20 @@
 
 use std::error::Error;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use ashlar_api::RequestMetrics;
-use ashlar_auth::Requirement;
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_reactor::{Cores, CoresConfig, CoresHandle, Error as ReactorError};
 use ashlar_target::Target;
-use ashlar_target::inventory::Portal;
 use ashlar_target::target::ChangeError;
 use ashlar_volume::RestoreSettings;
 use futures_util::future::LocalBoxFuture;
 
-use crate::cluster::discovery::PORT_IDS;
 use crate::cluster::{Cluster, ClusterError};
-use crate::config::{Config, ConfigSource, PortalSettings};
+use crate::config::{Config, ConfigSource};
 use crate::core_monitor::CoreMonitor;
 use crate::health_check::Phase;
 use crate::limits::DRAIN_TIMEOUT;
@@ -38,7 +35,7 @@ pub enum NodeError {
     /// The data cores failed to start or stop.
     #[error("data core error: {0}")]
     Cores(#[from] ReactorError),
-    /// An NVMe-oF target operation failed, usually binding a portal.
+    /// An NVMe-oF target operation failed.
     #[error(transparent)]
     Target(#[from] ChangeError),
     /// The metrics address could not be bound.
@@ -46,7 +43,7 @@ pub enum NodeError {
         "failed to listen on {address} for metrics: {source}; change [metrics] listen, or set enabled = false"
     )]
     Metrics { address: SocketAddr, source: io::Error },
-    /// The storage engine, the cluster port or the management API failed to start.
+    /// The storage engine, the cluster port, a portal or the management API failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// Signal handlers could not be installed.
@@ -110,7 +107,7 @@ impl Node {
         })?;
         let target = Target::start_with(cores.handle(), crate::limits::for_target()).await?;
         let request_metrics = RequestMetrics::default();
-        let cluster =
+        let (cluster, mut pending) =
             Cluster::start(config, cores.handle(), &target, restore, request_metrics.clone()).await?;
         let core_monitor = CoreMonitor::new(cores.handle(), cores_started);
         let observer = Arc::new(Observer::new(core_monitor, target.clone(), &cluster, request_metrics));
@@ -125,15 +122,17 @@ impl Node {
         };
         target.set_dhchap_algorithms(config.dhchap.clone()).await?;
         cluster.wait_until_exported(&target).await;
-        let mut portals = Vec::new();
-        for portal in assign_port_ids(config) {
-            portals.push(ashlar_data_path::serve_hosts(&target, portal).await?);
-        }
-        cluster.start_registration(&config.cluster, &advertised_addresses(config, &portals));
+        let listeners = &mut pending.listeners;
+        listeners.open_portals().await?;
+        let addresses = Addresses {
+            portals: listeners.portal_addresses(),
+            metrics,
+            cluster: listeners.cluster_addresses(),
+        };
+        cluster.start_registration(&config.cluster, pending);
         observer.set_phase(Phase::Serving);
         let watched = Arc::clone(&observer);
         tokio::spawn(notify::run_watchdog(async move || watched.health_error().await.is_none()));
-        let addresses = Addresses { portals, metrics, cluster: cluster.listen_addresses.clone() };
         let node =
             Self { source: source.clone(), cores, target, cluster, config: config.clone(), observer, level };
         Ok((node, addresses))
@@ -205,41 +204,4 @@ impl Node {
         drained.map_err(|_| NodeError::Drain)??;
         Ok(())
     }
-}
-
-/// Returns the portal addresses to register with the cluster. Wildcard addresses are never included.
-fn advertised_addresses(config: &Config, bound: &[SocketAddr]) -> Vec<SocketAddr> {
-    let all = config.portals.iter().zip(bound);
-    let advertised = all.filter_map(|(settings, bound)| {
-        let ip = advertised_ip(config, settings)?;
-        Some(SocketAddr::new(ip, settings.advertise.unwrap_or(*bound).port()))
-    });
-    advertised.collect()
-}
-
-/// Returns the IP address that other nodes advertise for a portal, if any.
-fn advertised_ip(config: &Config, settings: &PortalSettings) -> Option<IpAddr> {
-    if settings.discovery_only {
-        return None;
-    }
-    let portal_ip = settings.advertise.unwrap_or(settings.listen).ip();
-    let cluster_ip = config.cluster.listen.first().map(SocketAddr::ip);
-    std::iter::once(portal_ip).chain(cluster_ip).find(|ip| !ip.is_unspecified())
-}
-
-/// Assigns a PORTID to each portal. Advertised portals count up from 1, which matches how other nodes number them. The
-/// others count down from the end of the range.
-fn assign_port_ids(config: &Config) -> Vec<Portal> {
-    let mut advertised = 1..;
-    let mut others = (1..PORT_IDS).rev();
-    let mut portals = Vec::new();
-    for settings in &config.portals {
-        let PortalSettings { listen, advertise, discovery_only, require_tls } = *settings;
-        let tls = if require_tls { Requirement::Required } else { Requirement::Optional };
-        let is_advertised = advertised_ip(config, settings).is_some();
-        let port_id = if is_advertised { advertised.next() } else { others.next() };
-        // The range holds twice the maximum number of portals, so it is never exhausted.
-        portals.push(Portal { listen, advertise, port_id: port_id.unwrap_or(PORT_IDS), discovery_only, tls });
-    }
-    portals
 }

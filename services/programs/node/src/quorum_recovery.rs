@@ -8,7 +8,7 @@ use ashlar_control_server::ControlPlaneError;
 use ashlar_control_server::recovery;
 use clap::Args;
 
-use crate::cluster::open_disk;
+use crate::cluster::{assigned_addresses, open_disk};
 use crate::config::{ConfigArgs, ConfigError};
 use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
 
@@ -48,7 +48,6 @@ pub enum RecoverError {
 /// See [`RecoverError`]. Nothing is changed on error.
 pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
     let config = args.config.source().load()?;
-    let cluster = &config.cluster;
     // The lock prevents the node from starting during recovery.
     let _lock = StateDirectory::lock(&config.state_directory)?;
     let directory = config.state_directory.join(CONTROL_DIRECTORY);
@@ -63,6 +62,7 @@ pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
             .block_on(recovery::check_cluster_down(&directory, &salvage))?;
     }
     // The member registers its other addresses when it starts.
+    let cluster = config.with_addresses(&assigned_addresses::load(&config.state_directory)?).cluster;
     let address = cluster.advertised(&cluster.listen).remove(0);
     let backup = recovery::recover(&directory, open_disk, &address)?;
     Ok(format!(

@@ -26,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Class of pools that do not configure one.
 const DEFAULT_CLASS: &str = "any";
 
-/// Registration fields that are constant for the life of the process.
+/// The registration fields that come from the node's configuration.
 #[derive(Debug, Clone)]
 pub struct NodeInfo {
     pub name: String,
@@ -68,6 +68,14 @@ impl<E: Environment> Registration<E> {
             let changed = until(self.due.notified(), self.node.engine().devices().devices_changed());
             self.node.timeout(delay, changed).await;
         }
+    }
+
+    /// Replaces the portal addresses. Before the registration has started, this does nothing.
+    pub(crate) async fn set_portals(&self, addresses: Vec<String>) {
+        if let Some(info) = self.info.lock().await.as_mut() {
+            info.addresses = addresses;
+        }
+        self.request_check();
     }
 
     /// Has the registration checked without waiting for the next interval.

@@ -2,21 +2,20 @@
 
 mod backup;
 mod ca;
+mod setup;
 mod wait;
-
-use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::{fetch_health, fetch_nodes};
-use ashlar_client::units::{InvalidValue, parse_duration};
+use ashlar_client::units::InvalidValue;
 use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::{
-    Cluster, CreateClusterRequest, CreateJoinTokenRequest, FinalizeUpgradeRequest, GetClusterRequest,
-    JoinClusterRequest, Member, MemberRole, RecoverClusterRequest, RemoveMemberRequest,
+    Cluster, FinalizeUpgradeRequest, GetClusterRequest, Member, MemberRole, RecoverClusterRequest,
+    RemoveMemberRequest,
 };
 use clap::{Args, Subcommand};
 
@@ -28,11 +27,13 @@ use crate::watch::ListArgs;
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Create a cluster with this node as its first member, and wait until it is ready
-    Init(InitArgs),
-    /// Create a single-use join token
-    Token(TokenArgs),
+    Init(setup::InitArgs),
+    /// Create single-use tokens with which other nodes join
+    Token(setup::TokenArgs),
     /// Join this node to a cluster, and wait until it is ready
-    Join(JoinArgs),
+    Join(setup::JoinArgs),
+    /// Set the addresses on which this node serves other nodes and hosts, without a restart
+    Listen(setup::ListenArgs),
     /// Wait until this node is ready, or until control plane recovery is complete
     Wait(wait::ClusterWaitArgs),
     /// Show the control plane's members, leader and fault tolerance
@@ -54,16 +55,6 @@ pub(crate) enum ClusterCommand {
     Recover(RecoverArgs),
 }
 
-/// Options of `ashlar cluster init`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct InitArgs {
-    /// Proceed even if the devices hold another cluster's replicas. They stay hidden and keep using space
-    #[arg(long)]
-    force: bool,
-    #[command(flatten)]
-    wait: WaitArgs,
-}
-
 /// Options of `ashlar cluster recover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
@@ -76,28 +67,6 @@ pub(crate) struct RecoverArgs {
     /// Recover even if another node still has a control plane. That one must never be used again
     #[arg(long)]
     force_new_cluster: bool,
-    #[command(flatten)]
-    wait: WaitArgs,
-}
-
-/// Options of `ashlar cluster token`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct TokenArgs {
-    /// Token lifetime
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
-    ttl: Duration,
-    #[command(flatten)]
-    node: ApiArgs,
-}
-
-/// Options of `ashlar cluster join`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct JoinArgs {
-    /// Join token from `ashlar cluster token`
-    token: String,
-    /// Discard this node's current membership. Use if the cluster was lost, or recovered without this node
-    #[arg(long)]
-    leave_current: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -120,9 +89,10 @@ fn parse_member_id(text: &str) -> Result<u64, InvalidValue> {
 /// Runs `ashlar cluster`.
 pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
     match command {
-        ClusterCommand::Init(args) => init(args, format),
-        ClusterCommand::Token(args) => token(args),
-        ClusterCommand::Join(args) => join(args),
+        ClusterCommand::Init(args) => setup::init(args, format),
+        ClusterCommand::Token(args) => setup::token(args, format),
+        ClusterCommand::Join(args) => setup::join(args),
+        ClusterCommand::Listen(args) => setup::listen(args),
         ClusterCommand::Wait(args) => wait::run(args),
         ClusterCommand::Status(args) => args.watch.show(|| status(&args.node, format)),
         ClusterCommand::Check(args) => health::check(args, format),
@@ -133,18 +103,6 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
         ClusterCommand::Restore(args) => backup::restore(args, format),
         ClusterCommand::Recover(args) => recover(args, format),
     }
-}
-
-fn init(args: &InitArgs, format: Format) -> Outcome {
-    let action = "creating the cluster";
-    let waiter = args.wait.start();
-    waiter.call(action, async |channel| {
-        LocalClusterServiceClient::new(channel)
-            .create_cluster(CreateClusterRequest { force: args.force })
-            .await
-    })?;
-    let cluster = waiter.poll("waiting for the new cluster to become ready", node_readiness)?;
-    output::print(&format.render(&cluster, render)?)
 }
 
 fn recover(args: &RecoverArgs, format: Format) -> Outcome {
@@ -189,27 +147,6 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     let mut document = output::message(&cluster)?;
     document["health"] = output::message(&health)?;
     output::document(&document)
-}
-
-fn token(args: &TokenArgs) -> Outcome {
-    let action = "creating a join token";
-    let seconds = i64::try_from(args.ttl.as_secs()).unwrap_or(i64::MAX);
-    let request = CreateJoinTokenRequest { ttl: Some(prost_types::Duration { seconds, nanos: 0 }) };
-    let response = args
-        .node
-        .call(action, async |channel| ClusterServiceClient::new(channel).create_join_token(request).await)?;
-    output::print_updated(response.get_ref(), &response.get_ref().token)
-}
-
-fn join(args: &JoinArgs) -> Outcome {
-    let request = JoinClusterRequest { token: args.token.clone(), leave_current: args.leave_current };
-    let waiter = args.wait.start();
-    let response = waiter.call("joining the cluster", async |channel| {
-        LocalClusterServiceClient::new(channel).join_cluster(request).await
-    })?;
-    let id = response.get_ref().member_id;
-    waiter.poll(&format!("waiting for new member {id} to become ready"), node_readiness)?;
-    output::print_success(&format!("joined the cluster as member {id}"))
 }
 
 /// The result of an attempt to remove a member.

@@ -153,7 +153,7 @@ impl BootstrapArgs {
             }
             Step::Create => {
                 self.api.call("creating the cluster", async |channel| {
-                    let request = CreateClusterRequest { force: false };
+                    let request = CreateClusterRequest::default();
                     LocalClusterServiceClient::new(channel).create_cluster(request).await
                 })?;
                 "created the cluster".to_owned()
@@ -223,7 +223,9 @@ impl BootstrapArgs {
         let token =
             token.map_err(|failure| Failure::new(failure.exit(), &action, failure.reason()).hint(remedy))?;
         self.api.call(&action, async |channel| {
-            let request = JoinClusterRequest { token, leave_current: false };
+            // A firewall may admit only workers to the portals, and nobody is here to answer a refusal.
+            let request =
+                JoinClusterRequest { token, skip_portal_check: true, ..JoinClusterRequest::default() };
             LocalClusterServiceClient::new(channel).join_cluster(request).await.map(drop).map_err(join_error)
         })
     }

@@ -23,7 +23,7 @@ use super::security::{DiscoveryKeys, host_access, requirement};
 const BATCH_DELAY: Duration = Duration::from_millis(250);
 
 /// Number of PORTIDs reserved per node, covering both advertised and unadvertised portals.
-pub(crate) const PORT_IDS: u16 = 128;
+pub(super) const PORT_IDS: u16 = 128;
 
 /// Number of PORTID ranges. A member uses the range given by its ID modulo this.
 const PORT_ID_RANGES: u64 = 512;

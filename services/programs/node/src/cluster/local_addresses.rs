@@ -9,6 +9,7 @@ use ashlar_control::report::AddressReport;
 use ashlar_control_server::{ControlPlane, timers};
 use ashlar_proto::CLUSTER_ADDRESSES_MAX;
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use crate::config::{ClusterSettings, Config};
 
@@ -123,7 +124,7 @@ impl AdvertisedAddresses {
 }
 
 /// Reports the listen addresses that do not exist, until they do. Their sockets are already bound.
-pub(super) fn report_missing(config: &Config, report: Arc<Mutex<AddressReport>>) {
+pub(super) fn report_missing(config: &Config, report: Arc<Mutex<AddressReport>>) -> JoinHandle<()> {
     let mut missing = missing_addresses(config);
     for address in &missing {
         tracing::warn!(%address, "no interface has this listen address; it is served as soon as one does");
@@ -139,7 +140,7 @@ pub(super) fn report_missing(config: &Config, report: Arc<Mutex<AddressReport>>)
                 tracing::info!(%address, "listen address has appeared");
             }
         }
-    });
+    })
 }
 
 #[cfg(test)]

@@ -2,24 +2,30 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `assigned_addresses` | the stored addresses from `cluster init`, `join` and `listen` |
 //! | `environment` | the agent's access to the control plane, peers and the target |
 //! | `status` | cluster-wide summary for metrics |
 //! | `discovery` | discovery log entries for other nodes' portals |
 //! | `exports` | NVMe subsystems and ANA state of volumes |
 //! | `identity` | serial numbers and NGUIDs of volumes |
 //! | `keyring` | reading the master keys |
+//! | `listeners` | the cluster sockets and portals, and changes of their addresses |
 //! | `local_addresses` | which of the configured addresses exist |
 //! | `path_probes` | probes of the addresses of other nodes |
+//! | `portal_plan` | which portals are registered, and their PORTIDs |
 //! | `security` | the target's security policies, from the keys of hosts |
 //! | `transfers` | the supervisor of the transfer processes |
 
-pub(crate) mod discovery;
+pub(crate) mod assigned_addresses;
+mod discovery;
 mod environment;
 mod exports;
 mod identity;
 mod keyring;
+mod listeners;
 mod local_addresses;
 mod path_probes;
+mod portal_plan;
 mod security;
 pub mod status;
 mod transfers;
@@ -33,12 +39,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_agent::{Agent, AgentHandle, LatencyLimits, NodeInfo, ReservationClient};
-use ashlar_api::{Api, Listeners, RequestMetrics};
+use ashlar_api::{AddressRequest, Api, RequestMetrics};
 use ashlar_control::raft::StorageFailure;
 use ashlar_control::report::AddressReport;
 use ashlar_control_server::auth::{TlsRoutes, accept_tls};
 use ashlar_control_server::data_links::{Link, PROBE_KEY};
-use ashlar_control_server::listener::{self, Acceptor, accept_loop};
+use ashlar_control_server::listener::{Acceptor, accept_loop};
 use ashlar_control_server::{ControlPlane, DynStorage, Settings};
 use ashlar_control_store::RocksStorage;
 use ashlar_data_path::peer_links::PeerConnector;
@@ -48,6 +54,7 @@ use ashlar_reactor::numa::Topology;
 use ashlar_reactor::world::{AnyDevice, MemoryDisk};
 use ashlar_store::qos::NetworkThrottle;
 use ashlar_target::Target;
+use ashlar_target::target::ChangeError;
 use ashlar_transfer::TransferStatus;
 use ashlar_volume::{
     ConnectionKey, CoreAllocator, Engine, EngineError, EngineSettings, Platform as _, PoolSettings,
@@ -58,6 +65,7 @@ use tokio::sync::mpsc;
 
 use self::environment::NodeEnvironment;
 use self::exports::Exports;
+use self::listeners::Listeners;
 use self::local_addresses::AdvertisedAddresses;
 pub use self::local_addresses::check_addresses;
 use self::security::DiscoveryKeys;
@@ -114,8 +122,11 @@ pub enum ClusterError {
     )]
     RollingUpgrade(Vec<String>),
     /// The cluster address could not be bound.
-    #[error("failed to listen on {0} for cluster traffic: {1}; change [cluster] listen")]
+    #[error("failed to listen on {0} for cluster traffic: {1}; free the port, or change [cluster] listen")]
     Listen(SocketAddr, #[source] io::Error),
+    /// A portal could not be opened.
+    #[error(transparent)]
+    Portal(#[from] ChangeError),
     /// The thread for imports, exports and backups failed to start.
     #[error("failed to start the transfer thread: {0}")]
     TransferThread(#[source] io::Error),
@@ -128,10 +139,15 @@ pub enum ClusterError {
 pub(crate) struct Cluster {
     pub(crate) plane: Arc<ControlPlane>,
     pub(crate) handle: AgentHandle,
-    pub(crate) listen_addresses: Vec<SocketAddr>,
     pub(crate) transfers: TransferStatus,
     pub(crate) network: NetworkThrottle,
     agent: Rc<Agent<NodeEnvironment>>,
+}
+
+/// What remains to be started after [`Cluster::start`], when hosts may connect.
+pub(crate) struct PendingListeners {
+    pub(crate) listeners: Listeners,
+    requests: mpsc::Receiver<AddressRequest>,
 }
 
 async fn start_engine(
@@ -225,20 +241,14 @@ impl Cluster {
         target: &Target<VolumeOpener>,
         restore: RestoreSettings,
         request_metrics: RequestMetrics,
-    ) -> Result<Self, ClusterError> {
+    ) -> Result<(Self, PendingListeners), ClusterError> {
         let settings = &config.cluster;
         let connector = PeerConnector::new(settings.data);
         let network = NetworkThrottle::new(cores.count() as u16);
         let engine = start_engine(config, &cores, &connector, &network, restore).await?;
-        let mut sockets = Vec::new();
-        let mut listen_addresses = Vec::new();
-        for &address in &settings.listen {
-            let listen_error = |error| ClusterError::Listen(address, error);
-            let socket = listener::bind(address).map_err(listen_error)?;
-            listen_addresses.push(socket.local_addr().map_err(listen_error)?);
-            sockets.push(socket);
-        }
-        let advertised = AdvertisedAddresses::new(settings, &listen_addresses);
+        let addresses = Arc::<Mutex<AddressReport>>::default();
+        let listeners = Listeners::bind(config, target.clone(), Arc::clone(&addresses))?;
+        let advertised = AdvertisedAddresses::new(settings, &listeners.cluster_addresses());
         let plane = ControlPlane::start(Settings {
             directory: config.state_directory.join(CONTROL_DIRECTORY),
             address: advertised.first(),
@@ -250,8 +260,6 @@ impl Cluster {
             open: open_disk,
         })
         .await;
-        let addresses = Arc::<Mutex<AddressReport>>::default();
-        local_addresses::report_missing(config, Arc::clone(&addresses));
         tokio::spawn(advertised.watch_seeds(Arc::clone(&plane)));
         // Before connections are accepted, so that the other nodes never consider this one live.
         let incompatible = plane.incompatible_nodes().await;
@@ -279,7 +287,7 @@ impl Cluster {
         keyring::start_reloading(&agent, config).await;
         let handle = AgentHandle::new(&agent);
         let supervisor = transfers::supervisor(config, handle.clone(), transfers.clone());
-        let cluster = Self { plane, handle, listen_addresses, transfers, network, agent };
+        let cluster = Self { plane, handle, transfers, network, agent };
         let socket = ashlar_api::listen(&config.state_directory)
             .map_err(|error| ClusterError::Socket(config.state_directory.clone(), error))?;
         let (links, incoming_links) = mpsc::channel(LINK_BACKLOG);
@@ -291,15 +299,25 @@ impl Cluster {
             incoming_tls,
             TlsRoutes { members, clients, links: links.clone() },
         ));
-        tokio::spawn(accept_loop(sockets, Acceptor { links, link_security: settings.data, tls }));
+        tokio::spawn(accept_loop(
+            listeners.subscribe(),
+            Acceptor { links, link_security: settings.data, tls },
+        ));
         let allocator = cluster.agent.engine().platform().core_allocator().clone();
         tokio::spawn(route_links(cores.clone(), allocator, incoming_links));
-        let api =
-            Api::new(Arc::clone(&cluster.plane), cluster.handle.clone(), target.clone(), cores, supervisor)
-                .map_err(ClusterError::TransferThread)?;
-        let listeners = Listeners { socket, clients: incoming_clients, members: incoming_members };
-        ashlar_api::serve(api, listeners, request_metrics);
-        Ok(cluster)
+        let (address_requests, requests) = mpsc::channel(1);
+        let api = Api::new(
+            Arc::clone(&cluster.plane),
+            cluster.handle.clone(),
+            target.clone(),
+            cores,
+            supervisor,
+            address_requests,
+        )
+        .map_err(ClusterError::TransferThread)?;
+        let sources = ashlar_api::Listeners { socket, clients: incoming_clients, members: incoming_members };
+        ashlar_api::serve(api, sources, request_metrics);
+        Ok((cluster, PendingListeners { listeners, requests }))
     }
 
     /// Waits until the known volumes are exported. If that takes too long, the target has hosts retry connections to
@@ -328,10 +346,11 @@ impl Cluster {
         }
     }
 
-    /// Starts registering this node and its portals with the control plane.
-    pub(crate) fn start_registration(&self, settings: &ClusterSettings, portals: &[SocketAddr]) {
+    /// Starts registering this node and its portals with the control plane, and accepting changes of its addresses.
+    pub(crate) fn start_registration(&self, settings: &ClusterSettings, pending: PendingListeners) {
+        let PendingListeners { listeners, requests } = pending;
         let name = node_name(settings);
-        let addresses = portals.iter().map(SocketAddr::to_string).collect();
+        let addresses = listeners.registered_portals().iter().map(SocketAddr::to_string).collect();
         self.agent.start_registration(NodeInfo {
             name,
             addresses,
@@ -341,6 +360,7 @@ impl Cluster {
                 single_copy: settings.single_copy_latency,
             },
         });
+        self.agent.engine().spawn(listeners.serve(requests, Arc::clone(&self.plane), Rc::clone(&self.agent)));
     }
 
     /// Switches this node's volumes over to other primaries, then stops the control plane member.

@@ -92,7 +92,7 @@ impl Member {
 
     fn join_with(&self, token: &str, leave_current: bool) -> Result<u64, Status> {
         api(&self.dir, async |channel| {
-            let request = JoinClusterRequest { token: token.to_owned(), leave_current };
+            let request = JoinClusterRequest { token: token.to_owned(), leave_current, ..Default::default() };
             Ok(LocalClusterServiceClient::new(channel).join_cluster(request).await?.into_inner().member_id)
         })
     }
