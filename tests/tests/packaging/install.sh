@@ -2,7 +2,7 @@
 # package is upgraded. Requires systemd.sh.
 drive=/dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_disk
 eventually "udev has named the drives" inside ls ${drive}1 ${drive}2 ${drive}3
-check "service starts" inside systemctl enable --now ashlard
+eventually "the package has enabled the service" inside systemctl is-active ashlard
 check "cluster is created" inside ashlar cluster init --timeout 2m
 check "drives are added" inside ashlar device add ${drive}1 ${drive}2 ${drive}3
 host=$(inside cat /etc/nvme/hostnqn)
