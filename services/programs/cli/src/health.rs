@@ -30,7 +30,7 @@ pub(crate) fn check(node: &ApiArgs, format: Format) -> Outcome {
     }
 }
 
-fn severity(severity: Severity) -> &'static str {
+pub(crate) fn severity(severity: Severity) -> &'static str {
     match severity {
         Severity::Unspecified => "unknown",
         Severity::Ok => "ok",

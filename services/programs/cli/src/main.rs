@@ -19,6 +19,7 @@ mod rebalance;
 mod replica;
 mod shell;
 mod snapshot;
+mod status;
 mod support;
 mod telemetry;
 mod top;
@@ -53,6 +54,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show health, capacity, nodes, volumes, I/O and running operations
+    Status(watch::ListArgs),
     /// Benchmark an NVMe/TCP namespace
     Perf(Box<perf::PerfArgs>),
     /// Discover and inspect NVMe/TCP targets
@@ -123,6 +126,7 @@ fn run(cli: &Cli) -> Outcome {
     let _exporter = telemetry::start();
     let format = cli.output.install();
     match &cli.command {
+        Command::Status(args) => status::run(args, format),
         Command::Perf(args) => perf::run(args, format),
         Command::Nvme(command) => nvme::run(command, format),
         Command::Io(command) => io::run(command, format),

@@ -7,12 +7,14 @@ use ashlar_client::exit::{Exit, Outcome};
 use ashlar_client::output::{self, Format};
 use ashlar_client::progress::Progress;
 use ashlar_client::units::format_bytes;
+use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::operation_service_client::OperationServiceClient;
 use ashlar_proto::v1::{
     BackgroundPriority, GetBackgroundPriorityRequest, GetOperationRequest, ListOperationsRequest,
     ListOperationsResponse, Operation, SetBackgroundPriorityRequest,
 };
 use clap::{Args, Subcommand, ValueEnum};
+use tonic::Status;
 
 use crate::watch::{ListArgs, WatchArgs};
 
@@ -147,20 +149,23 @@ fn get(args: &NamedArgs) -> Outcome<(String, Operation)> {
 }
 
 pub(crate) fn fetch_all(node: &ApiArgs, action: &str) -> Outcome<Vec<Operation>> {
-    node.call(action, async |channel| {
-        let mut client = OperationServiceClient::new(channel);
-        let mut operations = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let request = ListOperationsRequest { page_size: 0, page_token };
-            let page = client.list_operations(request).await?.into_inner();
-            operations.extend(page.operations);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(operations);
-            }
+    node.call(action, all_operations)
+}
+
+/// Fetches all pages of ListOperations.
+pub(crate) async fn all_operations(channel: Channel) -> Result<Vec<Operation>, Status> {
+    let mut client = OperationServiceClient::new(channel);
+    let mut operations = Vec::new();
+    let mut page_token = String::new();
+    loop {
+        let request = ListOperationsRequest { page_size: 0, page_token };
+        let page = client.list_operations(request).await?.into_inner();
+        operations.extend(page.operations);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(operations);
         }
-    })
+    }
 }
 
 /// Like [`fetch_all`], but outlasts the election of a leader.

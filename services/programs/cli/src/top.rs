@@ -60,9 +60,27 @@ struct Row {
 }
 
 /// Volume counters at one point in time.
-struct Sample {
-    at: Instant,
-    volumes: Vec<Volume>,
+pub(crate) struct Sample {
+    pub(crate) at: Instant,
+    pub(crate) volumes: Vec<Volume>,
+}
+
+/// The I/O of all volumes over one interval.
+#[derive(Debug, Serialize)]
+pub(crate) struct IoRates {
+    pub(crate) read: Rate,
+    pub(crate) write: Rate,
+    /// Number of volumes that are left out, because they are new, or their primary has changed or did not respond.
+    pub(crate) unmeasured_volumes: usize,
+}
+
+/// The reads or the writes of one interval.
+#[derive(Debug, Serialize)]
+pub(crate) struct Rate {
+    pub(crate) ops_per_second: f64,
+    pub(crate) bytes_per_second: f64,
+    /// Mean latency, or 0 without any I/O.
+    pub(crate) mean_ns: f64,
 }
 
 /// Runs `ashlar top` until interrupted or stdout is closed, unless `--once` is set.
@@ -109,6 +127,36 @@ fn add(sum: &mut VolumeLoad, more: &VolumeLoad) {
     sum.writes_ns += more.writes_ns;
 }
 
+/// Returns a volume's I/O since `baseline`, which is keyed by UID. One that is new or has changed primary has none yet.
+fn load_since(baseline: &BTreeMap<&String, &Volume>, volume: &Volume) -> Option<VolumeLoad> {
+    let previous =
+        baseline.get(&volume.uid).filter(|previous| previous.primary_epoch == volume.primary_epoch)?;
+    Some(load_delta(previous.load.as_ref()?, volume.load.as_ref()?))
+}
+
+pub(crate) fn total_rates(before: &Sample, now: &Sample) -> IoRates {
+    let baseline: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
+    let mut sum = VolumeLoad::default();
+    let mut unmeasured_volumes = 0;
+    for volume in &now.volumes {
+        match load_since(&baseline, volume) {
+            Some(load) => add(&mut sum, &load),
+            None => unmeasured_volumes += 1,
+        }
+    }
+    let seconds = now.at.duration_since(before.at).as_secs_f64().max(f64::EPSILON);
+    let rate = |ops: u64, bytes: u64, sum_ns: u64| Rate {
+        ops_per_second: ops as f64 / seconds,
+        bytes_per_second: bytes as f64 / seconds,
+        mean_ns: sum_ns as f64 / ops.max(1) as f64,
+    };
+    IoRates {
+        read: rate(sum.reads, sum.read_bytes, sum.reads_ns),
+        write: rate(sum.writes, sum.written_bytes, sum.writes_ns),
+        unmeasured_volumes,
+    }
+}
+
 /// Computes the rates between two samples, sorted by descending IOPS.
 fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
     let baseline: BTreeMap<_, _> = before.volumes.iter().map(|volume| (&volume.uid, volume)).collect();
@@ -119,13 +167,8 @@ fn rows(before: &Sample, now: &Sample, resource: GroupBy) -> Vec<Row> {
             GroupBy::Nodes => (volume.primary_node.as_str(), None),
         };
         let sum = loads.entry(key).or_default();
-        // A volume that is new or has changed primary has no baseline yet.
-        if let Some(previous) = baseline.get(&volume.uid)
-            && previous.primary_epoch == volume.primary_epoch
-            && let Some(previous_load) = &previous.load
-            && let Some(load) = &volume.load
-        {
-            add(sum, &load_delta(previous_load, load));
+        if let Some(load) = load_since(&baseline, volume) {
+            add(sum, &load);
         }
     }
     let seconds = now.at.duration_since(before.at).as_secs_f64();

@@ -41,7 +41,7 @@ pub(super) fn render(nodes: &[Node]) -> String {
     render_table(&rows)
 }
 
-pub(super) fn state(node: &Node) -> &'static str {
+pub(crate) fn state(node: &Node) -> &'static str {
     if node.unreachable {
         return "unreachable";
     }

@@ -1,0 +1,139 @@
+//! `ashlar status`: the state of the cluster on one screen.
+//!
+//! Each section comes from its own request. One that fails is shown as unknown, with the reason, and does not hide the
+//! others: the command is needed most when parts of the cluster do not respond.
+
+mod render;
+mod summary;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output::{self, Format};
+use ashlar_client::requests::{all_volumes, fetch_nodes};
+use ashlar_proto::credential::Channel;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::{Cluster, GetClusterRequest, GetHealthRequest, Health, Node, Operation};
+use serde_json::json;
+use tonic::{Code, Status};
+
+use self::summary::Summary;
+use crate::operation::all_operations;
+use crate::top::Sample;
+use crate::watch::ListArgs;
+
+const ACTION: &str = "getting the status";
+
+/// Time between the two samples from which I/O rates are computed.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The response for one section, or why there is none.
+type Fetched<T> = Result<T, Status>;
+
+/// The responses of a node that is in a cluster.
+struct Responses {
+    health: Fetched<Health>,
+    cluster: Fetched<Cluster>,
+    nodes: Fetched<Vec<Node>>,
+    volumes: Fetched<Samples>,
+    operations: Fetched<Vec<Operation>>,
+}
+
+/// The volumes at two times.
+struct Samples {
+    earlier: Sample,
+    later: Sample,
+}
+
+/// Runs `ashlar status`. It succeeds whatever the health is, unless that is unknown.
+pub(crate) fn run(args: &ListArgs, format: Format) -> Outcome {
+    let is_health_known = Cell::new(true);
+    args.watch.show(|| {
+        let Some(responses) = fetch(&args.node)? else { return render_unjoined(format) };
+        is_health_known.set(responses.health.is_ok());
+        let summary = Summary::new(responses);
+        match format {
+            Format::Table => Ok(render::screen(&summary)),
+            Format::Structured => output::document(&summary.to_json()?),
+        }
+    })?;
+    if !is_health_known.get() {
+        return Err(Failure::new(Exit::Unavailable, ACTION, "the node did not report the cluster's health")
+            .hint("check its log, or run the command on another node"));
+    }
+    Ok(())
+}
+
+fn render_unjoined(format: Format) -> Outcome<String> {
+    const NEXT_STEPS: [&str; 2] = [
+        "to create a cluster, run `ashlar cluster init --address IP` with this server's address",
+        "to join one, run `ashlar cluster token` on one of its nodes, and here the command that it prints",
+    ];
+    match format {
+        Format::Table => Ok(format!("This node is not in a cluster yet.\n  {}\n", NEXT_STEPS.join("\n  "))),
+        Format::Structured => output::document(&json!({ "in_cluster": false, "next_steps": NEXT_STEPS })),
+    }
+}
+
+/// Returns `None` if the node is not in a cluster. `--timeout` applies to each request.
+fn fetch(node: &ApiArgs) -> Outcome<Option<Responses>> {
+    let timeout = node.timeout;
+    // No section needs more than two requests in a row.
+    let total = timeout.saturating_mul(2).saturating_add(2 * SAMPLE_INTERVAL);
+    node.endpoint.call(total, ACTION, async |channel| {
+        let responses = fetch_sections(channel, timeout).await;
+        match &responses.health {
+            Err(status) if Reason::from_status(status) == Some(Reason::NotInCluster) => Ok(None),
+            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
+                Err(status.clone())
+            }
+            _ => Ok(Some(responses)),
+        }
+    })
+}
+
+async fn within<T>(timeout: Duration, request: impl Future<Output = Fetched<T>>) -> Fetched<T> {
+    let timed_out = |_| Err(Status::deadline_exceeded(format!("no response within {timeout:?}")));
+    tokio::time::timeout(timeout, request).await.unwrap_or_else(timed_out)
+}
+
+async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
+    let health = within(timeout, async {
+        let response = ClusterServiceClient::new(channel.clone()).get_health(GetHealthRequest {}).await?;
+        Ok(response.into_inner().health.unwrap_or_default())
+    });
+    let control_plane = async {
+        let cluster = within(timeout, async {
+            let response =
+                ClusterServiceClient::new(channel.clone()).get_cluster(GetClusterRequest {}).await?;
+            Ok(response.into_inner().cluster.unwrap_or_default())
+        });
+        let cluster = cluster.await;
+        let nodes = match &cluster {
+            // Only the leader lists nodes, and the request would wait for an election.
+            Ok(Cluster { leader_id: 0, .. }) => Err(Status::unavailable("the control plane has no quorum")),
+            _ => within(timeout, fetch_nodes(channel.clone())).await.map(|response| response.nodes),
+        };
+        (cluster, nodes)
+    };
+    let volumes = sample_volumes(&channel, timeout);
+    let operations = within(timeout, all_operations(channel.clone()));
+    let (health, (cluster, nodes), volumes, operations) =
+        tokio::join!(health, control_plane, volumes, operations);
+    Responses { health, cluster, nodes, volumes, operations }
+}
+
+async fn sample_volumes(channel: &Channel, timeout: Duration) -> Fetched<Samples> {
+    let earlier =
+        Sample { volumes: within(timeout, all_volumes(channel.clone())).await?, at: Instant::now() };
+    if !earlier.volumes.is_empty() {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+    let later = Sample { volumes: within(timeout, all_volumes(channel.clone())).await?, at: Instant::now() };
+    Ok(Samples { earlier, later })
+}

@@ -1,0 +1,201 @@
+//! Reduces the API's responses to the figures of `ashlar status`.
+
+use std::collections::BTreeMap;
+
+use ashlar_client::exit::Outcome;
+use ashlar_client::output;
+use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, Volume};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::{Fetched, Responses, Samples};
+use crate::display::health_name;
+use crate::node::list::state as node_state;
+use crate::top::{IoRates, total_rates};
+
+/// The figures of a section, or why they are unknown.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(super) enum Section<T> {
+    Known(T),
+    Unknown { unknown: String },
+}
+
+impl<T> Section<T> {
+    fn new<R>(fetched: &Fetched<R>, summarize: impl FnOnce(&R) -> T) -> Self {
+        match fetched {
+            Ok(response) => Self::Known(summarize(response)),
+            Err(status) => Self::Unknown { unknown: status.message().to_owned() },
+        }
+    }
+
+    fn to_json(&self, convert: impl FnOnce(&T) -> Outcome<Value>) -> Outcome<Section<Value>> {
+        Ok(match self {
+            Self::Known(value) => Section::Known(convert(value)?),
+            Self::Unknown { unknown } => Section::Unknown { unknown: unknown.clone() },
+        })
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ControlPlane {
+    pub(super) uid: String,
+    pub(super) has_quorum: bool,
+    /// The leader's name. Empty without a quorum.
+    pub(super) leader: String,
+    pub(super) voters: usize,
+    /// Number of further voters that can fail.
+    pub(super) tolerated_failures: u32,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Nodes {
+    pub(super) total: usize,
+    /// Names by the state in `ashlar node list`. Without a quorum, it is `reachable` or `unreachable`.
+    pub(super) by_state: BTreeMap<&'static str, Vec<String>>,
+}
+
+/// Sums over all pools, so each replica counts.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Capacity {
+    pub(super) pools: usize,
+    pub(super) total_bytes: u64,
+    pub(super) provisioned_bytes: u64,
+    /// What can still be provisioned on reachable nodes.
+    pub(super) available_bytes: u64,
+    /// Without the `unmeasured_pools`.
+    pub(super) used_bytes: u64,
+    pub(super) unmeasured_pools: usize,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Volumes {
+    pub(super) total: usize,
+    pub(super) size_bytes: u64,
+    /// Number of volumes to which a host is connected.
+    pub(super) in_use: usize,
+    pub(super) by_health: BTreeMap<&'static str, usize>,
+}
+
+#[derive(Debug)]
+pub(super) struct Summary {
+    pub(super) health: Section<Health>,
+    pub(super) control_plane: Section<ControlPlane>,
+    pub(super) nodes: Section<Nodes>,
+    pub(super) capacity: Section<Capacity>,
+    pub(super) volumes: Section<Volumes>,
+    pub(super) io: Section<IoRates>,
+    pub(super) operations: Section<Vec<Operation>>,
+}
+
+impl Summary {
+    pub(super) fn new(responses: Responses) -> Self {
+        let Responses { health, cluster, nodes, volumes, operations } = responses;
+        Self {
+            health: Section::new(&health, Health::clone),
+            control_plane: Section::new(&cluster, summarize_control_plane),
+            nodes: match &nodes {
+                Ok(nodes) => Section::Known(summarize_nodes(nodes)),
+                Err(_) => Section::new(&cluster, summarize_members),
+            },
+            capacity: Section::new(&nodes, |nodes| summarize_capacity(nodes)),
+            volumes: Section::new(&volumes, |samples| summarize_volumes(&samples.later.volumes)),
+            io: Section::new(&volumes, |Samples { earlier, later }| total_rates(earlier, later)),
+            operations: Section::new(&operations, Vec::clone),
+        }
+    }
+
+    /// Returns what a new cluster needs next.
+    pub(super) fn next_step(&self) -> Option<&'static str> {
+        match (&self.capacity, &self.volumes) {
+            (Section::Known(Capacity { pools: 0, .. }), _) => {
+                Some("list the blank disks with `ashlar device scan`, and add them with `ashlar device add`")
+            }
+            (Section::Known(_), Section::Known(Volumes { total: 0, .. })) => {
+                Some("create a volume with `ashlar volume create NAME --size SIZE`")
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn to_json(&self) -> Outcome<Value> {
+        let operations = self.operations.to_json(|operations| {
+            let running = operations.iter().map(output::message).collect::<Outcome<Vec<_>>>()?;
+            Ok(json!({ "running": running }))
+        })?;
+        let health = self.health.to_json(output::message)?;
+        Ok(json!({
+            "in_cluster": true,
+            "health": health,
+            "control_plane": self.control_plane,
+            "nodes": self.nodes,
+            "capacity": self.capacity,
+            "volumes": self.volumes,
+            "io": self.io,
+            "operations": operations,
+            "next_steps": Vec::from_iter(self.next_step()),
+        }))
+    }
+}
+
+fn summarize_control_plane(cluster: &Cluster) -> ControlPlane {
+    let leader = cluster.members.iter().find(|member| member.id == cluster.leader_id);
+    ControlPlane {
+        uid: cluster.uid.clone(),
+        has_quorum: cluster.leader_id != 0,
+        leader: leader.map(|member| member.node.clone()).unwrap_or_default(),
+        voters: cluster.members.iter().filter(|member| member.role() == MemberRole::Voter).count(),
+        tolerated_failures: cluster.tolerated_failures,
+    }
+}
+
+fn summarize_nodes(nodes: &[Node]) -> Nodes {
+    let mut by_state = BTreeMap::<_, Vec<_>>::new();
+    for node in nodes {
+        by_state.entry(node_state(node)).or_default().push(node.display_name.clone());
+    }
+    Nodes { total: nodes.len(), by_state }
+}
+
+/// Every node runs a member of the control plane, whose reachability is known even without a leader.
+fn summarize_members(cluster: &Cluster) -> Nodes {
+    let mut by_state = BTreeMap::<_, Vec<_>>::new();
+    for member in &cluster.members {
+        let state = if member.unreachable { "unreachable" } else { "reachable" };
+        let name = if member.node.is_empty() { &member.address } else { &member.node };
+        by_state.entry(state).or_default().push(name.clone());
+    }
+    Nodes { total: cluster.members.len(), by_state }
+}
+
+fn summarize_capacity(nodes: &[Node]) -> Capacity {
+    let mut sum = Capacity::default();
+    for node in nodes {
+        for pool in &node.pools {
+            sum.pools += 1;
+            sum.total_bytes = sum.total_bytes.saturating_add(pool.capacity_bytes);
+            sum.provisioned_bytes = sum.provisioned_bytes.saturating_add(pool.provisioned_bytes);
+            if !node.unreachable {
+                sum.available_bytes = sum.available_bytes.saturating_add(pool.available_bytes);
+            }
+            match pool.used_bytes {
+                Some(bytes) => sum.used_bytes = sum.used_bytes.saturating_add(bytes),
+                None => sum.unmeasured_pools += 1,
+            }
+        }
+    }
+    sum
+}
+
+fn summarize_volumes(volumes: &[Volume]) -> Volumes {
+    let mut by_health = BTreeMap::<_, usize>::new();
+    for volume in volumes {
+        *by_health.entry(health_name(volume.health())).or_default() += 1;
+    }
+    Volumes {
+        total: volumes.len(),
+        size_bytes: volumes.iter().map(|volume| volume.size_bytes).fold(0, u64::saturating_add),
+        in_use: volumes.iter().filter(|volume| !volume.connected_host_nqns.is_empty()).count(),
+        by_health,
+    }
+}

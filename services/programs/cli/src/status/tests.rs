@@ -1,0 +1,113 @@
+//! Tests of the summary and its text, with made-up responses.
+
+use ashlar_proto::v1::{Condition, Member, Pool, Severity, Volume, VolumeHealth, VolumeLoad};
+
+use super::*;
+
+fn samples(count: usize, volume: impl Fn(u64) -> Volume) -> Fetched<Samples> {
+    let at = Instant::now();
+    let sample = |seconds: u64| Sample {
+        at: at + Duration::from_secs(seconds),
+        volumes: (0..count).map(|index| Volume { uid: index.to_string(), ..volume(seconds) }).collect(),
+    };
+    Ok(Samples { earlier: sample(0), later: sample(1) })
+}
+
+/// Returns the responses of a healthy cluster without nodes or volumes.
+fn responses() -> Responses {
+    Responses {
+        health: Ok(Health { status: Severity::Ok.into(), ..Health::default() }),
+        cluster: Ok(Cluster { leader_id: 1, ..Cluster::default() }),
+        nodes: Ok(Vec::new()),
+        volumes: samples(0, |_| Volume::default()),
+        operations: Ok(Vec::new()),
+    }
+}
+
+fn screen(responses: Responses) -> String {
+    render::screen(&Summary::new(responses))
+}
+
+#[test]
+fn large_cluster_with_many_problems_fits_one_screen() {
+    let condition = |index: usize| Condition {
+        kind: format!("Kind{}", index / 100),
+        cause: "it is down".to_owned(),
+        remedy: "start it".to_owned(),
+        ..Condition::default()
+    };
+    let health = Health {
+        status: Severity::Critical.into(),
+        conditions: (0..500).map(condition).collect(),
+        counts: (0..5).map(|kind| (format!("Kind{kind}"), 1000)).collect(),
+    };
+    let node = |index: usize| Node {
+        display_name: format!("node-{index}"),
+        unreachable: index < 20,
+        pools: vec![Pool {
+            capacity_bytes: 1 << 40,
+            used_bytes: (index >= 20).then_some(0),
+            ..Pool::default()
+        }],
+        ..Node::default()
+    };
+    let volume = |seconds: u64| Volume {
+        health: VolumeHealth::Degraded.into(),
+        load: Some(VolumeLoad { writes: seconds, written_bytes: seconds << 10, ..VolumeLoad::default() }),
+        ..Volume::default()
+    };
+    let mut operations = vec![Operation { message: "syncing".to_owned(), ..Operation::default() }; 1000];
+    operations[999].blocked_reason = "no space".to_owned();
+    let text = screen(Responses {
+        health: Ok(health),
+        nodes: Ok((0..128).map(node).collect()),
+        volumes: samples(1000, volume),
+        operations: Ok(operations),
+        ..responses()
+    });
+    assert!(output::wrap(&text, 80).lines().count() <= 24, "{text}");
+    for expected in [
+        "and 999 more",
+        "remedy: start it",
+        "1000 Kind4",
+        "108 ready, 20 unreachable (node-0,",
+        "unknown for 20 pools",
+        "1000 degraded",
+        "1000 KiB/s",
+        "blocked: no space",
+    ] {
+        assert!(text.contains(expected), "{expected} in\n{text}");
+    }
+}
+
+#[test]
+fn what_is_unknown_does_not_look_healthy_or_idle() {
+    let members = vec![Member { node: "b".to_owned(), unreachable: true, ..Member::default() }];
+    let summary = Summary::new(Responses {
+        health: Err(Status::unavailable("no answer")),
+        cluster: Ok(Cluster { members, ..Cluster::default() }),
+        nodes: Err(Status::unavailable("no leader")),
+        volumes: samples(2, |_| Volume::default()),
+        operations: Err(Status::unavailable("no answer")),
+    });
+    let text = render::screen(&summary);
+    for expected in
+        ["unknown: no answer", "no quorum", "1 unreachable (b)", "2 unknown", "unknown for 2 volumes"]
+    {
+        assert!(text.contains(expected), "{expected} in\n{text}");
+    }
+    for misleading in [" ok", "healthy", "idle", "no disks", "next:"] {
+        assert!(!text.contains(misleading), "{misleading} in\n{text}");
+    }
+    let document = summary.to_json().expect("convert to JSON");
+    assert_eq!(document["capacity"], json!({ "unknown": "no leader" }));
+    assert_eq!(document["volumes"]["by_health"], json!({ "unknown": 2 }));
+}
+
+#[test]
+fn new_cluster_is_told_what_comes_next() {
+    assert!(render_unjoined(Format::Table).expect("render").contains("ashlar cluster init"));
+    assert!(screen(responses()).contains("ashlar device scan"));
+    let nodes = Ok(vec![Node { pools: vec![Pool::default()], ..Node::default() }]);
+    assert!(screen(Responses { nodes, ..responses() }).contains("ashlar volume create"));
+}
