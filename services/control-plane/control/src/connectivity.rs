@@ -9,7 +9,7 @@ use ashlar_nvme::{connect_command, redact_host_nqn};
 use crate::ClusterView;
 use crate::ids::{NodeId, VolumeId};
 use crate::report::BlackHole;
-use crate::state::{HostPath, PathState, SchedulingState, Volume, VolumePaths, subsystem};
+use crate::state::{HostAttachment, HostPath, PathState, SchedulingState, Volume, VolumePaths, subsystem};
 
 /// How long a path to the primary must be down before the primary moves. A host that disconnects or crashes loses its
 /// other paths within this time. With 2 s of keep-alive timeout (NVME N7), it leaves 2 s of the 5 s goal for the rest.
@@ -270,7 +270,12 @@ impl<'a> Connectivity<'a> {
         let state = self.view.state;
         let volume = self.volume.name.clone();
         let portal = state.nodes.get(&node).and_then(|node| node.addresses.first());
-        let command = portal.and_then(|portal| connect_command(portal, &subsystem(self.id)));
+        let command = if HostAttachment::parse(host.nqn).is_some() {
+            // `nvme connect` would use the host's own NQN, which has no access.
+            Some("systemctl restart ashlar-attach".to_owned())
+        } else {
+            portal.and_then(|portal| connect_command(portal, &subsystem(self.id)))
+        };
         let command = command.unwrap_or_else(|| format!("ashlar volume connect {volume} | sh"));
         MissingPath { host: redact_host_nqn(host.nqn), volume, node: state.node_name(node), command }
     }
