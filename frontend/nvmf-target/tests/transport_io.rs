@@ -366,3 +366,20 @@ fn fused_commands_are_paired_and_complete_in_order() {
     drop((io, host));
     fixture.stop();
 }
+
+#[test]
+fn latency_includes_the_wait_for_a_rate_limit() {
+    let (fixture, host, mut io) = Fixture::with_io(2);
+    fixture.disk.throttle(true);
+    let capsule = io.capsule(&rw(nvm::WRITE, 1, 0, 1, Sgl::Capsule(512)), &[2; 512]);
+    io.send(&capsule);
+    eventually("command waits", || fixture.disk.waiting() == 1);
+    fixture.disk.throttle(false);
+    assert_eq!(io.pdu().status(), 0);
+    let counts = fixture.target.metrics().namespaces.remove(0).counts;
+    let limit_ns = counts.write_latency.sum_ns - counts.unthrottled_write_latency.sum_ns;
+    assert!(limit_ns > 0);
+    assert_eq!(u128::from(limit_ns / 1000), counts.throttled.as_micros());
+    drop((host, io));
+    fixture.stop();
+}

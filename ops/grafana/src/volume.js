@@ -7,6 +7,8 @@ const latency = (operation) => ({
   p99: quantile(0.99, 'volume', `operation="${operation}"`),
 });
 
+const LATENCY = 'Median and p99, including the wait for I/O limits. `ashlar volume latency` names the bottleneck.';
+
 const HEALTHS = ['healthy', 'resyncing', 'degraded', 'unknown', 'unavailable'];
 const REPORTED = HEALTHS.map((name, n) => `${n} * ashlar_volume_health{volume=~"$volume", health="${name}"}`);
 // Only the primary exports a volume's metrics. These distinguish an outage from a failed scrape of a working primary.
@@ -119,13 +121,21 @@ export default board(
       }),
     ],
     'Latency and errors': [
-      graphPanel({ title: 'Read latency', description: 'Median and p99.', unit: 's', queries: latency('read') }),
-      graphPanel({ title: 'Write latency', description: 'Median and p99.', unit: 's', queries: latency('write') }),
+      graphPanel({ title: 'Read latency', description: LATENCY, unit: 's', queries: latency('read'), span: 12 }),
+      graphPanel({ title: 'Write latency', description: LATENCY, unit: 's', queries: latency('write'), span: 12 }),
+      graphPanel({
+        title: 'Waiting for I/O limits',
+        description: 'Mean number of host commands that wait. Above zero, the volume is at its limit.',
+        unit: 'short',
+        queries: { commands: 'sum(rate(ashlar_volume_throttled_seconds_total[$__rate_interval]))' },
+        span: 12,
+      }),
       graphPanel({
         title: 'Errors',
         description: 'Failed host commands. See the "Hosts and connections" dashboard for statuses.',
         unit: 'ops',
         queries: { errors: 'sum(rate(ashlar_volume_errors_total[$__rate_interval]))' },
+        span: 12,
       }),
     ],
     Snapshots: [

@@ -30,8 +30,8 @@ pub struct Histogram {
 }
 
 #[inline]
-fn bucket(latency: Duration) -> usize {
-    let us = latency.as_nanos() as u64 / 1000;
+fn bucket(latency_ns: u64) -> usize {
+    let us = latency_ns / 1000;
     let bits = u64::BITS - us.leading_zeros();
     (bits.saturating_sub(FIRST_BITS).div_ceil(BITS) as usize).min(BUCKETS - 1)
 }
@@ -40,13 +40,19 @@ impl Latencies {
     /// Records one operation. Only the owning core calls this, so no atomic read-modify-write is needed.
     #[inline]
     pub fn record(&self, latency: Duration) {
+        self.record_ns(latency.as_nanos() as u64);
+    }
+
+    /// Like [`Self::record`], but spares a caller that has nanoseconds the divisions of a [`Duration`].
+    #[inline]
+    pub fn record_ns(&self, latency_ns: u64) {
         let add = |counter: &AtomicU64, delta| {
             counter.store(counter.load(Ordering::Relaxed).wrapping_add(delta), Ordering::Relaxed);
         };
-        if let Some(count) = self.buckets.get(bucket(latency)) {
+        if let Some(count) = self.buckets.get(bucket(latency_ns)) {
             add(count, 1);
         }
-        add(&self.sum_ns, latency.as_nanos() as u64);
+        add(&self.sum_ns, latency_ns);
     }
 
     pub fn snapshot(&self) -> Histogram {
@@ -59,7 +65,7 @@ impl Histogram {
     /// Records one operation.
     #[inline]
     pub fn record(&mut self, latency: Duration) {
-        if let Some(count) = self.buckets.get_mut(bucket(latency)) {
+        if let Some(count) = self.buckets.get_mut(bucket(latency.as_nanos() as u64)) {
             *count += 1;
         }
         self.sum_ns = self.sum_ns.wrapping_add(latency.as_nanos() as u64);
@@ -90,7 +96,7 @@ mod tests {
         for us in [0, 31, 32, 127, 128, 2_097_151, 2_097_152, 1 << 40] {
             let latency = Duration::from_micros(us);
             let fits = |bucket: &usize| Histogram::bound(*bucket).is_none_or(|bound| latency < bound);
-            assert_eq!(Some(bucket(latency)), (0..BUCKETS).find(fits), "{us} µs");
+            assert_eq!(Some(bucket(us * 1000)), (0..BUCKETS).find(fits), "{us} µs");
         }
     }
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use ashlar_nvme::opcode::NvmOpcode;
 use ashlar_nvme::{Nqn, Nsid, Status};
-use ashlar_reactor::CoreId;
 use ashlar_reactor::latency::{Histogram, Latencies};
+use ashlar_reactor::{CoreId, Instant};
 use uuid::Uuid;
 
 use crate::target::authentication::AuthenticationMetrics;
@@ -75,17 +75,54 @@ const OPERATIONS: usize = Operation::ALL.len();
 /// Number of distinct error statuses counted per namespace and core. Further statuses are added to the last slot.
 const ERROR_SLOTS: usize = 16;
 
+/// Where a command has spent its time, from its arrival to its completion.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CommandTime {
+    pub(crate) total_ns: u64,
+    /// The part that it has waited for rate limits.
+    pub(crate) throttled_ns: u64,
+    /// The part that it has waited for the host to send or accept data.
+    pub(crate) transfer_ns: u64,
+}
+
+impl CommandTime {
+    /// Describes a command that completes now, and has waited neither for a limit nor for the host.
+    #[inline]
+    pub(crate) fn since(arrived_at: Instant) -> Self {
+        Self { total_ns: ashlar_reactor::now().as_ns().saturating_sub(arrived_at.as_ns()), ..Self::default() }
+    }
+}
+
+/// The time of the reads or of the writes on one core.
+#[derive(Debug, Default)]
+struct DirectionTimes {
+    latency: Latencies,
+    unthrottled_latency: Latencies,
+    transfer_ns: AtomicU64,
+}
+
+impl DirectionTimes {
+    #[inline]
+    fn record(&self, time: CommandTime) {
+        self.latency.record_ns(time.total_ns);
+        self.unthrottled_latency.record_ns(time.total_ns.saturating_sub(time.throttled_ns));
+        add(&self.transfer_ns, time.transfer_ns);
+    }
+}
+
 /// Counters of one namespace on one core, in cache lines of their own.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct CoreCounts {
     operations: [AtomicU64; OPERATIONS],
     bytes: [AtomicU64; OPERATIONS],
-    read_latency: Latencies,
-    write_latency: Latencies,
+    reads: DirectionTimes,
+    writes: DirectionTimes,
+    flush_ns: AtomicU64,
     errors: [(AtomicU32, AtomicU64); ERROR_SLOTS],
     in_flight: AtomicU64,
     throttled_us: AtomicU64,
+    backlogged: AtomicU64,
 }
 
 /// Adds to a counter. Only the owning core writes, so a plain load and store suffice.
@@ -102,20 +139,25 @@ impl CoreCounts {
         add(&self.throttled_us, time.as_micros() as u64);
     }
 
+    pub(crate) fn record_backlogged(&self) {
+        add(&self.backlogged, 1);
+    }
+
     pub(crate) fn command_finished(&self) {
         // The addition wraps, so this subtracts one.
         add(&self.in_flight, u64::MAX);
     }
 
     #[inline]
-    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, latency: Duration) {
+    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, time: CommandTime) {
         let kind = operation as usize;
         if let Some(count) = self.operations.get(kind) {
             add(count, 1);
         }
         match operation {
-            Operation::Read => self.read_latency.record(latency),
-            Operation::Write => self.write_latency.record(latency),
+            Operation::Read => self.reads.record(time),
+            Operation::Write => self.writes.record(time),
+            Operation::Flush => add(&self.flush_ns, time.total_ns),
             _ => {}
         }
         if !status.is_success() {
@@ -148,8 +190,13 @@ impl CoreCounts {
         Counts {
             operations: self.operations.each_ref().map(load),
             bytes: self.bytes.each_ref().map(load),
-            read_latency: self.read_latency.snapshot(),
-            write_latency: self.write_latency.snapshot(),
+            read_latency: self.reads.latency.snapshot(),
+            write_latency: self.writes.latency.snapshot(),
+            unthrottled_read_latency: self.reads.unthrottled_latency.snapshot(),
+            unthrottled_write_latency: self.writes.unthrottled_latency.snapshot(),
+            read_transfer_ns: load(&self.reads.transfer_ns),
+            write_transfer_ns: load(&self.writes.transfer_ns),
+            flush_ns: load(&self.flush_ns),
             errors: errors
                 .map(|(code, count)| {
                     let code = code.load(Ordering::Relaxed);
@@ -158,6 +205,7 @@ impl CoreCounts {
                 .collect(),
             in_flight: load(&self.in_flight),
             throttled: Duration::from_micros(load(&self.throttled_us)),
+            backlogged: load(&self.backlogged),
         }
     }
 }
@@ -190,14 +238,26 @@ pub struct Counts {
     pub operations: [u64; OPERATIONS],
     /// Bytes transferred by successful operations.
     pub bytes: [u64; OPERATIONS],
+    /// From arrival to completion, which is what hosts see apart from their own link.
     pub read_latency: Histogram,
     pub write_latency: Histogram,
+    /// The same without the wait for rate limits. A volume at its limit must not use up the cluster's latency budget.
+    pub unthrottled_read_latency: Histogram,
+    pub unthrottled_write_latency: Histogram,
+    /// Total time that reads have waited for hosts to accept their data.
+    pub read_transfer_ns: u64,
+    /// Total time that writes have waited for hosts to send their data.
+    pub write_transfer_ns: u64,
+    /// Total latency of flushes.
+    pub flush_ns: u64,
     /// Failures by status, including commands rejected before execution.
     pub errors: Vec<(Status, u64)>,
     /// Commands currently running.
     pub in_flight: u64,
-    /// Total time that commands waited for rate limits. It is not part of their latency.
+    /// Total time that commands of all types waited for rate limits.
     pub throttled: Duration,
+    /// Commands whose wait has stopped their queue from receiving. Later ones then wait in the socket, untimed.
+    pub backlogged: u64,
 }
 
 impl AddAssign<&Counts> for Counts {
@@ -210,6 +270,11 @@ impl AddAssign<&Counts> for Counts {
         }
         self.read_latency += other.read_latency;
         self.write_latency += other.write_latency;
+        self.unthrottled_read_latency += other.unthrottled_read_latency;
+        self.unthrottled_write_latency += other.unthrottled_write_latency;
+        self.read_transfer_ns = self.read_transfer_ns.wrapping_add(other.read_transfer_ns);
+        self.write_transfer_ns = self.write_transfer_ns.wrapping_add(other.write_transfer_ns);
+        self.flush_ns = self.flush_ns.wrapping_add(other.flush_ns);
         for (status, count) in &other.errors {
             match self.errors.iter_mut().find(|(existing, _)| existing == status) {
                 Some((_, sum)) => *sum += count,
@@ -218,6 +283,7 @@ impl AddAssign<&Counts> for Counts {
         }
         self.in_flight += other.in_flight;
         self.throttled += other.throttled;
+        self.backlogged += other.backlogged;
     }
 }
 
@@ -269,9 +335,9 @@ mod tests {
     #[test]
     fn failures_are_counted_by_status_without_bytes() {
         let counts = CoreCounts::default();
-        counts.record(Operation::Read, 4096, Status::SUCCESS, Duration::ZERO);
-        counts.record(Operation::Read, 4096, Status::LBA_OUT_OF_RANGE, Duration::ZERO);
-        counts.record(Operation::Write, 4096, Status::LBA_OUT_OF_RANGE, Duration::ZERO);
+        counts.record(Operation::Read, 4096, Status::SUCCESS, CommandTime::default());
+        counts.record(Operation::Read, 4096, Status::LBA_OUT_OF_RANGE, CommandTime::default());
+        counts.record(Operation::Write, 4096, Status::LBA_OUT_OF_RANGE, CommandTime::default());
         let seen = counts.snapshot();
         assert_eq!(seen.operations[Operation::Read as usize], 2);
         assert_eq!(seen.operations[Operation::Write as usize], 1);
@@ -281,10 +347,21 @@ mod tests {
     }
 
     #[test]
+    fn latency_includes_the_wait_for_limits() {
+        let counts = CoreCounts::default();
+        let time = CommandTime { total_ns: 80_000_000, throttled_ns: 79_000_000, transfer_ns: 300 };
+        counts.record(Operation::Write, 4096, Status::SUCCESS, time);
+        let seen = counts.snapshot();
+        assert_eq!(seen.write_latency.sum_ns, 80_000_000);
+        assert_eq!(seen.unthrottled_write_latency.sum_ns, 1_000_000);
+        assert_eq!([seen.read_transfer_ns, seen.write_transfer_ns], [0, 300]);
+    }
+
+    #[test]
     fn statuses_beyond_slot_count_are_still_counted() {
         let counts = CoreCounts::default();
         for status in Status::ALL.iter().filter(|status| !status.is_success()) {
-            counts.record(Operation::Other, 0, *status, Duration::ZERO);
+            counts.record(Operation::Other, 0, *status, CommandTime::default());
         }
         let seen: u64 = counts.snapshot().errors.iter().map(|(_, count)| count).sum();
         assert_eq!(seen as usize, Status::ALL.len() - 1);

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use ashlar_backend::Backend;
 use ashlar_nvme::{Nsid, Status};
-use ashlar_reactor::{CoreId, Instant, Notify};
+use ashlar_reactor::{CoreId, Notify};
 
 use crate::io::NamespaceCore;
-use crate::target::metrics::{CoreCounts, NamespaceCounts, Operation};
+use crate::target::metrics::{CommandTime, CoreCounts, NamespaceCounts, Operation};
 
 /// A namespace served by this core, with its counters.
 pub(crate) struct ServedNamespace<B: Backend> {
@@ -66,9 +66,8 @@ impl<B: Backend> NamespaceGuard<B> {
 
     /// Records a completed operation in the metrics.
     #[inline]
-    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
-        let latency = ashlar_reactor::now().since(arrived);
-        self.0.with_counts(|counts| counts.record(operation, bytes, status, latency));
+    pub(crate) fn record(&self, operation: Operation, bytes: u32, status: Status, time: CommandTime) {
+        self.0.with_counts(|counts| counts.record(operation, bytes, status, time));
     }
 
     /// Records the time that the command waited for a rate limit.
@@ -76,10 +75,15 @@ impl<B: Backend> NamespaceGuard<B> {
         self.0.with_counts(|counts| counts.record_throttled(time));
     }
 
+    /// Records that the command waits while its queue receives no more.
+    pub(crate) fn record_backlogged(&self) {
+        self.0.with_counts(CoreCounts::record_backlogged);
+    }
+
     /// Records the completed operation and releases the namespace.
     #[inline]
-    pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, arrived: Instant) {
-        self.record(operation, bytes, status, arrived);
+    pub(crate) fn end(self, operation: Operation, bytes: u32, status: Status, time: CommandTime) {
+        self.record(operation, bytes, status, time);
     }
 }
 

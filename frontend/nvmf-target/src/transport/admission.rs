@@ -50,6 +50,9 @@ impl<F: OpenBackend> Queue<F> {
         let budgets = &self.budgets;
         let bytes = request.data_bytes().unwrap_or(0);
         let _capsule = budgets.backlog.charge(port.copy_capsule());
+        if self.is_backlogged() {
+            namespace.record_backlogged();
+        }
         let acquire = async {
             let mut throttled = Duration::ZERO;
             if blocked == Blocked::RateLimit {

@@ -13,7 +13,7 @@ use crate::backend::OpenBackend;
 use crate::io::{
     self, Arrival, Fence, FusedRequest, FusedStatus, NamespaceScope, Pairing, Request, Ticket, Transfer,
 };
-use crate::target::metrics::Operation;
+use crate::target::metrics::{CommandTime, Operation};
 use crate::target::namespaces::{NamespaceGuard, ServedNamespace};
 use crate::transport::admission::Blocked;
 use crate::transport::capsule::{CapsuleBytes, CapsuleData, data_pointer};
@@ -143,14 +143,15 @@ fn execute<F: OpenBackend>(
     prepared: PreparedCommand<F>,
     capsule: CapsuleBytes,
 ) -> impl Future<Output = ()> {
-    let PreparedCommand { namespace, request, ticket, pointer, operation, location, mut arrived_at } =
-        prepared;
+    let PreparedCommand { namespace, request, ticket, pointer, operation, location, arrived_at } = prepared;
     let (to_host, bytes) = match request.transfer() {
         Transfer::None => (0, 0),
         Transfer::ToHost(bytes) => (bytes, bytes),
         Transfer::FromHost(bytes) => (0, bytes),
     };
     async move {
+        let mut admitted_at = arrived_at;
+        let mut throttled_ns = 0;
         let Executed { status, completion, backend_ns } = {
             let queue = &*running.queue;
             queue.core.batch_limit.record_command(to_host as usize);
@@ -159,14 +160,17 @@ fn execute<F: OpenBackend>(
             let status = 'command: {
                 let _permit = match queue.try_admit(&namespace, &request) {
                     Ok(permit) => permit,
-                    Err(blocked) => match Box::pin(queue.admit(&namespace, &request, &port, blocked)).await {
-                        Ok((permit, throttled)) => {
-                            // A volume at its configured limit must not use up the latency budget of the cluster.
-                            arrived_at = arrived_at + throttled;
-                            permit
+                    Err(blocked) => {
+                        let admitted = Box::pin(queue.admit(&namespace, &request, &port, blocked)).await;
+                        admitted_at = ashlar_reactor::now();
+                        match admitted {
+                            Ok((permit, throttled)) => {
+                                throttled_ns = throttled.as_nanos() as u64;
+                                permit
+                            }
+                            Err(status) => break 'command status,
                         }
-                        Err(status) => break 'command status,
-                    },
+                    }
                 };
                 io::execute(namespace.core(), &request, &port, queue.controller.write_cache()).await
             };
@@ -176,9 +180,12 @@ fn execute<F: OpenBackend>(
             Executed { status, completion: port.completion(), backend_ns: port.backend_ns() }
         };
         running.report(location, status);
-        let total_ns = ashlar_reactor::now().as_ns().saturating_sub(arrived_at.as_ns());
-        record_frontend_latency(operation, bytes, Duration::from_nanos(total_ns.saturating_sub(backend_ns)));
-        namespace.end(operation, bytes, status, arrived_at);
+        let now_ns = ashlar_reactor::now().as_ns();
+        let total_ns = now_ns.saturating_sub(arrived_at.as_ns());
+        let transfer_ns = now_ns.saturating_sub(admitted_at.as_ns()).saturating_sub(backend_ns);
+        let frontend_ns = total_ns.saturating_sub(throttled_ns).saturating_sub(backend_ns);
+        record_frontend_latency(operation, bytes, Duration::from_nanos(frontend_ns));
+        namespace.end(operation, bytes, status, CommandTime { total_ns, throttled_ns, transfer_ns });
         if completion == Completion::ByData {
             return running.completed_by_data();
         }
@@ -186,7 +193,7 @@ fn execute<F: OpenBackend>(
     }
 }
 
-/// Records the time that a read or write spent outside the backend.
+/// Records the time that a read or write spent outside the backend, apart from waiting for rate limits.
 #[inline]
 fn record_frontend_latency(operation: Operation, bytes: u32, elapsed: Duration) {
     let direction = match operation {
@@ -256,9 +263,11 @@ async fn execute_pair<F: OpenBackend>(
             let compare = HostData::new(&queue, first.running.cid, compare_pointer, first.capsule.bytes, 0);
             let mut write = HostData::new(&queue, second.running.cid, write_pointer, second.capsule.bytes, 0);
             write.ticket = ticket;
+            let mut throttled_ns = 0;
             // The pair is admitted as one write.
             let status = match queue.admit(&namespace, request.write(), &write, Blocked::RateLimit).await {
-                Ok(_permit) => {
+                Ok((_permit, throttled)) => {
+                    throttled_ns = throttled.as_nanos() as u64;
                     let cache = queue.controller.write_cache();
                     io::execute_fused(namespace.core(), &request, &compare, &write, cache).await
                 }
@@ -266,8 +275,9 @@ async fn execute_pair<F: OpenBackend>(
             };
             compare.drain_transfers().await;
             write.drain_transfers().await;
-            namespace.record(Operation::Compare, compare_pointer.len(), status.first, arrived_at);
-            namespace.end(Operation::Write, write_pointer.len(), status.second, arrived_at);
+            let time = CommandTime { throttled_ns, ..CommandTime::since(arrived_at) };
+            namespace.record(Operation::Compare, compare_pointer.len(), status.first, time);
+            namespace.end(Operation::Write, write_pointer.len(), status.second, time);
             status
         }
     };
@@ -297,7 +307,7 @@ async fn flush_all<F: OpenBackend>(running: RunningCommand<F>, mut sqe: Sqe) {
             Err(status) => Err(status),
         };
         let outcome = flushed.err().unwrap_or(Status::SUCCESS);
-        namespace.end(Operation::Flush, 0, outcome, arrived_at);
+        namespace.end(Operation::Flush, 0, outcome, CommandTime::since(arrived_at));
         if !outcome.is_success() {
             status = outcome;
             break;

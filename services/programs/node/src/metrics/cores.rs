@@ -22,8 +22,10 @@ const POLLS: Descriptor = Descriptor::count("core_task_polls", "Task polls on a 
 const QUEUES: Descriptor =
     Descriptor::count("core_queues", "NVMe queues on a data core, one TCP connection each.");
 const COMMANDS: Descriptor = Descriptor::count("core_commands", "Host commands in flight on a data core.");
-const LATENCY: Descriptor =
-    Descriptor::seconds("core_latency", "Host command latency on a data core, across all volumes.");
+const LATENCY: Descriptor = Descriptor::seconds(
+    "core_latency",
+    "Host command latency on a data core, without the wait for I/O limits.",
+);
 const STAGES: Descriptor =
     Descriptor::seconds("stage_latency", "Latency of each stage of host reads and writes, by I/O size.");
 const TASKS: Descriptor = Descriptor::count("core_tasks", "Live tasks on a data core.");
@@ -62,9 +64,9 @@ pub(super) fn encode_target(encoder: &mut DescriptorEncoder<'_>, target: &Metric
     let commands = labeled.iter().map(|(core, metrics)| (labels(core), metrics.counts.in_flight));
     gauges(encoder, &COMMANDS, commands)?;
     let latencies = labeled.iter().flat_map(|(core, CoreMetrics { counts, .. })| {
-        [("read", counts.read_latency), ("write", counts.write_latency)].map(|(operation, latency)| {
-            (Labels([("core", core.as_str()), ("operation", operation)]), latency)
-        })
+        [("read", counts.unthrottled_read_latency), ("write", counts.unthrottled_write_latency)].map(
+            |(operation, latency)| (Labels([("core", core.as_str()), ("operation", operation)]), latency),
+        )
     });
     latency::encode(encoder, &LATENCY, latencies)
 }

@@ -53,8 +53,10 @@ const COMMANDS: Descriptor =
     Descriptor::count("volume_commands", "Host commands in flight (current queue depth).");
 const THROTTLED: Descriptor =
     Descriptor::seconds("volume_throttled", "Time that host commands waited for the volume's I/O limits.");
-const LATENCY: Descriptor =
-    Descriptor::seconds("volume_latency", "Host command latency, from arrival to completion.");
+const LATENCY: Descriptor = Descriptor::seconds(
+    "volume_latency",
+    "Host command latency, from arrival to completion, including the wait for I/O limits.",
+);
 
 pub(super) fn encode(
     encoder: &mut DescriptorEncoder<'_>,

@@ -42,7 +42,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_core_queues", vec![("core", "1"), ("kind", "io")], 3.0),
         ("ashlar_core_queues", vec![("core", "1"), ("kind", "admin")], 2.0),
         ("ashlar_core_latency_seconds_count", vec![("core", "1"), ("operation", "read")], 30.0),
-        ("ashlar_core_latency_seconds_sum", vec![("core", "1"), ("operation", "read")], 1.0),
+        ("ashlar_core_latency_seconds_sum", vec![("core", "1"), ("operation", "read")], 0.5),
         (
             "ashlar_stage_latency_seconds_count",
             vec![("stage", "cross_core"), ("operation", "write"), ("size", "64KiB")],

@@ -41,10 +41,11 @@ fn counts(factor: u64) -> Counts {
         operations: [1, 2, 3, 4, 5, 6, 7].map(|count| count * factor),
         bytes: [10, 20, 30, 40, 50, 60, 70].map(|count| count * factor),
         read_latency: Histogram { buckets, sum_ns: 100_000_000 * factor },
-        write_latency: Histogram::default(),
+        unthrottled_read_latency: Histogram { buckets, sum_ns: 50_000_000 * factor },
         errors: vec![(Status::LBA_OUT_OF_RANGE, 3 * factor), (Status::COMPARE_FAILURE, factor)],
         in_flight: 9 * factor,
         throttled: Duration::from_secs(factor),
+        ..Counts::default()
     }
 }
 
@@ -56,9 +57,10 @@ pub(crate) fn busy() -> Counts {
         bytes: [98_765_432_109_876; 7],
         read_latency: latency,
         write_latency: latency,
-        errors: Vec::new(),
+        unthrottled_read_latency: latency,
+        unthrottled_write_latency: latency,
         in_flight: 128,
-        throttled: Duration::ZERO,
+        ..Counts::default()
     }
 }
 
