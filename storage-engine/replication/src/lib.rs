@@ -16,6 +16,7 @@
 //! | [`history`] | a volume's snapshots and ancestors |
 //! | [`snapshots`] | taking and deleting snapshots, and flattening clones |
 //! | [`status`] | status and counters |
+//! | [`timing`] | the time that replicas and their lanes take for host requests |
 //!
 //! All state is local to one core, and all I/O goes through [`ashlar_io::World`].
 
@@ -50,6 +51,7 @@ mod slots;
 pub mod snapshots;
 mod standing;
 pub mod status;
+pub mod timing;
 mod trace;
 pub mod volume;
 

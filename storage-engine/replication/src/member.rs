@@ -10,6 +10,7 @@ use crate::peer::{Location, PeerError};
 use crate::read_balance::ReadQueue;
 use crate::slots::MemberSlot;
 use crate::standing::Proofs;
+use crate::timing::{Timers, Timing};
 
 /// The role of a replica in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +62,7 @@ pub(crate) struct Member<P> {
     /// Updates in flight, including those that the shard no longer waits for.
     updates_in_flight: Cell<u32>,
     drained: Notify,
+    pub(crate) round_trips: Timers<Timing>,
     /// The most recent error from this replica.
     pub(crate) failure: RefCell<Option<PeerError>>,
 }
@@ -87,6 +89,7 @@ impl<P> Member<P> {
             read_queue: RefCell::default(),
             updates_in_flight: Cell::new(0),
             drained: Notify::new(),
+            round_trips: Timers::default(),
             failure: RefCell::new(None),
         })
     }
@@ -128,9 +131,13 @@ impl<P> Member<P> {
         UpdateGuard(Rc::clone(self))
     }
 
+    pub(crate) fn has_updates_in_flight(&self) -> bool {
+        self.updates_in_flight.get() > 0
+    }
+
     /// Waits until every update sent to the replica has finished (PROTOCOL R6).
     pub(crate) async fn drained(&self) {
-        while self.updates_in_flight.get() > 0 {
+        while self.has_updates_in_flight() {
             self.drained.notified().await;
         }
     }

@@ -31,6 +31,7 @@ use crate::scrub::{Position, Scrub, ScrubOutcome};
 use crate::shard::{CoreResources, Shard, ShardError, ShardGroup, WriteDelay};
 use crate::slots::GroupSlot;
 use crate::status::{Counts, LostRange, ReplicaState, ReplicaSymptoms, SegmentStatus, VolumeStatus};
+use crate::timing::{ReplicaTimings, RequestKind};
 use crate::trace::Traced;
 
 /// Number of shards that open concurrently: enough to keep devices busy without exhausting buffers.
@@ -326,6 +327,25 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
             }
         }
         self.group.write_delays.restart(slow)
+    }
+
+    /// Returns the time that each replica has taken since it was attached, summed over this core's shards.
+    pub fn replica_timings(&self) -> ReplicaTimings {
+        let mut timings = ReplicaTimings::default();
+        for shard in self.open_segments().flat_map(|(_, segment)| segment.shards.values()) {
+            for member in shard.0.members.current().iter() {
+                for kind in RequestKind::ALL {
+                    let timing = member.round_trips.get(kind);
+                    if timing.count > 0 {
+                        *timings.round_trips.entry((member.replica, kind)).or_default() += timing;
+                    }
+                }
+                if member.role().receives_writes() && member.has_updates_in_flight() {
+                    timings.awaited.insert(member.replica);
+                }
+            }
+        }
+        timings
     }
 
     /// Stops writing to a slow replica that has left the in-sync set, and ends its resync. Unlike [`Self::detach`],

@@ -4,7 +4,7 @@ mod layers;
 mod reclamation;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::trace::Stage;
 use ashlar_io::{Bug, Instant, PrimaryEpoch, World};
@@ -22,6 +22,7 @@ use crate::peer::{
     ChangedBlocks, Condition, DataOf, Inventory, Location, Peer, PeerError, ReclaimFrom, ReclaimStep,
     ReplicaReport, Scope, Tracking, Update, UpdateKind,
 };
+use crate::timing::{LaneTiming, LaneTimingKey, RequestKind, Timers};
 use crate::trace::Traced;
 
 /// Stored base value meaning that no resync is in progress, so the base tracks the commit watermark.
@@ -45,6 +46,7 @@ pub struct LocalPeer<W: World> {
     changes: RefCell<Option<ChangeTracker>>,
     /// A run of reclamation that is waiting for its next step.
     reclamation: RefCell<Option<Box<Reclamation>>>,
+    timers: Timers<LaneTiming>,
 }
 
 impl<W: World> LocalPeer<W> {
@@ -91,6 +93,7 @@ impl<W: World> LocalPeer<W> {
             base: Cell::new(base),
             changes: RefCell::default(),
             reclamation: RefCell::default(),
+            timers: Timers::default(),
         }
     }
 
@@ -101,6 +104,17 @@ impl<W: World> LocalPeer<W> {
     /// Returns the number of allocated extents.
     pub fn extent_count(&self) -> u64 {
         self.lane.extent_count(self.slot)
+    }
+
+    /// Adds the requests that the shard has served since it was opened to `sums`.
+    pub(crate) fn add_timings(&self, sums: &mut BTreeMap<LaneTimingKey, LaneTiming>) {
+        for kind in RequestKind::ALL {
+            let timing = self.timers.get(kind);
+            if timing.requests.count > 0 {
+                let key = LaneTimingKey { volume: self.id.segment.volume, device: self.lane.device(), kind };
+                *sums.entry(key).or_default() += timing;
+            }
+        }
     }
 
     /// Enqueues a host request in the lane's queue (PROTOCOL Q1).
@@ -255,7 +269,13 @@ impl<W: World> Peer<W> for LocalPeer<W> {
                 _ => Box::pin(self.finish_damaged(update, applied)).await,
             };
             match &mut permit {
-                Some(permit) => permit.complete(self.world.now()),
+                Some(permit) => {
+                    let ended = self.world.now();
+                    permit.complete(ended);
+                    if blocks > 0 {
+                        self.timers.record(RequestKind::Write, blocks, started, permit.waited_ns(), ended);
+                    }
+                }
                 None => {
                     self.record_background(started);
                     if update.origin == Origin::Transfer {
@@ -278,6 +298,7 @@ impl<W: World> Peer<W> for LocalPeer<W> {
         blocks: Blocks,
         memory: BufferSource<W::Buffer>,
     ) -> Result<ReadData<W::Buffer>, PeerError> {
+        let started = self.world.now();
         let mut permit = self.enqueue(Cost::read(blocks.count()));
         (&mut permit).await;
         let read = match scope {
@@ -286,7 +307,9 @@ impl<W: World> Peer<W> for LocalPeer<W> {
             }
             _ => Box::pin(self.read_scope(&scope, extent, blocks, memory)).await,
         };
-        permit.complete(self.world.now());
+        let ended = self.world.now();
+        permit.complete(ended);
+        self.timers.record(RequestKind::Read, blocks.count(), started, permit.waited_ns(), ended);
         read
     }
 
@@ -431,7 +454,10 @@ impl<W: World> Peer<W> for LocalPeer<W> {
     }
 
     async fn flush(&self) -> Result<(), PeerError> {
-        self.lane.flush().await.map_err(peer_error)
+        let started = self.world.now();
+        let flushed = self.lane.flush().await;
+        self.timers.record(RequestKind::Flush, 0, started, 0, self.world.now());
+        flushed.map_err(peer_error)
     }
 
     async fn delete(&self) -> Result<(), PeerError> {

@@ -33,6 +33,10 @@ use super::route_cache::RouteCache;
 use crate::local::LocalPeer;
 use crate::membership::ReplicaId;
 use crate::peer::{DataOf, Peer, PeerError, Scope, Update, UpdateKind};
+use crate::timing::{LaneTiming, LaneTimingKey};
+
+/// Number of shards whose counters are read before yielding to host I/O.
+const SHARDS_PER_YIELD: usize = 256;
 
 /// Number of process instances tracked per node, in addition to those that a fence or connection refers to.
 const INSTANCES_MAX: usize = 4;
@@ -189,6 +193,23 @@ impl<W: World, N: ServerNode<W>> ReplicaServer<W, N> {
             }
         }
         counts
+    }
+
+    /// Returns the requests that the shards in this core's lanes have served since they were registered.
+    pub async fn lane_timings(&self) -> BTreeMap<LaneTimingKey, LaneTiming> {
+        let mut sums = BTreeMap::new();
+        let mut next = RegistrationId(0);
+        loop {
+            let first = next;
+            for (id, peer) in self.registered.borrow().range(first..).take(SHARDS_PER_YIELD) {
+                peer.add_timings(&mut sums);
+                next = RegistrationId(id.0 + 1);
+            }
+            if next == first {
+                return sums;
+            }
+            self.world.yield_now().await;
+        }
     }
 
     /// Removes the registrations and routes whose replica and device match.

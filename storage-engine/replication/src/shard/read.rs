@@ -15,6 +15,7 @@ use super::state::{Shard, ShardState};
 use crate::member::{Member, Role};
 use crate::peer::{LinkEnd, Peer, PeerError, ReplicaReport, Scope};
 use crate::range_lock::{LockMode, LockRange, RangeLock};
+use crate::timing::RequestKind;
 
 /// The outcome of an optimistic read that cannot complete immediately.
 enum Attempt<B, P> {
@@ -186,11 +187,13 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
             if let Some(member) = self.select_reader()
                 && let Some(scope) = self.head.scope()
             {
+                let started = self.world.now();
                 // Spare memory, because requests queued behind the lock may hold all pool buffers.
-                match self
+                let read = self
                     .call(&member, &lock, member.peer.read(scope, extent, blocks, BufferSource::Spare))
-                    .await
-                {
+                    .await;
+                member.round_trips.record(RequestKind::Read, started, self.world.now());
+                match read {
                     Ok(data) => return Ok(data),
                     Err(_) => failed = Some(member),
                 }
@@ -242,7 +245,9 @@ impl<W: World, P: Peer<W>> Shard<W, P> {
             let started = shard.world.now();
             let mut read = pin!(member.peer.read(scope, extent, blocks, BufferSource::Provided(buffer)));
             let read = poll_fn(|context| shard.poll_call(&member, role, &lock, read.as_mut(), context)).await;
-            guard.record(started, shard.world.now());
+            let ended = shard.world.now();
+            guard.record(started, ended);
+            member.round_trips.record(RequestKind::Read, started, ended);
             match read {
                 Ok(_) if lock.is_invalidated() && !ignores_writes() => Attempt::Unusable,
                 Ok(data) if !shard.has_leases() => Attempt::Unleased(data),

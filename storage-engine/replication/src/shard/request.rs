@@ -13,10 +13,12 @@ use std::time::Duration;
 use ashlar_io::World;
 use ashlar_io::trace::Stage;
 use ashlar_store::Version;
+use ashlar_store::lane::Origin;
 use pin_project_lite::pin_project;
 
 use crate::member::{Role, UpdateGuard};
-use crate::peer::{DataOf, Peer, PeerError, Tracking, Update};
+use crate::peer::{DataOf, Peer, PeerError, Tracking, Update, UpdateKind};
+use crate::timing::RequestKind;
 use crate::trace::Traced;
 
 /// Maximum number of idle requests, and of idle jobs, per core: 32 full host queues of mirrored writes, about 10 MiB.
@@ -70,9 +72,20 @@ impl<W: World, P: Peer<W>> Request<W, P> {
             // The replica may have been reattached through a new peer and be receiving newer updates.
             return Err(PeerError::Detached);
         }
+        let started = self.world.now();
         let result = match &*self.job {
-            Job::Update(update) => member.peer.apply(update).await,
-            Job::Flush => member.peer.flush().await,
+            Job::Update(update) => {
+                let applied = member.peer.apply(update).await;
+                if update.origin == Origin::Shard && matches!(update.kind, UpdateKind::Write { .. }) {
+                    member.round_trips.record(RequestKind::Write, started, self.world.now());
+                }
+                applied
+            }
+            Job::Flush => {
+                let flushed = member.peer.flush().await;
+                member.round_trips.record(RequestKind::Flush, started, self.world.now());
+                flushed
+            }
             Job::Base(base) => Box::pin(member.peer.set_base(*base)).await,
             Job::TrackChanges(tracking) => Box::pin(member.peer.track_changes(*tracking)).await,
             Job::Settle => Box::pin(member.peer.settle()).await,

@@ -437,6 +437,12 @@ pub struct Permit<'a> {
 }
 
 impl Permit<'_> {
+    /// Returns for how long the request has waited in the queue, once the permit has been awaited.
+    #[inline]
+    pub fn waited_ns(&self) -> u64 {
+        self.started_ns - self.entered_ns
+    }
+
     /// Releases a granted permit and records the request's latency.
     #[inline(always)]
     pub fn complete(&mut self, now: Instant) {

@@ -144,6 +144,18 @@ fn lane_is_bounded_and_dropped_permits_release_their_cost() {
 }
 
 #[test]
+fn permit_reports_its_wait_until_it_was_granted() {
+    let queue = FairQueue::new(lane());
+    let enter = |now_ns| queue.enter(FlowId(0), Cost::write(2047), Instant::from_ns(now_ns));
+    let mut first = enter(100);
+    let mut second = enter(200);
+    assert!((&mut second).now_or_never().is_none(), "the first request fills the lane");
+    first.complete(Instant::from_ns(900));
+    assert!((&mut second).now_or_never().is_some());
+    assert_eq!([first.waited_ns(), second.waited_ns()], [0, 700]);
+}
+
+#[test]
 fn busy_cores_share_the_rate_and_one_burst() {
     for busy in [1, 4, 32] {
         let cores = vec![TokenBucket::new(100, 50); 32];

@@ -120,6 +120,8 @@ pub struct IoGate<C: GateCalls> {
     network: NetworkThrottle,
     limiter: RefCell<Option<RateLimiter>>,
     is_write_through: Cell<bool>,
+    /// Number of writes to this core's shards that have waited for a flush.
+    pub(super) flushed_writes: Cell<u64>,
     /// `None` unless the volume is encrypted.
     cipher: Option<GateCipher>,
 }
@@ -148,6 +150,7 @@ impl<C: GateCalls> IoGate<C> {
             network,
             limiter: RefCell::default(),
             is_write_through: Cell::new(false),
+            flushed_writes: Cell::new(0),
             cipher: (protection == Protection::Encrypted).then(GateCipher::default),
         }
     }
@@ -497,6 +500,9 @@ impl<C: GateCalls> IoGate<C> {
             let must_be_durable = *durability == Durability::Durable || self.is_write_through.get();
             if must_be_durable && shard.may_need_flush() {
                 shard.flush().await.map_err(|error| request_failed(&volume, error))?;
+                if !matches!(request, ShardRequest::Clear(_)) {
+                    self.flushed_writes.update(|writes| writes + 1);
+                }
             }
             record_latency();
             Ok(traced.map_or(ShardResponse::Done, ShardResponse::Traced))

@@ -11,6 +11,7 @@
 //! | `unwritten`, `first_writes` | I/O on segments that are not open yet |
 //! | `lease_expiry` | evicting replicas whose lease has expired |
 //! | `activity` | samples of latency, load and scheduling delay |
+//! | `timings` | the time that host requests take, by replica and device |
 //! | `resync` | starting resyncs |
 //! | `shard_move` | copying a shard and switching to the copy |
 //! | `io_gate` | admitting, holding, routing and executing host requests |
@@ -38,6 +39,7 @@ mod shard_move;
 mod state;
 mod symptoms;
 mod takeover;
+mod timings;
 mod unwritten;
 
 pub use activity::{CoreActivity, LaneActivity};
@@ -55,3 +57,4 @@ pub(crate) use shard_move::{CopiedBatch, Cutover, ShardMove};
 pub use state::{CoreCalls, CoreError, DataCore};
 pub use symptoms::Symptoms;
 pub use takeover::{ReplicaLocation, ShardPlan};
+pub use timings::{CoreTimings, PrimaryTimings};
