@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/image.proto",
     "ashlar/v1/integrity.proto",
     "ashlar/v1/key.proto",
+    "ashlar/v1/latency.proto",
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/policy.proto",
@@ -26,6 +27,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/volume.proto",
     "ashlar/control/v1/layer.proto",
     "ashlar/control/v1/member.proto",
+    "ashlar/control/v1/timing.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -8,6 +8,7 @@ use ashlar_cipher::Keyring;
 use ashlar_control::ids::{DeviceId, Layer, ReplicaId, VolumeId};
 use ashlar_control::state::Primary;
 use ashlar_io::PrimaryEpoch;
+use ashlar_volume::data_core::CoreTimings;
 use ashlar_volume::status::{DeviceStatus, VolumeStatus};
 use ashlar_volume::{DataRange, OnOtherPool, OpenedReplicas};
 use futures_util::{StreamExt as _, stream};
@@ -40,6 +41,7 @@ enum Request {
     ReportHostPaths(Reply<()>),
     VolumeStatuses(Reply<Vec<VolumeStatus>>),
     ReplicaUsage(Vec<VolumeId>, Reply<BTreeMap<ReplicaId, u64>>),
+    Timings(VolumeId, Reply<Vec<CoreTimings>>),
     DeviceStatuses(Reply<Vec<DeviceStatus>>),
     StoredClusters(Reply<BTreeMap<Uuid, StoredCluster>>),
     AddDevice(PathBuf, String, OnOtherPool, Reply<DeviceId>),
@@ -149,6 +151,11 @@ impl AgentHandle {
         self.call(|reply| Request::ReplicaUsage(volumes, reply)).await
     }
 
+    /// Returns [`ashlar_volume::data_core::DataCore::timings`] of all cores, in their order.
+    pub async fn timings(&self, volume: VolumeId) -> Result<Vec<CoreTimings>, AgentError> {
+        self.call(|reply| Request::Timings(volume, reply)).await
+    }
+
     /// See [`ashlar_volume::status::StatusReporter::device_statuses`].
     pub async fn device_statuses(&self) -> Result<Vec<DeviceStatus>, AgentError> {
         self.call(Request::DeviceStatuses).await
@@ -210,6 +217,10 @@ async fn serve<E: Environment>(agent: &Agent<E>, request: Request) {
         Request::ReplicaUsage(volumes, reply) => {
             let usage = agent.engine().reporter().replica_usage(volumes).await;
             respond(reply, usage.map_err(AgentError::from));
+        }
+        Request::Timings(volume, reply) => {
+            let timings = agent.engine().on_all_cores(move |core| async move { core.timings(volume).await });
+            respond(reply, timings.await.map_err(AgentError::from));
         }
         Request::DeviceStatuses(reply) => {
             let statuses = agent.engine().reporter().device_statuses().await;

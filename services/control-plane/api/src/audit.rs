@@ -254,7 +254,8 @@ mod tests {
     fn only_methods_that_read_are_exempt() {
         for (name, _) in roles::METHODS.iter().filter(|(name, _)| !name.starts_with('/')) {
             let (_, method) = name.split_once('/').expect("name has a service and a method");
-            let reads = ["Get", "List", "Watch", "Check"].iter().any(|verb| method.starts_with(verb));
+            let reads =
+                ["Get", "List", "Watch", "Check", "Measure"].iter().any(|verb| method.starts_with(verb));
             assert!(reads || audited_method(&format!("/ashlar.v1.{name}")).is_some(), "{name}");
         }
         assert_eq!(audited_method("/ashlar.v1.VolumeService/GetVolume"), None);

@@ -18,6 +18,7 @@
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
 //! | `integrity` | requested scrubs and lost blocks |
+//! | `latency` | the latency breakdown of a volume, and its bottleneck |
 //! | `reservations` | NVMe reservations in API form |
 //! | `revocation` | waiting for a revoked host's I/O to drain |
 //! | `maintenance` | checking whether nodes can be stopped |
@@ -58,6 +59,7 @@ mod hosts;
 mod images;
 mod integrity;
 mod keys;
+mod latency;
 mod layers;
 mod maintenance;
 mod member;

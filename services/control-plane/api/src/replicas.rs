@@ -9,8 +9,9 @@ use ashlar_proto::control::v1::replica_service_server::ReplicaService;
 use ashlar_proto::control::v1::{
     CallAgentRequest, CallAgentResponse, ConfirmRevokedRequest, ConfirmRevokedResponse,
     DescribeConnectionsRequest, DescribeConnectionsResponse, DescribeRequest, DescribeResponse,
-    MeasureReplicasRequest, MeasureReplicasResponse, OpenReplicasRequest, OpenReplicasResponse,
-    ReportHostPathsRequest, ReportHostPathsResponse, ShardLocation,
+    MeasureIoRequest, MeasureIoResponse, MeasureReplicasRequest, MeasureReplicasResponse,
+    OpenReplicasRequest, OpenReplicasResponse, ReportHostPathsRequest, ReportHostPathsResponse,
+    ShardLocation,
 };
 use ashlar_proto::reason::Reason;
 use tonic::{Request, Response, Status};
@@ -105,6 +106,14 @@ impl ReplicaService for Api {
         let bytes = bytes.map_err(|error| to_status(&error))?.into_iter();
         let allocated_bytes = bytes.map(|(replica, bytes)| (replica.to_string(), bytes)).collect();
         Ok(Response::new(MeasureReplicasResponse { allocated_bytes }))
+    }
+
+    async fn measure_io(
+        &self,
+        request: Request<MeasureIoRequest>,
+    ) -> Result<Response<MeasureIoResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        Ok(Response::new(self.sample_io(request.get_ref()).await?))
     }
 
     async fn describe_connections(

@@ -123,6 +123,7 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("VolumeService/GetVolume", &[Admin, Viewer, CsiController, CsiNode]),
     ("VolumeService/GrantHost", &[Admin, CsiController]),
     ("VolumeService/ListVolumes", &[Admin, Viewer, CsiController]),
+    ("VolumeService/MeasureLatency", &[Admin, Viewer]),
     ("VolumeService/MoveVolume", &[Admin]),
     ("VolumeService/RecordFormat", &[Admin, CsiNode, Host]),
     ("VolumeService/RecoverVolume", &[Admin]),

@@ -14,11 +14,11 @@ use ashlar_proto::v1::{
     ClearReservationResponse, CloneVolumeRequest, CloneVolumeResponse, CreateVolumeRequest,
     CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, FlattenVolumeRequest,
     FlattenVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
-    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MoveVolumeRequest,
-    MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest,
-    RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse, RevertVolumeRequest,
-    RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse,
-    UpdateVolumeRequest, UpdateVolumeResponse, Volume,
+    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MeasureLatencyRequest,
+    MeasureLatencyResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse,
+    RecoverVolumeRequest, RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse,
+    RevertVolumeRequest, RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest,
+    ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
 use ashlar_workflows::volume_spec::validate_create;
@@ -136,6 +136,13 @@ impl VolumeService for Api {
         }
         redact_host_nqns(&request, &mut volume);
         Ok(Response::new(GetVolumeResponse { volume: Some(volume) }))
+    }
+
+    async fn measure_latency(
+        &self,
+        request: Request<MeasureLatencyRequest>,
+    ) -> Result<Response<MeasureLatencyResponse>, Status> {
+        Ok(Response::new(self.latency(request.get_ref()).await?))
     }
 
     async fn create_volume(
