@@ -30,7 +30,7 @@ pub(super) fn fetch(api: &ApiArgs, name: &str) -> Outcome<(Volume, Option<Vec<Sn
 }
 
 /// Renders one line for each property. They are not wrapped, so that NQNs can be copied.
-pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>) -> String {
+pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &str) -> String {
     let used = |bytes| format!("{} per replica ({})", format_bytes(bytes), percent(bytes, volume.size_bytes));
     let snapshots = snapshots.map(|all| match all.last() {
         Some(newest) => {
@@ -45,6 +45,7 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>) -> String 
         ("block size", format!("{} bytes", volume.block_size)),
         ("write cache", describe_write_cache(volume).to_owned()),
         ("used", volume.used_bytes.map_or_else(unknown, used)),
+        ("latency", latency.to_owned()),
         ("snapshots", snapshots.unwrap_or_else(unknown)),
         ("hosts", hosts(volume).join(&format!("\n{:13}", ""))),
     ];
@@ -85,11 +86,11 @@ mod tests {
     fn what_cannot_be_observed_is_shown_as_unknown() {
         let mut volume = Volume { host_nqns: vec!["h".to_owned()], size_bytes: 1 << 30, ..Volume::default() };
         volume.set_health(VolumeHealth::Unavailable);
-        assert_eq!(render(&volume, None).matches("unknown").count(), 3);
+        assert_eq!(render(&volume, None, "idle").matches("unknown").count(), 3);
         volume.set_health(VolumeHealth::Healthy);
         volume.used_bytes = Some(1 << 28);
         volume.connected_host_nqns = vec!["other".to_owned()];
-        let text = render(&volume, Some(&[]));
+        let text = render(&volume, Some(&[]), "idle");
         for expected in ["256 MiB per replica (25.0 %)", "h (not connected)", "other (connected)", " none\n"]
         {
             assert!(text.contains(expected), "{expected} in {text}");

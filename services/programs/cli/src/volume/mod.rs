@@ -4,6 +4,7 @@ mod clone;
 pub(crate) mod create;
 mod details;
 mod integrity;
+mod latency;
 mod limits;
 mod list;
 mod reservation;
@@ -31,6 +32,8 @@ pub(crate) enum VolumeCommand {
     List(ListArgs),
     /// Show a volume's health, usage, hosts, snapshots, replicas and scrub status
     Show(show::ShowArgs),
+    /// Measure where a volume's reads and writes spend their time, and name the bottleneck
+    Latency(latency::LatencyArgs),
     /// Create a replicated volume
     Create(create::CreateArgs),
     /// Create a volume from a snapshot or another volume, without copying data
@@ -96,6 +99,7 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
     match command {
         VolumeCommand::List(args) => list::run(args, format),
         VolumeCommand::Show(args) => show::run(args, format),
+        VolumeCommand::Latency(args) => latency::run(args, format),
         VolumeCommand::Create(args) => create::create(args),
         VolumeCommand::Clone(args) => clone::clone(args),
         VolumeCommand::Flatten(args) => clone::flatten(args),

@@ -9,7 +9,7 @@ use ashlar_proto::v1::{Replica, ScrubStage, Volume};
 use clap::Args;
 use serde_json::json;
 
-use super::{clone, details, integrity, limits, reservation, security};
+use super::{clone, details, integrity, latency, limits, reservation, security};
 use crate::backup::damage;
 use crate::display::{age, describe_population, health_name, percent};
 use crate::health::render_conditions;
@@ -45,7 +45,9 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
         return output::document(&json!({ "volumes": volumes, "snapshots": snapshots.transpose()? }));
     }
     let details = match volumes.first() {
-        Some(volume) if args.name.is_some() => details::render(volume, snapshots.as_deref()),
+        Some(volume) if args.name.is_some() => {
+            details::render(volume, snapshots.as_deref(), &latency::summary(&args.node, volume))
+        }
         _ => String::new(),
     };
     Ok(tables(&volumes, &details))
