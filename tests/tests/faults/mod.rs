@@ -3,6 +3,7 @@
 
 mod fixture;
 mod hosts;
+mod latency;
 mod linearizability;
 mod network;
 mod run;
