@@ -6,6 +6,7 @@ mod json;
 pub mod names;
 pub mod readiness;
 pub mod reason;
+pub mod short_id;
 pub mod size;
 pub mod trace;
 

@@ -8,7 +8,7 @@ use ashlar_control::ids::{PoolId, VolumeId};
 use ashlar_control::state::{self, BLOCK_BYTES, LostData, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{AcceptLostBlocksRequest, LostRange, RequestedScrub, RequestedScrubState};
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{find_node, find_pool, resource_id};
 use tonic::Status;
 
 use crate::context::Api;
@@ -53,8 +53,8 @@ fn resource_names(state: &State, volumes: impl IntoIterator<Item = VolumeId>) ->
 
 /// Returns the pool named `source`, or all pools of the node with that name. An empty name yields none.
 fn source_pools(state: &State, source: &str) -> Result<BTreeSet<PoolId>, Status> {
-    let node = state.find_node(source);
-    let pool = state.find_pool(source);
+    let node = find_node(state, source)?;
+    let pool = find_pool(state, source)?;
     let pools = state.pools.iter().filter(|(id, item)| Some(item.node) == node || Some(**id) == pool);
     let pools = BTreeSet::from_iter(pools.map(|(id, _)| *id));
     if pools.is_empty() && !source.is_empty() {

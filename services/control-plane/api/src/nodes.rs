@@ -15,7 +15,7 @@ use ashlar_proto::v1::{
     StartMaintenanceResponse, UncordonNodeRequest, UncordonNodeResponse, UpdatePoolRequest,
     UpdatePoolResponse,
 };
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{find_node, find_pool, resource_id};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -25,7 +25,7 @@ impl Api {
     /// Resolves a resource name to a node ID.
     pub(crate) async fn resolve_node(&self, name: &str) -> Result<NodeId, Status> {
         let name_or_id = resource_id("nodes", name)?;
-        let node = self.plane.read(State::clone).await?.find_node(name_or_id);
+        let node = find_node(&self.plane.read(State::clone).await?, name_or_id)?;
         node.ok_or_else(|| Reason::NoSuchResource.status(format!("node {name_or_id} not found")))
     }
 
@@ -146,7 +146,7 @@ impl NodeService for Api {
         }
         let desired = pool.unwrap_or_default();
         let name = resource_id("pools", &desired.name)?;
-        let pool = self.plane.read(State::clone).await?.find_pool(name);
+        let pool = find_pool(&self.plane.read(State::clone).await?, name)?;
         let pool = pool.ok_or_else(|| {
             Reason::NoSuchResource
                 .status(format!("pool {name} not found; specify NODE/POOL, as in `ashlar pool list`"))

@@ -7,6 +7,7 @@ use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
 use ashlar_control::{Command, state};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::short_id;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
     BackgroundPriority, GetBackgroundPriorityRequest, GetBackgroundPriorityResponse, GetOperationRequest,
@@ -339,7 +340,9 @@ impl OperationService for Api {
     ) -> Result<Response<GetOperationResponse>, Status> {
         let name = &request.get_ref().name;
         let id = resource_id("operations", name)?;
-        let found = self.current_operations().await?.into_iter().find(|operation| operation.name == *name);
+        let all = self.current_operations().await?;
+        let whole = short_id::expand_prefixed(name, all.iter().map(|operation| &operation.name))?;
+        let found = all.iter().find(|operation| operation.name == *whole.unwrap_or(name)).cloned();
         let operation = found.ok_or_else(|| {
             Reason::NoSuchResource.status(format!("operation {id} not found; it may have finished"))
         })?;

@@ -68,7 +68,7 @@ impl SnapshotService for Api {
             snapshot: if snapshot.is_empty() { None } else { Some(snapshot.as_str()) },
         };
         let state = self.plane.read(State::clone).await?;
-        let mut entries = selector.all(&state);
+        let mut entries = selector.all_expanded(&state)?;
         if entries.is_empty() && selector.snapshot.is_some() {
             check_all_reported(&state, &selector.to_string())?;
         }

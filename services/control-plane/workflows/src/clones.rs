@@ -216,7 +216,8 @@ impl<C: Client> Workflows<'_, C> {
         let volume = resolve_in(&state, name_or_id)?;
         check_adopted(&state, volume)?;
         // A deleted volume may have had the same name.
-        let own = Selector::group(snapshot).all(&state).into_iter().find(|entry| entry.volume_id == volume);
+        let named = Selector::group(snapshot).all_expanded(&state)?;
+        let own = named.into_iter().find(|entry| entry.volume_id == volume);
         let wanted = Selector { volume: Some(name_or_id), snapshot: Some(snapshot) };
         let source = match own {
             Some(entry) => entry.reference(),

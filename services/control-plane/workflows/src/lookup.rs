@@ -1,18 +1,36 @@
-//! Finds volumes by the names in requests.
+//! Finds volumes, nodes and pools by the names in requests.
 
 use ashlar_control::health::{Condition, adoption_condition};
-use ashlar_control::ids::VolumeId;
+use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::state::{self, State};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::short_id;
 use tonic::Status;
 
-/// Returns the ID of the volume with this name or UID.
+/// Returns the ID of the volume with this name, UID or short ID.
 pub fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
     if let Some(id) = state.find_volume(name_or_id) {
         return Ok(id);
     }
     check_all_reported(state, &format!("volume {name_or_id}"))?;
-    Err(volume_not_found(name_or_id))
+    let whole = short_id::expand(name_or_id, state.known_volumes().map(|(id, _)| id))?;
+    whole.and_then(|id| state.find_volume(&id.to_string())).ok_or_else(|| volume_not_found(name_or_id))
+}
+
+/// Returns the node with this name, UID or short ID, if there is one.
+pub fn find_node(state: &State, name_or_id: &str) -> Result<Option<NodeId>, Status> {
+    match state.find_node(name_or_id) {
+        Some(id) => Ok(Some(id)),
+        None => Ok(short_id::expand(name_or_id, state.nodes.keys().copied())?),
+    }
+}
+
+/// Returns the pool with this `NODE/POOL`, UID or short ID, if there is one.
+pub fn find_pool(state: &State, name_or_id: &str) -> Result<Option<PoolId>, Status> {
+    match state.find_pool(name_or_id) {
+        Some(id) => Ok(Some(id)),
+        None => Ok(short_id::expand(name_or_id, state.pools.keys().copied())?),
+    }
 }
 
 /// Fails while control plane recovery could still find `object`. Callers treat "not found" as proof that it is deleted,
@@ -42,7 +60,8 @@ pub fn check_adopted(state: &State, id: VolumeId) -> Result<&state::Volume, Stat
 
 /// Returns the error for an unknown volume.
 pub fn volume_not_found(name_or_id: &str) -> Status {
-    Reason::NoSuchResource.status(format!("volume {name_or_id} not found"))
+    let hint = if name_or_id.contains('@') { "; for a snapshot, see `ashlar snapshot --help`" } else { "" };
+    Reason::NoSuchResource.status(format!("volume {name_or_id} not found{hint}"))
 }
 
 /// Extracts the ID from a resource name of the form `collection/ID`.

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use ashlar_control::ids::{Layer, SnapshotId, VolumeId};
 use ashlar_control::state::{Ancestor, Snapshot, SnapshotKey, SnapshotRef, SnapshotState, State, Volume};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1;
+use ashlar_proto::{short_id, v1};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -130,9 +130,32 @@ impl<'a> Selector<'a> {
         found
     }
 
+    /// Like [`Self::all`], but if nothing matches exactly, the volume and the snapshot may be short IDs.
+    pub fn all_expanded(self, state: &State) -> Result<Vec<Entry<'_>>, Status> {
+        let exact = self.all(state);
+        if !exact.is_empty() {
+            return Ok(exact);
+        }
+        let volume_ids = state.known_volumes().map(|(id, _)| id);
+        let volume = short_id::expand(self.volume.unwrap_or_default(), volume_ids)?;
+        let snapshots = state.known_volumes().flat_map(|(_, volume)| volume.history.listed());
+        let snapshot_ids = snapshots.map(|(_, snapshot)| snapshot.id);
+        let snapshot = short_id::expand(self.snapshot.unwrap_or_default(), snapshot_ids)?;
+        if volume.is_none() && snapshot.is_none() {
+            return Ok(exact);
+        }
+        let volume = volume.map(|id| id.to_string());
+        let snapshot = snapshot.map(|id| id.to_string());
+        let whole = Selector {
+            volume: volume.as_deref().or(self.volume),
+            snapshot: snapshot.as_deref().or(self.snapshot),
+        };
+        Ok(whole.all(state))
+    }
+
     /// Returns the matching members of one snapshot or group. Fails if there are none, or if several have the name.
     pub fn members(self, state: &State) -> Result<Vec<Entry<'_>>, Status> {
-        let entries = self.all(state);
+        let entries = self.all_expanded(state)?;
         let first = entries.first().ok_or_else(|| self.not_found(state))?;
         if entries.iter().all(|entry| entry.snapshot.id == first.snapshot.id) {
             return Ok(entries);
@@ -149,7 +172,7 @@ impl<'a> Selector<'a> {
             group => {
                 let names = list(group, Entry::qualified_name);
                 Err(Reason::InvalidField
-                    .status(format!("{self} is a group; specify one of its members: {names}")))
+                    .status(format!("{self} covers several volumes; specify one of {names}")))
             }
         }
     }

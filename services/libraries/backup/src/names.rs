@@ -64,7 +64,17 @@ impl SeriesName {
 
     /// Returns whether a UID, a `VOLUME@NAME` or a volume name can select a backup of this series.
     pub fn may_match(&self, selector: &str) -> bool {
-        selector.split('@').next() == Some(self.display_name()) || selector.starts_with(&self.id.to_string())
+        selector.split('@').next() == Some(self.display_name())
+            || selector.starts_with(&self.id.to_string())
+            || self.number_in(selector).is_some()
+    }
+
+    /// Returns `NUMBER` if `selector` is `SERIES.NUMBER` with this series' ID, or at least its first group of digits.
+    fn number_in(&self, selector: &str) -> Option<u64> {
+        let (series, number) = selector.split_once('.')?;
+        let id = self.id.to_string();
+        let (first_group, _) = id.split_once('-')?;
+        if series.starts_with(first_group) && id.starts_with(series) { number.parse().ok() } else { None }
     }
 
     pub(crate) fn directory(&self) -> String {
@@ -165,9 +175,10 @@ impl BackupName {
         format!("{}.{}", self.series.id, self.number)
     }
 
-    /// Returns whether `selector` is this backup's UID or its `VOLUME@NAME`.
+    /// Returns whether `selector` is this backup's UID, which may be short, or its `VOLUME@NAME`.
     pub fn matches(&self, selector: &str) -> bool {
-        selector.split_once('@') == Some((self.series.display_name(), &self.name)) || selector == self.uid()
+        selector.split_once('@') == Some((self.series.display_name(), &self.name))
+            || self.series.number_in(selector) == Some(self.number)
     }
 
     /// Like [`Self::matches`], but also accepts the volume's name, which stands for its newest backup.

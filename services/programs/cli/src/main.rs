@@ -11,6 +11,7 @@ mod health;
 mod host;
 mod image;
 mod key;
+mod lookup;
 mod node;
 mod operation;
 mod policy;

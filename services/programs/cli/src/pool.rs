@@ -15,6 +15,7 @@ use prost_types::FieldMask;
 use serde_json::json;
 use tonic::{Response, Status};
 
+use crate::lookup::whole_id;
 use crate::watch::{ListArgs, WatchArgs};
 
 /// Unusable capacity is mentioned if it exceeds this fraction of the usable capacity.
@@ -190,7 +191,8 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
     let action = format!("getting pool {}", args.name);
     let (nodes, volumes) = args.node.call(&action, nodes_and_volumes)?;
     let mut pools = nodes.iter().flat_map(|node| node.pools.iter().map(move |pool| (node, pool)));
-    let found = pools.find(|(node, pool)| pool.uid == args.name || qualified_name(node, pool) == args.name);
+    let uid = whole_id(&action, &args.name, pools.clone().map(|(_, pool)| pool.uid.as_str()))?;
+    let found = pools.find(|(node, pool)| pool.uid == uid || qualified_name(node, pool) == args.name);
     let (node, pool) = found.ok_or_else(|| {
         Failure::new(Exit::NotFound, &action, "pool not found")
             .hint("specify NODE/POOL, as in `ashlar pool list`")

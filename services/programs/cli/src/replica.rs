@@ -8,6 +8,7 @@ use ashlar_proto::v1::{Replica, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use crate::lookup::whole_id;
 use crate::volume::show::replica_table;
 use crate::watch::WatchArgs;
 
@@ -45,7 +46,11 @@ fn list(args: &ListArgs, format: Format) -> Outcome<String> {
     let action = "listing replicas";
     let mut volumes = args.node.call(action, all_volumes)?;
     if let Some(name) = &args.volume {
-        volumes.retain(|volume| volume.display_name == *name || volume.uid == *name);
+        let uid = match volumes.iter().find(|volume| volume.display_name == *name) {
+            Some(volume) => volume.uid.clone(),
+            None => whole_id(action, name, volumes.iter().map(|volume| volume.uid.as_str()))?.to_owned(),
+        };
+        volumes.retain(|volume| volume.uid == uid);
         if volumes.is_empty() {
             let failure = Failure::new(Exit::NotFound, action, format!("volume {name} not found"));
             return Err(failure.hint("run `ashlar volume list` to see all volumes"));

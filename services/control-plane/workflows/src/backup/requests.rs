@@ -12,7 +12,7 @@ use ashlar_control::state::{
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{BackupState, CreateBackupRequest, CreateBackupResponse, RestoreBackupRequest};
-use ashlar_proto::{PVC_LABELS, RESTORED_FROM_LABEL};
+use ashlar_proto::{PVC_LABELS, RESTORED_FROM_LABEL, short_id};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -171,7 +171,8 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = select_writable(&state, &format!("backupTargets/{target}"))?;
         let repository = self.open_target(&state, &target).await?;
         let all = repository.series().await.map_err(target_status(&target))?;
-        let series = all.into_iter().find(|series| series.id.to_string() == id);
+        let whole = short_id::expand(id, all.iter().map(|series| series.id))?;
+        let series = all.into_iter().find(|series| series.id.to_string() == id || whole == Some(series.id));
         let series =
             series.ok_or_else(|| Reason::NoSuchResource.status(format!("backup series {id} not found")))?;
         // The series may have been created since the first read.

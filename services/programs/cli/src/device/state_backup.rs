@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_cipher::Wrapped;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_io::{NodeId, PoolId, VolumeId};
+use ashlar_proto::short_id;
 use ashlar_store::device::{SalvagePlan, SegmentPlan};
 use ashlar_store::format::Superblock;
 use ashlar_store::{EXTENT_BLOCKS, Layer};
@@ -169,7 +170,10 @@ impl Backups {
             let (layer, snapshot) = snapshots.find(|(_, found)| Some(&*found.name) == selection.snapshot)?;
             Some((Layer(*layer), snapshot.bytes))
         };
-        let wanted = Uuid::parse_str(selection.volume).ok().map(VolumeId);
+        let ids = volumes.keys().chain(stored).copied();
+        let whole =
+            short_id::expand(selection.volume, ids).map_err(|error| Failure::usage(&action, error))?;
+        let wanted = whole.or(Uuid::parse_str(selection.volume).ok().map(VolumeId));
         // A deleted volume stays hidden while it has snapshots (CONTROL C35).
         let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
             let has_name = volume.name == selection.volume;

@@ -5,10 +5,11 @@ use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::requests::fetch_nodes;
 use ashlar_client::units::format_bytes;
+use ashlar_proto::v1::DrainNodeRequest;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
-use ashlar_proto::v1::{DrainNodeRequest, Operation, OperationType};
 use clap::Args;
 
+use crate::lookup::find_node;
 use crate::operation;
 
 /// Options of `ashlar node drain`.
@@ -36,14 +37,11 @@ pub(super) fn run(args: &DrainArgs) -> Outcome {
     if *no_wait {
         return output::print_success(&format!("drain of node {name} started"));
     }
-    let is_this_drain = |operation: &Operation| {
-        operation.r#type() == OperationType::DrainNode
-            && (operation.node == *name || operation.name == format!("operations/drain-{name}"))
-    };
-    let moved = operation::wait(node, &action, "draining", is_this_drain)?;
+    let uid = find_node(&action, &node.call(&action, fetch_nodes)?.nodes, name)?.uid.clone();
+    let drain = format!("operations/drain-{uid}");
+    let moved = operation::wait(node, &action, "draining", |operation| operation.name == drain)?;
     let nodes = node.call(&action, fetch_nodes)?.nodes;
-    let mut named = nodes.iter().filter(|node| node.display_name == *name || node.uid == *name);
-    if !named.any(|node| node.drain.is_some()) {
+    if !nodes.iter().any(|node| node.uid == uid && node.drain.is_some()) {
         return Err(Failure::new(Exit::Conflict, &action, "the drain was canceled"));
     }
     let data = if moved == 0 { "no data".to_owned() } else { format!("about {}", format_bytes(moved)) };

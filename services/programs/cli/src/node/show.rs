@@ -1,7 +1,7 @@
 //! `ashlar node show`: a node, its pools and its volumes.
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::{Node, Volume};
@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::list::{render, state};
 use crate::health::render_conditions;
+use crate::lookup::find_node;
 use crate::pool::nodes_and_volumes;
 use crate::watch::WatchArgs;
 
@@ -33,11 +34,7 @@ pub(super) fn run(args: &ShowArgs, format: Format) -> Outcome {
 fn describe(args: &ShowArgs, format: Format) -> Outcome<String> {
     let action = format!("getting node {}", args.name);
     let (nodes, volumes) = args.node.call(&action, nodes_and_volumes)?;
-    let found = nodes.iter().find(|node| node.display_name == args.name || node.uid == args.name);
-    let node = found.ok_or_else(|| {
-        Failure::new(Exit::NotFound, &action, "node not found")
-            .hint("run `ashlar node list` to see all nodes")
-    })?;
+    let node = find_node(&action, &nodes, &args.name)?;
     let on_node: Vec<&Volume> = volumes.iter().filter(|volume| uses_node(volume, node)).collect();
     if format == Format::Structured {
         let names: Vec<&str> = on_node.iter().map(|volume| volume.display_name.as_str()).collect();
