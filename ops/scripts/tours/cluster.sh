@@ -48,7 +48,7 @@ heading "Check that every block holds its last acknowledged write"
 run "${verify[@]}" --phase check
 
 heading "Take a snapshot, then overwrite part of the volume by mistake"
-run ashlar snapshot create before-mistake db
+run ashlar snapshot create db@before-mistake
 run ashlar io write --volume db --from /dev/urandom --length 8M --yes
 run ashlar snapshot show before-mistake
 if run "${verify[@]}" --phase check; then
@@ -58,16 +58,16 @@ fi
 
 heading "Detach the volume, revert it to the snapshot, and check every block again"
 run ashlar volume revoke db --all
-run ashlar volume revert db before-mistake --yes
+run ashlar volume revert db@before-mistake --yes
 run ashlar volume grant db --allow-any-host
 run "${verify[@]}" --phase check
 
 heading "Back up the volume to a directory. The second backup uploads only what has changed"
 mkdir backups
 run ashlar backup target add local "$PWD/backups"
-run ashlar backup create full db
+run ashlar backup create db@full
 run "${verify[@]}" --phase write --order random --rate 200 --time 1s
-run ashlar backup create changes db
+run ashlar backup create db@changes
 run ashlar backup list
 
 heading "Delete the volume, restore it from the backup, and compare its images"

@@ -63,7 +63,7 @@ fn use_locked_bucket(cluster: &Cluster, endpoint: &str) {
     let start = Instant::now();
     run("backup create first db");
     assert!(start.elapsed() >= Duration::from_millis(850), "{:?}", start.elapsed());
-    run("backup target update s3 --bandwidth-limit 0");
+    run("backup target set s3 --bandwidth-limit 0");
     assert!(!run("backup target list").contains("MiB/s"));
     run("backup create second db");
     run("backup delete db@first --yes");
@@ -122,7 +122,7 @@ fn minio_with_object_lock_takes_backups_and_every_kind_of_credentials() {
         succeed(request("sts", "POST", &endpoint).args(["--data", "Action=AssumeRole&Version=2011-06-15"]));
     let [id, secret, token] =
         ["AccessKeyId", "SecretAccessKey", "SessionToken"].map(|tag| element(&session, tag));
-    let mut update = command_in(&cluster, 0, directory, "backup target update s3 --credentials");
+    let mut update = command_in(&cluster, 0, directory, "backup target set s3 --credentials");
     update.envs([("AWS_ACCESS_KEY_ID", id), ("AWS_SECRET_ACCESS_KEY", secret)]);
     expect_error(update.env("AWS_SESSION_TOKEN", "old"), 5, "probably expired");
     succeed(update.env("AWS_SESSION_TOKEN", token));

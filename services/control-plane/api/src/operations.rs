@@ -128,7 +128,7 @@ fn restore_operation(volume: &Volume) -> Option<Operation> {
             ("", _) => blocked_reason(volume),
             (error, "") => error.to_owned(),
             (error, snapshot) => {
-                format!("{error} (to cancel, run `ashlar volume revert {} {snapshot}`)", volume.display_name)
+                format!("{error} (to cancel, run `ashlar volume revert {}@{snapshot}`)", volume.display_name)
             }
         },
         ..Operation::default()

@@ -225,7 +225,7 @@ impl<C: Client> Workflows<'_, C> {
             None => {
                 return Err(Reason::NoSuchResource.status(format!(
                     "snapshot {snapshot} belongs to a deleted volume that was also named {name_or_id}; clone it with \
-                     `ashlar volume clone NAME --snapshot {name_or_id}@{snapshot}`"
+                     `ashlar volume clone {name_or_id}@{snapshot} NAME`"
                 )));
             }
         };

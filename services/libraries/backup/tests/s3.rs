@@ -337,7 +337,7 @@ async fn refusals_name_their_remedy() {
     let bucket = ObjectBucket::open(temporary).await.expect("open bucket");
     expect_error(bucket.get("moved").await, "which is eu-west-3");
     expect_error(bucket.get("bookworm").await, "(AccessDenied); check the credentials");
-    expect_error(bucket.get("x").await, "target update --credentials");
+    expect_error(bucket.get("x").await, "target set --credentials");
     assert_eq!(open(&server).await.get("x").await, Err(BackupError::Missing("x".to_owned())));
 }
 

@@ -16,6 +16,7 @@ mod node;
 mod operation;
 mod policy;
 mod pool;
+mod qualified;
 mod rebalance;
 mod replica;
 mod shell;

@@ -56,7 +56,7 @@ pub(super) fn set(state: &mut State, id: VolumeId, mode: WriteCache) -> Result<(
     if mode == WriteCache::WriteBack {
         return Err(Rejection::Invalid(format!(
             "cannot make volume {name} write-back, because hosts that have seen it as write-through may never \
-             flush: use a copy from `ashlar volume clone NEW --volume {name} --write-cache write-back`",
+             flush: use a copy from `ashlar volume clone {name} NEW --write-cache write-back`",
             name = volume.name
         )));
     }

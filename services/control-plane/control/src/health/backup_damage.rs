@@ -43,7 +43,7 @@ fn check_verification(view: ClusterView<'_>, key: &SeriesKey, series: &Series) -
         ),
         _ if age_ms > OVERDUE_INTERVALS * interval_ms => (
             format!("{} have not been verified for {}", backups(), describe_age(age_ms / 1000)),
-            "raise the target's bandwidth limit or its --verify-every with `ashlar backup target update`",
+            "raise the target's bandwidth limit or its --verify-every with `ashlar backup target set`",
         ),
         _ => return None,
     };

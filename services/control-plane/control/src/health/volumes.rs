@@ -117,7 +117,7 @@ fn slow_write_through(state: &State, id: VolumeId, volume: &Volume) -> Option<Co
     let remedy = format!(
         "find the pool's volatile drives with `ashlar device list` and replace them with drives that have power-loss \
          protection (`ashlar device replace OLD NEW`), or use a copy from \
-         `ashlar volume clone NEW --volume {} --write-cache write-back`",
+         `ashlar volume clone {} NEW --write-cache write-back`",
         volume.name
     );
     Some(Kind::WriteThroughSlow.on(Object::Volume(id), cause, remedy))

@@ -211,7 +211,7 @@ impl Refusal {
             BackupError::Denied(format!("{text}; the object is locked until its retention period ends"))
         } else if self.has_session_token && self.mentions(&["token", "accesskey"]) {
             BackupError::Denied(format!(
-                "{text}; the temporary credentials have probably expired, and `ashlar backup target update \
+                "{text}; the temporary credentials have probably expired, and `ashlar backup target set \
                  --credentials` replaces those of a target"
             ))
         } else if matches!(self.status.as_u16(), 401 | 403)

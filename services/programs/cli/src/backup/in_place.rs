@@ -42,7 +42,7 @@ pub(super) fn restore(
         .into_inner();
     let Volume { uid, display_name: name, .. } = started.volume.clone().unwrap_or_default();
     let snapshot = &started.snapshot;
-    let undo = format!("`ashlar volume revert {name} {snapshot}` returns to the previous contents");
+    let undo = format!("`ashlar volume revert {name}@{snapshot}` returns to the previous contents");
     let Some(wait) = wait else {
         return output::print_updated(&started, &format!("restore into volume {name} started; {undo}"));
     };

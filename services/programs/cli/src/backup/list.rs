@@ -13,12 +13,14 @@ use super::names::full_name;
 use super::offline;
 use super::target::AccessArgs;
 use crate::display::{age, format_time, percent};
+use crate::qualified::Selection;
 use crate::wait::WaitArgs;
 
 /// Options of `ashlar backup list`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListArgs {
-    /// Volume name. Defaults to all volumes
+    /// Volume name, or one of its backups. Defaults to all volumes
+    #[arg(value_name = "VOLUME[@BACKUP]")]
     volume: Option<String>,
     /// Target name. Defaults to all targets
     #[arg(long, value_name = "TARGET")]
@@ -54,18 +56,23 @@ async fn all_backups(
 /// Runs `ashlar backup list`.
 pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing backups";
+    let selection = args.volume.as_deref().map(Selection::parse).transpose()?;
+    let volume = selection.map(|selection| selection.volume);
     let request = ListBackupsRequest {
         target: args.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
-        volume: args.volume.clone().unwrap_or_default(),
+        volume: volume.unwrap_or_default().to_owned(),
         ..ListBackupsRequest::default()
     };
-    let all = match &args.from {
+    let mut all = match &args.from {
         Some(url) => {
-            let backups = offline::list(action, url, &args.access, args.volume.as_deref())?;
+            let backups = offline::list(action, url, &args.access, volume)?;
             ListBackupsResponse { backups, ..Default::default() }
         }
         None => args.wait.per_request().call(action, async |channel| all_backups(channel, request).await)?,
     };
+    if let Some(name) = selection.and_then(|selection| selection.name) {
+        all.backups.retain(|backup| backup.display_name == name);
+    }
     output::print(&format.render(&all, |all| render(&all.backups))?)?;
     let errors = all.target_errors.join("; ");
     if !errors.is_empty() {

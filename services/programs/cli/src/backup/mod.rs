@@ -27,6 +27,7 @@ use clap::{Args, Subcommand};
 
 use self::names::{TargetArg, full_name};
 use crate::display::format_time;
+use crate::qualified::{Group, Qualified};
 use crate::snapshot;
 use crate::wait::WaitArgs;
 
@@ -75,13 +76,11 @@ pub(crate) struct NamedArgs {
 /// Options of `ashlar backup create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// Backup name, unique for each of the volumes
-    name: String,
-    /// Volume names or IDs
-    #[arg(required_unless_present = "snapshot")]
-    volumes: Vec<String>,
-    /// Back up this snapshot or group instead of the current contents
-    #[arg(long, conflicts_with = "volumes")]
+    /// Volume and name of the backup. Repeat with the same name for several volumes
+    #[arg(required = true, value_name = "VOLUME@NAME")]
+    names: Vec<String>,
+    /// Back up this snapshot instead of the current contents. To back up a whole group, give only NAME
+    #[arg(long)]
     snapshot: Option<String>,
     #[command(flatten)]
     target: TargetArg,
@@ -150,14 +149,42 @@ fn fetch(node: &ApiArgs, action: &str, name: String) -> Outcome<Backup> {
     Ok(response.into_inner().backup.unwrap_or_default())
 }
 
+fn create_request(names: &[String], snapshot: Option<&str>) -> Outcome<CreateBackupRequest> {
+    let Some(snapshot) = snapshot else {
+        let group = Group::parse(names)?;
+        return Ok(CreateBackupRequest {
+            display_name: group.name.to_owned(),
+            volumes: group.volume_resources(),
+            ..CreateBackupRequest::default()
+        });
+    };
+    let action = format!("backing up snapshot {snapshot}");
+    let [name] = names else {
+        return Err(Failure::usage(action, "the snapshot determines the volumes").hint("give only one name"));
+    };
+    let request = |name: &str, snapshot: &str| CreateBackupRequest {
+        display_name: name.to_owned(),
+        snapshot: snapshot::names::resource_name(snapshot),
+        ..CreateBackupRequest::default()
+    };
+    if !name.contains('@') {
+        return Ok(request(name, snapshot));
+    }
+    let Qualified { volume, name } = Qualified::parse(name)?;
+    match snapshot.split_once('@') {
+        None => Ok(request(name, &format!("{volume}@{snapshot}"))),
+        Some((source, _)) if source == volume => Ok(request(name, snapshot)),
+        Some((source, _)) => Err(Failure::usage(action, format!("it is not a snapshot of volume {volume}"))
+            .hint(format!("name the backup {source}@{name}"))),
+    }
+}
+
 fn create(args: &CreateArgs) -> Outcome {
-    let action = format!("creating backup {}", args.name);
     let request = CreateBackupRequest {
         target: args.target.resource_name(),
-        display_name: args.name.clone(),
-        volumes: args.volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
-        snapshot: args.snapshot.as_deref().map(snapshot::names::resource_name).unwrap_or_default(),
+        ..create_request(&args.names, args.snapshot.as_deref())?
     };
+    let action = format!("creating backup {}", request.display_name);
     let mut response = args.wait.call_after_flatten(&action, async |channel| {
         Ok(BackupServiceClient::new(channel).create_backup(request.clone()).await?.into_inner())
     })?;
@@ -228,4 +255,20 @@ fn delete_series(DeleteSeriesArgs { series, target, yes, wait }: &DeleteSeriesAr
     let call = async |channel| BackupServiceClient::new(channel).delete_backup_series(request).await;
     wait.per_request().call(&action, call)?;
     output::print_success(&format!("backup series {series} deleted"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_of_a_snapshot_covers_only_the_named_volume() {
+        let source = |name: &str, snapshot: &str| {
+            create_request(&[name.to_owned()], Some(snapshot)).ok().map(|request| request.snapshot)
+        };
+        assert_eq!(source("release", "daily").as_deref(), Some("volumes/-/snapshots/daily"));
+        assert_eq!(source("db@release", "daily").as_deref(), Some("volumes/db/snapshots/daily"));
+        assert_eq!(source("db@release", "db@daily").as_deref(), Some("volumes/db/snapshots/daily"));
+        assert_eq!(source("db@release", "logs@daily"), None);
+    }
 }

@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 
 use super::names::TargetArg;
 use crate::display::{format_interval, format_time, parse_interval};
+use crate::qualified::Qualified;
 use crate::snapshot::schedule::NamedArgs;
 
 /// Make backups of one volume periodically. See also `ashlar policy`
@@ -58,35 +59,41 @@ pub(super) fn run(command: &ScheduleCommand, format: Format) -> Outcome {
             })?;
             output::print(&format.render(all.get_ref(), render)?)
         }
-        ScheduleCommand::Set(SetArgs { every, keep, target, named: NamedArgs { volume, name, node } }) => {
+        ScheduleCommand::Set(SetArgs { every, keep, target, named }) => {
+            let Qualified { volume, name } = named.parse()?;
             let schedule = BackupSchedule {
                 volume: format!("volumes/{volume}"),
                 target: target.resource_name(),
                 policy: Some(SnapshotSchedule {
-                    display_name: name.clone(),
+                    display_name: name.to_owned(),
                     interval_seconds: *every,
                     keep: *keep,
                 }),
                 next_time: None,
             };
             let request = SetBackupScheduleRequest { schedule: Some(schedule) };
-            node.call(&format!("setting backup schedule {name} of volume {volume}"), async |channel| {
-                BackupServiceClient::new(channel).set_backup_schedule(request).await
-            })?;
+            named
+                .node
+                .call(&format!("setting backup schedule {name} of volume {volume}"), async |channel| {
+                    BackupServiceClient::new(channel).set_backup_schedule(request).await
+                })?;
             let every = format_interval(*every);
             output::print_success(&format!(
                 "backup schedule {name} of volume {volume} set: every {every}, keep {keep}"
             ))
         }
-        ScheduleCommand::Delete(DeleteArgs { target, named: NamedArgs { volume, name, node } }) => {
+        ScheduleCommand::Delete(DeleteArgs { target, named }) => {
+            let Qualified { volume, name } = named.parse()?;
             let request = DeleteBackupScheduleRequest {
                 volume: format!("volumes/{volume}"),
                 target: target.resource_name(),
-                display_name: name.clone(),
+                display_name: name.to_owned(),
             };
-            node.call(&format!("deleting backup schedule {name} of volume {volume}"), async |channel| {
-                BackupServiceClient::new(channel).delete_backup_schedule(request).await
-            })?;
+            named
+                .node
+                .call(&format!("deleting backup schedule {name} of volume {volume}"), async |channel| {
+                    BackupServiceClient::new(channel).delete_backup_schedule(request).await
+                })?;
             output::print_success(&format!(
                 "backup schedule {name} of volume {volume} deleted; its backups remain"
             ))

@@ -26,7 +26,8 @@ pub(crate) enum TargetCommand {
     /// $AWS_SESSION_TOKEN. Without them, each node uses its role
     Add(AddArgs),
     /// Change the bandwidth limit, the verification or the S3 credentials of a target
-    Update(UpdateArgs),
+    #[command(alias = "update")]
+    Set(SetArgs),
     /// Remove a target from the cluster. Nothing in it is deleted
     Remove(RemoveArgs),
 }
@@ -86,10 +87,10 @@ pub(crate) struct AddArgs {
     wait: WaitArgs,
 }
 
-/// Options of `ashlar backup target update`.
+/// Options of `ashlar backup target set`.
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("change").required(true).multiple(true)))]
-pub(crate) struct UpdateArgs {
+pub(crate) struct SetArgs {
     /// Target name
     #[arg(value_name = "TARGET")]
     name: String,
@@ -155,7 +156,7 @@ fn expiry_note(secrets: &BackupSecrets) -> &'static str {
     if secrets.session_token.is_empty() {
         ""
     } else {
-        ". Its credentials are temporary: replace them in time with `ashlar backup target update --credentials`"
+        ". Its credentials are temporary: replace them in time with `ashlar backup target set --credentials`"
     }
 }
 
@@ -191,7 +192,7 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
             output::print(&format.render(all.get_ref(), render)?)
         }
         TargetCommand::Add(args) => add(args),
-        TargetCommand::Update(args) => update(args),
+        TargetCommand::Set(args) => set(args),
         TargetCommand::Remove(RemoveArgs { name, force, node }) => {
             let request = DeleteBackupTargetRequest { name: format!("backupTargets/{name}"), force: *force };
             node.call(&format!("removing backup target {name}"), async |channel| {
@@ -228,7 +229,7 @@ fn add(
     output::print_updated(&target, &format!("backup target {name} {verb}; {note}{expiry}"))
 }
 
-fn update(args: &UpdateArgs) -> Outcome {
+fn set(args: &SetArgs) -> Outcome {
     let name = &args.name;
     let credentials = args.credentials.then(credentials);
     let note = match &credentials {

@@ -19,6 +19,7 @@ use serde::Serialize;
 use super::offline::{BLOCK_BYTES, lock_failure, open_failure};
 use super::state_backup::{Backups, Selection};
 use crate::key::keyring_failure;
+use crate::qualified::Qualified;
 
 /// Options of `ashlar device salvage`.
 #[derive(Debug, Clone, Args)]
@@ -26,11 +27,11 @@ pub(crate) struct SalvageArgs {
     /// Paths of the block devices or files that store the volume, from any number of nodes
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<PathBuf>,
-    /// Name or ID of the volume
-    #[arg(long)]
+    /// Name or ID of the volume, or one of its snapshots
+    #[arg(long, value_name = "VOLUME[@SNAPSHOT]")]
     volume: String,
-    /// Read this snapshot of the volume
-    #[arg(long, value_name = "NAME")]
+    /// The snapshot, in the spelling `--volume VOLUME --snapshot NAME`
+    #[arg(long, hide = true)]
     snapshot: Option<String>,
     /// Image file to create
     #[arg(long, value_name = "FILE")]
@@ -100,12 +101,17 @@ impl SalvageSummary {
 
 /// Runs `ashlar device salvage`.
 pub(crate) fn run(args: &SalvageArgs, format: Format) -> Outcome {
+    let mut owned = args.clone();
+    if args.snapshot.is_some() || args.volume.contains('@') {
+        let Qualified { volume, name } = Qualified::parse_pair(&args.volume, args.snapshot.as_deref())?;
+        owned.volume = volume.to_owned();
+        owned.snapshot = Some(name.to_owned());
+    }
     let claim = |path: &PathBuf| {
         FileDevice::claim(path).map_err(|error| lock_failure(&format!("reading {}", path.display()), &error))
     };
     let devices = args.paths.iter().map(claim).collect::<Outcome<Vec<_>>>()?;
     let cores = DataCores::for_devices()?;
-    let owned = args.clone();
     let summary = cores.run(move || salvage(owned, devices));
     cores.stop();
     let summary = summary?;

@@ -19,7 +19,7 @@ use super::names::{members, resource_name};
 /// Options of `ashlar snapshot diff`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DiffArgs {
-    /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    /// VOLUME@NAME, or the name or ID of a snapshot if that is unambiguous
     #[arg(value_name = "SNAPSHOT")]
     name: String,
     /// Snapshot to compare with. Without it, the allocated ranges are listed

@@ -11,12 +11,14 @@ use clap::Args;
 
 use super::names::resource_name;
 use crate::display::format_time;
+use crate::qualified::Selection;
 use crate::watch::WatchArgs;
 
 /// Options of `ashlar snapshot list`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ListArgs {
-    /// Name or ID of a volume, which may be deleted. Defaults to all volumes
+    /// Name or ID of a volume, which may be deleted, or one of its snapshots. Defaults to all volumes
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     volume: Option<String>,
     /// Do not measure space, which takes up to 5 s per 1000 snapshots
     #[arg(long)]
@@ -30,7 +32,7 @@ pub(crate) struct ListArgs {
 /// Options of `ashlar snapshot show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// Snapshot name or ID, or VOLUME@NAME for a member of a group
+    /// VOLUME@NAME, or the name or ID of a snapshot if that is unambiguous
     #[arg(value_name = "SNAPSHOT")]
     name: String,
     #[command(flatten)]
@@ -41,8 +43,10 @@ pub(crate) struct ShowArgs {
 
 /// Runs `ashlar snapshot list`.
 pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
+    let selection = args.volume.as_deref().map(Selection::parse).transpose()?;
     let request = ListSnapshotsRequest {
-        volume: args.volume.as_ref().map(|name| format!("volumes/{name}")).unwrap_or_default(),
+        volume: selection.map(|selection| format!("volumes/{}", selection.volume)).unwrap_or_default(),
+        snapshot: selection.and_then(|selection| selection.name).unwrap_or_default().to_owned(),
         include_space: !args.no_space,
         ..ListSnapshotsRequest::default()
     };
@@ -51,9 +55,9 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
             let all = all_snapshots(channel.clone(), request.clone()).await?;
             // A misspelled name must not look like a volume without snapshots.
             if all.snapshots.is_empty()
-                && let Some(name) = &args.volume
+                && let Some(selection) = selection
             {
-                fetch_volume(channel, name).await?;
+                fetch_volume(channel, selection.volume).await?;
             }
             Ok(all)
         })?;

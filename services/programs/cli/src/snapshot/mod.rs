@@ -13,6 +13,7 @@ use ashlar_proto::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
 use clap::{Args, Subcommand};
 
 use self::names::{members, resource_name};
+use crate::qualified::Group;
 use crate::wait::WaitArgs;
 
 /// Manage snapshots and their schedules
@@ -36,11 +37,9 @@ pub(crate) enum SnapshotCommand {
 /// Options of `ashlar snapshot create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
-    /// Snapshot name, unique for each of the volumes
-    name: String,
-    /// Volume names or IDs
-    #[arg(required = true)]
-    volumes: Vec<String>,
+    /// Volume and name of the snapshot. Repeat with the same name for several volumes
+    #[arg(required = true, value_name = "VOLUME@NAME")]
+    names: Vec<String>,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -77,11 +76,10 @@ fn volume_names(group: &[Snapshot]) -> String {
 }
 
 fn create(args: &CreateArgs) -> Outcome {
-    let CreateArgs { name, volumes, wait } = args;
-    let request = CreateSnapshotRequest {
-        display_name: name.clone(),
-        volumes: volumes.iter().map(|volume| format!("volumes/{volume}")).collect(),
-    };
+    let CreateArgs { names, wait } = args;
+    let group = Group::parse(names)?;
+    let name = group.name;
+    let request = CreateSnapshotRequest { display_name: name.to_owned(), volumes: group.volume_resources() };
     let response = wait.call_after_flatten(&format!("creating snapshot {name}"), async |channel| {
         Ok(SnapshotServiceClient::new(channel).create_snapshot(request.clone()).await?.into_inner())
     })?;
@@ -101,7 +99,7 @@ fn delete(args: &DeleteArgs) -> Outcome {
     if !args.yes {
         if group.len() > 1 && group.iter().all(|member| member.uid == group[0].uid) {
             let reason = format!("the snapshots of volumes {} will be lost", volume_names(&group));
-            let hint = format!("use --yes to confirm, or name one member as VOLUME@{}", args.name);
+            let hint = format!("use --yes to confirm, or delete only one as VOLUME@{}", args.name);
             return Err(Failure::usage(action, reason).hint(hint));
         }
         return Err(Failure::usage(action, "its data will be lost").hint("use --yes to confirm"));

@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::display::{format_interval, parse_interval};
+use crate::qualified::Qualified;
 use crate::watch::WatchArgs;
 
 /// Take snapshots of one volume periodically. See also `ashlar policy`
@@ -50,12 +51,20 @@ pub(crate) struct SetArgs {
 /// Options of commands that take one schedule.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NamedArgs {
-    /// Volume name or ID
-    pub(crate) volume: String,
-    /// Schedule name, such as hourly
-    pub(crate) name: String,
+    /// Volume and name of the schedule
+    #[arg(value_name = "VOLUME@NAME")]
+    schedule: String,
+    /// The name, in the spelling `VOLUME NAME`
+    #[arg(hide = true)]
+    name: Option<String>,
     #[command(flatten)]
     pub(crate) node: ApiArgs,
+}
+
+impl NamedArgs {
+    pub(crate) fn parse(&self) -> Outcome<Qualified<'_>> {
+        Qualified::parse_pair(&self.schedule, self.name.as_deref())
+    }
 }
 
 /// Runs `ashlar snapshot schedule`.
@@ -99,11 +108,12 @@ fn list(args: &ListArgs, format: Format) -> Outcome<String> {
 }
 
 fn set(args: &SetArgs) -> Outcome {
-    let SetArgs { every, keep, named: NamedArgs { volume, name, node } } = args;
-    let schedule = SnapshotSchedule { display_name: name.clone(), interval_seconds: *every, keep: *keep };
+    let SetArgs { every, keep, named } = args;
+    let Qualified { volume, name } = named.parse()?;
+    let schedule = SnapshotSchedule { display_name: name.to_owned(), interval_seconds: *every, keep: *keep };
     let request =
         SetSnapshotScheduleRequest { volume: format!("volumes/{volume}"), schedule: Some(schedule.clone()) };
-    node.call(&format!("setting schedule {name} of volume {volume}"), async |channel| {
+    named.node.call(&format!("setting schedule {name} of volume {volume}"), async |channel| {
         SnapshotServiceClient::new(channel).set_snapshot_schedule(request).await
     })?;
     let summary =
@@ -112,10 +122,10 @@ fn set(args: &SetArgs) -> Outcome {
 }
 
 fn delete(args: &NamedArgs) -> Outcome {
-    let NamedArgs { volume, name, node } = args;
+    let Qualified { volume, name } = args.parse()?;
     let request =
-        DeleteSnapshotScheduleRequest { volume: format!("volumes/{volume}"), display_name: name.clone() };
-    node.call(&format!("deleting schedule {name} of volume {volume}"), async |channel| {
+        DeleteSnapshotScheduleRequest { volume: format!("volumes/{volume}"), display_name: name.to_owned() };
+    args.node.call(&format!("deleting schedule {name} of volume {volume}"), async |channel| {
         SnapshotServiceClient::new(channel).delete_snapshot_schedule(request).await
     })?;
     output::print_success(&format!("schedule {name} of volume {volume} deleted; its snapshots remain"))

@@ -11,9 +11,10 @@ use ashlar_proto::v1::{
 };
 use clap::Args;
 
-use super::create::{NewVolumeArgs, print_created};
+use super::create::{NewVolumeOptions, print_created};
 use super::wait::{Condition, wait_for};
 use crate::operation;
+use crate::qualified::Qualified;
 use crate::snapshot;
 use crate::wait::WaitArgs;
 
@@ -21,7 +22,7 @@ use crate::wait::WaitArgs;
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CloneArgs {
     #[command(flatten)]
-    source: SourceArgs,
+    names: NamesArgs,
     /// Volume size, at least that of the source [default: that of the source]
     #[arg(long, value_name = "SIZE", value_parser = parse_volume_size)]
     size: Option<u64>,
@@ -38,21 +39,43 @@ pub(crate) struct CloneArgs {
     #[arg(long, conflicts_with = "size")]
     read_only: bool,
     #[command(flatten)]
-    new: NewVolumeArgs,
+    new: NewVolumeOptions,
     #[command(flatten)]
     wait: WaitArgs,
 }
 
-/// The source of a clone. Exactly one is required.
+/// The source and the name of a clone: `SOURCE NAME`, or `NAME` with one of the hidden options.
 #[derive(Debug, Clone, Args)]
-#[group(required = true, multiple = false)]
-struct SourceArgs {
+struct NamesArgs {
+    /// Snapshot to clone, or a volume for its current contents
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    first: String,
+    /// Name of the clone, unique in the cluster
+    // An argument is not required in the presence of one that it conflicts with.
+    #[arg(required = true, conflicts_with_all = ["snapshot", "volume"])]
+    name: Option<String>,
     /// Snapshot to clone: VOLUME@NAME, or its name or ID
-    #[arg(long)]
+    #[arg(long, hide = true, conflicts_with = "volume")]
     snapshot: Option<String>,
     /// Volume whose current contents to clone
-    #[arg(long)]
+    #[arg(long, hide = true)]
     volume: Option<String>,
+}
+
+impl NamesArgs {
+    fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or(&self.first)
+    }
+
+    /// Returns the resource name of the source.
+    fn source(&self) -> String {
+        match (&self.snapshot, &self.volume) {
+            (Some(name), _) => snapshot::names::resource_name(name),
+            (None, Some(name)) => format!("volumes/{name}"),
+            (None, None) if self.first.contains('@') => snapshot::names::resource_name(&self.first),
+            (None, None) => format!("volumes/{}", self.first),
+        }
+    }
 }
 
 /// Options of `ashlar volume flatten`.
@@ -71,10 +94,12 @@ pub(crate) struct FlattenArgs {
 /// Options of `ashlar volume revert`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RevertArgs {
-    /// Volume name or ID
+    /// The volume and one of its snapshots
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
     name: String,
-    /// Name or ID of one of the volume's snapshots, or VOLUME@NAME
-    snapshot: String,
+    /// The snapshot, in the spelling `VOLUME SNAPSHOT`
+    #[arg(hide = true)]
+    snapshot: Option<String>,
     /// Confirm that the writes since the volume's last snapshot will be lost
     #[arg(long)]
     yes: bool,
@@ -87,17 +112,15 @@ pub(crate) struct RevertArgs {
 
 /// Runs `ashlar volume clone`.
 pub(super) fn clone(args: &CloneArgs) -> Outcome {
-    let action = format!("creating clone {}", args.new.name);
-    let source = match &args.source.snapshot {
-        Some(name) => snapshot::names::resource_name(name),
-        None => format!("volumes/{}", args.source.volume.as_deref().unwrap_or_default()),
-    };
+    let name = args.names.name();
+    let action = format!("creating clone {name}");
+    let source = args.names.source();
     let volume = Some(CreateVolumeRequest {
         size_bytes: args.size.unwrap_or(0),
         replica_count: args.replicas.unwrap_or(0),
         failure_domain: args.failure_domain.clone().unwrap_or_default(),
         class: args.class.clone().unwrap_or_default(),
-        ..args.new.request()?
+        ..args.new.request(name)?
     });
     let request = CloneVolumeRequest { source, volume, read_only: args.read_only };
     let response = args.wait.call_after_flatten(&action, async |channel| {
@@ -142,7 +165,7 @@ pub(super) fn flatten(args: &FlattenArgs) -> Outcome {
 /// Runs `ashlar volume revert`.
 pub(super) fn revert(args: &RevertArgs) -> Outcome {
     let RevertArgs { name, snapshot, yes, no_wait, wait } = args;
-    let snapshot = snapshot.strip_prefix(&format!("{name}@")).unwrap_or(snapshot);
+    let Qualified { volume: name, name: snapshot } = Qualified::parse_pair(name, snapshot.as_deref())?;
     let action = format!("reverting volume {name} to snapshot {snapshot}");
     if !yes {
         return Err(Failure::usage(action, "the writes since its last snapshot will be lost")
@@ -185,4 +208,38 @@ pub(super) fn describe_origin(volume: &Volume) -> Option<String> {
         "shares its data"
     };
     Some(format!("{}: {relation} {source} ({dependency})\n", volume.display_name))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: CloneArgs,
+    }
+
+    fn parse(line: &str) -> Option<String> {
+        let names = Line::try_parse_from(line.split(' ')).ok()?.args.names;
+        Some(format!("{} from {}", names.name(), names.source()))
+    }
+
+    #[test]
+    fn both_spellings_of_a_clone_mean_the_same() {
+        for line in
+            ["clone db@daily copy", "clone db@daily --size 1.5G copy", "clone copy --snapshot db@daily"]
+        {
+            assert_eq!(parse(line).as_deref(), Some("copy from volumes/db/snapshots/daily"), "{line}");
+        }
+        for line in ["clone db copy", "clone copy --volume db"] {
+            assert_eq!(parse(line).as_deref(), Some("copy from volumes/db"), "{line}");
+        }
+        for line in ["clone db", "clone db copy --snapshot daily", "clone copy --volume db --snapshot daily"]
+        {
+            assert_eq!(parse(line), None, "{line}");
+        }
+    }
 }

@@ -65,11 +65,24 @@ impl PlacementArgs {
     }
 }
 
-/// Options of all commands that create a volume.
+/// The name and the options of a new volume.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NewVolumeArgs {
     /// Volume name, unique in the cluster
     pub(crate) name: String,
+    #[command(flatten)]
+    options: NewVolumeOptions,
+}
+
+impl NewVolumeArgs {
+    pub(crate) fn request(&self) -> Outcome<CreateVolumeRequest> {
+        self.options.request(&self.name)
+    }
+}
+
+/// Options of all commands that create a volume.
+#[derive(Debug, Clone, Args)]
+pub(super) struct NewVolumeOptions {
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
@@ -120,10 +133,10 @@ pub(super) enum Provisioning {
     Thick,
 }
 
-impl NewVolumeArgs {
-    pub(crate) fn request(&self) -> Outcome<CreateVolumeRequest> {
+impl NewVolumeOptions {
+    pub(super) fn request(&self, name: &str) -> Outcome<CreateVolumeRequest> {
         Ok(CreateVolumeRequest {
-            display_name: self.name.clone(),
+            display_name: name.to_owned(),
             host_nqns: self.hosts.clone(),
             allow_any_host: self.allow_any_host,
             required_security: security::required(&self.require)?,
