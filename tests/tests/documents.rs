@@ -186,9 +186,12 @@ fn add_help(path: &Path, words: &[&str], text: &mut String) {
     let help = succeed(Command::new(path).args(&words[1..]).arg("-h").env_clear());
     let title = words.join(" ");
     write!(text, "\n## {title}\n\n```text\n{}\n```\n", help.trim_end()).expect("write to string");
-    let Some(rest) = help.split("\nCommands:\n").nth(1) else { return };
-    let commands = rest.split("\n\n").next().unwrap_or_default();
-    for entry in commands.lines().filter_map(|line| line.strip_prefix("  ")) {
+    let is_list = |section: &&str| {
+        section.lines().next().is_some_and(|heading| heading.to_lowercase().ends_with("commands:"))
+    };
+    for entry in
+        help.split("\n\n").filter(is_list).flat_map(str::lines).filter_map(|line| line.strip_prefix("  "))
+    {
         // The name is empty on a line that continues a description.
         let name = entry.split(' ').next().unwrap_or_default();
         if !name.is_empty() && name != "help" {

@@ -2,16 +2,19 @@
 
 mod backup;
 mod cluster;
+mod completion;
 mod context;
 mod credential;
 mod device;
 mod display;
 mod events;
 mod health;
+mod help;
 mod host;
 mod image;
 mod key;
 mod lookup;
+mod man;
 mod node;
 mod operation;
 mod policy;
@@ -19,7 +22,6 @@ mod pool;
 mod qualified;
 mod rebalance;
 mod replica;
-mod shell;
 mod snapshot;
 mod status;
 mod support;
@@ -35,12 +37,13 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use ashlar_client::exit::Outcome;
-use ashlar_client::output::OutputFormat;
+use ashlar_client::output::{self, Format, OutputFormat};
 use ashlar_host_tools::{io, nvme, perf};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Footer of `--help` and of the man page.
-const AFTER_HELP: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict,\n\
+const AFTER_HELP: &str = "Run `ashlar COMMAND --help` for more. `ls` is short for `list`, and `rm` for `delete` or `remove`.\n\n\
+     Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict,\n\
      5 failed precondition, 6 unavailable or timed out.";
 
 /// Manage, inspect and benchmark Ashlar block storage
@@ -48,7 +51,7 @@ const AFTER_HELP: &str = "Exit codes: 0 success, 1 failure, 2 usage error, 3 not
 #[command(name = "ashlar", version, after_help = AFTER_HELP, max_term_width = 100)]
 struct Cli {
     /// Output format
-    #[arg(short, long, global = true, value_enum, default_value = "table")]
+    #[arg(short, long, global = true, value_enum, default_value = "table", display_order = 900)]
     output: OutputFormat,
     #[command(subcommand)]
     command: Command,
@@ -115,13 +118,32 @@ enum Command {
     Rebalance(rebalance::RebalanceCommand),
     /// List or follow cluster events
     Events(events::EventsArgs),
-    /// Collect state, configuration, metrics and logs into an archive, with secrets redacted
+    /// Archive state, configuration, metrics and logs, with secrets redacted
     SupportBundle(support::SupportArgs),
     /// Generate a shell completion script
-    Completion(shell::CompletionArgs),
+    Completion(completion::ScriptArgs),
+    /// Print the version of this program
+    Version,
+    /// Print the candidates for the last word of a command line
+    #[command(hide = true)]
+    Complete(completion::CompleteArgs),
     /// Generate man pages
     #[command(hide = true)]
-    Man(shell::ManArgs),
+    Man(man::ManArgs),
+}
+
+/// Returns the definition of the command line, with examples and aliases.
+fn definition() -> clap::Command {
+    help::decorate(Cli::command())
+}
+
+/// Never contacts a cluster, so that it works everywhere.
+fn print_version(format: Format) -> Outcome {
+    let version = env!("CARGO_PKG_VERSION");
+    match format {
+        Format::Table => output::print(&format!("ashlar {version}\n")),
+        Format::Structured => output::print_document(&serde_json::json!({ "version": version })),
+    }
 }
 
 fn run(cli: &Cli) -> Outcome {
@@ -150,13 +172,16 @@ fn run(cli: &Cli) -> Outcome {
         Command::Rebalance(command) => rebalance::run(command, format),
         Command::Events(args) => events::run(args, format),
         Command::SupportBundle(args) => support::run(args, format),
-        Command::Completion(args) => shell::completion::<Cli>(args),
-        Command::Man(args) => shell::man::<Cli>(args),
+        Command::Completion(args) => completion::print_script(args, definition()),
+        Command::Version => print_version(format),
+        Command::Complete(args) => completion::complete(args, definition()),
+        Command::Man(args) => man::run(args, definition()),
     }
 }
 
 fn main() -> ExitCode {
-    match run(&Cli::parse()) {
+    let cli = Cli::from_arg_matches(&definition().get_matches()).unwrap_or_else(|error| error.exit());
+    match run(&cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             // Ignore write errors: stderr may be closed.
@@ -168,12 +193,10 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn clap_definition_is_valid() {
-        Cli::command().debug_assert();
+        definition().debug_assert();
     }
 }

@@ -101,7 +101,7 @@ pub(crate) async fn nodes_and_volumes(channel: Channel) -> Result<(Vec<Node>, Ve
 }
 
 /// Returns `NODE/POOL`, the form used in `Replica.pool`.
-fn qualified_name(node: &Node, pool: &Pool) -> String {
+pub(crate) fn qualified_name(node: &Node, pool: &Pool) -> String {
     format!("{}/{}", node.display_name, pool.display_name)
 }
 

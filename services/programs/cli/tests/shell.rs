@@ -1,18 +1,53 @@
 //! Tests of help, version, completion, man pages and usage errors.
 
+use std::os::unix::net::UnixListener;
+use std::time::{Duration, Instant};
+
 use crate::fixture::{ashlar, succeed};
 
 #[test]
 fn version_matches_package() {
-    let text = succeed(ashlar().arg("--version"));
-    assert_eq!(text.trim(), format!("ashlar {}", env!("CARGO_PKG_VERSION")));
+    for argument in ["--version", "version"] {
+        let text = succeed(ashlar().arg(argument));
+        assert_eq!(text.trim(), format!("ashlar {}", env!("CARGO_PKG_VERSION")));
+    }
 }
 
 #[test]
-fn completion_scripts_include_subcommands() {
-    for shell in ["bash", "zsh", "fish"] {
-        let script = succeed(ashlar().args(["completion", shell]));
-        assert!(script.contains("perf") && script.contains("discover"), "{shell}");
+fn every_shell_has_a_completion_script() {
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        assert!(succeed(ashlar().args(["completion", shell])).contains("ashlar"), "{shell}");
+    }
+}
+
+#[test]
+fn completion_offers_commands_and_options_but_no_old_spellings() {
+    let complete = |line: &str| {
+        let text = succeed(ashlar().args(["complete", "--"]).args(line.split(' ')));
+        Vec::from_iter(text.lines().filter_map(|line| line.split('\t').next())).join(" ")
+    };
+    assert_eq!(complete("ashlar nvme disc"), "discover");
+    assert_eq!(complete("ashlar backup target "), "list add set remove help");
+    assert_eq!(complete("ashlar volume clone --sn"), "--snapshot-provisioning");
+    assert_eq!(complete("ashlar volume wait db --for h"), "healthy");
+}
+
+#[test]
+fn completion_is_quick_and_silent_without_a_cluster() {
+    let directory = tempfile::tempdir().expect("create temp directory");
+    let stalled = directory.path().join("stalled.sock");
+    let _listener = UnixListener::bind(&stalled).expect("bind socket");
+    for socket in [stalled, directory.path().join("missing.sock")] {
+        let start = Instant::now();
+        let mut command = ashlar();
+        command.args(["complete", "--", "ashlar", "volume", "show", "--api"]).arg(&socket).arg("");
+        let output = command.output().expect("run ashlar");
+        assert!(
+            output.status.success() && output.stdout.is_empty() && output.stderr.is_empty(),
+            "{output:?}"
+        );
+        // A request would time out after 10 s.
+        assert!(start.elapsed() < Duration::from_secs(8), "{socket:?}");
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct ListArgs {
     wait: WaitArgs,
 }
 
-async fn all_backups(
+pub(crate) async fn all_backups(
     channel: Channel,
     mut request: ListBackupsRequest,
 ) -> Result<ListBackupsResponse, Status> {

@@ -4,7 +4,7 @@ mod claims;
 pub(crate) mod damage;
 mod dismiss;
 mod in_place;
-mod list;
+pub(crate) mod list;
 mod names;
 mod offline;
 mod recover;
