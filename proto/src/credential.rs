@@ -56,7 +56,7 @@ pub enum ConnectError {
     #[error("invalid credential file: {0}")]
     InvalidCredential(#[from] serde_json::Error),
     /// The credential lists no addresses.
-    #[error("credential file contains no member addresses")]
+    #[error("credential file contains no node addresses")]
     NoAddress,
     /// The connection or TLS handshake failed for every address.
     #[error("{0}")]

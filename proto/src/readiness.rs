@@ -66,7 +66,7 @@ fn membership_blocker(cluster: &Cluster) -> Option<String> {
     // The leader promotes learners up to the largest odd number of voters (CONTROL C7).
     let limit = if cluster.voter_limit == 0 { VOTERS_MAX } else { cluster.voter_limit as usize };
     let expected = (voters + learners.count()).min(limit).saturating_sub(1) | 1;
-    (voters < expected).then(|| format!("{voters} of {expected} members have been promoted to voters"))
+    (voters < expected).then(|| format!("{voters} of {expected} nodes have been promoted to voters"))
 }
 
 /// Returns a clause that names the addresses of the suspected members, or nothing if none is known.

@@ -469,9 +469,9 @@ fn lost_node_blocks_the_upgrade_until_it_is_removed() {
     let contents = crash_last_node(&mut cluster);
     stop(&mut cluster.nodes[..2]);
     start(&mut cluster.nodes[..2], &Version::current());
-    wait_for_output(&cluster, "cluster finalize-upgrade", &["node c is unreachable", "cluster remove 3"]);
+    wait_for_output(&cluster, "cluster finalize-upgrade", &["node c is unreachable", "cluster remove c"]);
     // This fails while the new leader still considers the node live.
-    wait_for_output(&cluster, "cluster remove 3", &["member 3 removed"]);
+    wait_for_output(&cluster, "cluster remove 3", &["node c removed"]);
     finalize(&cluster);
     assert!(read_available(&cluster, VOLUME) == contents, "the volume has changed");
 }

@@ -118,9 +118,9 @@ fn check_last_replica_protection(fixture: &Fixture) {
             .contains("replica of volume single")
     );
     // Any other node can be removed, even through its own API.
-    let (other, name) = member(&|node| node != primary);
+    let (_, name) = member(&|node| node != primary);
     let index = NAMES.iter().position(|known| name == *known).expect("known node name");
-    assert!(fixture.run_on(index, &["cluster", "remove", &other]).contains(" removed"));
+    assert!(fixture.run_on(index, &["cluster", "remove", NAMES[index]]).contains(" removed"));
     let primary_index = NAMES.iter().position(|known| primary == *known).expect("known node name");
     assert!(!fixture.run_on(primary_index, &["node", "list"]).contains(&format!("\n {} ", NAMES[index])));
 }

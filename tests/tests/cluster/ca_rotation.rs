@@ -183,7 +183,7 @@ fn remove_a_voter(cluster: &Cluster, runtime: &Runtime, address: SocketAddr) {
     assert!(!newest(2));
     let join = cluster.command_on(2, &["cluster", "join", token.trim(), "--leave-current"]).output();
     let refusal = String::from_utf8(join.expect("run command").stderr).expect("valid UTF-8");
-    assert!(refusal.contains("predates a member's removal"), "{refusal}");
+    assert!(refusal.contains("predates a node's removal"), "{refusal}");
 }
 
 #[test]

@@ -109,7 +109,7 @@ fn cluster_recovers_from_one_of_three_members() {
     assert!(text.contains("in use"), "{text}");
     fixture.node(0).stop().expect("stop node");
     let text = recover(&mut fixture, 0, &[]).expect("preview the recovery");
-    assert!(text.contains("on node a") && text.contains("Nothing was changed"), "{text}");
+    assert!(text.contains("Node a of cluster") && text.contains("Nothing was changed"), "{text}");
     recover(&mut fixture, 0, &["--yes"]).expect("recover the cluster");
     fixture.node(0).restart().expect("start process");
     wait_until("only the other two nodes are pending", || {
@@ -136,11 +136,11 @@ fn cluster_recovers_from_one_of_three_members() {
         fixture.expect_failure(&["device", "remove", &devices(&fixture, "b")[0]], 5).contains(removal_hint)
     );
     let stderr = fixture.expect_failure(&["cluster", "remove", "2"], 3);
-    assert!(stderr.contains("no longer members: b, c"), "{stderr}");
+    assert!(stderr.contains("have left it: b, c"), "{stderr}");
     assert!(fixture.run(&["pool", "list"]).contains("node unreachable"));
     wait_until("the surviving node is the primary", || fixture.primary() == 0);
     fixture.run(&[&verify[..], &["check", "--length", "16m"]].concat());
-    assert!(fixture.run(&["events", "-n", "1000"]).contains("recovered from one member"));
+    assert!(fixture.run(&["events", "-n", "1000"]).contains("recovered from one node"));
     // The lost nodes return. Their old membership is void, so they must join as new members.
     for index in [1, 2] {
         fixture.node(index).restart().expect("start process");

@@ -228,7 +228,7 @@ cluster_without_any_state_is_recovered() {
     uninstall
     find "$work"/node-*/var/lib/ashlar -mindepth 1 ! -name disk ! -name used -delete
     chart install --set 'storage.nodeDevices.node-3={/var/lib/ashlar/disk,/var/lib/ashlar/used}'
-    wait_until "node-1 waits for a member" has_status node-1 'a running member is required'
+    wait_until "node-1 waits for a member" has_status node-1 'a running node of the cluster is required'
     k exec "$(pod_on node-1)" --container ashlard -- ashlar cluster recover > /dev/null
     wait_for_storage_pods
     check_cluster

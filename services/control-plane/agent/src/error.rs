@@ -165,7 +165,7 @@ impl From<CoreStopped> for AgentError {
 pub enum RebuildBlocker {
     /// The device holds the only complete replica of a segment of the named volume.
     #[error(
-        "device holds the last in-sync replica of a segment of volume {0}; reattach the device, or delete the volume \
+        "device holds the last in-sync replica of a part of volume {0}; reattach the device, or delete the volume \
          if the device is permanently lost"
     )]
     LastReplica(String),

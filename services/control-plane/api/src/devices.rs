@@ -233,7 +233,7 @@ impl DeviceService for Api {
         {
             let Some(channel) = address.and_then(|address| plane.channel(&address)) else {
                 let text = format!(
-                    "the device belongs to node {node}, which is no longer a cluster member; if the node \
+                    "the device belongs to node {node}, which has left the control plane; if the node \
                      is permanently lost, run `ashlar node remove {node}`"
                 );
                 return Err(Reason::DeviceUnusable.status(text));

@@ -18,7 +18,7 @@ use crate::context::Api;
 
 /// The error returned to members of another incarnation. It does not stop them, or a mistaken recovery would shut down
 /// a healthy control plane.
-const OLD_INCARNATION_MESSAGE: &str = "the control plane was recovered without this member; rejoin with \
+const OLD_INCARNATION_MESSAGE: &str = "the control plane was recovered without this node; rejoin with \
     `ashlar cluster join TOKEN --leave-current`";
 
 #[tonic::async_trait]
@@ -47,7 +47,7 @@ impl MemberService for Api {
                         return Err(Reason::OtherCluster.status(OLD_INCARNATION_MESSAGE));
                     }
                     if from <= state.last_member && !state.members.contains_key(&from) {
-                        return Err(Reason::MemberRemoved.status(format!("member {from} was removed")));
+                        return Err(Reason::MemberRemoved.status(format!("node number {from} was removed")));
                     }
                     Ok(())
                 });
@@ -102,7 +102,7 @@ impl MemberService for Api {
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let entry = Entry::decode(&request.get_ref().entry).map_err(|error| {
-            Reason::InvalidField.status(format!("{error}; the members run different versions"))
+            Reason::InvalidField.status(format!("{error}; the nodes run different versions"))
         })?;
         let result = self.plane.propose_for_peer(request.metadata(), entry).await?;
         let result = serde_json::to_vec(&result).map_err(|error| Status::internal(error.to_string()))?;

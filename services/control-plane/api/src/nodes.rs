@@ -187,14 +187,13 @@ impl NodeService for Api {
     ) -> Result<Response<RemoveNodeResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let node = self.resolve_node(&request.get_ref().name).await?;
-        let member = self.plane.read(move |state| {
-            let member = state.nodes.get(&node)?.member;
-            state.members.contains_key(&member).then_some(member)
+        let member_name = self.plane.read(move |state| {
+            let node = state.nodes.get(&node)?;
+            state.members.contains_key(&node.member).then(|| node.name.clone())
         });
-        if let Some(member) = member.await? {
-            let text = format!(
-                "the node is still control plane member {member}; `ashlar cluster remove {member}` removes both"
-            );
+        if let Some(name) = member_name.await? {
+            let text =
+                format!("the node is still in the control plane; run `ashlar cluster remove {name}` instead");
             return Err(Reason::NodeInUse.status(text));
         }
         // Removing the node's pools would leave its volumes awaiting adoption forever.

@@ -16,7 +16,7 @@ use crate::pki::PkiError;
 pub enum ControlPlaneError {
     /// The node already belongs to a cluster.
     #[error(
-        "this node is already a member of cluster {0}; if that cluster is lost, pass `--leave-current` to \
+        "this node is already in cluster {0}; if that cluster is lost, pass `--leave-current` to \
          `ashlar cluster join`, `ashlar cluster restore` or `ashlar cluster recover`; to change this node's \
          addresses, run `ashlar cluster listen`"
     )]
@@ -34,18 +34,18 @@ pub enum ControlPlaneError {
     #[error(transparent)]
     Member(#[from] FatalError),
     /// The directory contains no member.
-    #[error("no control plane member found in {}; check the node's state directory", .0.display())]
+    #[error("no control plane state found in {}; check the node's state directory", .0.display())]
     NoMember(PathBuf),
     /// An OS operation failed, such as spawning a thread or renaming a directory.
     #[error("system error in the control plane: {0}")]
     System(#[from] std::io::Error),
     /// The join token is malformed.
     #[error(
-        "invalid join token: expected HOST:PORT/SECRET.FINGERPRINT, as printed by `ashlar cluster token` on a member"
+        "invalid join token: expected HOST:PORT/SECRET.FINGERPRINT, as printed by `ashlar cluster token`"
     )]
     InvalidToken,
     /// The directory has databases but no member record.
-    #[error("{} contains databases but no member record; delete the directory first", .0.display())]
+    #[error("{} contains databases but no member.json; delete the directory first", .0.display())]
     OrphanedDatabases(PathBuf),
     /// A recovery was interrupted between its two directory renames.
     #[error(
@@ -54,25 +54,27 @@ pub enum ControlPlaneError {
     )]
     RecoveryInterrupted(PathBuf),
     /// A single-member cluster cannot lose quorum.
-    #[error("nothing to recover: member {0} is already the only member of its cluster; start ashlard")]
+    #[error(
+        "nothing to recover: node number {0} is already the only one in its control plane; start ashlard"
+    )]
     SoleMember(MemberId),
     /// The existing control plane is still running.
     #[error(
-        "the control plane is still running (member at {0}), and creating a second one would cause split \
+        "the control plane is still running (node at {0}), and creating a second one would cause split \
          brain; rejoin this node with `ashlar cluster join TOKEN --leave-current`, or pass \
          `--force-new-cluster` to abandon the running control plane"
     )]
     StillRunning(String),
     /// The member named in the token is unreachable.
-    #[error("failed to reach member at {address}: {reason}")]
+    #[error("failed to reach the node at {address}: {reason}")]
     Unreachable { address: String, reason: String },
     /// This node and a member cannot connect to each other. Contains the cause and the remedy.
     #[error("{0}. Nothing was changed, and the token is still valid")]
     JoinCheck(String),
     /// The member rejected the join request.
-    #[error("member at {address} rejected the join request: {}", status.message())]
+    #[error("the node at {address} rejected the join request: {}", status.message())]
     Rejected { address: String, status: Box<Status> },
     /// The join response is malformed.
-    #[error("invalid join response from member at {0}; check that both nodes run compatible versions")]
+    #[error("invalid join response from the node at {0}; check that both nodes run compatible versions")]
     InvalidResponse(String),
 }

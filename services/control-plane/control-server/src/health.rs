@@ -20,7 +20,7 @@ impl ControlPlane {
         let raft = self.raft().map_err(|error| member_failed(&error.to_string()))?;
         match timeout(TIMEOUT, raft.read_local(|member| Observation::new(member, now_ms()))).await {
             Ok(observation) => observation.map_err(|error| member_failed(&error.to_string())),
-            Err(_) => Err(member_failed("this node's control plane member does not respond")),
+            Err(_) => Err(member_failed("this node's control plane does not respond")),
         }
     }
 

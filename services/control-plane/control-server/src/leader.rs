@@ -159,7 +159,7 @@ impl ControlPlane {
         let leader = raft.leader(deadline).await.map_err(raft_error_status)?;
         let leader = leader.ok_or_else(|| {
             no_leader(
-                "the control plane has no leader; run `ashlar cluster status` to see which members are unreachable",
+                "the control plane has no leader; run `ashlar cluster status` to see which nodes are unreachable",
             )
         })?;
         let known = raft.read_local(move |member| {
@@ -174,7 +174,7 @@ impl ControlPlane {
             return Err(no_leader("the control plane leader has changed; try again"));
         }
         let address = address
-            .ok_or_else(|| no_leader(format!("address of the leader (member {leader}) is unknown")))?;
+            .ok_or_else(|| no_leader(format!("address of the leader (node number {leader}) is unknown")))?;
         Ok(LeaderLocation::Remote { id: leader, address })
     }
 
@@ -194,7 +194,7 @@ impl ControlPlane {
                     tokio::select! {
                         outcome = call => outcome.unwrap_or_else(|| Err(invalid_leader_address(&address))),
                         () = raft.wait_for_leader_change(leader) => {
-                            Err(no_leader(format!("member {leader} is no longer the leader")))
+                            Err(no_leader(format!("node number {leader} is no longer the leader")))
                         }
                     }
                 }

@@ -37,7 +37,7 @@ const INVARIANT_REMEDY: &str = "this is a bug in Ashlar; volume I/O continues, s
     docs/runbooks/AshlarMemberFailed.md";
 
 /// The remedy for a node whose member was removed.
-const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on a member and `ashlar cluster \
+const REMOVED_REMEDY: &str = "to add this node again, run `ashlar cluster token` on another node and `ashlar cluster \
     join TOKEN --leave-current` here";
 
 impl ControlPlane {

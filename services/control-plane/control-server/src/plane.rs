@@ -62,7 +62,7 @@ pub(crate) enum MemberUnavailable {
          cluster join`, or bring back a lost one with `ashlar cluster restore` or `ashlar cluster recover`"
     )]
     Unjoined,
-    #[error("this node's control plane member has stopped: {0}")]
+    #[error("this node's control plane has stopped: {0}")]
     Failed(Arc<str>),
     #[error("the node is stopping")]
     Stopping,
@@ -146,7 +146,7 @@ impl ControlPlane {
     fn log_failure(&self, reason: &str, kind: FailureKind) -> Lifecycle {
         let directory = self.settings.directory.display();
         let rejoin = format!(
-            "run `ashlar cluster remove` for this member on another node, delete {directory} here, \
+            "run `ashlar cluster remove` for this node on another one, delete {directory} here, \
              restart ashlard and rejoin"
         );
         let remedy = match kind {

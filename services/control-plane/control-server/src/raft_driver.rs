@@ -62,7 +62,7 @@ enum DriverRequest {
 #[non_exhaustive]
 pub enum RaftError {
     /// The request requires the leader.
-    #[error("this member is not the control plane leader")]
+    #[error("this node is not the control plane leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<MemberId>,
@@ -83,7 +83,7 @@ pub enum RaftError {
     )]
     OutcomeUnknown,
     /// The member has stopped.
-    #[error("this node's control plane member has stopped")]
+    #[error("this node's control plane has stopped")]
     Stopped,
 }
 
@@ -102,7 +102,7 @@ impl From<ProposeError> for RaftError {
 pub(crate) enum ExitReason {
     #[error(transparent)]
     Failed(#[from] FatalError),
-    #[error("the member was removed from the cluster")]
+    #[error("the node was removed from the cluster")]
     Removed,
 }
 
@@ -341,7 +341,7 @@ impl RaftHandle {
         match response.await.unwrap_or(Err(RaftError::Stopped))? {
             Completion::MembersChanged(new) => Ok(new),
             Completion::Dropped => {
-                Err(RaftError::Busy("conflicting membership change; try again".to_owned()))
+                Err(RaftError::Busy("another node is joining or leaving; try again".to_owned()))
             }
             _ => Err(RaftError::OutcomeUnknown),
         }
@@ -359,7 +359,7 @@ impl RaftHandle {
         let result = response.await.map_err(|_| RaftError::Stopped)?;
         result.ok_or_else(|| {
             RaftError::Busy(
-                "the control plane has no quorum; run `ashlar cluster status` to see which members are unreachable"
+                "the control plane has no quorum; run `ashlar cluster status` to see which nodes are unreachable"
                     .to_owned(),
             )
         })

@@ -14,15 +14,19 @@ use crate::plane::ControlPlane;
 
 /// Returns a member's display name: its node's name if registered, otherwise its ID.
 fn display_name(state: &State, id: MemberId) -> String {
-    state.node_of_member(id).map_or_else(|| format!("member {id}"), |(_, node)| format!("node {}", node.name))
+    state
+        .node_of_member(id)
+        .map_or_else(|| format!("node number {id}"), |(_, node)| format!("node {}", node.name))
 }
 
 /// Returns why a member keeps the upgrade from being finalized, if it does.
 fn member_blocker(view: ClusterView<'_>, id: MemberId, checked: &[MemberCheck]) -> Option<String> {
     let name = display_name(view.state, id);
     let Some(check) = checked.iter().find(|check| check.id == id.0) else {
+        let node =
+            view.state.node_of_member(id).map_or_else(|| id.to_string(), |(_, node)| node.name.clone());
         return Some(format!(
-            "{name} is unreachable; start it, or run `ashlar cluster remove {id}` if it is permanently lost"
+            "{name} is unreachable; start it, or run `ashlar cluster remove {node}` if it is permanently lost"
         ));
     };
     if check.feature_level < FeatureLevel::NEWEST.0 {
@@ -186,7 +190,7 @@ mod tests {
         fixture.checked[0].version = "0.4.0".to_owned();
         fixture.assert_refused("node n1 runs version 0.4.0");
         fixture.checked.pop();
-        fixture.assert_refused("node n2 is unreachable; start it, or run `ashlar cluster remove 2`");
+        fixture.assert_refused("node n2 is unreachable; start it, or run `ashlar cluster remove n2`");
         fixture.state.feature_level = FeatureLevel::NEWEST;
         assert_eq!(fixture.next_level(), Ok(None));
     }

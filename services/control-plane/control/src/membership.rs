@@ -27,15 +27,13 @@ pub enum MembershipError {
     #[error("{}", Rejection::InvalidToken)]
     InvalidToken,
     /// The joining node presents the identity of a removed member.
-    #[error(
-        "an earlier attempt made this node a member, which has since been removed; join with a new token"
-    )]
+    #[error("an earlier attempt added this node, which has since been removed; join with a new token")]
     Removed,
     /// The joining node could not register under its name.
     #[error(
         "node name {name} is already in use; set a unique one with `--name` or `cluster.name`, \
          restart ashlard and join again, or run `ashlar {}` first if this node is a replacement",
-        member.map_or_else(|| format!("node remove {name}"), |id| format!("cluster remove {id}"))
+        if member.is_some() { format!("cluster remove {name}") } else { format!("node remove {name}") }
     )]
     NameTaken {
         name: String,
@@ -77,10 +75,10 @@ pub enum MembershipError {
         volume: String,
     },
     /// No other voter can take over the leadership.
-    #[error("cannot remove the last reachable voter; add other members first")]
+    #[error("cannot remove the last reachable voter; add other nodes first")]
     LastVoter,
     /// The ID was never assigned.
-    #[error("member {0} not found")]
+    #[error("node number {0} not found")]
     NotFound(MemberId),
 }
 

@@ -30,7 +30,7 @@ pub(crate) enum CredentialCommand {
     Create(CreateArgs),
     /// Change the volumes that a host's credential may attach
     Update(UpdateArgs),
-    /// Update the CA certificate and the member addresses in a credential file or context
+    /// Update the CA certificate and the node addresses in a credential file or context
     Refresh(RefreshArgs),
     /// Delete a credential, revoking its access to the API. A host keeps the volumes that it has attached
     Delete(DeleteArgs),
@@ -243,7 +243,7 @@ fn refresh(args: &RefreshArgs) -> Outcome {
     verified.map_err(|failure| {
         failure.hint(
             "the file is unchanged; check that it belongs to this cluster, and that this machine can reach \
-             the member addresses in `ashlar cluster status`",
+             the addresses in `ashlar cluster status`",
         )
     })?;
     new.persist(&path).map_err(|failure| file_error(failure.error))?;

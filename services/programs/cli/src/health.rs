@@ -46,8 +46,10 @@ pub(crate) fn render_conditions(conditions: &[Condition]) -> String {
         text += &format!("[{}] {}\n", severity(same_kind[0].severity()), same_kind[0].kind);
         for same_remedy in same_kind.chunk_by(|a, b| a.remedy == b.remedy) {
             for Condition { object, cause, .. } in same_remedy {
-                let object =
-                    object.as_ref().map(|object| format!("{} {}", object.r#type, object.display_name));
+                let object = object.as_ref().map(|object| match object.r#type.as_str() {
+                    "member" => format!("node number {}", object.display_name),
+                    kind => format!("{kind} {}", object.display_name),
+                });
                 text += &format!("  {}: {cause}\n", object.unwrap_or_default().trim_end());
             }
             text += &format!("  remedy: {}\n", same_remedy[0].remedy);

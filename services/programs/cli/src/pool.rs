@@ -15,6 +15,7 @@ use prost_types::FieldMask;
 use serde_json::json;
 use tonic::{Response, Status};
 
+use crate::display::percent;
 use crate::lookup::whole_id;
 use crate::watch::{ListArgs, WatchArgs};
 
@@ -211,14 +212,10 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
         let pool = output::message(pool)?;
         return output::document(&json!({ "node": node.display_name, "pool": pool, "replicas": replicas }));
     }
-    let mut replicas =
-        table(&[Column::Text("volume"), Column::Number("in sync"), Column::Number("out of sync")]);
+    let mut replicas = table(&[Column::Text("volume"), Column::Number("in sync")]);
     for (volume, replica) in in_pool {
-        replicas.add_row([
-            volume.display_name.clone(),
-            replica.segments_in_sync.to_string(),
-            (replica.segments_resyncing + replica.segments_offline).to_string(),
-        ]);
+        let total = replica.segments_in_sync + replica.segments_resyncing + replica.segments_offline;
+        replicas.add_row([volume.display_name.clone(), percent(replica.segments_in_sync, total)]);
     }
     let capacity = format_bytes(pool.capacity_bytes);
     let provisioned = format_bytes(pool.provisioned_bytes);
@@ -227,7 +224,7 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
         percent => format!(", overcommit up to {percent}%"),
     };
     Ok(format!(
-        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned{overcommit}\n\nsegments\n{}",
+        "pool {pool_name}, {}\nclass {}, {provisioned} of {capacity} provisioned{overcommit}\n\n{}",
         pool.uid,
         pool.class,
         render_table(&replicas)

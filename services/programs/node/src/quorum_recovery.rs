@@ -12,17 +12,17 @@ use crate::cluster::{assigned_addresses, open_disk};
 use crate::config::{ConfigArgs, ConfigError};
 use crate::state_directory::{CONTROL_DIRECTORY, DirectoryError, StateDirectory};
 
-/// Recover from a permanent loss of quorum by making this node the only control plane member
+/// Recover from a permanent loss of quorum by making this node the only one in the control plane
 ///
-/// The node must be stopped. Without --yes, this only prints the member's Raft log position.
+/// The node must be stopped. Without --yes, this only prints its Raft log position.
 #[derive(Debug, Clone, Args)]
 pub struct RecoverArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Perform the recovery. All other members are removed and must rejoin
+    /// Perform the recovery. All other nodes are removed and must rejoin
     #[arg(long)]
     yes: bool,
-    /// Recover even if other members still have a leader. Their control plane must not be used again
+    /// Recover even if other nodes still have a leader. Their control plane must not be used again
     #[arg(long)]
     force_new_cluster: bool,
 }
@@ -68,7 +68,7 @@ pub fn run(args: &RecoverArgs) -> Result<String, RecoverError> {
     Ok(format!(
         "Control plane recovered. Start ashlard on this node, then run `ashlar cluster status` to list \
          pending nodes.\n- On each surviving node, run `ashlar cluster join TOKEN --leave-current`.\n- For \
-         each permanently lost node, run `ashlar node mark-lost NAME`.\nThe member's previous data is \
+         each permanently lost node, run `ashlar node mark-lost NAME`.\nThe previous data is \
          saved in {}.\n",
         backup.display()
     ))
@@ -80,9 +80,9 @@ fn warning(salvage: &SalvagedState) -> String {
     let others: Vec<String> =
         state.members.keys().filter(|id| **id != identity.id).map(|id| name(state, *id)).collect();
     format!(
-        "Member {} of cluster {}: last log entry is index {index}, term {term}.\nRecover only if a \
+        "Node {} of cluster {}: last log entry is index {index}, term {term}.\nRecover only if a \
          majority of voters is permanently lost, and only on one node: the survivor with the highest term, \
-         then the highest index. Entries that exist only on other members are lost, and all other members \
+         then the highest index. Entries that exist only on other nodes are lost, and all other nodes \
          ({}) are removed.\nNothing was changed. Run again with --yes to proceed.\n",
         name(state, identity.id),
         identity.cluster,
@@ -90,8 +90,8 @@ fn warning(salvage: &SalvagedState) -> String {
     )
 }
 
-/// Formats a member ID with its node name, if known.
+/// Returns the name of a member's node, or its number.
 fn name(state: &State, id: MemberId) -> String {
     let node = state.node_of_member(id).map(|(_, node)| node);
-    node.map_or_else(|| id.to_string(), |node| format!("{id} on node {}", node.name))
+    node.map_or_else(|| id.to_string(), |node| node.name.clone())
 }

@@ -24,7 +24,7 @@ use super::crypto::{fingerprint, provider};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The key belongs to a removed member.
-    #[error("the member was removed from the cluster")]
+    #[error("the node was removed from the cluster")]
     Removed,
     /// The key is not registered, and no trusted CA has signed it.
     #[error(

@@ -102,9 +102,11 @@ fn select_replica(
     });
     let is_partial = |id: &ReplicaId| volume.would_expose_partial(segment, *id);
     match candidates.min_by_key(|(id, replica)| (is_partial(id), !volume.integrity.is_newer(replica))) {
-        None => Err(Rejection::Invalid(format!("node {name} has no complete replica of segment {index}"))),
+        None => Err(Rejection::Invalid(format!(
+            "node {name} has no complete replica of part {index} of the volume"
+        ))),
         Some((id, _)) if is_partial(id) => Err(Rejection::Invalid(format!(
-            "the replica of segment {index} on node {name} has missed a part of an import, restore or revert; bring \
+            "the replica on node {name} has missed a part of an import, restore or revert; bring \
              back another replica, restore or import the volume again, or revert it to an earlier snapshot and then \
              repeat the recovery"
         ))),

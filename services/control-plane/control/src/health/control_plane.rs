@@ -107,7 +107,7 @@ fn check_members(observation: &Observation, found: &mut Vec<Condition>) {
     }
     for (id, member) in &state.members {
         if state.node_of_member(*id).is_none() {
-            let mut cause = "has no registered node".to_owned();
+            let mut cause = "has joined, but has not registered its name".to_owned();
             if followers.get(id).is_some_and(|follower| !follower.is_reachable) {
                 cause += &format!(", and is unreachable at {}", member.address);
             }

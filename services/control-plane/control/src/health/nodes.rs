@@ -28,7 +28,7 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
         let if_lost = format!("if it is permanently lost, run `ashlar node remove {name}`");
         if !view.state.members.contains_key(&node.member) {
             let remedy = format!("run `ashlar cluster join TOKEN --leave-current` on it; {if_lost}");
-            raise(Kind::NodeDown, "no longer a member", &remedy);
+            raise(Kind::NodeDown, "no longer in the control plane", &remedy);
         } else if !view.is_live(id) {
             let addresses =
                 view.state.members.get(&node.member).into_iter().flat_map(ControlMember::addresses);

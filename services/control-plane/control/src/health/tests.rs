@@ -620,7 +620,7 @@ fn member_node_and_credential_problems_are_reported() {
     let expected = [
         "Diverged node n2",
         "500 entries",
-        "Orphaned member 4",
+        "Orphaned node number 4",
         "9 on n2",
         "old: expired",
         "soon: expires within 3 d",

@@ -224,7 +224,7 @@ impl<'a> VolumeCheck<'a> {
             None => Err(unavailable("is opening the volume")),
             Some(report) if report.symptoms.is_suspended => Err(unavailable("has suspended the volume")),
             Some(report) if volume.segments.iter().all(is_reachable) => Ok(&report.symptoms),
-            Some(_) => Err(self.unavailable("a segment has no reachable in-sync replica")),
+            Some(_) => Err(self.unavailable("a part of the volume has no reachable in-sync replica")),
         }
     }
 
@@ -400,7 +400,8 @@ impl<'a> VolumeCheck<'a> {
         };
         let affected = self.volume.segments.iter().filter(|segment| !segment.replicas.iter().any(is_usable));
         let faults: Faults = affected.flat_map(in_sync_pools).filter_map(|pool| self.fault(pool)).collect();
-        let summary = "a segment has no complete in-sync replica, so requests for its data can fail";
+        let summary =
+            "a part of the volume has no complete in-sync replica, so requests for its data can fail";
         let remedy = "reattach the device; if it is lost, see `ashlar volume recover --help`";
         (!faults.is_empty()).then(|| self.condition(Kind::VolumeIoErrors, summary, faults, remedy))
     }

@@ -85,9 +85,9 @@ pub enum RotationCause {
 impl fmt::Display for RotationCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::HolderRemoved => "a holder of its key is no longer a member",
+            Self::HolderRemoved => "a holder of its key has left the cluster",
             Self::Requested => "an operator requested it",
-            Self::KeyLost => "no reachable member has its key",
+            Self::KeyLost => "no reachable node has its key",
         })
     }
 }
@@ -135,7 +135,7 @@ impl Blocker {
 pub(crate) fn describe(state: &State, members: &[MemberId]) -> String {
     let name = |id: &MemberId| match state.node_of_member(*id) {
         Some((_, node)) => format!("node {}", node.name),
-        None => format!("member {id}"),
+        None => format!("node number {id}"),
     };
     Vec::from_iter(members.iter().map(name)).join(", ")
 }

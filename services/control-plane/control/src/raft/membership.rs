@@ -59,7 +59,7 @@ pub enum MemberChangeError {
     /// The remaining voters would have no reachable majority.
     #[error(
         "removal would lose quorum: only {reachable} of the {voters} remaining voters are reachable; \
-         restart or remove the unreachable members first"
+         restart or remove the unreachable nodes first"
     )]
     WouldLoseQuorum {
         /// Number of remaining voters.

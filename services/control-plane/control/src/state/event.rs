@@ -334,9 +334,7 @@ impl From<SchedulingState> for NodeChange {
 impl ClusterChange {
     fn description(self) -> &'static str {
         match self {
-            Self::Recovered => {
-                "the control plane was recovered from one member; all other members were removed"
-            }
+            Self::Recovered => "the control plane was recovered from one node; all other nodes were removed",
             Self::Restored => "the control plane was restored from a backup",
             Self::RebalanceStarted => "a rebalance was planned",
             Self::RebalanceFinished => "rebalancing finished",
@@ -435,7 +433,7 @@ impl fmt::Display for EventKind {
                     ReplicaChange::Removed => "was removed",
                 };
                 write!(f, "replica of volume {} on node {node} {text}", volume.name)?;
-                if *segments > 1 { write!(f, " ({segments} segments)") } else { Ok(()) }
+                if *segments > 1 { write!(f, " ({segments} parts)") } else { Ok(()) }
             }
             Self::Reconcile { volume, node, task, error } => {
                 write!(f, "task `{task}`")?;
@@ -573,7 +571,7 @@ mod tests {
         state.record_event(replica("db", ReplicaChange::InSync));
         let texts: Vec<_> = state.events.values().map(|event| event.kind.to_string()).collect();
         let [one, two, three] = <[String; 3]>::try_from(texts).expect("three events");
-        assert_eq!(one, "replica of volume db on node a is out of sync (2 segments)");
+        assert_eq!(one, "replica of volume db on node a is out of sync (2 parts)");
         assert_eq!(two, "replica of volume db on node a is in sync");
         assert_eq!(two, three);
     }

@@ -61,7 +61,7 @@ pub enum Rejection {
     #[error("volume {0} already has a file system of type {1}")]
     AlreadyFormatted(String, String),
     /// The join token is unknown, expired or already used.
-    #[error("join token is unknown, has expired, was used by another node, or predates a member's removal")]
+    #[error("join token is unknown, has expired, was used by another node, or predates a node's removal")]
     InvalidToken,
     /// The volume is being imported or restored, or is a standby.
     #[error("{0}")]

@@ -32,7 +32,7 @@ pub(crate) struct BackupArgs {
 pub(crate) struct RestoreArgs {
     /// Backup file from `ashlar cluster backup`
     file: PathBuf,
-    /// Discard this node's membership in the lost cluster
+    /// Leave the lost cluster, to which this node still belongs
     #[arg(long)]
     leave_current: bool,
     /// Restore even if the current cluster still has a leader. That cluster must never be used again

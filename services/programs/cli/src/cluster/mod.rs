@@ -2,20 +2,19 @@
 
 mod backup;
 mod ca;
+mod remove;
 mod setup;
 mod wait;
 
 use ashlar_client::api::ApiArgs;
-use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::requests::{fetch_health, fetch_nodes};
-use ashlar_client::units::InvalidValue;
+use ashlar_client::requests::fetch_health;
 use ashlar_proto::readiness::node_readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::local_cluster_service_client::LocalClusterServiceClient;
 use ashlar_proto::v1::{
     Cluster, FinalizeUpgradeRequest, GetClusterRequest, Member, MemberRole, RecoverClusterRequest,
-    RemoveMemberRequest,
 };
 use clap::{Args, Subcommand};
 
@@ -26,7 +25,7 @@ use crate::watch::ListArgs;
 /// Create, join and maintain a cluster
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Create a cluster with this node as its first member, and wait until it is ready
+    /// Create a cluster on this node, and wait until it is ready
     Init(setup::InitArgs),
     /// Create single-use tokens with which other nodes join
     Token(setup::TokenArgs),
@@ -36,20 +35,20 @@ pub(crate) enum ClusterCommand {
     Listen(setup::ListenArgs),
     /// Wait until this node is ready, or until control plane recovery is complete
     Wait(wait::ClusterWaitArgs),
-    /// Show the control plane's members, leader and fault tolerance
-    #[command(visible_alias = "members")]
+    /// Show the control plane's nodes, leader and fault tolerance
+    #[command(alias = "members")]
     Status(ListArgs),
-    /// Check the health of members, nodes, clocks, devices and volumes
+    /// Check the health of the control plane, nodes, clocks, devices and volumes
     Check(ApiArgs),
     /// Finalize an upgrade: enable new features and prevent rollback
     FinalizeUpgrade(ApiArgs),
-    /// Permanently remove a control plane member, and revoke its key
-    Remove(RemoveArgs),
+    /// Permanently remove a node from the cluster, and revoke its key
+    Remove(remove::RemoveArgs),
     /// Replace the cluster CA and all node certificates, and wait until the previous CA is retired
     RotateCa(WaitArgs),
     /// Back up the control plane state to a file
     Backup(backup::BackupArgs),
-    /// Restore the control plane from a backup, with this node as its only member
+    /// Restore the control plane from a backup, on this node alone
     Restore(backup::RestoreArgs),
     /// Recover a cluster from its devices, after all nodes have lost their state directories
     Recover(RecoverArgs),
@@ -61,7 +60,7 @@ pub(crate) struct RecoverArgs {
     /// Cluster to recover. Required if this node has belonged to more than one
     #[arg(long, value_name = "UUID")]
     cluster: Option<String>,
-    /// Discard this node's current membership, for example after a mistaken `cluster init`
+    /// Leave this node's current cluster, for example after a mistaken `cluster init`
     #[arg(long)]
     leave_current: bool,
     /// Recover even if another node still has a control plane. That one must never be used again
@@ -69,21 +68,6 @@ pub(crate) struct RecoverArgs {
     force_new_cluster: bool,
     #[command(flatten)]
     wait: WaitArgs,
-}
-
-/// Options of `ashlar cluster remove`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RemoveArgs {
-    /// Member ID, from `ashlar cluster status`
-    #[arg(value_parser = parse_member_id)]
-    member: u64,
-    #[command(flatten)]
-    node: ApiArgs,
-}
-
-fn parse_member_id(text: &str) -> Result<u64, InvalidValue> {
-    text.parse()
-        .map_err(|_| InvalidValue::new("member", text, "a numeric member ID; see `ashlar cluster status`"))
 }
 
 /// Runs `ashlar cluster`.
@@ -97,7 +81,7 @@ pub(crate) fn run(command: &ClusterCommand, format: Format) -> Outcome {
         ClusterCommand::Status(args) => args.watch.show(|| status(&args.node, format)),
         ClusterCommand::Check(args) => health::check(args, format),
         ClusterCommand::FinalizeUpgrade(args) => finalize_upgrade(args),
-        ClusterCommand::Remove(args) => remove(args),
+        ClusterCommand::Remove(args) => remove::run(args),
         ClusterCommand::RotateCa(args) => ca::rotate(args),
         ClusterCommand::Backup(args) => backup::back_up(args),
         ClusterCommand::Restore(args) => backup::restore(args, format),
@@ -149,45 +133,9 @@ fn status(node: &ApiArgs, format: Format) -> Outcome<String> {
     output::document(&document)
 }
 
-/// The result of an attempt to remove a member.
-enum Removal {
-    Done,
-    /// No member has the ID. The user may have meant one of the nodes that are no longer members.
-    NotFound {
-        former_members: Vec<String>,
-    },
-}
-
-/// Removes a member. If the ID is unknown, the error lists the nodes that are no longer members.
-fn remove(args: &RemoveArgs) -> Outcome {
-    let action = format!("removing member {}", args.member);
-    let id = args.member;
-    let removal = args.node.call(&action, async |channel| {
-        let mut client = ClusterServiceClient::new(channel.clone());
-        let cluster = client.get_cluster(GetClusterRequest {}).await?.into_inner().cluster;
-        let members: Vec<u64> =
-            cluster.unwrap_or_default().members.into_iter().map(|member| member.id).collect();
-        if members.contains(&id) {
-            client.remove_member(RemoveMemberRequest { member_id: id }).await?;
-            return Ok(Removal::Done);
-        }
-        let nodes = fetch_nodes(channel).await?.nodes;
-        // Skip reachable nodes: they are about to register their new member ID.
-        let former_members =
-            nodes.into_iter().filter(|node| node.unreachable && !members.contains(&node.member_id));
-        Ok(Removal::NotFound { former_members: former_members.map(|node| node.display_name).collect() })
-    })?;
-    let Removal::NotFound { former_members } = removal else {
-        return output::print_success(&format!("member {id} removed"));
-    };
-    let not_found = Failure::new(Exit::NotFound, action, "member not found");
-    Err(match former_members.as_slice() {
-        [] => not_found.hint("run `ashlar cluster status` to see all members"),
-        names => not_found.hint(format!(
-            "use `ashlar node remove` for nodes that are no longer members: {}",
-            names.join(", ")
-        )),
-    })
+/// Returns the name of a member's node, or its number until the node has registered.
+fn node_name(member: &Member) -> String {
+    if member.node.is_empty() { member.id.to_string() } else { member.node.clone() }
 }
 
 fn render(cluster: &Cluster) -> String {
@@ -199,11 +147,13 @@ fn render(cluster: &Cluster) -> String {
                 1 => "1 failure".to_owned(),
                 count => format!("{count} failures"),
             };
-            format!("leader: member {leader}; the control plane tolerates {failures}")
+            let member = cluster.members.iter().find(|member| member.id == leader);
+            let name = member.map_or_else(|| leader.to_string(), node_name);
+            format!("leader: node {name}; the control plane tolerates {failures}")
         }
     };
     let mut members = table(&[
-        Column::Number("member"),
+        Column::Number("number"),
         Column::Text("node"),
         Column::Id("address"),
         Column::Text("role"),
@@ -317,7 +267,7 @@ mod tests {
         };
         let rendered = render(&cluster);
         for expected in [
-            "leader: member 2",
+            "leader: node n2",
             "tolerates 1 failure\n",
             "unreachable",
             " leader ",
@@ -328,7 +278,7 @@ mod tests {
         }
         let row = |node: &str, cluster: &Cluster| {
             let rendered = render(cluster);
-            rendered.lines().find(|line| line.contains(node)).expect("find the node's row").to_owned()
+            rendered.lines().rfind(|line| line.contains(node)).expect("find the node's row").to_owned()
         };
         // Member 3 was contacted and forwarded the request to the leader.
         let forwarded = Cluster { contacted_id: 3, ..cluster.clone() };

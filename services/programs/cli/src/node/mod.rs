@@ -43,7 +43,7 @@ pub(crate) enum NodeCommand {
     Rebuild(NamedArgs),
     /// Declare a node permanently lost, so that control plane recovery stops waiting for it
     MarkLost(MarkLostArgs),
-    /// Remove a node that is no longer a control plane member
+    /// Delete the record of a node that has left the control plane. See also `ashlar cluster remove`
     Remove(NamedArgs),
 }
 

@@ -55,8 +55,7 @@ fn uses_node(volume: &Volume, node: &Node) -> bool {
 }
 
 fn render_details(node: &Node, volumes: &[&Volume]) -> String {
-    let mut summary =
-        format!("node {}, {}\n{}, member {}", node.display_name, node.uid, state(node), node.member_id);
+    let mut summary = format!("node {}, {}\n{}", node.display_name, node.uid, state(node));
     let topology: std::collections::BTreeMap<_, _> = node.topology.iter().collect();
     for (key, value) in topology {
         summary.push_str(&format!(", {key} {value}"));

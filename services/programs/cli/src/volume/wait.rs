@@ -64,7 +64,7 @@ fn describe(volume: &Volume) -> String {
     let detail = match volume.reason.as_str() {
         "" if is_incomplete(volume) => "its import or restore has not finished".to_owned(),
         "" if volume.health() == VolumeHealth::Healthy && volume.pending_segments > 0 => {
-            format!("segments with pending replica changes: {}", volume.pending_segments)
+            "its replicas are still being added, moved or removed".to_owned()
         }
         "" => format!("{} of {total} replicas in sync", in_sync(volume)),
         reason => reason.to_owned(),

@@ -205,7 +205,7 @@ impl BootstrapArgs {
     /// Joins with a token that it requests with the admin credential.
     fn join(&self, kubernetes: &Client, uid: &str) -> Outcome {
         let action = format!("joining cluster {uid}");
-        let remedy = &format!("a running member is required; if all members are lost, {RECOVERY_GUIDE}");
+        let remedy = &format!("a running node of the cluster is required; if all are lost, {RECOVERY_GUIDE}");
         let secret = kubernetes.get(Kind::Secret, &self.admin_secret)?;
         let credential = secret.and_then(|secret| self.admin_secret().file(&secret)).ok_or_else(|| {
             Failure::new(
@@ -310,7 +310,7 @@ fn join_error(status: Status) -> Status {
     match Reason::from_status(&status) {
         // The node has a membership, although it has reported that it is not in a cluster.
         Some(reason @ Reason::AlreadyInCluster) => reason.status(format!(
-            "this node's control plane member was removed or has failed; the ashlard log says which. To add a \
+            "this node's control plane has failed, or the node was removed; the ashlard log says which. To add a \
              removed node again, first delete its state directory and erase its devices; {RECOVERY_GUIDE}"
         )),
         Some(reason @ Reason::NameTaken) => reason.status(format!(

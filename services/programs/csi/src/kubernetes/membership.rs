@@ -104,7 +104,7 @@ pub(super) fn plan(observed: &ObservedState) -> Step {
     match (&observed.local, &observed.record.cluster) {
         (Local::Member(own), Some(recorded)) if own == recorded => Step::Done,
         (Local::Member(own), Some(recorded)) => Step::Wait(format!(
-            "this node is a member of cluster {own}, but ConfigMap {CONFIG_MAP} names cluster {recorded}; remove \
+            "this node is in cluster {own}, but ConfigMap {CONFIG_MAP} names cluster {recorded}; remove \
              the storage label from the nodes of one cluster and, if that is the named one, delete the ConfigMap \
              and the credential Secrets"
         )),
@@ -131,7 +131,7 @@ pub(super) fn plan(observed: &ObservedState) -> Step {
         )),
         (Local::HasDevices(_), None) => Step::Wait(
             "this node has Ashlar devices but no cluster, so no new cluster is created; start a node that is \
-             still a member or, if there is none, run `ashlar cluster recover` on one node"
+             still in the cluster or, if there is none, run `ashlar cluster recover` on one node"
                 .to_owned(),
         ),
         (Local::Blank, None) => plan_creation(observed),

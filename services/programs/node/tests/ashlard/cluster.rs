@@ -213,7 +213,7 @@ fn duplicate_node_name_is_rejected() {
     let mut other = Member::start(&elsewhere, "a", "");
     let rejection = other.join(&token).expect_err("the name is taken");
     assert_eq!(Reason::from_status(&rejection), Some(Reason::NameTaken), "{rejection}");
-    assert!(rejection.message().contains("ashlar cluster remove 1"), "{rejection}");
+    assert!(rejection.message().contains("ashlar cluster remove a"), "{rejection}");
     assert_eq!(one.status().expect("call API").members.len(), 1);
     other.kill();
     other.config = other.config.replace("name = \"a\"", "name = \"b\"");

@@ -20,7 +20,8 @@ impl Object {
 
     /// Returns the type and the name, such as `node a`.
     pub fn describe(&self, state: &State) -> String {
-        format!("{} {}", self.type_name(), self.name(state)).trim_end().to_owned()
+        let kind = if matches!(self, Self::Member(_)) { "node number" } else { self.type_name() };
+        format!("{kind} {}", self.name(state)).trim_end().to_owned()
     }
 
     /// Returns the node that is or contains the object.

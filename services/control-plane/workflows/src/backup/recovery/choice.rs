@@ -168,7 +168,7 @@ impl<'a, B: Bucket> Groups<'a, B> {
                 let member = &common[&other.choice.name.series.id];
                 if member.name != other.choice.name {
                     let message = format!(
-                        "not all members of its group can be restored from backup {}, so they get backup {}",
+                        "not all volumes of its group can be restored from backup {}, so they get backup {}",
                         choice.name.name, member.name.name
                     );
                     notes.warnings.add(&other.selected.name, message);
@@ -218,7 +218,7 @@ impl<'a, B: Bucket> Groups<'a, B> {
             if !others.is_empty() {
                 let message = format!(
                     "backup {backup} is of a group that is not restored from one snapshot: {}; if it must be, name \
-                     each member as VOLUME@{backup}",
+                     each volume as VOLUME@{backup}",
                     others.join(", ")
                 );
                 let list = if is_any_older { &mut notes.problems } else { &mut notes.warnings };

@@ -407,7 +407,7 @@ impl<C: DataClient> Planner<'_, C> {
             } else if choice.manifest.group_size > 1 {
                 self.notes
                     .problems
-                    .add(name, "the other members of its group keep the backups that they have");
+                    .add(name, "the other volumes of its group keep the backups that they have");
             }
         } else if selected.pinned.is_some() {
             let message = "exists, so it keeps its data; `ashlar backup restore --in-place` replaces that";

@@ -1,0 +1,87 @@
+//! `ashlar cluster remove`: removes a node from the control plane.
+
+use ashlar_client::api::ApiArgs;
+use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::output;
+use ashlar_client::requests::fetch_nodes;
+use ashlar_proto::short_id;
+use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
+use ashlar_proto::v1::{GetClusterRequest, Member, Node, RemoveMemberRequest};
+use clap::Args;
+
+use crate::lookup::find_node;
+
+/// Options of `ashlar cluster remove`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RemoveArgs {
+    /// Node name or ID, or its number in `ashlar cluster status`
+    #[arg(value_name = "NODE")]
+    name: String,
+    #[command(flatten)]
+    node: ApiArgs,
+}
+
+/// Runs `ashlar cluster remove`.
+pub(super) fn run(RemoveArgs { name, node }: &RemoveArgs) -> Outcome {
+    let action = format!("removing node {name} from the cluster");
+    let cluster = node.call(&action, async |channel| {
+        ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await
+    })?;
+    let members = cluster.into_inner().cluster.unwrap_or_default().members;
+    let nodes = node.call(&action, fetch_nodes)?.nodes;
+    let member = select(&action, name, &members, &nodes)?;
+    let request = RemoveMemberRequest { member_id: member.id };
+    node.call(&action, async |channel| ClusterServiceClient::new(channel).remove_member(request).await)?;
+    output::print_success(&format!("node {} removed", super::node_name(member)))
+}
+
+/// Returns the member that `text` names. A number is always a member ID, as in version 0.4, and never a node's name.
+fn select<'a>(action: &str, text: &str, members: &'a [Member], nodes: &[Node]) -> Outcome<&'a Member> {
+    let with_id = |id: u64| members.iter().find(|member| member.id == id);
+    let not_in_cluster = || Failure::new(Exit::NotFound, action, "it is not in the control plane");
+    let id = match text.parse::<u64>() {
+        Ok(id) if !short_id::is_short(text) => id,
+        _ => {
+            let node = find_node(action, nodes, text)?;
+            let hint = format!("if it is permanently lost, run `ashlar node remove {}`", node.display_name);
+            return with_id(node.member_id).ok_or_else(|| not_in_cluster().hint(hint));
+        }
+    };
+    if let Some(node) = nodes.iter().find(|node| node.display_name == text && node.member_id != id) {
+        return Err(Failure::usage(action, format!("the node named {text} has number {}", node.member_id))
+            .hint(format!("specify the ID of the node to remove; this one has {}", node.uid)));
+    }
+    with_id(id).ok_or_else(|| {
+        // Skip reachable nodes: they are about to register their new member ID.
+        let former = nodes.iter().filter(|node| node.unreachable && with_id(node.member_id).is_none());
+        let names = Vec::from_iter(former.map(|node| node.display_name.as_str())).join(", ");
+        not_in_cluster().hint(if names.is_empty() {
+            "run `ashlar cluster status` to see all nodes".to_owned()
+        } else {
+            format!("use `ashlar node remove` for nodes that have left it: {names}")
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_selected_by_name_id_or_number_but_never_by_a_guess() {
+        let node = |member_id: u64, name: &str| Node {
+            display_name: name.to_owned(),
+            uid: format!("7000000{member_id}-3b1a-4c58-9e27-6a41f8d2b903"),
+            member_id,
+            ..Node::default()
+        };
+        let nodes = [node(1, "a"), node(2, "2"), node(3, "1"), node(4, "left")];
+        let members = [1, 2, 3, 5].map(|id| Member { id, ..Member::default() });
+        let id = |text| {
+            select("removing", text, &members, &nodes).map(|found| found.id).map_err(|error| error.exit())
+        };
+        assert_eq!(["a", "2", "3", "70000003", "5"].map(id), [1, 2, 3, 3, 5].map(Ok));
+        assert_eq!(id("1"), Err(Exit::Usage));
+        assert_eq!(["left", "4", "b"].map(id), [Err(Exit::NotFound); 3]);
+    }
+}
