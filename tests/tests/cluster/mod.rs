@@ -13,6 +13,7 @@ mod device_import;
 mod encrypted_volumes;
 mod encryption;
 mod fixture;
+mod grammar;
 mod host_keys;
 mod images;
 mod linux_backups;

@@ -29,7 +29,7 @@ pub(crate) enum CredentialCommand {
     /// Create a credential and write it to a file for use with `--api`
     Create(CreateArgs),
     /// Change the volumes that a host's credential may attach
-    Update(UpdateArgs),
+    Set(SetArgs),
     /// Update the CA certificate and the node addresses in a credential file or context
     Refresh(RefreshArgs),
     /// Delete a credential, revoking its access to the API. A host keeps the volumes that it has attached
@@ -59,9 +59,9 @@ pub(crate) struct CreateArgs {
     node: ApiArgs,
 }
 
-/// Options of `ashlar credential update`.
+/// Options of `ashlar credential set`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct UpdateArgs {
+pub(crate) struct SetArgs {
     /// Credential name
     #[arg(value_name = "CREDENTIAL")]
     name: String,
@@ -99,7 +99,7 @@ pub(crate) fn run(command: &CredentialCommand, format: Format) -> Outcome {
     match command {
         CredentialCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         CredentialCommand::Create(args) => create(args),
-        CredentialCommand::Update(args) => update(args),
+        CredentialCommand::Set(args) => set(args),
         CredentialCommand::Refresh(args) => refresh(args),
         CredentialCommand::Delete(args) => delete(args),
     }
@@ -188,7 +188,7 @@ fn create(args: &CreateArgs) -> Outcome {
     ))
 }
 
-fn update(args: &UpdateArgs) -> Outcome {
+fn set(args: &SetArgs) -> Outcome {
     let name = &args.name;
     let request = UpdateCredentialRequest {
         name: format!("credentials/{name}"),

@@ -82,7 +82,7 @@ pub(crate) struct JoinArgs {
     /// Do not check that the nodes reach each other's portals. Use if a firewall admits only hosts there
     #[arg(long)]
     skip_portal_check: bool,
-    /// Discard this node's current membership. Use if the cluster was lost, or recovered without this node
+    /// Leave this node's current cluster. Use if that was lost, or recovered without this node
     #[arg(long)]
     leave_current: bool,
     #[command(flatten)]
@@ -164,10 +164,10 @@ pub(super) fn join(args: &JoinArgs) -> Outcome {
         LocalClusterServiceClient::new(channel).join_cluster(request).await
     })?;
     let id = response.get_ref().member_id;
-    let cluster = waiter.poll(&format!("waiting for new member {id} to become ready"), node_readiness)?;
+    let cluster = waiter.poll("waiting for this node to become ready", node_readiness)?;
     let member = cluster.members.iter().find(|member| member.id == id);
     let address = member.map(|member| format!(" at {}", member.address)).unwrap_or_default();
-    output::print_success(&format!("joined the cluster as member {id}{address}"))
+    output::print_success(&format!("joined the cluster{address}"))
 }
 
 /// Runs `ashlar cluster listen`.
