@@ -124,6 +124,9 @@ enum Command {
     Completion(completion::ScriptArgs),
     /// Print the version of this program
     Version,
+    /// List volumes, like `zfs list`
+    #[command(hide = true)]
+    List(watch::ListArgs),
     /// Print the candidates for the last word of a command line
     #[command(hide = true)]
     Complete(completion::CompleteArgs),
@@ -174,6 +177,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::SupportBundle(args) => support::run(args, format),
         Command::Completion(args) => completion::print_script(args, definition()),
         Command::Version => print_version(format),
+        Command::List(args) => volume::run(&volume::VolumeCommand::List(args.clone()), format),
         Command::Complete(args) => completion::complete(args, definition()),
         Command::Man(args) => man::run(args, definition()),
     }

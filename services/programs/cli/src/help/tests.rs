@@ -107,6 +107,7 @@ fn every_positional_argument_completes_or_is_free_text() {
 fn synonyms_and_old_verbs_work_unlisted() {
     let mut root = definition();
     for (alias, listed) in [
+        ("ashlar ls", "ashlar list"),
         ("ashlar volume ls", "ashlar volume list"),
         ("ashlar backup target ls", "ashlar backup target list"),
         ("ashlar volume rm db --yes", "ashlar volume delete db --yes"),
