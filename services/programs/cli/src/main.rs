@@ -42,7 +42,7 @@ use ashlar_host_tools::{io, nvme, perf};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Footer of `--help` and of the man page.
-const AFTER_HELP: &str = "Run `ashlar COMMAND --help` for more. `ls` is short for `list`, and `rm` for `delete` or `remove`.\n\n\
+const AFTER_HELP: &str = "`ls` is short for `list`, and `rm` for `delete` or `remove`.\n\n\
      Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 conflict,\n\
      5 failed precondition, 6 unavailable or timed out.";
 

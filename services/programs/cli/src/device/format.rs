@@ -27,7 +27,7 @@ pub(crate) struct FormatArgs {
     /// Path of the block device or file
     path: PathBuf,
     /// Number of lanes. Each lane has its own journal and is served by one core
-    #[arg(long, hide = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=16))]
+    #[arg(long, hide = true, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=16))]
     lanes: u32,
     /// Device label, at most 64 bytes
     #[arg(long, value_name = "TEXT", default_value = "")]
