@@ -149,7 +149,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "ashlar-reactor",
         ],
     ),
-    ("ashlar-csi", &["ashlar-client", "ashlar-proto", "ashlar-telemetry"]),
+    ("ashlar-attach", &["ashlar-proto"]),
+    ("ashlar-csi", &["ashlar-attach", "ashlar-client", "ashlar-proto", "ashlar-telemetry"]),
     // The CLI inspects offline devices through the store, and decodes their backups of the node state.
     (
         "ashlar-cli",

@@ -3,6 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`api`], [`contexts`] | selection of the API endpoint, and blocking calls with a timeout |
+//! | [`reconnecting`] | asynchronous calls for programs that keep running |
 //! | [`requests`], [`credentials`] | requests that several commands make |
 //! | [`exit`] | error messages and exit codes |
 //! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
@@ -17,6 +18,7 @@ pub mod image_format;
 pub mod image_probe;
 pub mod output;
 pub mod progress;
+pub mod reconnecting;
 pub mod requests;
 pub mod stdio;
 pub mod units;

@@ -5,18 +5,15 @@
 //! where it is attached. The UUID is random, except for one byte that records the access mode.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::SocketAddr;
 
+use ashlar_attach::host::ConnectParams;
+use ashlar_attach::paths::requires_tls;
 use ashlar_proto::names::{CSI_HOST_NQN_PREFIX, parse_csi_host_nqn};
 use ashlar_proto::v1::{HostKeys, Volume};
 use tonic::Status;
 use uuid::Uuid;
 
 use crate::access::Sharing;
-use crate::host::ConnectParams;
-
-/// Prefix of a volume's subsystem NQN, followed by the volume ID.
-pub(crate) const SUBSYSTEM_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:volume.";
 
 /// Publish context key for the host NQN.
 const HOST_NQN_KEY: &str = "hostNqn";
@@ -96,25 +93,21 @@ impl Attachment {
         })
     }
 
-    /// Returns the parameters for connecting to the volume at `address`.
+    /// Returns the parameters for connecting to the volume.
     pub(crate) fn connect_params(
         &self,
-        address: SocketAddr,
+        volume_id: Uuid,
         volume: &Volume,
         io_queues: u32,
         keys: Option<HostKeys>,
     ) -> ConnectParams {
-        let host_nqn = self.host_nqn();
-        let host_id = self.id.to_string();
-        let uses_tls = volume.required_security.is_some_and(|required| required.tls);
         ConnectParams {
-            address,
-            subsystem: volume.subsystem_nqn.clone(),
-            host_nqn,
-            host_id,
+            volume: volume_id,
+            host_nqn: self.host_nqn(),
+            host_id: self.id.to_string(),
             io_queues,
             keys,
-            uses_tls,
+            uses_tls: requires_tls(volume),
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
-use ashlar_proto::credential::{Channel, Connection, connect_from};
+use ashlar_attach::filesystem::FormatProgress;
+use ashlar_client::reconnecting::ReconnectingClient;
+use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
@@ -20,56 +20,19 @@ use ashlar_proto::v1::{
     RestoreBackupRequest, RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
-use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
-use crate::node::{self, FormatProgress};
+use crate::node;
 use crate::snapshot_id::SnapshotId;
-
-/// Timeout for connecting to the cluster.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Timeout for a request. Longer than the ten seconds that revoking a host can take.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A host NQN with no access to any volume. The probe needs one because node plugin credentials may only look up
 /// volumes by host.
 const PROBE_HOST_NQN: &str = "nqn.2026-01.io.ashlar:nobody";
 
-/// A management API client that connects on demand.
+/// The management API, with the errors that CSI expects.
 #[derive(Debug)]
-pub(crate) struct Cluster {
-    api: PathBuf,
-    /// Reused until a call fails.
-    channel: Mutex<Option<Connection>>,
-    /// Number of connection attempts. Each attempt starts with a different member.
-    connect_attempts: AtomicUsize,
-}
-
-/// Discards the cached channel unless the call received a response. After a failed or canceled call, the next one
-/// reconnects, which picks up another member or a replaced credential.
-struct ReconnectGuard<'a> {
-    cluster: &'a Cluster,
-    keep_channel: bool,
-}
-
-impl Drop for ReconnectGuard<'_> {
-    fn drop(&mut self) {
-        // If the mutex is held, another call is already reconnecting.
-        if !self.keep_channel
-            && let Ok(mut cached) = self.cluster.channel.try_lock()
-        {
-            *cached = None;
-        }
-    }
-}
-
-/// Returns whether an error concerns the request itself, as opposed to the connection or the credential.
-fn is_request_error(status: &Status) -> bool {
-    let connection_codes = [Code::Unavailable, Code::Unauthenticated, Code::PermissionDenied];
-    Reason::from_status(status).is_some_and(|reason| !connection_codes.contains(&reason.code()))
-}
+pub(crate) struct Cluster(ReconnectingClient);
 
 /// Converts an API error to a CSI error, keeping the message and dropping the details that the plugin does not need.
 fn to_csi_status(status: &Status) -> Status {
@@ -100,48 +63,14 @@ pub(crate) fn optional<T>(result: Result<T, Status>) -> Result<Option<T>, Status
 impl Cluster {
     /// Creates a client without connecting.
     pub(crate) fn new(api: PathBuf) -> Self {
-        Self { api, channel: Mutex::default(), connect_attempts: AtomicUsize::new(0) }
+        Self(ReconnectingClient::new(api))
     }
 
     async fn call<T>(
         &self,
         rpc: impl AsyncFnOnce(Channel) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
-        let Connection { channel, address } = {
-            let mut cached = self.channel.lock().await;
-            match &*cached {
-                Some(connection) => connection.clone(),
-                None => {
-                    let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
-                    let connected = connect_from(&self.api, CONNECT_TIMEOUT, first).await;
-                    let connection = connected.map_err(|error| {
-                        Status::unavailable(format!(
-                            "failed to connect to the cluster using {}: {error}",
-                            self.api.display()
-                        ))
-                    })?;
-                    cached.insert(connection).clone()
-                }
-            }
-        };
-        let mut guard = ReconnectGuard { cluster: self, keep_channel: false };
-        let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, rpc(channel)).await else {
-            return Err(Status::deadline_exceeded(format!(
-                "the cluster at {address} did not respond within {REQUEST_TIMEOUT:?}"
-            )));
-        };
-        guard.keep_channel = match &result {
-            Ok(_) => true,
-            Err(status) => is_request_error(status),
-        };
-        result.map(Response::into_inner).map_err(|status| {
-            let converted = to_csi_status(&status);
-            // Only transport errors have a source.
-            if std::error::Error::source(&status).is_none() {
-                return converted;
-            }
-            Status::new(converted.code(), format!("connection to {address} failed: {}", status.message()))
-        })
+        self.0.call(rpc).await.map_err(|status| to_csi_status(&status))
     }
 
     async fn volumes<T>(

@@ -11,11 +11,9 @@ mod cluster;
 mod condition;
 mod controller;
 mod fields;
-mod host;
 mod identity;
 mod kubernetes;
 mod listener;
-mod locks;
 mod node;
 mod parameters;
 mod snapshot_id;
@@ -26,6 +24,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use ashlar_attach::host::Linux;
 use ashlar_csi::v1::controller_server::ControllerServer;
 use ashlar_csi::v1::group_controller_server::GroupControllerServer;
 use ashlar_csi::v1::identity_server::IdentityServer;
@@ -44,7 +43,6 @@ use tracing_subscriber::prelude::*;
 
 use self::cluster::Cluster;
 use self::controller::Controller;
-use self::host::Linux;
 use self::identity::Plugin;
 use self::node::{MultipathPolicy, Node};
 

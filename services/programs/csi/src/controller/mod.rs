@@ -12,12 +12,12 @@ mod volumes;
 
 use std::sync::Arc;
 
+use ashlar_attach::locks::OperationLocks;
 use tonic::{Request, Response, Status};
 
 use self::snapshots::to_csi_snapshot;
 use crate::cluster::Cluster;
 use crate::fields::required;
-use crate::locks::OperationLocks;
 use ashlar_csi::v1::controller_server;
 use ashlar_csi::v1::controller_service_capability::rpc::Type as RpcType;
 use ashlar_csi::v1::controller_service_capability::{Rpc, Type};

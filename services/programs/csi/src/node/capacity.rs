@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use ashlar_attach::host::{Disk, FilesystemUsage, Host, Mount, Usage};
+use ashlar_attach::mounts::{self, find_mount};
+use ashlar_attach::{POLL_INTERVAL, SHORT_TIMEOUT, filesystem, io_error, paths};
 use ashlar_proto::v1::Volume;
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
-use crate::attachment::SUBSYSTEM_NQN_PREFIX;
+use super::{Cluster, Node, volume_id};
 use crate::capacity::{Bounds, bounds, signed};
 use crate::condition::condition;
 use crate::fields::required;
-use crate::host::{Disk, FilesystemUsage, Host, Mount, Usage};
 use ashlar_csi::v1::volume_usage::Unit;
 use ashlar_csi::v1::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
@@ -31,8 +32,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
     fn mounted_volume(&self, id: Uuid, path: &str) -> Result<(Disk, Mount), Status> {
         let not_found = || Status::not_found(format!("volume {id} is not mounted at {path}"));
         let mount_point = self.resolve_path("volume_path", path).map_err(|_| not_found())?;
-        let disk = self.disk(id)?.ok_or_else(not_found)?;
-        let mounts = self.mounts()?;
+        let disk = paths::disk(&self.host, id)?.ok_or_else(not_found)?;
+        let mounts = mounts::list(&self.host)?;
         let mount =
             find_mount(&mounts, &mount_point).filter(|mount| mount.uses_disk(&disk)).ok_or_else(not_found)?;
         Ok((disk, mount.clone()))
@@ -49,9 +50,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     /// Returns the condition of a mounted volume, as seen from this host.
     async fn mounted_condition(&self, id: Uuid, mount: &Mount) -> Result<VolumeCondition, Status> {
-        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
-        let mut paths = self.controllers()?;
-        paths.retain(|controller| controller.subsystem == subsystem);
+        let paths = paths::of_volume(&self.host, id)?;
         let live = paths.iter().filter(|controller| controller.is_live).count();
         if live == 0 {
             let message = "no live path to the volume; I/O is blocked".to_owned();
@@ -125,7 +124,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
             (disk, _) = self.mounted_volume(id, &request.volume_path)?;
         }
         if !mount.is_raw(&disk) {
-            self.grow_filesystem(&disk, &mount.mount_point, &mount.filesystem).await?;
+            filesystem::grow(&self.host, &disk, &mount.mount_point, &mount.filesystem).await?;
         }
         Ok(NodeExpandVolumeResponse { capacity_bytes: signed(disk.bytes) })
     }

@@ -16,15 +16,15 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
+use ashlar_attach::filesystem::FormatProgress;
+use ashlar_attach::host::Host;
+use ashlar_attach::locks::OperationLocks;
 use ashlar_proto::v1::{HostKeys, Volume};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
 use crate::fields::required;
-use crate::host::{Host, Mount};
-use crate::locks::OperationLocks;
 use ashlar_csi::v1::node_server;
 use ashlar_csi::v1::node_service_capability::rpc::Type as RpcType;
 use ashlar_csi::v1::node_service_capability::{Rpc, Type};
@@ -47,12 +47,6 @@ const CAPABILITIES: [RpcType; 5] = [
 
 /// Maximum volumes per host. Each volume has a controller, with its own queues, for every replica node.
 const VOLUMES_MAX: i64 = 128;
-
-/// Timeout for operations that do little I/O.
-const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Interval for polling kernel state.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The part of the cluster API that the node plugin uses.
 pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
@@ -77,13 +71,6 @@ pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
         filesystem: &str,
         progress: FormatProgress,
     ) -> impl Future<Output = Result<(), Status>> + Send;
-}
-
-/// How far the creation of a file system has got.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FormatProgress {
-    Started,
-    Finished,
 }
 
 /// The node plugin, which runs on every host.
@@ -122,17 +109,6 @@ fn volume_id(text: &str) -> Result<Uuid, Status> {
         .map_err(|_| Status::not_found(format!("volume {text} not found")))
 }
 
-/// Returns a function that converts a host I/O error to a retryable `INTERNAL` status.
-fn io_error(operation: impl Into<String>) -> impl FnOnce(std::io::Error) -> Status {
-    let operation = operation.into();
-    move |error| Status::internal(format!("failed to {operation}: {error}"))
-}
-
-fn find_mount<'a>(mounts: &'a [Mount], mount_point: &Path) -> Option<&'a Mount> {
-    // The most recent mount hides earlier ones at the same path.
-    mounts.iter().rev().find(|mount| mount.mount_point == mount_point)
-}
-
 impl<M: Host, C: Cluster> Node<M, C> {
     pub(crate) fn new(
         name: String,
@@ -152,34 +128,6 @@ impl<M: Host, C: Cluster> Node<M, C> {
             return Err(invalid(field, "must be an absolute path without '..'"));
         }
         Ok(self.host.resolve(mount_point))
-    }
-
-    fn mounts(&self) -> Result<Vec<Mount>, Status> {
-        self.host.mounts().map_err(io_error("read the mount table"))
-    }
-
-    async fn unmount(&self, mount_point: &Path, limit: Duration) -> Result<(), Status> {
-        self.run("umount", &[&mount_point.to_string_lossy()], limit).await
-    }
-
-    /// Unmounts all mounts stacked on a mount point.
-    async fn unmount_all(&self, mount_point: &Path) -> Result<(), Status> {
-        while find_mount(&self.mounts()?, mount_point).is_some() {
-            self.unmount(mount_point, SHORT_TIMEOUT).await?;
-        }
-        Ok(())
-    }
-
-    /// Runs a command and fails unless it exits with code 0.
-    async fn run(&self, program: &str, arguments: &[&str], limit: Duration) -> Result<(), Status> {
-        let output = self.host.run(program, arguments, limit).await;
-        let output = output.map_err(io_error(format!("run {program} {}", arguments.join(" "))))?;
-        if output.code == 0 {
-            return Ok(());
-        }
-        let code = output.code;
-        let reason = [output.stderr, output.stdout].join("; ");
-        Err(Status::internal(format!("{program} {} exited with code {code}: {reason}", arguments.join(" "))))
     }
 }
 

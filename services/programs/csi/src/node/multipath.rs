@@ -1,62 +1,23 @@
 //! Connects NVMe paths and reconciles them with the addresses that the cluster reports for each volume.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
+use ashlar_attach::host::{Controller, Disk, Host};
+use ashlar_attach::paths::{self, RECONCILE_INTERVAL};
+use ashlar_proto::v1::{HostKeys, Volume};
 use futures_util::{StreamExt, stream};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, POLL_INTERVAL, io_error};
-use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
-use crate::host::{ConnectParams, Controller, Disk, Host, NO_AUTHENTICATION};
+use super::{Cluster, Node};
+use crate::attachment::Attachment;
 use crate::parameters::ConnectionParameters;
-use ashlar_proto::v1::{HostKeys, Volume};
-
-/// Interval between path reconciliations. `ashlar volume move` waits longer than this for a new path.
-const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of volumes reconciled concurrently. An unhealthy volume can take seconds.
 const RECONCILE_CONCURRENCY: usize = 8;
 
-/// Timeout for a volume's first path to become live.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Returns the volume's portal addresses, skipping malformed ones so that the rest remain usable.
-fn addresses(volume: &Volume) -> BTreeSet<SocketAddr> {
-    volume.addresses.iter().filter_map(|address| address.parse().ok()).collect()
-}
-
 impl<M: Host, C: Cluster> Node<M, C> {
-    pub(super) fn controllers(&self) -> Result<Vec<Controller>, Status> {
-        self.host.controllers().map_err(io_error("list NVMe controllers"))
-    }
-
-    pub(super) fn disk(&self, id: Uuid) -> Result<Option<Disk>, Status> {
-        self.host.disk(id).map_err(io_error("find the volume's block device"))
-    }
-
-    /// Returns whether the volume has a controller for this attachment.
-    pub(super) fn has_path(&self, id: Uuid, attachment: &Attachment) -> Result<bool, Status> {
-        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
-        let host_nqn = attachment.host_nqn();
-        let controllers = self.controllers()?;
-        Ok(controllers
-            .iter()
-            .any(|controller| controller.subsystem == subsystem && controller.host_nqn == host_nqn))
-    }
-
-    /// Disconnects controllers concurrently, so that a slow or failing one does not block the others.
-    pub(super) async fn disconnect(&self, controllers: &[Controller]) -> Result<(), Status> {
-        let disconnect = async |Controller { name, .. }: &Controller| {
-            self.host.disconnect(name).await.map_err(io_error(format!("disconnect {name}")))
-        };
-        let done = futures_util::future::join_all(controllers.iter().map(disconnect)).await;
-        done.into_iter().collect()
-    }
-
     /// Fetches the attachment's keys, if it has any. They are passed to the kernel and never stored.
     async fn keys(&self, attachment: &Attachment, volume: &Volume) -> Result<Option<HostKeys>, Status> {
         let id = &volume.uid;
@@ -69,30 +30,8 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 ))),
             };
         }
-        let has = |name| self.host.has_connect_option(name).map_err(io_error("list NVMe connect options"));
-        if !has("dhchap_secret")? {
-            return Err(Status::failed_precondition(format!(
-                "volume {id} requires authentication, but on node {} {NO_AUTHENTICATION}",
-                self.name
-            )));
-        }
-        if volume.required_security.is_some_and(|required| required.tls) && !has("concat")? {
-            return Err(Status::failed_precondition(format!(
-                "volume {id} requires TLS, but on node {} the kernel does not support secure concatenation; use \
-                 Linux 6.15 or later with CONFIG_NVME_TCP_TLS, or a StorageClass that does not require it",
-                self.name
-            )));
-        }
+        paths::check_key_support(&self.host, &format!("node {}", self.name), volume)?;
         self.cluster.host_keys(&host_nqn).await.map(Some)
-    }
-
-    /// Connects all paths concurrently and returns the error messages.
-    async fn connect(&self, targets: Vec<ConnectParams>) -> Vec<String> {
-        let connect = async |params: ConnectParams| {
-            let failure = self.host.connect(&params).await.err();
-            failure.map(|error| format!("{}: {error}", params.address))
-        };
-        futures_util::future::join_all(targets.into_iter().map(connect)).await.into_iter().flatten().collect()
     }
 
     /// Connects a volume and returns its disk as soon as one path is live.
@@ -104,104 +43,14 @@ impl<M: Host, C: Cluster> Node<M, C> {
         connection: ConnectionParameters,
     ) -> Result<Disk, Status> {
         let keys = self.keys(attachment, volume).await?;
-        if self.host.has_multipath() {
-            return self.connect_all_paths(id, attachment, volume, connection, keys).await;
-        }
-        // Without multipath, each path is a separate disk. Keep only the path to the primary, found by a test read:
-        // other nodes reject reads.
-        let filter_attachment = |all: Vec<Controller>| {
-            let is_for_attachment = |controller: &Controller| {
-                controller.subsystem == volume.subsystem_nqn && controller.host_nqn == attachment.host_nqn()
-            };
-            all.into_iter().filter(is_for_attachment).collect::<Vec<_>>()
-        };
-        let connected = filter_attachment(self.controllers()?);
-        let candidates = if connected.is_empty() {
-            addresses(volume)
-        } else {
-            connected.iter().filter_map(|controller| controller.address).collect()
-        };
-        let mut last_error = Status::unavailable(format!("volume {id} has no addresses to connect to"));
-        for address in candidates {
-            let single_address = Volume { addresses: vec![address.to_string()], ..volume.clone() };
-            match self.connect_all_paths(id, attachment, &single_address, connection, keys.clone()).await {
-                Ok(disk) => match self.host.is_blank(&disk).await {
-                    Ok(_) => return Ok(disk),
-                    Err(error) => {
-                        last_error =
-                            Status::unavailable(format!("failed to read volume {id} at {address}: {error}"))
-                    }
-                },
-                Err(status) => last_error = status,
-            }
-            // Keep a path that existed before this call: it may be in use.
-            if connected.is_empty() {
-                self.disconnect(&filter_attachment(self.controllers()?)).await?;
-            }
-        }
-        Err(last_error)
-    }
-
-    /// Connects to all of the volume's addresses.
-    async fn connect_all_paths(
-        &self,
-        id: Uuid,
-        attachment: &Attachment,
-        volume: &Volume,
-        connection: ConnectionParameters,
-        keys: Option<HostKeys>,
-    ) -> Result<Disk, Status> {
-        let host_nqn = attachment.host_nqn();
-        let is_for_volume = |controller: &Controller| controller.subsystem == volume.subsystem_nqn;
+        let params = attachment.connect_params(id, volume, connection.io_queues, keys);
         // Remove controllers of earlier attachments: they are fenced, but would still be paths to the same disk.
-        let mut controllers = Vec::new();
-        let mut stale = Vec::new();
-        for controller in self.controllers()?.into_iter().filter(is_for_volume) {
-            if controller.host_nqn == host_nqn {
-                controllers.push(controller);
-            } else if Attachment::parse(&controller.host_nqn).is_some() {
-                stale.push(controller);
-            }
-        }
-        self.disconnect(&stale).await?;
-        let connected: BTreeSet<SocketAddr> =
-            controllers.iter().filter_map(|controller| controller.address).collect();
-        let params = |address: &SocketAddr| {
-            attachment.connect_params(*address, volume, connection.io_queues, keys.clone())
-        };
-        let targets = addresses(volume).difference(&connected).map(params).collect();
-        let mut errors = Vec::new();
-        let start = Instant::now();
-        let mut connecting = std::pin::pin!(self.connect(targets));
-        let mut is_connecting = true;
-        loop {
-            tokio::select! {
-                biased;
-                connect_errors = &mut connecting, if is_connecting => {
-                    errors = connect_errors;
-                    is_connecting = false;
-                }
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
-            let mut paths = self.controllers()?;
-            paths.retain(|controller| controller.host_nqn == host_nqn && is_for_volume(controller));
-            if paths.iter().any(|controller| controller.is_live)
-                && let Some(disk) = self.disk(id)?
-                && disk.bytes > 0
-            {
-                return Ok(disk);
-            }
-            // The kernel only retries controllers that have connected at least once.
-            let all_failed = !is_connecting && paths.is_empty();
-            if all_failed || start.elapsed() > CONNECT_TIMEOUT {
-                let reason = if errors.is_empty() {
-                    format!("the volume is not ready yet at {}", volume.addresses.join(" or "))
-                } else {
-                    errors.join("; ")
-                };
-                return Err(Status::unavailable(format!("volume {id} has no live path: {reason}")));
-            }
-        }
+        let mut stale = paths::of_volume(&self.host, id)?;
+        stale.retain(|controller| {
+            Attachment::parse(&controller.host_nqn).is_some_and(|other| other != *attachment)
+        });
+        paths::disconnect(&self.host, &stale).await?;
+        paths::connect_volume(&self.host, &params, &paths::addresses(volume)).await
     }
 
     /// Periodically reconciles the paths of all connected volumes. Never returns.
@@ -235,26 +84,19 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let Ok(_guard) = self.locks.try_acquire(&id.to_string()) else { return Ok(()) };
         // The volume may have been unstaged during the query.
         let Some(controllers) = self.attachments()?.remove(&(id, attachment.clone())) else { return Ok(()) };
-        // Another tool may have connected with the same host NQN and a finite `ctrl_loss_tmo`.
-        for controller in controllers.iter().filter(|controller| !controller.reconnects_forever) {
-            self.host
-                .disable_loss_timeout(&controller.name)
-                .map_err(io_error(format!("disable ctrl_loss_tmo on {}", controller.name)))?;
-        }
+        paths::disable_loss_timeouts(&self.host, &controllers)?;
         self.reconcile_paths(id, attachment, volume, controllers).await
     }
 
     /// Returns the controllers of this node's attachments, grouped by volume and attachment.
     pub(super) fn attachments(&self) -> Result<BTreeMap<(Uuid, Attachment), Vec<Controller>>, Status> {
         let mut all: BTreeMap<(Uuid, Attachment), Vec<Controller>> = BTreeMap::new();
-        for controller in self.controllers()? {
+        for controller in paths::controllers(&self.host)? {
             // Ignore connections that this plugin does not manage.
-            if let Some(id) = controller.subsystem.strip_prefix(SUBSYSTEM_NQN_PREFIX)
-                && let Ok(id) = Uuid::parse_str(id)
-                && let Some(attachment) = Attachment::parse(&controller.host_nqn)
+            if let Some(attachment) = Attachment::parse(&controller.host_nqn)
                 && attachment.node == self.name
             {
-                all.entry((id, attachment)).or_default().push(controller);
+                all.entry((controller.volume, attachment)).or_default().push(controller);
             }
         }
         Ok(all)
@@ -270,26 +112,17 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let volume = match volume {
             Ok(volume) => volume,
             Err(status) if crate::cluster::is_not_found(&status) => {
-                // The volume was detached, possibly during a connection attempt. Remove its paths unless they are live
-                // and in use: processes blocked on a permanently dead path cannot be killed.
-                let disk = self.disk(id)?;
-                let mounts = self.mounts()?;
-                let is_used = disk.is_some_and(|disk| mounts.iter().any(|mount| mount.uses_disk(&disk)));
-                let is_live = controllers.iter().any(|controller| controller.is_live);
-                return if is_used && is_live { Ok(()) } else { self.disconnect(&controllers).await };
+                // The volume was detached, possibly during a connection attempt.
+                return paths::disconnect_revoked(&self.host, id, &controllers).await;
             }
             Err(status) => return Err(status),
         };
         if !self.host.has_multipath() {
             return Ok(());
         }
-        let desired = addresses(&volume);
-        let is_desired =
-            |controller: &Controller| controller.address.is_some_and(|address| desired.contains(&address));
-        let connected: BTreeSet<SocketAddr> =
-            controllers.iter().filter_map(|controller| controller.address).collect();
+        let desired = paths::addresses(&volume);
         let io_queues = controllers.iter().map(|controller| controller.io_queues).max().unwrap_or_default();
-        let missing = Vec::from_iter(desired.difference(&connected).copied());
+        let missing = paths::missing(&controllers, &desired);
         if !missing.is_empty() {
             // Connect in the background, because an unreachable node takes seconds to time out.
             let node = Arc::clone(self);
@@ -302,17 +135,12 @@ impl<M: Host, C: Cluster> Node<M, C> {
                         return;
                     }
                 };
-                let params = |address| attachment.connect_params(address, &volume, io_queues, keys.clone());
-                for error in node.connect(missing.into_iter().map(params).collect()).await {
+                let params = attachment.connect_params(id, &volume, io_queues, keys);
+                for error in paths::connect(&node.host, &params, missing).await {
                     tracing::debug!(%id, error, "failed to connect path; will retry");
                 }
             });
         }
-        if controllers.iter().any(|controller| controller.is_live && is_desired(controller)) {
-            let obsolete: Vec<Controller> =
-                controllers.into_iter().filter(|controller| !is_desired(controller)).collect();
-            self.disconnect(&obsolete).await?;
-        }
-        Ok(())
+        paths::disconnect(&self.host, &paths::obsolete(&controllers, &desired)).await
     }
 }

@@ -2,14 +2,16 @@
 
 use std::path::Path;
 
+use ashlar_attach::host::{Host, Mount, MountPointKind};
+use ashlar_attach::mounts::{self, find_mount};
+use ashlar_attach::{SHORT_TIMEOUT, io_error, paths, run};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, Node, SHORT_TIMEOUT, find_mount, io_error, volume_id};
+use super::{Cluster, Node, volume_id};
 use crate::access;
 use crate::attachment::Attachment;
 use crate::fields::required;
-use crate::host::{Host, Mount, MountPointKind};
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::{
@@ -59,9 +61,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let _guard = self.locks.try_acquire(&id.to_string())?;
         self.restage_if_reattached(id, &request, &capability).await?;
         let not_staged = || Status::failed_precondition(format!("volume {id} is not staged"));
-        let disk = self.disk(id)?.ok_or_else(not_staged)?;
-        self.remove_stale_mount(&target).await?;
-        let mounts = self.mounts()?;
+        let disk = paths::disk(&self.host, id)?.ok_or_else(not_staged)?;
+        mounts::remove_stale_mount(&self.host, &target).await?;
+        let mounts = mounts::list(&self.host)?;
         let is_raw = matches!(capability.access_type, Some(AccessType::Block(_)));
         let source = if is_raw {
             disk.path()
@@ -91,12 +93,14 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 self.host
                     .create_mount_point(&target, kind)
                     .map_err(io_error(format!("create mount point {}", target.display())))?;
-                self.run("mount", &["-o", "bind", &source, &target.to_string_lossy()], SHORT_TIMEOUT).await?;
+                run(&self.host, "mount", &["-o", "bind", &source, &target.to_string_lossy()], SHORT_TIMEOUT)
+                    .await?;
             }
         }
         // A bind mount can only be made read-only by remounting it.
         if is_read_only && !existing.is_some_and(|mount| mount.is_read_only) {
-            self.run("mount", &["-o", "remount,bind,ro", &target.to_string_lossy()], SHORT_TIMEOUT).await?;
+            run(&self.host, "mount", &["-o", "remount,bind,ro", &target.to_string_lossy()], SHORT_TIMEOUT)
+                .await?;
         }
         Ok(())
     }
@@ -111,7 +115,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         capability: &VolumeCapability,
     ) -> Result<(), Status> {
         let Ok(attachment) = Attachment::from_context(&request.publish_context) else { return Ok(()) };
-        if self.has_path(id, &attachment)? {
+        if !paths::of_attachment(&self.host, id, &attachment.host_nqn())?.is_empty() {
             return Ok(());
         }
         let stage = NodeStageVolumeRequest {
@@ -131,7 +135,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
             id => id?,
         };
         let _guard = self.locks.try_acquire(&id.to_string())?;
-        self.unmount_all(&target).await?;
+        mounts::unmount_all(&self.host, &target).await?;
         self.host
             .remove_mount_point(&target)
             .map_err(io_error(format!("remove mount point {}", target.display())))

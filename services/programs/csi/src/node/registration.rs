@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_attach::host::Host;
 use tonic::Status;
 
 use super::{Cluster, Node};
-use crate::host::Host;
 
 /// Timeout for one attempt, which delays `NodeGetInfo` while the cluster is unreachable.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,45 +1,28 @@
 //! `NodeStageVolume` and `NodeUnstageVolume`: connecting a volume and mounting it at the staging path.
 
 use std::io::ErrorKind;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use ashlar_attach::host::{Disk, Host, MountPointKind};
+use ashlar_attach::mounts::{self, find_mount};
+use ashlar_attach::{SHORT_TIMEOUT, filesystem, io_error, paths, run};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{Cluster, MultipathPolicy, Node, POLL_INTERVAL, SHORT_TIMEOUT, find_mount, io_error, volume_id};
+use super::{Cluster, MultipathPolicy, Node, volume_id};
 use crate::access;
-use crate::attachment::{Attachment, SUBSYSTEM_NQN_PREFIX};
+use crate::attachment::Attachment;
 use crate::fields::required;
-use crate::host::{Controller, Disk, Host, MountPointKind};
 use crate::parameters::ConnectionParameters;
 use ashlar_csi::v1::volume_capability::AccessType;
 use ashlar_csi::v1::{NodeStageVolumeRequest, NodeUnstageVolumeRequest, VolumeCapability};
 
-/// Timeout for flushing dirty data before unmounting. Together with up to 10 s for disconnecting and
-/// [`UNMOUNT_TIMEOUT`], this bounds unstaging an unreachable volume to 30 s.
+/// Timeout for flushing dirty data before unmounting. Together with up to 10 s for disconnecting and 5 s for
+/// unmounting, this bounds unstaging an unreachable volume to 30 s.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(14);
-
-/// Timeout for unmounting a file system whose disk has been removed.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn already_staged(filesystem: &str) -> Status {
     Status::already_exists(format!("volume is already staged with file system {filesystem}"))
-}
-
-/// Returns the argument of `mount -o`.
-fn mount_options(flags: &[String], filesystem: &str, is_read_only: bool) -> String {
-    let mut options = vec!["defaults"];
-    options.extend(flags.iter().map(String::as_str));
-    // XFS refuses a UUID that is already mounted. A clone and its source have the same one, and either may be mounted
-    // second.
-    if filesystem == "xfs" {
-        options.push("nouuid");
-    }
-    if is_read_only {
-        options.push("ro");
-    }
-    options.join(",")
 }
 
 impl<M: Host, C: Cluster> Node<M, C> {
@@ -77,19 +60,20 @@ impl<M: Host, C: Cluster> Node<M, C> {
         let mut disk = self.connect_volume(id, &attachment, &volume, connection).await?;
         if let Some(kib) = connection.read_ahead_kib {
             // Sectors of 512 bytes.
-            self.run("blockdev", &["--setra", &(kib * 2).to_string(), &disk.path()], SHORT_TIMEOUT).await?;
+            run(&self.host, "blockdev", &["--setra", &(kib * 2).to_string(), &disk.path()], SHORT_TIMEOUT)
+                .await?;
         }
         let Some(AccessType::Mount(mount)) = &capability.access_type else {
             // A raw block volume needs no staging mount.
-            return match find_mount(&self.mounts()?, &mount_point) {
+            return match find_mount(&mounts::list(&self.host)?, &mount_point) {
                 Some(mount) if mount.device == disk.number => Err(already_staged(&mount.filesystem)),
                 _ => Ok(()),
             };
         };
         let filesystem = access::filesystem(mount)?.name;
         let is_read_only = volume.read_only || volume.read_only_host_nqns.contains(&attachment.host_nqn());
-        self.remove_stale_mount(&mount_point).await?;
-        match find_mount(&self.mounts()?, &mount_point) {
+        mounts::remove_stale_mount(&self.host, &mount_point).await?;
+        match find_mount(&mounts::list(&self.host)?, &mount_point) {
             Some(mount) if mount.device != disk.number => {
                 let reason = format!("a different device is already mounted at {}", mount_point.display());
                 return Err(Status::failed_precondition(reason));
@@ -104,11 +88,11 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 }
                 let created = self.host.create_mount_point(&mount_point, MountPointKind::Directory);
                 created.map_err(io_error(format!("create mount point {}", mount_point.display())))?;
-                let options = mount_options(&mount.mount_flags, filesystem, is_read_only);
-                match self.mount(&disk, filesystem, &options, &mount_point).await {
+                let options = mounts::options(&mount.mount_flags, filesystem, is_read_only);
+                match mounts::mount(&self.host, &disk, filesystem, &options, &mount_point).await {
                     Err(status) if is_read_only && disk.overlay.is_none() => {
                         disk = self.add_overlay(id, &disk, &status).await?;
-                        self.mount(&disk, filesystem, &options, &mount_point).await?;
+                        mounts::mount(&self.host, &disk, filesystem, &options, &mount_point).await?;
                     }
                     mounted => mounted?,
                 }
@@ -118,14 +102,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
         if is_read_only {
             return Ok(());
         }
-        self.grow_filesystem(&disk, &mount_point, filesystem).await
-    }
-
-    async fn mount(&self, disk: &Disk, filesystem: &str, options: &str, target: &Path) -> Result<(), Status> {
-        let arguments = ["-t", filesystem, "-o", options, &disk.path(), &target.to_string_lossy()];
-        let mounted = self.run("mount", &arguments, SHORT_TIMEOUT * 6).await;
-        // The specification treats mount flags as sensitive.
-        mounted.map_err(|status| Status::new(status.code(), status.message().replace(options, "OPTIONS")))
+        filesystem::grow(&self.host, &disk, &mount_point, filesystem).await
     }
 
     /// Lets the journal of a write-protected file system be replayed, which a snapshot of a mounted one needs. Skipping
@@ -138,13 +115,14 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 mount_error.message()
             ))
         })?;
-        self.disk(id)?.ok_or_else(|| Status::unavailable(format!("volume {id} was disconnected")))
+        paths::disk(&self.host, id)?
+            .ok_or_else(|| Status::unavailable(format!("volume {id} was disconnected")))
     }
 
     /// Makes the kernel remove an overlay as soon as it is not mounted.
     async fn release_overlay(&self, disk: &Disk) -> Result<(), Status> {
         let Some(name) = &disk.overlay else { return Ok(()) };
-        self.run("dmsetup", &["remove", "--deferred", "--noudevsync", name], SHORT_TIMEOUT).await
+        run(&self.host, "dmsetup", &["remove", "--deferred", "--noudevsync", name], SHORT_TIMEOUT).await
     }
 
     /// Unstages a volume. Does not contact the cluster, and completes even if all replica nodes are unreachable.
@@ -155,14 +133,9 @@ impl<M: Host, C: Cluster> Node<M, C> {
             id => id?,
         };
         let _guard = self.locks.try_acquire(&id.to_string())?;
-        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{id}");
-        let paths = || -> Result<Vec<Controller>, Status> {
-            let mut controllers = self.controllers()?;
-            controllers.retain(|controller| controller.subsystem == subsystem);
-            Ok(controllers)
-        };
-        if let Some(disk) = self.disk(id)? {
-            let mounts = self.mounts()?;
+        let controllers = || paths::of_volume(&self.host, id);
+        if let Some(disk) = paths::disk(&self.host, id)? {
+            let mounts = mounts::list(&self.host)?;
             let published =
                 mounts.iter().find(|mount| mount.mount_point != mount_point && mount.uses_disk(&disk));
             if let Some(mount) = published {
@@ -172,10 +145,10 @@ impl<M: Host, C: Cluster> Node<M, C> {
             // Staging may have failed after it added the overlay.
             self.release_overlay(&disk).await?;
         }
-        if find_mount(&self.mounts()?, &mount_point).is_some() {
+        if find_mount(&mounts::list(&self.host)?, &mount_point).is_some() {
             // Flush first: once the mount is detached, a retry could not tell that writeback is still in progress.
             if let Err(error) = self.host.flush(&mount_point, FLUSH_TIMEOUT).await {
-                let is_live = paths()?.iter().any(|controller| controller.is_live);
+                let is_live = controllers()?.iter().any(|controller| controller.is_live);
                 if is_live && error.kind() == ErrorKind::TimedOut {
                     let reason = format!("volume {id} is still flushing dirty data; retry later");
                     return Err(Status::unavailable(reason));
@@ -183,39 +156,12 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 tracing::warn!(%id, %error, "flush failed; unstaging volume and discarding unwritten data");
                 if !is_live {
                     // Fail the pending I/O so that the unmount does not hang.
-                    self.disconnect(&paths()?).await?;
+                    paths::disconnect(&self.host, &controllers()?).await?;
                 }
-                self.unmount_with_retry(&mount_point).await?;
+                mounts::unmount_with_retry(&self.host, &mount_point).await?;
             }
-            self.unmount_all(&mount_point).await?;
+            mounts::unmount_all(&self.host, &mount_point).await?;
         }
-        self.disconnect(&paths()?).await
-    }
-
-    /// Unmounts `mount_point` if its device no longer exists. This happens when a volume is force-detached and attached
-    /// again before the host has cleaned up.
-    pub(super) async fn remove_stale_mount(&self, mount_point: &Path) -> Result<(), Status> {
-        match find_mount(&self.mounts()?, mount_point) {
-            Some(mount) if mount.is_deleted_device() => self.unmount_with_retry(mount_point).await,
-            Some(mount) if mount.is_on_disk() && !self.host.has_disk(&mount.device) => {
-                self.unmount_with_retry(mount_point).await
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Unmounts with retries while the file system's pending I/O fails.
-    async fn unmount_with_retry(&self, mount_point: &Path) -> Result<(), Status> {
-        let start = Instant::now();
-        while find_mount(&self.mounts()?, mount_point).is_some() {
-            let remaining = UNMOUNT_TIMEOUT.saturating_sub(start.elapsed());
-            let result = self.unmount(mount_point, remaining).await;
-            // Stop if too little time remains for another attempt.
-            if start.elapsed() * 2 > UNMOUNT_TIMEOUT {
-                return result;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        paths::disconnect(&self.host, &controllers()?).await
     }
 }

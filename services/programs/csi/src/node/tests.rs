@@ -5,14 +5,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_proto::v1::RequiredSecurity;
+use ashlar_attach::filesystem::FormatProgress;
+use ashlar_attach::host::fake::{FakeHost, FakeState, HOST_NQN, STUCK, UNKNOWN, addresses, keys_of};
+use ashlar_attach::host::{Controller, Mount};
+use ashlar_proto::v1::{HostKeys, RequiredSecurity, Volume};
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
-use super::{FormatProgress, MultipathPolicy, Node, Service};
-use crate::attachment::SUBSYSTEM_NQN_PREFIX;
-use crate::host::fake::{FakeHost, FakeState, HOST_NQN, STUCK, UNKNOWN, addresses};
-use crate::host::{Controller, Mount};
+use super::{Cluster, MultipathPolicy, Node, Service};
 use ashlar_csi::v1::node_server::Node as _;
 use ashlar_csi::v1::volume_capability::access_mode::Mode;
 use ashlar_csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
@@ -25,6 +25,41 @@ use ashlar_csi::v1::{
 const ID: Uuid = Uuid::from_u128(9);
 const STAGED: &str = "/kubelet/staging";
 const TARGET: &str = "/kubelet/pod/volume";
+
+impl Cluster for FakeHost {
+    async fn attached_volume(&self, id: Uuid, host_nqn: &str) -> Result<Volume, Status> {
+        let volume = self.state().volume.clone();
+        if volume.uid == id.to_string() && volume.host_nqns.iter().any(|allowed| allowed == host_nqn) {
+            return Ok(volume);
+        }
+        Err(Status::not_found("volume not found or not published to this host"))
+    }
+
+    async fn host_keys(&self, host_nqn: &str) -> Result<HostKeys, Status> {
+        Ok(keys_of(host_nqn))
+    }
+
+    async fn register(&self, node: &str) -> Result<(), Status> {
+        let registered = self.apply_effect(|state| {
+            state.registered.insert(node.to_owned());
+        });
+        registered.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn record_format(
+        &self,
+        _: Uuid,
+        _: &str,
+        filesystem: &str,
+        progress: FormatProgress,
+    ) -> Result<(), Status> {
+        let recorded = self.apply_effect(|state| {
+            state.volume.filesystem = filesystem.to_owned();
+            state.volume.formatting = progress == FormatProgress::Started;
+        });
+        recorded.map_err(|error| Status::unavailable(error.to_string()))
+    }
+}
 
 /// The requested way of accessing a volume.
 #[derive(Debug, Clone, Copy)]
@@ -295,7 +330,7 @@ async fn failing_volume_does_not_block_reconciliation_of_others() {
     call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
     let stuck = Controller {
         name: STUCK.to_owned(),
-        subsystem: format!("{SUBSYSTEM_NQN_PREFIX}{}", Uuid::from_u128(1)),
+        volume: Uuid::from_u128(1),
         ..fake.state().controllers[0].clone()
     };
     fake.state().controllers.push(stuck);

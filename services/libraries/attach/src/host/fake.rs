@@ -1,4 +1,4 @@
-//! A fake host and a fake single-volume cluster, which can simulate a plugin crash after any side effect.
+//! A fake host and a fake single-volume cluster, which can simulate a crash after any side effect.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -9,68 +9,67 @@ use std::time::Duration;
 
 use ashlar_proto::v1::{HostKeys, Volume};
 use parking_lot::{Mutex, MutexGuard};
-use tonic::Status;
 use uuid::Uuid;
 
 use super::{
-    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind, Usage,
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
+    SUBSYSTEM_NQN_PREFIX, Usage,
 };
-use crate::attachment::SUBSYSTEM_NQN_PREFIX;
-use crate::node::{Cluster, FormatProgress};
+use crate::filesystem::FormatProgress;
 
 /// The complete state of the fake host and cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct FakeState {
+pub struct FakeState {
     /// The cluster's record of the volume.
-    pub(crate) volume: Volume,
+    pub volume: Volume,
     /// The node IDs that the cluster knows.
-    pub(crate) registered: BTreeSet<String>,
-    pub(crate) controllers: Vec<Controller>,
-    pub(crate) mounts: Vec<Mount>,
-    pub(crate) mount_points: BTreeSet<PathBuf>,
+    pub registered: BTreeSet<String>,
+    pub controllers: Vec<Controller>,
+    pub mounts: Vec<Mount>,
+    pub mount_points: BTreeSet<PathBuf>,
     /// The file system on the disk, and how far formatting got.
-    pub(crate) content: Option<(String, FormatProgress)>,
+    pub content: Option<(String, FormatProgress)>,
     /// The size of the file system.
-    pub(crate) filesystem_bytes: u64,
+    pub filesystem_bytes: u64,
     /// The file system has been mounted, so reformatting would lose data.
-    pub(crate) has_files: bool,
+    pub has_files: bool,
     /// The file system's journal has to be replayed.
-    pub(crate) needs_recovery: bool,
-    pub(crate) overlay: Option<Overlay>,
+    pub needs_recovery: bool,
+    pub overlay: Option<Overlay>,
     /// All of the volume's addresses are unreachable.
-    pub(crate) is_unreachable: bool,
+    pub is_unreachable: bool,
     /// Native NVMe multipath is disabled.
-    pub(crate) multipath_disabled: bool,
+    pub multipath_disabled: bool,
     /// A connect option that the kernel does not know.
-    pub(crate) missing_option: Option<&'static str>,
+    pub missing_option: Option<&'static str>,
     /// Number of upcoming flushes that will time out.
-    pub(crate) flush_timeouts: usize,
+    pub flush_timeouts: usize,
     /// Total simulated time spent in operations that timed out.
-    pub(crate) waited: Duration,
+    pub waited: Duration,
     /// Number of side effects before the simulated crash, or `None` for no crash.
-    pub(crate) effects_left: Option<usize>,
+    pub effects_left: Option<usize>,
 }
 
 /// The state of the overlay on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Overlay {
+pub enum Overlay {
     /// Stays until `dmsetup` removes it.
     Kept,
     /// Is removed with its last mount.
     Released,
 }
 
-/// Implements both [`Host`] and [`Cluster`] on shared state.
+/// Implements [`Host`] on shared state. Tests implement their view of the cluster on it too.
 #[derive(Debug, Clone)]
-pub(crate) struct FakeHost(Arc<Mutex<FakeState>>);
+pub struct FakeHost(Arc<Mutex<FakeState>>);
 
-pub(crate) const HOST_NQN: &str = "nqn.2026-01.io.ashlar:csi.here.00000000-0000-0000-0000-000000000007";
+pub const HOST_NQN: &str = "nqn.2026-01.io.ashlar:csi.here.00000000-0000-0000-0000-000000000007";
 
 /// A controller that cannot be disconnected.
-pub(crate) const STUCK: &str = "nvme-stuck";
+pub const STUCK: &str = "nvme-stuck";
 
 /// Disk content that `blkid` and `wipefs` do not recognize.
-pub(crate) const UNKNOWN: &str = "unknown";
+pub const UNKNOWN: &str = "unknown";
 
 impl FakeState {
     fn cannot_recover(&self) -> bool {
@@ -86,7 +85,7 @@ impl FakeState {
 
 impl FakeHost {
     /// Creates a fake with an unstaged volume that is published to [`HOST_NQN`].
-    pub(crate) fn new(id: Uuid) -> Self {
+    pub fn new(id: Uuid) -> Self {
         let volume = Volume {
             uid: id.to_string(),
             subsystem_nqn: format!("{SUBSYSTEM_NQN_PREFIX}{id}"),
@@ -115,15 +114,16 @@ impl FakeHost {
         })
     }
 
-    pub(crate) fn state(&self) -> MutexGuard<'_, FakeState> {
+    pub fn state(&self) -> MutexGuard<'_, FakeState> {
         self.0.lock()
     }
 
-    fn apply_effect<T>(&self, change: impl FnOnce(&mut FakeState) -> T) -> io::Result<T> {
+    /// Applies a side effect, unless the simulated crash is due.
+    pub fn apply_effect<T>(&self, change: impl FnOnce(&mut FakeState) -> T) -> io::Result<T> {
         let mut state = self.state();
         if state.effects_left == Some(0) {
             // Every later side effect fails too.
-            return Err(io::Error::other("the plugin was killed"));
+            return Err(io::Error::other("the process was killed"));
         }
         state.effects_left = state.effects_left.map(|left| left - 1);
         Ok(change(&mut state))
@@ -246,9 +246,8 @@ impl Host for FakeHost {
         path.to_owned()
     }
 
-    async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host_nqn, host_id: _, io_queues, keys, uses_tls } =
-            params.clone();
+    async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
+        let ConnectParams { volume, host_nqn, host_id: _, io_queues, keys, uses_tls } = params.clone();
         assert_eq!(uses_tls, self.state().volume.required_security.is_some_and(|required| required.tls));
         let is_keyed = self.state().volume.keyed_host_nqns.contains(&host_nqn);
         if keys != is_keyed.then(|| keys_of(&host_nqn)) {
@@ -260,7 +259,7 @@ impl Host for FakeHost {
             let address = Some(address);
             state.controllers.push(Controller {
                 name,
-                subsystem,
+                volume,
                 host_nqn,
                 address,
                 io_queues,
@@ -372,46 +371,12 @@ impl Host for FakeHost {
     }
 }
 
-impl Cluster for FakeHost {
-    async fn attached_volume(&self, id: Uuid, host_nqn: &str) -> Result<Volume, Status> {
-        let volume = self.state().volume.clone();
-        if volume.uid == id.to_string() && volume.host_nqns.iter().any(|allowed| allowed == host_nqn) {
-            return Ok(volume);
-        }
-        Err(Status::not_found("volume not found or not published to this host"))
-    }
-
-    async fn host_keys(&self, host_nqn: &str) -> Result<HostKeys, Status> {
-        Ok(keys_of(host_nqn))
-    }
-
-    async fn register(&self, node: &str) -> Result<(), Status> {
-        let registered = self.apply_effect(|state| {
-            state.registered.insert(node.to_owned());
-        });
-        registered.map_err(|error| Status::unavailable(error.to_string()))
-    }
-
-    async fn record_format(
-        &self,
-        _: Uuid,
-        _: &str,
-        filesystem: &str,
-        progress: FormatProgress,
-    ) -> Result<(), Status> {
-        let recorded = self.apply_effect(|state| {
-            state.volume.filesystem = filesystem.to_owned();
-            state.volume.formatting = progress == FormatProgress::Started;
-        });
-        recorded.map_err(|error| Status::unavailable(error.to_string()))
-    }
-}
-
-fn keys_of(host_nqn: &str) -> HostKeys {
+/// Returns the keys that the fake cluster expects from a keyed host.
+pub fn keys_of(host_nqn: &str) -> HostKeys {
     HostKeys { host_key: format!("secret of {host_nqn}"), ..HostKeys::default() }
 }
 
 /// Returns the addresses of all controllers.
-pub(crate) fn addresses(state: &FakeState) -> Vec<SocketAddr> {
+pub fn addresses(state: &FakeState) -> Vec<SocketAddr> {
     state.controllers.iter().filter_map(|path| path.address).collect()
 }

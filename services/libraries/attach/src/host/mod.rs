@@ -1,7 +1,7 @@
-//! The node plugin's interface to the host operating system: NVMe controllers, block devices and mounts.
+//! The interface to the host operating system: NVMe controllers, block devices and mounts.
 
-#[cfg(test)]
-pub(crate) mod fake;
+#[cfg(any(test, feature = "fake"))]
+pub mod fake;
 mod linux;
 mod mountinfo;
 
@@ -15,16 +15,19 @@ use std::time::Duration;
 use ashlar_proto::v1::HostKeys;
 use uuid::Uuid;
 
-pub(crate) use linux::Linux;
+pub use linux::Linux;
 
-/// Why a volume that requires authentication cannot be staged on some hosts, and the remedy.
+/// Prefix of a volume's subsystem NQN, followed by the volume ID.
+const SUBSYSTEM_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:volume.";
+
+/// Why a volume that requires authentication cannot be attached to some hosts, and the remedy.
 pub(crate) const NO_AUTHENTICATION: &str = "the kernel does not support DH-HMAC-CHAP; use one with \
-    CONFIG_NVME_HOST_AUTH (CONFIG_NVME_AUTH before Linux 6.7), or a StorageClass that does not require it";
+    CONFIG_NVME_HOST_AUTH (CONFIG_NVME_AUTH before Linux 6.7), or a volume that does not require it";
 
 /// Operations on the host. Each call has at most one side effect, or leaves partial work that can be detected, so a
-/// restarted plugin can resume after a crash at any point.
-pub(crate) trait Host: Debug + Send + Sync + 'static {
-    /// Lists the NVMe controllers of Ashlar volumes, including those that the plugin did not connect.
+/// restarted program can resume after a crash at any point.
+pub trait Host: Debug + Send + Sync + 'static {
+    /// Lists the NVMe controllers of Ashlar volumes, including those that this program did not connect.
     fn controllers(&self) -> io::Result<Vec<Controller>>;
 
     /// Returns whether native NVMe multipath is enabled. Without it, each path is a separate block device.
@@ -49,7 +52,11 @@ pub(crate) trait Host: Debug + Send + Sync + 'static {
     fn resolve(&self, path: &Path) -> PathBuf;
 
     /// Connects a controller. The attempt continues if the future is dropped.
-    fn connect(&self, params: &ConnectParams) -> impl Future<Output = io::Result<()>> + Send;
+    fn connect(
+        &self,
+        params: &ConnectParams,
+        address: SocketAddr,
+    ) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Makes the kernel retry a lost connection indefinitely.
     fn disable_loss_timeout(&self, controller: &str) -> io::Result<()>;
@@ -83,102 +90,98 @@ pub(crate) trait Host: Debug + Send + Sync + 'static {
 
 /// An NVMe controller: one path to a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Controller {
+pub struct Controller {
     /// The kernel's name for the controller, such as `nvme0`.
-    pub(crate) name: String,
-    /// NQN of the volume's subsystem.
-    pub(crate) subsystem: String,
+    pub name: String,
+    pub volume: Uuid,
     /// The host NQN used to connect.
-    pub(crate) host_nqn: String,
+    pub host_nqn: String,
     /// The portal address, or `None` for other transports.
-    pub(crate) address: Option<SocketAddr>,
-    pub(crate) io_queues: u32,
+    pub address: Option<SocketAddr>,
+    pub io_queues: u32,
     /// Whether the controller is in the `live` state.
-    pub(crate) is_live: bool,
+    pub is_live: bool,
     /// Whether `ctrl_loss_tmo` is off. Otherwise the kernel eventually removes a lost controller, and removes the disk
     /// with the last one.
-    pub(crate) reconnects_forever: bool,
+    pub reconnects_forever: bool,
 }
 
-/// Parameters for connecting a controller.
+/// Parameters for connecting the controllers of one attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ConnectParams {
-    /// The portal address.
-    pub(crate) address: SocketAddr,
-    /// NQN of the volume's subsystem.
-    pub(crate) subsystem: String,
+pub struct ConnectParams {
+    pub volume: Uuid,
     /// The NQN of the attachment.
-    pub(crate) host_nqn: String,
+    pub host_nqn: String,
     /// The host identifier of the attachment, a UUID.
-    pub(crate) host_id: String,
-    pub(crate) io_queues: u32,
+    pub host_id: String,
+    pub io_queues: u32,
     /// The attachment's keys, if it must authenticate.
-    pub(crate) keys: Option<HostKeys>,
+    pub keys: Option<HostKeys>,
     /// Whether to derive a TLS key from the authentication (secure concatenation).
-    pub(crate) uses_tls: bool,
+    pub uses_tls: bool,
 }
 
 /// A block device.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Disk {
+pub struct Disk {
     /// The device name in `/dev`.
-    pub(crate) name: String,
+    pub name: String,
     /// The device number, as `MAJOR:MINOR`.
-    pub(crate) number: String,
-    pub(crate) bytes: u64,
+    pub number: String,
+    pub bytes: u64,
     /// The device-mapper name, if this is an overlay.
-    pub(crate) overlay: Option<String>,
+    pub overlay: Option<String>,
 }
 
 impl Disk {
     /// Returns the path of the device node.
-    pub(crate) fn path(&self) -> String {
+    pub fn path(&self) -> String {
         format!("/dev/{}", self.name)
     }
 }
 
 /// An entry in the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mount {
-    pub(crate) mount_point: PathBuf,
+pub struct Mount {
+    pub mount_point: PathBuf,
     /// Device number of the file system.
-    pub(crate) device: String,
+    pub device: String,
     /// The root of the mount within the file system.
-    pub(crate) root: String,
+    pub root: String,
     /// The file system type.
-    pub(crate) filesystem: String,
+    pub filesystem: String,
     /// Whether this mount is read-only.
-    pub(crate) is_read_only: bool,
+    pub is_read_only: bool,
     /// Whether the superblock is read-only, either by request or after a file system error.
-    pub(crate) is_filesystem_read_only: bool,
+    pub is_filesystem_read_only: bool,
 }
 
 impl Mount {
     /// Returns whether this mounts the file system on `disk` or its device node.
-    pub(crate) fn uses_disk(&self, disk: &Disk) -> bool {
+    pub fn uses_disk(&self, disk: &Disk) -> bool {
         self.device == disk.number || self.is_raw(disk)
     }
 
     /// Returns whether the file system is backed by a block device. Virtual ones such as `tmpfs` have major number 0
     /// (Linux, Documentation/admin-guide/devices.txt).
-    pub(crate) fn is_on_disk(&self) -> bool {
+    pub fn is_on_disk(&self) -> bool {
         !self.device.starts_with("0:")
     }
 
     /// Returns whether this is a bind mount of a device node that has been deleted.
-    pub(crate) fn is_deleted_device(&self) -> bool {
+    pub fn is_deleted_device(&self) -> bool {
         self.filesystem == "devtmpfs" && self.root.ends_with("//deleted")
     }
 
     /// Returns whether this is a bind mount of the device node of `disk`.
-    pub(crate) fn is_raw(&self, disk: &Disk) -> bool {
+    pub fn is_raw(&self, disk: &Disk) -> bool {
         self.filesystem == "devtmpfs" && self.root == format!("/{}", disk.name)
     }
 }
 
 /// The type of a mount point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MountPointKind {
+pub enum MountPointKind {
     /// For a file system.
     Directory,
     /// For a raw block device.
@@ -187,26 +190,26 @@ pub(crate) enum MountPointKind {
 
 /// The exit code and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct CommandOutput {
+pub struct CommandOutput {
     /// The exit code, or -1 if the process was killed by a signal.
-    pub(crate) code: i32,
+    pub code: i32,
     /// Standard output, trimmed.
-    pub(crate) stdout: String,
+    pub stdout: String,
     /// Standard error, trimmed.
-    pub(crate) stderr: String,
+    pub stderr: String,
 }
 
 /// Space and inode usage of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct FilesystemUsage {
-    pub(crate) bytes: Usage,
-    pub(crate) inodes: Usage,
+pub struct FilesystemUsage {
+    pub bytes: Usage,
+    pub inodes: Usage,
 }
 
 /// The amount of one resource of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Usage {
-    pub(crate) total: u64,
+pub struct Usage {
+    pub total: u64,
     /// What unprivileged users can still allocate.
-    pub(crate) available: u64,
+    pub available: u64,
 }

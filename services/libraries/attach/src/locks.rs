@@ -1,4 +1,4 @@
-//! Operation locks for volumes and snapshots. A concurrent call fails with `ABORTED` and is retried by the caller.
+//! Operation locks for named objects. A concurrent call fails with `ABORTED` and is retried by the caller.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,18 +8,18 @@ use tonic::Status;
 
 /// The names or IDs of the objects that have an operation in progress.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
+pub struct OperationLocks(Arc<Mutex<BTreeSet<String>>>);
 
 /// Releases the lock taken by [`OperationLocks::try_acquire`] when dropped.
 #[derive(Debug)]
-pub(crate) struct OperationGuard {
+pub struct OperationGuard {
     locks: OperationLocks,
     key: String,
 }
 
 impl OperationLocks {
     /// Locks an object until the guard is dropped. Fails with `ABORTED` if it is already locked.
-    pub(crate) fn try_acquire(&self, key: &str) -> Result<OperationGuard, Status> {
+    pub fn try_acquire(&self, key: &str) -> Result<OperationGuard, Status> {
         let acquired = self.0.lock().insert(key.to_owned());
         if acquired {
             return Ok(OperationGuard { locks: self.clone(), key: key.to_owned() });

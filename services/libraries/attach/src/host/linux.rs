@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,9 +14,8 @@ use uuid::Uuid;
 
 use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION, Usage, mountinfo,
+    NO_AUTHENTICATION, SUBSYSTEM_NQN_PREFIX, Usage, mountinfo,
 };
-use crate::attachment::SUBSYSTEM_NQN_PREFIX;
 use crate::locks::OperationLocks;
 
 /// The control device for creating NVMe-oF connections.
@@ -24,7 +24,7 @@ const FABRICS: &str = "/dev/nvme-fabrics";
 /// Module parameters of the NVMe driver, including `multipath`.
 const PARAMETERS: &str = "/sys/module/nvme_core/parameters";
 
-/// Binaries that must be in `PATH`.
+/// Binaries that must be in `PATH` to attach any volume with any file system.
 const REQUIRED_BINARIES: [&str; 10] = [
     "mount",
     "umount",
@@ -55,7 +55,7 @@ const OVERLAY_BYTES_MAX: u64 = 4 << 30;
 
 /// The local Linux host.
 #[derive(Debug, Default)]
-pub(crate) struct Linux {
+pub struct Linux {
     /// Connection attempts in progress; at most one per subsystem and address.
     connecting: OperationLocks,
 }
@@ -105,11 +105,11 @@ fn name_of(directory: &Path) -> String {
 }
 
 /// Parses `traddr=10.0.0.1,trsvcid=4420`, ignoring other fields.
-fn parse_address(text: &str) -> Option<std::net::SocketAddr> {
+fn parse_address(text: &str) -> Option<SocketAddr> {
     let field = |name: &str| text.split(',').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     let ip = field("traddr")?.parse().ok()?;
     let port = field("trsvcid")?.parse().ok()?;
-    Some(std::net::SocketAddr::new(ip, port))
+    Some(SocketAddr::new(ip, port))
 }
 
 fn read_disk(directory: &Path) -> Option<Disk> {
@@ -122,11 +122,12 @@ fn read_disk(directory: &Path) -> Option<Disk> {
 }
 
 fn read_controller(directory: &Path) -> Option<Controller> {
-    let subsystem = attribute(directory, "subsysnqn").filter(|nqn| nqn.starts_with(SUBSYSTEM_NQN_PREFIX))?;
+    let subsystem = attribute(directory, "subsysnqn")?;
+    let volume = Uuid::parse_str(subsystem.strip_prefix(SUBSYSTEM_NQN_PREFIX)?).ok()?;
     let queues: u32 = attribute(directory, "queue_count")?.parse().ok()?;
     Some(Controller {
         name: name_of(directory),
-        subsystem,
+        volume,
         host_nqn: attribute(directory, "hostnqn").unwrap_or_default(),
         address: attribute(directory, "address").and_then(|text| parse_address(&text)),
         // `queue_count` includes the admin queue.
@@ -163,7 +164,7 @@ fn is_blank(disk: &File, bytes: u64) -> io::Result<bool> {
 
 impl Linux {
     /// Checks the host's prerequisites. The error lists any that are missing.
-    pub(crate) fn new() -> io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
         match missing_prerequisites(has_binary, Path::new(FABRICS).exists()) {
             Some(message) => Err(io::Error::other(message)),
             None => Ok(Self::default()),
@@ -249,9 +250,9 @@ impl Host for Linux {
         fs::canonicalize(directory).map_or_else(|_| path.to_owned(), |directory| directory.join(name))
     }
 
-    async fn connect(&self, params: &ConnectParams) -> io::Result<()> {
-        let ConnectParams { address, subsystem, host_nqn: nqn, host_id: id, io_queues, keys, uses_tls } =
-            params;
+    async fn connect(&self, params: &ConnectParams, address: SocketAddr) -> io::Result<()> {
+        let ConnectParams { volume, host_nqn: nqn, host_id: id, io_queues, keys, uses_tls } = params;
+        let subsystem = format!("{SUBSYSTEM_NQN_PREFIX}{volume}");
         // Same options as `ashlar volume connect`: reconnect for as long as the volume is attached.
         let mut options = format!(
             "transport=tcp,traddr={},trsvcid={},nqn={subsystem},hostnqn={nqn},hostid={id},nr_io_queues={io_queues},\
@@ -378,7 +379,7 @@ mod tests {
 
     #[test]
     fn disk_is_blank_only_if_both_ends_are_zero() {
-        let path = std::env::temp_dir().join(format!("ashlar-csi-{}", Uuid::new_v4()));
+        let path = std::env::temp_dir().join(format!("ashlar-attach-{}", Uuid::new_v4()));
         let disk =
             File::options().read(true).write(true).create_new(true).open(&path).expect("create temp file");
         fs::remove_file(&path).expect("unlink temp file");
