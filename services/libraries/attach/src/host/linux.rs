@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -38,8 +38,11 @@ const REQUIRED_BINARIES: [&str; 10] = [
     "xfs_growfs",
 ];
 
-/// Timeout for blocking system calls. The kernel abandons a connection attempt to a dead node after 3 s.
+/// Timeout for blocking system calls.
 const SYSCALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Timeout for checking that a portal accepts connections.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Bytes checked at each end of a disk, where file systems and partition tables keep their signatures.
 const SIGNATURE_AREA_BYTES: u64 = 1 << 20;
@@ -272,6 +275,9 @@ impl Host for Linux {
         let has_keys = keys.is_some();
         run_blocking(SYSCALL_TIMEOUT, move || {
             let _guard = guard;
+            // The kernel connects one controller at a time, so an address that drops packets would block all others for
+            // minutes.
+            drop(TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?);
             // No need to read the response: the new controller is discovered through sysfs.
             let written =
                 OpenOptions::new().read(true).write(true).open(FABRICS)?.write_all(options.as_bytes());
