@@ -48,16 +48,21 @@ pub fn requires_tls(volume: &Volume) -> bool {
     volume.required_security.is_some_and(|required| required.tls)
 }
 
+pub(crate) fn can_authenticate(host: &impl Host) -> Result<bool, Status> {
+    host.can_authenticate().map_err(io_error("list NVMe connect options"))
+}
+
 /// Checks that the kernel can connect to a volume with keys. Errors refer to this host as `host_name`.
 pub fn check_key_support(host: &impl Host, host_name: &str, volume: &Volume) -> Result<(), Status> {
     let id = &volume.uid;
-    let has = |name| host.has_connect_option(name).map_err(io_error("list NVMe connect options"));
-    if !has("dhchap_secret")? {
+    if !can_authenticate(host)? {
         return Err(Status::failed_precondition(format!(
             "volume {id} requires authentication, but on {host_name} {NO_AUTHENTICATION}"
         )));
     }
-    if requires_tls(volume) && !has("concat")? {
+    if requires_tls(volume)
+        && !host.has_connect_option("concat").map_err(io_error("list NVMe connect options"))?
+    {
         return Err(Status::failed_precondition(format!(
             "volume {id} requires TLS, but on {host_name} the kernel does not support secure concatenation; use \
              Linux 6.15 or later with CONFIG_NVME_TCP_TLS, or a volume that does not require it"

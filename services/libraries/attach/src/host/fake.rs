@@ -222,6 +222,10 @@ impl Host for FakeHost {
         Ok(self.state().missing_option != Some(name))
     }
 
+    fn can_authenticate(&self) -> io::Result<bool> {
+        self.has_connect_option("dhchap_secret")
+    }
+
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
         let is_connected = {
             let state = self.state();

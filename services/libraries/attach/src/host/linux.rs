@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::fs::{statvfs, syncfs};
@@ -61,6 +62,8 @@ const OVERLAY_BYTES_MAX: u64 = 4 << 30;
 pub struct Linux {
     /// Connection attempts in progress; at most one per subsystem and address.
     connecting: OperationLocks,
+    /// Cached, because the kernel takes long to list its symbols.
+    has_authentication_code: OnceLock<bool>,
 }
 
 /// Runs blocking work that can hang on an unreachable volume. On timeout, its thread is abandoned.
@@ -153,6 +156,17 @@ fn missing_prerequisites(has_binary: impl Fn(&str) -> bool, has_fabrics: bool) -
     Some(format!("missing host prerequisites: {}", missing.join(", ")))
 }
 
+/// Returns false if a symbol table has the NVMe driver without its authentication code. A container may hide the table.
+fn may_have_authentication(symbols: &str) -> bool {
+    symbols.contains(" nvme_auth_negotiate") || !symbols.contains(" nvme_init_ctrl")
+}
+
+/// Returns whether a kernel release is older than 6.7. Those list the options for authentication even if they were
+/// built without it, like that of Debian 12.
+fn lists_unsupported_options(release: &str) -> bool {
+    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).lt([6, 7])
+}
+
 /// Returns whether both ends of a disk contain only zeroes.
 fn is_blank(disk: &File, bytes: u64) -> io::Result<bool> {
     let mut buffer = vec![0; SIGNATURE_AREA_BYTES.min(bytes) as usize];
@@ -195,6 +209,14 @@ impl Host for Linux {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    fn can_authenticate(&self) -> io::Result<bool> {
+        let has_code = || {
+            !lists_unsupported_options(&rustix::system::uname().release().to_string_lossy())
+                || may_have_authentication(&fs::read_to_string("/proc/kallsyms").unwrap_or_default())
+        };
+        Ok(self.has_connect_option("dhchap_secret")? && *self.has_authentication_code.get_or_init(has_code))
     }
 
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
@@ -398,6 +420,17 @@ mod tests {
                 disk.write_all_at(&[0], byte).expect("write file");
             }
         }
+    }
+
+    #[test]
+    fn driver_without_authentication_code_is_detected() {
+        let driver = "0000000000000000 t nvme_init_ctrl\t[nvme_core]\n";
+        let complete = format!("{driver}0000000000000000 t nvme_auth_negotiate\t[nvme_core]\n");
+        assert!(!may_have_authentication(driver));
+        assert!(may_have_authentication(&complete));
+        assert!(may_have_authentication(""));
+        assert!(lists_unsupported_options("6.1.0-50-cloud-amd64"));
+        assert!(!lists_unsupported_options("6.12.95+deb12-cloud-amd64"));
     }
 
     #[test]

@@ -36,6 +36,9 @@ pub trait Host: Debug + Send + Sync + 'static {
     /// Returns whether the kernel knows a connect option. It writes unknown ones to its log, including any secret.
     fn has_connect_option(&self, name: &str) -> io::Result<bool>;
 
+    /// Returns whether the kernel supports DH-HMAC-CHAP.
+    fn can_authenticate(&self) -> io::Result<bool>;
+
     /// Finds a connected volume's block device by namespace UUID, or its overlay if it has one.
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>>;
 
