@@ -9,6 +9,7 @@
 //! | [`paths`] | connecting to the nodes of a volume, and following changes |
 //! | [`filesystem`] | detecting, creating, checking and growing file systems |
 //! | [`mounts`] | mounting and unmounting |
+//! | [`persistent`] | `ashlar volume attach` and `detach`: attachments that survive a reboot |
 //! | [`locks`] | exclusion of concurrent operations within a process |
 
 pub mod filesystem;
@@ -16,6 +17,7 @@ pub mod host;
 pub mod locks;
 pub mod mounts;
 pub mod paths;
+pub mod persistent;
 
 use std::time::Duration;
 

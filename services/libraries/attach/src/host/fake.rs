@@ -36,6 +36,10 @@ pub struct FakeState {
     /// The file system's journal has to be replayed.
     pub needs_recovery: bool,
     pub overlay: Option<Overlay>,
+    /// What [`Host::users`] reports.
+    pub users: Vec<String>,
+    /// The disk is mounted in another mount namespace.
+    pub is_mounted_elsewhere: bool,
     /// All of the volume's addresses are unreachable.
     pub is_unreachable: bool,
     /// Native NVMe multipath is disabled.
@@ -105,6 +109,8 @@ impl FakeHost {
             has_files: false,
             needs_recovery: false,
             overlay: None,
+            users: Vec::new(),
+            is_mounted_elsewhere: false,
             is_unreachable: false,
             multipath_disabled: false,
             missing_option: None,
@@ -242,6 +248,15 @@ impl Host for FakeHost {
         number == self.current_disk().number && !self.state().controllers.is_empty()
     }
 
+    fn users(&self, _: &Disk) -> io::Result<Vec<String>> {
+        Ok(self.state().users.clone())
+    }
+
+    async fn is_claimed(&self, _: &Disk) -> io::Result<bool> {
+        let state = self.state();
+        Ok(state.is_mounted_elsewhere || !state.mounts.is_empty())
+    }
+
     fn mounts(&self) -> io::Result<Vec<Mount>> {
         Ok(self.state().mounts.clone())
     }
@@ -317,15 +332,18 @@ impl Host for FakeHost {
         );
         match program {
             "blkid" => match &self.state().content {
+                // mkfs.ext4 writes the signature last.
+                Some((name, FormatProgress::Started)) if name == "ext4" => output.code = 2,
                 Some((name, _)) if name != UNKNOWN => {
                     output.stdout = format!("DEVNAME=/dev/nvme0n1\nTYPE={name}\nUSAGE=filesystem")
                 }
                 _ => output.code = 2,
             },
             "wipefs" => {}
+            "mkfs.ext4" | "mkfs.xfs" if arguments == ["-V"] => {}
             "mkfs.ext4" => self.format("ext4")?,
             "mkfs.xfs" => self.format("xfs")?,
-            "e2fsck" => self.apply_effect(|_| ())?,
+            "e2fsck" | "modprobe" | "systemctl" | "udevadm" => self.apply_effect(|_| ())?,
             "dmsetup" => self.apply_effect(|state| {
                 state.overlay = if state.mounts.is_empty() { None } else { Some(Overlay::Released) };
             })?,

@@ -3,19 +3,19 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use rustix::fs::{statvfs, syncfs};
+use rustix::fs::{OFlags, statvfs, syncfs};
 use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION, SUBSYSTEM_NQN_PREFIX, Usage, mountinfo,
+    NO_AUTHENTICATION, SUBSYSTEM_NQN_PREFIX, Usage, mountinfo, users,
 };
 use crate::locks::OperationLocks;
 
@@ -83,7 +83,7 @@ fn has_binary(name: &str) -> bool {
 }
 
 /// Reads a sysfs attribute. Returns `None` if the device was just removed or has no such attribute.
-fn attribute(directory: &Path, name: &str) -> Option<String> {
+pub(super) fn attribute(directory: &Path, name: &str) -> Option<String> {
     fs::read_to_string(directory.join(name)).ok().map(|text| text.trim().to_owned())
 }
 
@@ -97,7 +97,7 @@ fn write_controller_attribute(controller: &str, name: &str, value: &str) -> io::
     }
 }
 
-fn directories(path: &str) -> io::Result<Vec<PathBuf>> {
+pub(super) fn directories(path: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(path) {
         Ok(entries) => entries.map(|entry| entry.map(|entry| entry.path())).collect(),
         // The directory does not exist until the driver is loaded.
@@ -106,7 +106,7 @@ fn directories(path: &str) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-fn name_of(directory: &Path) -> String {
+pub(super) fn name_of(directory: &Path) -> String {
     directory.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
@@ -230,7 +230,7 @@ impl Host for Linux {
                 return None;
             }
             let disk = read_disk(directory)?;
-            let holders = directories(&directory.join("holders").to_string_lossy()).unwrap_or_default();
+            let holders = directories(directory.join("holders")).unwrap_or_default();
             let overlay =
                 holders.iter().filter_map(|holder| read_disk(holder)).find(|holder| holder.overlay.is_some());
             Some(overlay.unwrap_or(disk))
@@ -262,8 +262,24 @@ impl Host for Linux {
     fn has_disk(&self, number: &str) -> bool {
         let directory = Path::new("/sys/dev/block").join(number);
         // An overlay outlives its disk, and then has a dangling link to it.
-        let below = directories(&directory.join("slaves").to_string_lossy()).unwrap_or_default();
+        let below = directories(directory.join("slaves")).unwrap_or_default();
         directory.exists() && below.iter().all(|link| link.exists())
+    }
+
+    fn users(&self, disk: &Disk) -> io::Result<Vec<String>> {
+        users::find(Path::new("/"), disk, &self.mounts()?)
+    }
+
+    async fn is_claimed(&self, disk: &Disk) -> io::Result<bool> {
+        let path = disk.path();
+        run_blocking(SYSCALL_TIMEOUT, move || {
+            match OpenOptions::new().read(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(path) {
+                Ok(_) => Ok(false),
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(true),
+                Err(error) => Err(error),
+            }
+        })
+        .await
     }
 
     fn mounts(&self) -> io::Result<Vec<Mount>> {

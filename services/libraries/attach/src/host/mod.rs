@@ -4,6 +4,7 @@
 pub mod fake;
 mod linux;
 mod mountinfo;
+mod users;
 
 use std::fmt::Debug;
 use std::future::Future;
@@ -47,6 +48,12 @@ pub trait Host: Debug + Send + Sync + 'static {
 
     /// Returns whether a block device with this `MAJOR:MINOR` number exists. A stale mount can outlive its device.
     fn has_disk(&self, number: &str) -> bool;
+
+    /// Describes what uses a disk or its partitions, other than mounts of the whole disk: "held by dm-3".
+    fn users(&self, disk: &Disk) -> io::Result<Vec<String>>;
+
+    /// Returns whether the kernel has a disk open exclusively, for example for a mount in any namespace.
+    fn is_claimed(&self, disk: &Disk) -> impl Future<Output = io::Result<bool>> + Send;
 
     /// Lists all mounts.
     fn mounts(&self) -> io::Result<Vec<Mount>>;

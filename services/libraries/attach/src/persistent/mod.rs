@@ -1,0 +1,137 @@
+//! Attachments that survive a reboot, as made by `ashlar volume attach` (design decision 76).
+//!
+//! The cluster grants the attachment, and the host keeps a [`Record`] of it with everything needed to connect. From
+//! then on, three things work without a command, and none of them needs the API:
+//!
+//! - a service keeps the paths connected ([`Attacher::reconcile`]);
+//! - a udev rule gives the device a link with the volume's name;
+//! - systemd mounts the file system whenever the device appears.
+//!
+//! Only [`Attacher::attach`] asks for access, so a host that returns after its volume was given to another stays out.
+
+mod attach;
+mod detach;
+mod reconcile;
+mod store;
+mod system;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use ashlar_proto::v1::{
+    AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, GetAttachmentRequest,
+    GetAttachmentResponse, RecordFormatRequest,
+};
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+pub use self::attach::{AttachRequest, Attached, Mkfs};
+pub use self::detach::{DetachRequest, Detached};
+use self::store::Store;
+pub use self::store::{Keys, MountRecord, Record};
+use crate::host::Host;
+
+/// The cluster as a host sees it. `api` is the path of a socket or a credential file.
+pub trait Cluster {
+    fn attach(
+        &self,
+        api: &Path,
+        request: AttachVolumeRequest,
+    ) -> impl Future<Output = Result<AttachVolumeResponse, Status>>;
+
+    fn get(
+        &self,
+        api: &Path,
+        request: GetAttachmentRequest,
+    ) -> impl Future<Output = Result<GetAttachmentResponse, Status>>;
+
+    fn detach(&self, api: &Path, request: DetachVolumeRequest) -> impl Future<Output = Result<(), Status>>;
+
+    fn record_format(
+        &self,
+        api: &Path,
+        request: RecordFormatRequest,
+    ) -> impl Future<Output = Result<(), Status>>;
+
+    /// Returns the addresses that the discovery logs of `portals` list for an attachment, ignoring failures.
+    fn discover(
+        &self,
+        record: &Record,
+        portals: BTreeSet<SocketAddr>,
+    ) -> impl Future<Output = BTreeSet<SocketAddr>>;
+}
+
+/// How a command reaches the cluster.
+#[derive(Debug, Clone)]
+pub enum Endpoint {
+    /// The socket or credential file that the user has chosen.
+    Chosen(PathBuf),
+    /// The socket of the local node, which is used unless the host has stored a credential. A host that has installed
+    /// the package has such a socket without belonging to a cluster.
+    Default(PathBuf),
+}
+
+/// Manages the persistent attachments of one host.
+#[derive(Debug)]
+pub struct Attacher<H, C> {
+    host: H,
+    cluster: C,
+    store: Store,
+    /// The root directory, under which units and rules are written.
+    root: PathBuf,
+}
+
+fn resource_name(volume: impl std::fmt::Display) -> String {
+    format!("volumes/{volume}")
+}
+
+fn volume_id(attachment: &Attachment) -> Result<Uuid, Status> {
+    let id = attachment.volume.as_ref().and_then(|volume| Uuid::parse_str(&volume.uid).ok());
+    id.ok_or_else(|| Status::internal("the cluster returned an attachment without a volume ID"))
+}
+
+/// Appends a remedy to the message of an error.
+fn with_hint(status: &Status, hint: &str) -> Status {
+    Status::new(status.code(), format!("{}; {hint}", status.message()))
+}
+
+impl<H: Host, C: Cluster> Attacher<H, C> {
+    /// `root` is `/`, except in tests.
+    pub fn new(host: H, cluster: C, root: PathBuf) -> Self {
+        Self { host, cluster, store: Store::new(&root), root }
+    }
+
+    /// Returns the socket or credential file for a command that names `volume`.
+    fn select_api(&self, endpoint: &Endpoint, volume: &str) -> Result<PathBuf, Status> {
+        let socket = match endpoint {
+            Endpoint::Chosen(path) => return Ok(path.clone()),
+            Endpoint::Default(socket) => socket,
+        };
+        let record = match self.store.find(volume)? {
+            Some(record) => Some(record),
+            None => self.store.records()?.into_iter().find(|record| record.api != *socket),
+        };
+        Ok(record.map_or_else(|| socket.clone(), |record| record.api))
+    }
+
+    /// Returns the attachment that the cluster has for a host, if there is one.
+    async fn query(
+        &self,
+        api: &Path,
+        volume: &str,
+        host_nqn: &str,
+    ) -> Result<Option<GetAttachmentResponse>, Status> {
+        let request = GetAttachmentRequest {
+            name: resource_name(volume),
+            host_nqn: host_nqn.to_owned(),
+            include_usage: false,
+        };
+        match self.cluster.get(api, request).await {
+            Err(status) if status.code() == Code::NotFound => Ok(None),
+            response => response.map(Some),
+        }
+    }
+}

@@ -1,0 +1,412 @@
+//! Tests of persistent attachments on a fake host, including an interruption after every side effect.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_proto::credential::Credential;
+use ashlar_proto::v1::{
+    AttachVolumeRequest, AttachVolumeResponse, Attachment, DetachVolumeRequest, GetAttachmentRequest,
+    GetAttachmentResponse, RecordFormatRequest, RequiredSecurity, Volume,
+};
+use parking_lot::Mutex;
+use tempfile::TempDir;
+use tonic::{Code, Status};
+use uuid::Uuid;
+
+use super::{AttachRequest, Attacher, Cluster, DetachRequest, Detached, Endpoint, Mkfs, Record};
+use crate::filesystem::FormatProgress;
+use crate::host::Mount;
+use crate::host::fake::{FakeHost, UNKNOWN, addresses, keys_of};
+
+const ID: Uuid = Uuid::from_u128(9);
+
+/// Serves the volume of a [`FakeHost`].
+#[derive(Debug, Clone)]
+struct FakeCluster {
+    fake: FakeHost,
+    /// What every API call fails with.
+    outage: Arc<Mutex<Option<Code>>>,
+}
+
+impl FakeCluster {
+    fn attachment(&self, name: &str) -> Result<Option<Attachment>, Status> {
+        if let Some(code) = *self.outage.lock() {
+            return Err(Status::new(code, "outage"));
+        }
+        let state = self.fake.state();
+        let volume = &state.volume;
+        let is_named = [&volume.uid, &volume.display_name].iter().any(|own| name == format!("volumes/{own}"));
+        let attachment = volume.host_nqns.first().map(|nqn| Attachment {
+            nqn: nqn.clone(),
+            keys: volume.keyed_host_nqns.contains(nqn).then(|| keys_of(nqn)),
+            connected: !state.controllers.is_empty(),
+            volume: Some(volume.clone()),
+            ..Attachment::default()
+        });
+        Ok(if is_named { attachment } else { None })
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Volume)) -> Result<(), Status> {
+        let killed = |error: std::io::Error| Status::unavailable(error.to_string());
+        self.fake.apply_effect(|state| change(&mut state.volume)).map_err(killed)?;
+        // The response may be lost.
+        self.fake.apply_effect(|_| ()).map_err(killed)
+    }
+}
+
+impl Cluster for FakeCluster {
+    async fn attach(&self, _: &Path, request: AttachVolumeRequest) -> Result<AttachVolumeResponse, Status> {
+        let already_existed = self.attachment(&request.name)?.is_some();
+        if !already_existed {
+            self.change(|volume| {
+                volume.host_nqns = vec![Uuid::new_v4().to_string()];
+                if request.authenticate || volume.required_security.is_some() {
+                    volume.keyed_host_nqns.clone_from(&volume.host_nqns);
+                }
+            })?;
+        }
+        Ok(AttachVolumeResponse { attachment: self.attachment(&request.name)?, already_existed })
+    }
+
+    async fn get(&self, _: &Path, request: GetAttachmentRequest) -> Result<GetAttachmentResponse, Status> {
+        let attachment = self.attachment(&request.name)?.ok_or_else(|| Status::not_found("not attached"))?;
+        Ok(GetAttachmentResponse { attachment: Some(attachment), ..GetAttachmentResponse::default() })
+    }
+
+    async fn detach(&self, _: &Path, _: DetachVolumeRequest) -> Result<(), Status> {
+        self.change(|volume| volume.host_nqns.clear())
+    }
+
+    async fn record_format(&self, _: &Path, request: RecordFormatRequest) -> Result<(), Status> {
+        self.change(|volume| {
+            volume.filesystem = request.filesystem;
+            volume.formatting = !request.done;
+        })
+    }
+
+    async fn discover(&self, _: &Record, portals: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+        let current = crate::paths::addresses(&self.fake.state().volume);
+        if current.is_disjoint(&portals) { BTreeSet::new() } else { current }
+    }
+}
+
+/// A host with a credential, and a blank volume `db` that is attached nowhere.
+struct Fixture {
+    root: TempDir,
+    fake: FakeHost,
+    attacher: Attacher<FakeHost, FakeCluster>,
+    /// Attaches with `--mount` and `--mkfs`.
+    request: AttachRequest,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        // The store syncs every file, which is slow on a disk.
+        let root = tempfile::tempdir_in("/dev/shm").expect("create temp directory");
+        fs::create_dir_all(root.path().join("run/systemd/system")).expect("create directory");
+        let fake = FakeHost::new(ID);
+        fake.state().volume.display_name = "db".to_owned();
+        fake.state().volume.used_bytes = Some(0);
+        fake.state().volume.host_nqns.clear();
+        let credential = Credential {
+            addresses: Vec::new(),
+            ca_certificate: String::new(),
+            certificate: String::new(),
+            key: String::new(),
+        };
+        let api = root.path().join("web1.json");
+        fs::write(&api, serde_json::to_vec(&credential).expect("serialize")).expect("write credential");
+        let request = AttachRequest {
+            volume: "db".to_owned(),
+            endpoint: Endpoint::Chosen(api),
+            host_nqn: "nqn.2026-01.com.example:web1".to_owned(),
+            host_name: "web1".to_owned(),
+            program: "/usr/bin/ashlar".into(),
+            is_shared: false,
+            is_read_only: false,
+            mount: Some(root.path().join("data")),
+            mount_flags: Vec::new(),
+            mkfs: Mkfs::Any,
+        };
+        let cluster = FakeCluster { fake: fake.clone(), outage: Arc::default() };
+        let attacher = Attacher::new(fake.clone(), cluster, root.path().to_owned());
+        Self { root, fake, attacher, request }
+    }
+
+    async fn attached() -> Self {
+        let fixture = Self::new();
+        fixture.attach().await.expect("attach volume");
+        fixture
+    }
+
+    async fn attach(&self) -> Result<(), Status> {
+        self.attacher.attach(&self.request).await.map(drop)
+    }
+
+    fn detach_request(&self) -> DetachRequest {
+        DetachRequest {
+            volume: self.request.volume.clone(),
+            endpoint: Endpoint::Default("/nonexistent".into()),
+            host_nqn: self.request.host_nqn.clone(),
+            is_forced: false,
+        }
+    }
+
+    async fn detach(&self) -> Result<Detached, Status> {
+        self.attacher.detach(&self.detach_request()).await
+    }
+
+    async fn reconcile(&self) -> String {
+        Vec::from_iter(self.attacher.reconcile().await.expect("reconcile")).join("\n")
+    }
+
+    fn set_outage(&self, code: Option<Code>) {
+        *self.attacher.cluster.outage.lock() = code;
+    }
+
+    fn reboot(&self) {
+        let mut state = self.fake.state();
+        state.controllers.clear();
+        state.mounts.clear();
+    }
+
+    fn connected(&self) -> Vec<String> {
+        addresses(&self.fake.state()).iter().map(SocketAddr::to_string).collect()
+    }
+
+    /// Returns the files and links below a directory of the root.
+    fn files(&self, directory: &str) -> Vec<PathBuf> {
+        let mut open = vec![self.root.path().join(directory)];
+        let mut files = Vec::new();
+        while let Some(path) = open.pop() {
+            match fs::read_dir(&path) {
+                Ok(entries) => open.extend(entries.map(|entry| entry.expect("read directory").path())),
+                Err(_) if path.symlink_metadata().is_ok() => files.push(path),
+                Err(_) => {}
+            }
+        }
+        files
+    }
+
+    fn text(&self, directory: &str) -> String {
+        self.files(directory).iter().map(|file| fs::read_to_string(file).expect("read file")).collect()
+    }
+
+    fn assert_detached(&self) {
+        assert_eq!([self.files("etc"), self.files("var")].concat(), Vec::<PathBuf>::new());
+        let state = self.fake.state();
+        assert!(state.controllers.is_empty() && state.mounts.is_empty() && state.volume.host_nqns.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn interrupted_commands_are_completed_by_repeating_them() {
+    for effects in 0.. {
+        let fixture = Fixture::new();
+        fixture.fake.state().effects_left = Some(effects);
+        // Failed connections are retried after a delay, which this test need not wait for.
+        let attached = tokio::time::timeout(Duration::from_millis(200), fixture.attach()).await;
+        fixture.fake.state().effects_left = None;
+        fixture.attach().await.expect("repeat attach");
+        assert_eq!(fixture.connected().len(), 2);
+        assert_eq!(fixture.fake.state().mounts.len(), 1, "after {effects} effects");
+        assert!(!fixture.fake.state().volume.formatting);
+        assert_eq!(fixture.files("etc").len(), 6, "a rule, two units with their links, and a timeout");
+
+        fixture.fake.state().effects_left = Some(effects);
+        let detached = fixture.detach().await;
+        fixture.fake.state().effects_left = None;
+        fixture.detach().await.expect("repeat detach");
+        fixture.assert_detached();
+        if matches!(attached, Ok(Ok(()))) && detached.is_ok() {
+            assert!(effects > 15, "{effects}");
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn units_and_rules_name_the_volume_by_id_and_no_boot_target_wants_the_mount() {
+    let fixture = Fixture::attached().await;
+    assert!(fixture.text("etc/systemd").contains(&format!("What=/dev/disk/by-id/nvme-uuid.{ID}\n")));
+    assert!(fixture.text("etc/udev").contains(&format!(r#"=="uuid.{ID}", SYMLINK+="ashlar/db""#)));
+    let wanted =
+        fixture.files("etc").into_iter().filter(|file| file.to_string_lossy().contains(".target.wants"));
+    assert!(
+        wanted.eq([fixture
+            .root
+            .path()
+            .join("etc/systemd/system/multi-user.target.wants/ashlar-attach.service")])
+    );
+}
+
+#[tokio::test]
+async fn only_a_blank_volume_is_formatted_and_only_on_request() {
+    let mut fixture = Fixture::new();
+    fixture.request.mkfs = Mkfs::Never;
+    assert!(fixture.attach().await.expect_err("no file system").message().contains("--mkfs"));
+    assert_eq!(fixture.fake.state().content, None);
+
+    fixture.request.mkfs = Mkfs::Any;
+    fixture.fake.state().volume.used_bytes = Some(4 << 20);
+    assert!(fixture.attach().await.expect_err("data in the middle").message().contains("4 MiB"));
+    fixture.fake.state().volume.used_bytes = Some(0);
+    for content in [UNKNOWN, "gpt", "crypto_LUKS"] {
+        let content = Some((content.to_owned(), FormatProgress::Finished));
+        fixture.fake.state().content.clone_from(&content);
+        assert_eq!(fixture.attach().await.expect_err("not blank").code(), Code::FailedPrecondition);
+        assert_eq!(fixture.fake.state().content, content);
+    }
+
+    // An administrator has created a file system after an interrupted attempt.
+    fixture.fake.state().volume.filesystem = "xfs".to_owned();
+    fixture.fake.state().volume.formatting = true;
+    fixture.fake.state().content = Some(("xfs".to_owned(), FormatProgress::Finished));
+    fixture.fake.state().has_files = true;
+    fixture.attach().await.expect("mount the existing file system");
+    assert!(fixture.text("etc/systemd").contains("nouuid"), "a clone of it must be mountable too");
+}
+
+#[tokio::test]
+async fn unusable_requests_are_refused_before_the_grant() {
+    let mut fixture = Fixture::new();
+    fixture.request.is_shared = true;
+    assert_eq!(fixture.attach().await.expect_err("shared mount").code(), Code::InvalidArgument);
+    fixture.request.is_shared = false;
+    fs::create_dir_all(fixture.root.path().join("data/files")).expect("create directory");
+    assert!(fixture.attach().await.expect_err("hides files").message().contains("not empty"));
+    fixture.assert_detached();
+}
+
+#[tokio::test]
+async fn authenticates_if_the_kernel_can() {
+    let with_support = Fixture::attached().await;
+    assert_eq!(with_support.fake.state().volume.keyed_host_nqns.len(), 1);
+
+    let fixture = Fixture::new();
+    fixture.fake.state().missing_option = Some("dhchap_secret");
+    fixture.attach().await.expect("attach without keys");
+    assert!(fixture.fake.state().volume.keyed_host_nqns.is_empty());
+    fixture.detach().await.expect("detach volume");
+    fixture.fake.state().volume.required_security =
+        Some(RequiredSecurity { authentication: true, tls: false });
+    assert!(fixture.attach().await.expect_err("no support").message().contains("CONFIG_NVME_HOST_AUTH"));
+    fixture.assert_detached();
+}
+
+#[tokio::test]
+async fn detach_refuses_a_device_in_use_and_changes_nothing() {
+    let fixture = Fixture::attached().await;
+    let idle = fixture.fake.state().clone();
+    let mut uses = [idle.clone(), idle.clone(), idle.clone()];
+    uses[0].users.push("held by dm-0".to_owned());
+    uses[1].mounts.push(Mount { mount_point: "/elsewhere".into(), ..idle.mounts[0].clone() });
+    uses[2].is_mounted_elsewhere = true;
+    for used in uses {
+        for is_forced in [false, true] {
+            *fixture.fake.state() = used.clone();
+            let request = DetachRequest { is_forced, ..fixture.detach_request() };
+            let refusal = fixture.attacher.detach(&request).await.expect_err("device is in use");
+            assert!(refusal.message().contains("in use"), "{refusal}");
+            assert_eq!(*fixture.fake.state(), used);
+            assert_eq!(fixture.files("etc").len(), 6);
+        }
+    }
+}
+
+#[tokio::test]
+async fn unwritten_data_is_discarded_only_by_force() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().is_unreachable = true;
+    fixture.set_outage(Some(Code::Unavailable));
+    assert_eq!(fixture.detach().await.expect_err("cannot flush").code(), Code::Unavailable);
+    assert_eq!(fixture.connected().len(), 2);
+    let forced = DetachRequest { is_forced: true, ..fixture.detach_request() };
+    assert!(matches!(fixture.attacher.detach(&forced).await, Ok(Detached::OnlyOnHost(_))));
+    fixture.fake.state().volume.host_nqns.clear();
+    fixture.assert_detached();
+}
+
+#[tokio::test]
+async fn volume_stays_disconnected_while_the_cluster_cannot_be_told() {
+    let fixture = Fixture::attached().await;
+    fixture.set_outage(Some(Code::Unavailable));
+    assert!(fixture.detach().await.expect_err("no API").message().contains("still reserves"));
+    fixture.reconcile().await;
+    assert!(fixture.connected().is_empty());
+    fixture.set_outage(None);
+    assert_eq!(fixture.detach().await.ok(), Some(Detached::Completely));
+    fixture.assert_detached();
+}
+
+#[tokio::test]
+async fn paths_and_link_follow_the_volume() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().volume.addresses[1] = "10.0.0.3:4420".to_owned();
+    fixture.fake.state().volume.display_name = "orders".to_owned();
+    assert_eq!(fixture.reconcile().await, "");
+    assert_eq!(fixture.connected(), ["10.0.0.1:4420", "10.0.0.3:4420"]);
+    let rules = fixture.text("etc/udev");
+    assert!(rules.contains("ashlar/orders") && !rules.contains("ashlar/db"), "{rules}");
+}
+
+#[tokio::test]
+async fn name_of_another_attached_volume_is_not_taken_until_that_gives_it_up() {
+    let fixture = Fixture::attached().await;
+    let store = &fixture.attacher.store;
+    let own = store.load(ID).expect("load record").expect("record exists");
+    let other = Record { volume: Uuid::from_u128(1), name: "orders".to_owned(), is_detaching: true, ..own };
+    store.save(&other).expect("save record");
+    fixture.fake.state().volume.display_name = "orders".to_owned();
+    fixture.reconcile().await;
+    assert_eq!(fixture.text("etc/udev"), "");
+    store.remove(other.volume).expect("remove record");
+    fixture.reconcile().await;
+    assert!(fixture.text("etc/udev").contains("ashlar/orders"));
+}
+
+#[tokio::test]
+async fn host_boots_and_follows_paths_with_an_expired_credential() {
+    let fixture = Fixture::attached().await;
+    fixture.set_outage(Some(Code::Unauthenticated));
+    for moved in [["10.0.0.1:4420", "10.0.0.3:4420"], ["10.0.0.3:4420", "10.0.0.4:4420"]] {
+        fixture.fake.state().volume.addresses = moved.map(str::to_owned).into();
+        fixture.reboot();
+        assert!(fixture.reconcile().await.contains("without the API"));
+        assert_eq!(fixture.connected(), moved);
+    }
+    fixture.fake.state().volume.addresses.pop();
+    fixture.reconcile().await;
+    assert_eq!(fixture.connected().len(), 2, "a discovery log must not cost a live path");
+}
+
+#[tokio::test]
+async fn host_does_not_take_a_revoked_volume_back_until_it_is_attached_again() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().volume.host_nqns.clear();
+    fixture.reboot();
+    assert!(fixture.reconcile().await.contains("taken from this host"));
+    assert!(fixture.connected().is_empty() && fixture.fake.state().volume.host_nqns.is_empty());
+    fixture.attach().await.expect("attach again");
+    assert_eq!(fixture.fake.state().mounts.len(), 1);
+}
+
+#[tokio::test]
+async fn attachment_of_a_machine_with_the_same_nqn_is_left_alone() {
+    let twin = vec!["attachment of the twin".to_owned()];
+    let new = Fixture::new();
+    new.fake.state().volume.host_nqns.clone_from(&twin);
+    assert!(new.attach().await.expect_err("attached elsewhere").message().contains("this NQN"));
+
+    let revoked = Fixture::attached().await;
+    revoked.fake.state().volume.host_nqns.clone_from(&twin);
+    revoked.reboot();
+    revoked.reconcile().await;
+    assert!(revoked.connected().is_empty());
+    revoked.detach().await.expect("remove the record");
+    assert_eq!(revoked.fake.state().volume.host_nqns, twin);
+}
