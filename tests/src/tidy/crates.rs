@@ -156,6 +156,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "ashlar-cli",
         &[
             "ashlar-cipher",
+            "ashlar-attach",
             "ashlar-backup",
             "ashlar-volume",
             "ashlar-client",

@@ -73,9 +73,14 @@ impl EndpointArgs {
         Self { api: Some(path), context: None }
     }
 
-    /// Returns the path of the socket or credential file. Flags take precedence over environment variables, which take
-    /// precedence over the current context.
+    /// Returns the path of the socket or credential file: the one that the user has chosen, or the local node's socket.
     pub fn resolve(&self) -> Outcome<PathBuf> {
+        Ok(self.chosen()?.unwrap_or_else(|| PathBuf::from(DEFAULT_SOCKET)))
+    }
+
+    /// Returns the socket or credential file that the user has chosen. Flags take precedence over environment
+    /// variables, which take precedence over the current context.
+    pub fn chosen(&self) -> Outcome<Option<PathBuf>> {
         let env_var = |name| env::var_os(name).filter(|value| !value.is_empty());
         let context_path = |name: &str| {
             let contexts = Contexts::for_current_user().ok_or_else(|| {
@@ -84,23 +89,18 @@ impl EndpointArgs {
             contexts?.find(name)
         };
         if let Some(path) = &self.api {
-            return Ok(path.clone());
+            return Ok(Some(path.clone()));
         }
         if let Some(name) = &self.context {
-            return context_path(name);
+            return context_path(name).map(Some);
         }
         if let Some(path) = env_var("ASHLAR_API") {
-            return Ok(path.into());
+            return Ok(Some(path.into()));
         }
         if let Some(name) = env_var("ASHLAR_CONTEXT") {
-            return context_path(&name.to_string_lossy());
+            return context_path(&name.to_string_lossy()).map(Some);
         }
-        if let Some(contexts) = Contexts::for_current_user()
-            && let Some(path) = contexts.current_endpoint()?
-        {
-            return Ok(path);
-        }
-        Ok(PathBuf::from(DEFAULT_SOCKET))
+        Contexts::for_current_user().map_or(Ok(None), |contexts| contexts.current_endpoint())
     }
 
     /// Like [`ApiArgs::call`], with an explicit timeout.
@@ -157,7 +157,7 @@ impl EndpointArgs {
 }
 
 /// Converts a gRPC status to a failure with an exit code and a hint (CONTROL C14).
-fn status_to_failure(action: &str, address: &str, status: &Status) -> Failure {
+pub fn status_to_failure(action: &str, address: &str, status: &Status) -> Failure {
     let exit = match status.code() {
         Code::InvalidArgument | Code::OutOfRange => Exit::Usage,
         Code::NotFound => Exit::NotFound,

@@ -84,6 +84,11 @@ impl IdentityFiles {
         Ok(Identity { nqn, id: HostId(*id.as_bytes()) })
     }
 
+    /// Returns whether the files determine an NQN, which is random otherwise.
+    pub(crate) fn has_stable_nqn(&self) -> bool {
+        self.hostnqn.is_some() || self.machine_id.is_some()
+    }
+
     fn machine_uuid(&self) -> Uuid {
         match &self.machine_id {
             Some(text) => Uuid::new_v5(&MACHINE_ID_NAMESPACE, text.as_bytes()),

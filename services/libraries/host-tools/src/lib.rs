@@ -5,9 +5,11 @@
 //! | [`io`] | reading, writing and verifying a namespace |
 //! | [`perf`] | the load generator |
 //! | [`nvme`] | discovery, Identify data and log pages |
+//! | [`attachment`] | the host's NQN and discovery, for `ashlar volume attach` |
 //! | `connect`, `identity` | connection options, and the host's NQN |
 //! | `data_cores` | the threads that do the I/O |
 
+pub mod attachment;
 mod connect;
 mod data_cores;
 mod identity;

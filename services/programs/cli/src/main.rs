@@ -1,5 +1,6 @@
 //! The `ashlar` command-line tool.
 
+mod attachments;
 mod backup;
 mod cluster;
 mod completion;

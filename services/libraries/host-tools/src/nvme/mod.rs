@@ -20,6 +20,8 @@ use ashlar_client::exit::Outcome;
 use ashlar_client::output::Format;
 use clap::Subcommand;
 
+pub(crate) use self::fields::ascii;
+
 /// Discover and inspect NVMe/TCP targets
 #[derive(Debug, Clone, Subcommand)]
 pub enum NvmeCommand {

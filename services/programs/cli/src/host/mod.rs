@@ -5,9 +5,11 @@ pub(crate) mod keys;
 mod list;
 
 use ashlar_client::exit::Outcome;
-use ashlar_client::output::Format;
+use ashlar_client::output::{self, Format};
+use ashlar_host_tools::attachment::host_nqn;
 use clap::Subcommand;
 
+use crate::attachments;
 use crate::watch::ListArgs;
 
 /// Manage host keys, and list access and connections
@@ -29,6 +31,10 @@ pub(crate) enum HostCommand {
     Revoke(keys::NqnArgs),
     /// Delete a host that no volume lists, and its keys
     Delete(keys::NqnArgs),
+    /// Print the NQN of this machine, for `ashlar credential create --host`
+    Nqn,
+    /// Keep this host's attached volumes connected. `ashlar volume attach` runs this as a service
+    Reconcile,
 }
 
 /// Runs `ashlar host`.
@@ -42,5 +48,15 @@ pub(crate) fn run(command: &HostCommand, format: Format) -> Outcome {
         HostCommand::Rotate(args) => keys::rotate(args),
         HostCommand::Revoke(args) => keys::revoke(args),
         HostCommand::Delete(args) => keys::delete(args),
+        HostCommand::Nqn => print_nqn(format),
+        HostCommand::Reconcile => attachments::reconcile(),
+    }
+}
+
+fn print_nqn(format: Format) -> Outcome {
+    let nqn = host_nqn(None)?;
+    match format {
+        Format::Table => output::print(&format!("{nqn}\n")),
+        Format::Structured => output::print_document(&serde_json::json!({ "nqn": nqn })),
     }
 }

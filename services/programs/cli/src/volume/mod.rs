@@ -1,5 +1,6 @@
 //! `ashlar volume`: creates, shows, updates and deletes volumes.
 
+mod attach;
 mod clone;
 pub(crate) mod create;
 mod details;
@@ -36,6 +37,10 @@ pub(crate) enum VolumeCommand {
     Latency(latency::LatencyArgs),
     /// Create a replicated volume
     Create(create::CreateArgs),
+    /// Connect a volume to this host, and optionally mount it. Both survive a reboot
+    Attach(attach::AttachArgs),
+    /// Unmount and disconnect a volume that is attached to this host, unless it is in use
+    Detach(attach::DetachArgs),
     /// Create a volume from a snapshot or another volume, without copying data
     Clone(clone::CloneArgs),
     /// Copy the data that a clone shares with its source, making it independent
@@ -101,6 +106,8 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::Show(args) => show::run(args, format),
         VolumeCommand::Latency(args) => latency::run(args, format),
         VolumeCommand::Create(args) => create::create(args),
+        VolumeCommand::Attach(args) => attach::attach(args, format),
+        VolumeCommand::Detach(args) => attach::detach(args),
         VolumeCommand::Clone(args) => clone::clone(args),
         VolumeCommand::Flatten(args) => clone::flatten(args),
         VolumeCommand::Revert(args) => clone::revert(args),
