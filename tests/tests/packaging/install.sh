@@ -5,9 +5,7 @@ eventually "udev has named the drives" inside ls ${drive}1 ${drive}2 ${drive}3
 eventually "the package has enabled the service" inside systemctl is-active ashlard
 check "cluster is created" inside ashlar cluster init --timeout 2m
 check "drives are added" inside ashlar device add ${drive}1 ${drive}2 ${drive}3
-host=$(inside cat /etc/nvme/hostnqn)
-check "host is registered" inside ashlar host create "$host"
-check "volume is created" inside ashlar volume create db --size 256M --host "$host" --require authentication
+check "volume is created" inside ashlar volume create db --size 256M --require authentication
 check "volume is healthy" inside ashlar volume wait db
 pid=$(main_pid)
 # Field 19 is the nice value (proc(5)).
@@ -17,21 +15,19 @@ check "the code is locked in memory" prints '^VmLck:.*[0-9]{5} kB' cat "/proc/$p
 refused "the sandbox causes no warning" prints 'failed to (lock|set|raise)' journalctl -u ashlard
 check "service reloads" inside systemctl reload ashlard
 
-check "host files are installed" inside /usr/share/ashlar/host/install
-echo 127.0.0.1 > /debian/etc/nvme/ashlar-portals
-inside ashlar host keys "$host" > /debian/etc/nvme/ashlar-keys
-inside systemctl daemon-reload
-check "host connects" inside systemctl enable --now ashlar-connect.service ashlar-connect.timer
-eventually "the volume appears" inside sh -c 'ls /dev/disk/by-id/nvme-Ashlar*'
-check "file system is created" inside sh -c 'mkfs.ext4 -q -L data $(ls /dev/disk/by-id/nvme-Ashlar* | head -n 1)'
-echo 'LABEL=data /data ext4 _netdev,nofail,x-systemd.device-timeout=10min 0 2' >> /debian/etc/fstab
-inside systemctl daemon-reload
-check "volume is mounted" inside systemctl start data.mount
+check "volume is attached" prints 'connected, authenticated' ashlar volume attach db --mount /data --mkfs
+check "volume is mounted" is_mounted
 check "a file is written" store first 4
 start_writer
 
-check "another volume is created" inside ashlar volume create new --size 16M --host "$host" --require authentication
-eventually "the host connects to it with its keys" prints '"volume": "new"' ashlar host connections -o json
+check "another volume is created" inside ashlar volume create new --size 16M
+check "it is attached" prints /dev/ashlar/new ashlar volume attach new
+check "it is renamed" inside ashlar volume rename new raw
+eventually "its link follows" inside sh -c 'test -b /dev/ashlar/raw && ! test -e /dev/ashlar/new'
+check "an open device stays attached" prints 'open in process' sh -c 'exec 3< /dev/ashlar/raw; ashlar volume detach raw'
+check "it is detached" inside ashlar volume detach raw
+eventually "its link is gone" inside test ! -L /dev/ashlar/raw
+check "a busy mount stays attached" prints 'target is busy' ashlar volume detach db
 
 check "SMART data is shown" prints 'QEMU NVMe Ctrl' ashlar device list -o json
 request wear-out

@@ -15,6 +15,6 @@ echo 1 > /sys/bus/pci/rescan
 eventually "volume is healthy again" prints VOLUME_HEALTH_HEALTHY ashlar volume show db -o json
 check "the writer saw no error" inside systemctl is-active writer
 check "a file is written before the power cut" store last 2
-inside journalctl --no-pager --boot -u ashlard -u ashlar-connect
+inside journalctl --no-pager --boot -u ashlard -u ashlar-attach
 [ $failures = 0 ]
 request cut-power

@@ -64,7 +64,7 @@ main_pid() {
 # power_off: the volume must be unmounted cleanly, while its node is still running.
 power_off() {
     check "there was no I/O error" sh -c '! dmesg | grep -E "I/O error, dev nvme[0-9]+n|EXT4-fs error"'
-    inside journalctl --no-pager --boot -u ashlard -u ashlar-connect
+    inside journalctl --no-pager --boot -u ashlard -u ashlar-attach
     inside systemctl start --no-block --job-mode replace-irreversibly poweroff.target
     # Linux reports the power-off of a PID namespace as a signal.
     wait $system || true
