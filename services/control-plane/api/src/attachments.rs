@@ -53,13 +53,23 @@ impl<'a> Subject<'a> {
         Ok(Self { credential: request.extensions().get(), host_nqn, volume: resource_id("volumes", name)? })
     }
 
+    /// Returns the volume if the caller may see it.
+    fn find_volume(&self, state: &State) -> Option<VolumeId> {
+        match self.credential {
+            Some(credential) => credential.find_volume(state, self.volume).ok(),
+            None => resolve_in(state, self.volume).ok(),
+        }
+    }
+
     /// Returns the host's attachment. Without one, the result is the same for all volumes, so a host learns nothing
     /// about those of others, and can clean up after a volume was deleted or taken from its credential.
     fn find_attachment(&self, state: &State) -> Result<Option<Listed>, Status> {
         if let Some(credential) = self.credential {
             credential.check_host(state, self.host_nqn)?;
         }
-        let Some(id) = state.find_volume(self.volume) else { return Ok(None) };
+        let Some(id) = self.find_volume(state).or_else(|| state.find_volume(self.volume)) else {
+            return Ok(None);
+        };
         let Some(volume) = state.known_volume(id) else { return Ok(None) };
         let listed = volume.hosts.iter().chain(&volume.revoking_hosts);
         let mut attachments = listed.filter_map(|nqn| HostAttachment::parse(nqn));
@@ -75,11 +85,7 @@ impl<'a> Subject<'a> {
 
     /// Fails while the recovery of the control plane could still find an attachment.
     fn check_absence_is_final(&self, state: &State) -> Result<(), Status> {
-        let id = match self.credential {
-            Some(credential) => credential.find_volume(state, self.volume).ok(),
-            None => state.find_volume(self.volume),
-        };
-        match id {
+        match self.find_volume(state) {
             Some(id) => check_adopted(state, id).map(drop),
             None => check_all_reported(state, &format!("volume {}", self.volume)),
         }

@@ -3,6 +3,7 @@
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{HostAttachment, HostScope, State};
 use ashlar_proto::reason::Reason;
+use ashlar_proto::short_id;
 use ashlar_proto::v1::RecordFormatRequest;
 use ashlar_workflows::lookup::resource_id;
 use tonic::{Request, Status};
@@ -34,10 +35,14 @@ impl HostCredential {
     /// Returns the ID of one of the credential's volumes. The error does not reveal whether another volume exists.
     pub(crate) fn find_volume(&self, state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
         let scope = self.scope(state)?;
-        state.find_volume(name_or_id).filter(|id| scope.volumes.contains(id)).ok_or_else(|| {
+        let found = match state.find_volume(name_or_id).filter(|id| scope.volumes.contains(id)) {
+            Some(id) => Some(id),
+            None => short_id::expand(name_or_id, scope.volumes.iter().copied())?,
+        };
+        found.filter(|id| state.visible_volume(*id).is_some()).ok_or_else(|| {
             Reason::NotAllowed.status(format!(
                 "credential {0} has no volume {name_or_id}; an administrator can add it with `ashlar credential \
-                 update {0} --add-volume {name_or_id}`",
+                 set {0} --add-volume {name_or_id}`",
                 self.0
             ))
         })
