@@ -71,7 +71,12 @@ fn cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Machine) ->
     let available = machine.cpus.len();
     // The CPU count is at least 1 and always fits in a `u32`.
     let count_max = u32::try_from(available).unwrap_or(CORES_MAX).clamp(1, CORES_MAX);
-    let count = validator.integer(cores.count.as_ref(), 1..=CORES_MAX, count_max);
+    // Cores beyond the quota would use it up early in each period, and then all of them would be throttled.
+    let quota = machine.cpu_quota.and_then(|cpus| u32::try_from(cpus).ok());
+    let default_count = quota.map_or(count_max, |cpus| cpus.clamp(1, count_max));
+    let count = validator.integer(cores.count.as_ref(), 1..=CORES_MAX, default_count);
+    // A quota reserves no CPUs, and every process that has one would pin its cores to the same first few.
+    let pin = pin && (cores.pin.is_some() || cores.count.is_some() || quota.is_none());
     if !pin {
         return vec![None; count as usize];
     }
@@ -120,4 +125,16 @@ fn listed_cpus(validator: &mut Validator<'_>, cores: &CoresTable, machine: &Mach
         );
     }
     listed
+}
+
+#[cfg(test)]
+#[test]
+fn default_core_count_respects_the_cpu_quota() {
+    let machine = Machine { cpus: vec![0, 1, 2, 3], cpu_quota: Some(2) };
+    let cpus = |text: &str| {
+        crate::Config::parse(std::path::Path::new("a.toml"), text, &machine).expect("parse").cores.cpus
+    };
+    assert_eq!(cpus(""), [None, None]);
+    assert_eq!(cpus("[cores]\npin = true\n"), [Some(0), Some(1)]);
+    assert_eq!(cpus("[cores]\ncount = 3\n"), [Some(0), Some(1), Some(2)]);
 }

@@ -8,20 +8,29 @@ use procfs_core::process::Status;
 pub struct Machine {
     /// Usable CPU numbers in ascending order. Never empty.
     pub cpus: Vec<usize>,
+    /// The whole CPUs that the cgroup's quota allows, at least 1. `None` if that is all of `cpus`.
+    pub cpu_quota: Option<usize>,
 }
 
 impl Machine {
-    /// Detects the CPUs in this process's affinity mask, which reflects cpusets and taskset.
+    /// Describes a machine without a CPU quota.
+    pub fn with_cpus(cpus: Vec<usize>) -> Machine {
+        Machine { cpus, cpu_quota: None }
+    }
+
+    /// Detects the CPUs in this process's affinity mask, which reflects cpusets and taskset, and its CPU quota.
     pub fn detect() -> Machine {
         let ranges = Status::from_file("/proc/self/status").ok().and_then(|status| status.cpus_allowed_list);
         let cpus: Vec<usize> =
             ranges.into_iter().flatten().flat_map(|(first, last)| first as usize..=last as usize).collect();
+        // This is the smaller of the affinity mask and the lowest quota of the cgroup and its ancestors, rounded down.
+        let parallelism = std::thread::available_parallelism().map(usize::from).ok();
         if cpus.is_empty() {
             // Fall back to assuming that CPUs are numbered from 0.
-            let count = std::thread::available_parallelism().map_or(1, usize::from);
-            return Machine { cpus: (0..count).collect() };
+            return Machine::with_cpus((0..parallelism.unwrap_or(1)).collect());
         }
-        Machine { cpus }
+        let cpu_quota = parallelism.filter(|count| *count < cpus.len());
+        Machine { cpus, cpu_quota }
     }
 
     /// Formats the CPUs in the kernel's list format, such as `0-3,8`.
@@ -46,7 +55,7 @@ mod tests {
 
     #[test]
     fn cpu_list_uses_kernel_range_syntax() {
-        let machine = Machine { cpus: vec![0, 1, 2, 3, 8, 10, 11] };
+        let machine = Machine::with_cpus(vec![0, 1, 2, 3, 8, 10, 11]);
         assert_eq!(machine.cpu_list(), "0-3,8,10-11");
     }
 

@@ -11,7 +11,7 @@ const POOLS: &str = "[[portal]]\nlisten = \"127.0.0.1:4420\"\n[[pool]]\nname = \
                      [[device]]\npath = \"memory:2 GiB\"\npool = \"b\"\n";
 
 fn parse(text: &str) -> Result<Config, ConfigError> {
-    Config::parse(Path::new("a.toml"), &format!("{POOLS}{text}"), &Machine { cpus: vec![0] })
+    Config::parse(Path::new("a.toml"), &format!("{POOLS}{text}"), &Machine::with_cpus(vec![0]))
 }
 
 fn name(text: &str) -> Name {
@@ -32,7 +32,7 @@ fn parses_pools_and_state_directory() {
 fn parses_pool_class() {
     let with = |class: &str| {
         let text = POOLS.replacen("name = \"a\"\n", &format!("name = \"a\"\nclass = {class}\n"), 1);
-        Config::parse(Path::new("a.toml"), &text, &Machine { cpus: vec![0] })
+        Config::parse(Path::new("a.toml"), &text, &Machine::with_cpus(vec![0]))
     };
     let config = with("\"nvme\"").expect("valid");
     assert_eq!(config.classes, [(name("a"), name("nvme"))].into());

@@ -68,7 +68,7 @@ mod tests {
     use crate::{Config, ConfigError, Machine};
 
     fn parse(text: &str) -> Result<Config, ConfigError> {
-        Config::parse(Path::new("a"), text, &Machine { cpus: vec![0, 1] })
+        Config::parse(Path::new("a"), text, &Machine::with_cpus(vec![0, 1]))
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::*;
 const PORTAL: &str = "[[portal]]\nlisten = \"127.0.0.1:4420\"\n";
 
 fn parse(text: &str) -> Result<Config, ConfigError> {
-    Config::parse(Path::new("a.toml"), text, &Machine { cpus: vec![0, 1, 2, 6] })
+    Config::parse(Path::new("a.toml"), text, &Machine::with_cpus(vec![0, 1, 2, 6]))
 }
 
 fn config(text: &str) -> Config {

@@ -29,7 +29,7 @@ mod tests {
     use crate::config::Machine;
 
     fn changes_from_defaults(text: &str) -> Vec<&'static str> {
-        let machine = Machine { cpus: vec![0, 1] };
+        let machine = Machine::with_cpus(vec![0, 1]);
         let parse = |text| Config::parse(Path::new("a"), text, &machine).expect("a valid configuration");
         settings_requiring_restart(&parse(""), &parse(text))
     }

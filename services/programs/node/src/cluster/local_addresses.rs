@@ -152,7 +152,7 @@ mod tests {
 
     fn parse(keys: &str) -> Config {
         let text = format!("[cluster]\n{keys}");
-        Config::parse(Path::new("a"), &text, &Machine { cpus: vec![0, 1] }).expect("parse")
+        Config::parse(Path::new("a"), &text, &Machine::with_cpus(vec![0, 1])).expect("parse")
     }
 
     /// Returns the fallback addresses of a machine on which every seed is a local address.

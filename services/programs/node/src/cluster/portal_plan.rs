@@ -57,7 +57,7 @@ mod tests {
     use crate::config::Machine;
 
     fn registered(text: &str, assigned: &[IpAddr]) -> Vec<String> {
-        let config = Config::parse(Path::new("a"), text, &Machine { cpus: vec![0, 1] }).expect("parse");
+        let config = Config::parse(Path::new("a"), text, &Machine::with_cpus(vec![0, 1])).expect("parse");
         let portals = plan_portals(&config.with_addresses(assigned)).into_iter();
         let describe =
             |planned: PlannedPortal| Some(format!("{} {}", planned.portal.port_id, planned.registered_ip?));
