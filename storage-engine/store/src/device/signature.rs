@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 
 use ashlar_io::{BLOCK_BYTES, DiskError, World};
 
@@ -173,21 +174,46 @@ const FRONT_BLOCKS: u64 = 4 * MIB / BLOCK + 1;
 /// Blocks read at the back: ZFS keeps two labels within 768 KiB.
 const BACK_BLOCKS: u64 = MIB / BLOCK;
 
+/// Returns the ranges of blocks in which a disk of `disk_blocks` can have signatures.
+fn regions(disk_blocks: u64) -> [Range<u64>; 3] {
+    let middle = 64 * MIB / BLOCK;
+    [0..FRONT_BLOCKS, middle..middle + 1, disk_blocks.saturating_sub(BACK_BLOCKS)..disk_blocks]
+        .map(|region| region.start.min(disk_blocks)..region.end.min(disk_blocks))
+}
+
 /// Scans a disk for all known signatures.
 ///
 /// # Errors
 /// Fails on a read error.
 pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<SignatureMatch>, DiskError> {
     let blocks = BlockIo::new(world, disk);
-    let count = blocks.count();
     let mut windows = Vec::new();
-    for (first, length) in
-        [(0, FRONT_BLOCKS), (64 * MIB / BLOCK, 1), (count.saturating_sub(BACK_BLOCKS), BACK_BLOCKS)]
-    {
-        let length = length.min(count.saturating_sub(first));
-        windows.push((first * BLOCK, blocks.read(first, length).await?));
+    for region in regions(blocks.count()) {
+        windows.push((region.start * BLOCK, blocks.read(region.start, region.end - region.start).await?));
     }
-    let mut probe = Probe { windows, disk_blocks: count, found: BTreeSet::new() };
+    Ok(detect(windows, blocks.count()))
+}
+
+/// Like [`find`], for a disk that is not claimed. `read_at` fills a buffer from a byte offset.
+///
+/// # Errors
+/// Fails on a read error.
+pub fn find_with<E>(
+    size_bytes: u64,
+    read_at: impl Fn(&mut [u8], u64) -> Result<(), E>,
+) -> Result<Vec<SignatureMatch>, E> {
+    let disk_blocks = size_bytes / BLOCK;
+    let mut windows = Vec::new();
+    for region in regions(disk_blocks) {
+        let mut bytes = vec![0; (region.end - region.start) as usize * BLOCK_BYTES];
+        read_at(&mut bytes, region.start * BLOCK)?;
+        windows.push((region.start * BLOCK, bytes));
+    }
+    Ok(detect(windows, disk_blocks))
+}
+
+fn detect(windows: Vec<(u64, Vec<u8>)>, disk_blocks: u64) -> Vec<SignatureMatch> {
+    let mut probe = Probe { windows, disk_blocks, found: BTreeSet::new() };
     probe.magics();
     probe.ashlar();
     probe.partitions();
@@ -197,7 +223,7 @@ pub async fn find<W: World>(world: &W, disk: &W::Disk) -> Result<Vec<SignatureMa
     probe.md();
     probe.luks();
     probe.zfs();
-    Ok(probe.found.into_iter().collect())
+    probe.found.into_iter().collect()
 }
 
 impl Probe {
