@@ -31,11 +31,13 @@
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `default_pools` | the pool of a device that is added without one |
 //! | `device_format` | formatting of devices that are being added |
+//! | `device_probes`, `attached_volumes` | avoiding devices that hang, or that this cluster serves |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `workflow_client`, `target_view` | handler state |
 //! | `convert`, `pagination` | conversions, and the pages of listings |
 
 mod address_selection;
+mod attached_volumes;
 mod attachments;
 mod audit;
 mod authorization;
@@ -49,6 +51,7 @@ mod convert;
 mod credentials;
 mod default_pools;
 mod device_format;
+mod device_probes;
 mod devices;
 mod events;
 mod health;
@@ -87,10 +90,12 @@ mod volume_usage;
 mod volumes;
 mod workflow_client;
 
+pub use attached_volumes::is_on_volume;
 pub use audit::AUDIT_TARGET;
 pub use context::Api;
 pub use convert::call_error;
 pub use device_format::{PrepareError, format_unowned};
+pub use device_probes::DeviceProbes;
 pub use node_addresses::{AddressRequest, NodeAddresses};
 pub use request_metrics::{RequestCounts, RequestMetrics};
 pub use server::{Listeners, listen, serve};

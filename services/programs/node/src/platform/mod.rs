@@ -2,7 +2,6 @@
 
 pub mod devices;
 pub(crate) mod memory;
-mod probes;
 #[cfg(test)]
 mod tests;
 
@@ -14,6 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use ashlar_api::DeviceProbes;
 use ashlar_control_server::timers;
 use ashlar_data_path::peer_links::PeerConnector;
 use ashlar_data_path::reactor_core::{self, ReactorCore, current_core};
@@ -25,8 +25,6 @@ use ashlar_volume::data_core::{DataCore, NetworkThrottle};
 use ashlar_volume::{CoreAllocator, CoreStopped, NumaNode, Platform};
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
-
-use self::probes::DeviceProbes;
 
 /// Timeout for reading the superblock of a device that may belong to something else.
 const PEEK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,33 +1,32 @@
 //! Runs system calls on devices that may never respond, such as a volume whose target is this very process.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// The paths on which a call has timed out and not yet returned. A hung device thus costs one timeout and one thread.
 #[derive(Debug, Clone, Default)]
-pub(super) struct DeviceProbes(Rc<RefCell<BTreeMap<PathBuf, Weak<()>>>>);
+pub struct DeviceProbes(Arc<Mutex<BTreeMap<PathBuf, Weak<()>>>>);
 
 impl DeviceProbes {
     /// Runs `work` on a thread of its own, for which not even a shutdown waits.
     ///
     /// # Errors
     /// Fails if it takes longer than `timeout`, or if an earlier call on `path` still does.
-    pub(super) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         path: &Path,
         timeout: Duration,
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> io::Result<T> {
         let hung = || io::Error::new(io::ErrorKind::TimedOut, "the device does not respond");
-        self.0.borrow_mut().retain(|_, thread| thread.strong_count() > 0);
-        if self.0.borrow().contains_key(path) {
+        self.0.lock().retain(|_, thread| thread.strong_count() > 0);
+        if self.0.lock().contains_key(path) {
             return Err(hung());
         }
         let (reply, response) = oneshot::channel();
@@ -42,7 +41,7 @@ impl DeviceProbes {
         spawned.inspect_err(ashlar_reactor::shortage::record)?;
         let Ok(result) = tokio::time::timeout(timeout, response).await else {
             tracing::warn!(path = %path.display(), ?timeout, "device does not respond; skipping it until it does");
-            self.0.borrow_mut().insert(path.to_owned(), thread);
+            self.0.lock().insert(path.to_owned(), thread);
             return Err(hung());
         };
         result.map_err(io::Error::other)
