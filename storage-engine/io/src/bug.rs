@@ -513,6 +513,8 @@ bugs! {
     IgnoreFlapping = "C54",
     /// Rebuilds use all capacity although several nodes are down.
     RebuildFillsSurvivors = "C55",
+    /// A forced format overwrites a device that a node is using through another path.
+    FormatDeviceInUse = "C59",
     /// A resize does not add the new space to the provisioned bytes of its pools.
     GrowWithoutProvisioning = "C11",
     /// A read whose transfer process has ended reports the object as missing.

@@ -2,30 +2,33 @@
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Maximum depth of stacked block devices that is searched for a volume.
-const STACK_DEPTH_MAX: u32 = 8;
+pub(crate) const STACK_DEPTH_MAX: u32 = 8;
 
-/// Returns whether `path` is an attached Ashlar volume, or a partition, logical volume or array on one. Reading it may
-/// wait for this very process.
+/// Returns whether `path` is an attached Ashlar volume, or a partition, logical volume, array or loop device on one.
+/// Reading it may wait for this very process.
 pub fn is_on_volume(path: &Path) -> bool {
-    let Ok(found) = fs::metadata(path) else { return false };
-    if !found.file_type().is_block_device() {
-        return false;
-    }
-    let number = found.rdev();
-    let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
-    has_volume_below(Path::new(&link), STACK_DEPTH_MAX)
+    sysfs_link(path).is_some_and(|link| has_volume_below(&link, STACK_DEPTH_MAX))
 }
 
-fn has_volume_below(sysfs: &Path, depth: u32) -> bool {
+/// Returns the entry of a block device in sysfs, or `None` if `path` is something else.
+pub(crate) fn sysfs_link(path: &Path) -> Option<PathBuf> {
+    let number = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?.rdev();
+    Some(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)).into())
+}
+
+/// Returns whether the block device with the directory `sysfs` is a volume, or at most `depth` levels above one.
+pub(crate) fn has_volume_below(sysfs: &Path, depth: u32) -> bool {
     let disk = if sysfs.join("partition").exists() { sysfs.join("..") } else { sysfs.to_owned() };
     if fs::read(disk.join("device/model")).is_ok_and(|model| model.starts_with(b"Ashlar")) {
         return true;
     }
-    let Ok(below) = fs::read_dir(disk.join("slaves")) else { return false };
-    depth > 0 && below.flatten().any(|entry| has_volume_below(&entry.path(), depth - 1))
+    let slaves = fs::read_dir(disk.join("slaves")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let backing_file = fs::read_to_string(disk.join("loop/backing_file")).ok();
+    let backing_device = backing_file.and_then(|path| sysfs_link(Path::new(path.trim_end())));
+    depth > 0 && slaves.chain(backing_device).any(|below| has_volume_below(&below, depth - 1))
 }
 
 #[cfg(test)]

@@ -15,6 +15,9 @@ use ashlar_store::device::{
 use ashlar_store::format::{DeviceId, Label, Superblock};
 use uuid::Uuid;
 
+use crate::attached_volumes::is_on_volume;
+use crate::overwrite_policy::{OverwritePolicy, Verdict};
+
 /// Default number of lanes (design §6).
 const LANES: u32 = 4;
 
@@ -40,6 +43,27 @@ pub enum PrepareError {
     /// The device has no known signature, but is not blank.
     #[error("disk is not empty: it contains unrecognized data; use --force to overwrite it")]
     NotBlank,
+    /// The device is a volume, or is stored on one.
+    #[error(
+        "it is an attached Ashlar volume, or is stored on one; see `ashlar device scan` for the blank disks"
+    )]
+    AttachedVolume,
+    /// The disk is a device of a live node.
+    #[error(
+        "it is device {device}, which node {node} is using; if it has just been moved, wait until `ashlar device \
+         list` shows it as missing, and if it is a copy, erase it with `blkdiscard --zeroout`"
+    )]
+    InUse {
+        /// The device ID.
+        device: String,
+        /// The name of the node.
+        node: String,
+    },
+    /// A remote caller may not destroy the contents of this file.
+    #[error(
+        "the file holds other data, which --force overwrites only if the command runs on that node itself"
+    )]
+    ProtectedFile,
     /// The superblock of an Ashlar device is unusable.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -86,24 +110,37 @@ pub(crate) fn check_lanes(found: u32, requested: Option<u32>) -> Result<(), Prep
     }
 }
 
-/// Ensures that `path` holds an Ashlar device, with `lanes` if given. With [`ExistingData::Refuse`], an existing Ashlar
-/// device is kept and anything else must be blank. A device that is refused is not modified.
+/// Ensures that `path` holds an Ashlar device, with `lanes` if given. Unless `overwrite` allows more, an existing
+/// Ashlar device is kept and anything else must be blank. A device that is refused is not modified.
 pub(crate) async fn prepare_device(
     cores: &CoresHandle,
     path: &Path,
-    existing: ExistingData,
+    overwrite: Option<OverwritePolicy>,
     torn: TornBlocks,
     lanes: Option<u32>,
 ) -> Result<(), PrepareError> {
-    let device = AnyDevice::File(blocking(path, FileDevice::claim).await??);
+    if blocking(path, is_on_volume).await? {
+        return Err(PrepareError::AttachedVolume);
+    }
+    let file = blocking(path, FileDevice::claim).await??;
+    let kind = file.kind();
+    let device = AnyDevice::File(file);
     let prepare = async move {
-        if existing == ExistingData::Refuse {
-            let scanned = device.clone();
-            let scan = move || async move {
-                Ok::<_, PrepareError>(signature::find(&ReactorWorld, &scanned.open()?).await?)
-            };
-            let found = cores.run_on(CoreId(0), scan).await??;
-            if found.iter().any(|found| matches!(found.signature, Signature::Ashlar(_))) {
+        let scanned = device.clone();
+        let scan = move || async move {
+            Ok::<_, PrepareError>(signature::find(&ReactorWorld, &scanned.open()?).await?)
+        };
+        let found = cores.run_on(CoreId(0), scan).await??;
+        let existing = match overwrite.map(|policy| policy.decide(kind, &found)) {
+            Some(Verdict::Overwrite) => ExistingData::Overwrite,
+            Some(Verdict::InUse { device, node }) => return Err(PrepareError::InUse { device, node }),
+            Some(Verdict::RequireBlank) => {
+                if !found.is_empty() || !blocking(path, is_blank).await?? {
+                    return Err(PrepareError::ProtectedFile);
+                }
+                ExistingData::Refuse
+            }
+            None if found.iter().any(|found| matches!(found.signature, Signature::Ashlar(_))) => {
                 if lanes.is_none() {
                     return Ok(());
                 }
@@ -113,11 +150,14 @@ pub(crate) async fn prepare_device(
                 };
                 return cores.run_on(CoreId(0), check).await?;
             }
-            // If there are signatures, formatting refuses the device and names them.
-            if found.is_empty() && !blocking(path, is_blank).await?? {
-                return Err(PrepareError::NotBlank);
+            None => {
+                // If there are signatures, formatting refuses the device and names them.
+                if found.is_empty() && !blocking(path, is_blank).await?? {
+                    return Err(PrepareError::NotBlank);
+                }
+                ExistingData::Refuse
             }
-        }
+        };
         format_unowned(cores, device, existing, torn, lanes).await?;
         tracing::info!(path = %path.display(), "formatted device");
         Ok(())

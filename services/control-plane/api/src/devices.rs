@@ -10,7 +10,7 @@ use ashlar_control::ids::{DeviceId, NodeId};
 use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
-use ashlar_io::DriveInfo;
+use ashlar_io::{Bugs, DriveInfo};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -21,13 +21,14 @@ use ashlar_proto::v1::{
     ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse, Smart,
 };
 use ashlar_reactor::world::medium;
-use ashlar_store::device::{ExistingData, TornBlocks};
+use ashlar_store::device::TornBlocks;
 use ashlar_store::format::layout::MAX_LANES;
 use ashlar_telemetry::grpc::run_to_completion;
 use ashlar_volume::OnOtherPool;
 use ashlar_volume::status::DeviceStatus;
 use ashlar_workflows::lookup::resource_id;
 use futures_util::future::join_all;
+use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -35,6 +36,7 @@ use crate::context::{Api, RequestOrigin};
 use crate::convert::{timestamp, to_status};
 use crate::default_pools::{Deployment, default_pool};
 use crate::device_format::{blocking, check_lanes, prepare_device};
+use crate::overwrite_policy::{Caller, OverwritePolicy};
 
 /// Timeout for listing another node's devices.
 const REMOTE_LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,8 +80,22 @@ fn remote_owner(state: &State, device: DeviceId, local: NodeId) -> Option<Owner>
     Some(Owner { name: state.node_name(node), address: state.address(node) })
 }
 
+/// Returns the node name for the ID of each device that another node has attached, unless that node is down.
+fn devices_of_live_peers(state: &State, local: NodeId) -> BTreeMap<String, String> {
+    let mut devices = BTreeMap::new();
+    for (id, device) in state.devices.iter().filter(|(_, device)| !device.is_missing) {
+        let peer = state.node_of(device.pool).filter(|node| *node != local);
+        if let Some(node) = peer.and_then(|node| state.nodes.get(&node))
+            && !node.is_down
+        {
+            devices.insert(id.to_string(), node.name.clone());
+        }
+    }
+    devices
+}
+
 impl Api {
-    async fn format_and_add(&self, request: AddDeviceRequest) -> Result<DeviceId, Status> {
+    async fn format_and_add(&self, request: AddDeviceRequest, caller: Caller) -> Result<DeviceId, Status> {
         let AddDeviceRequest { path, pool, force, non_atomic_writes, lanes } = request;
         if lanes > MAX_LANES {
             return Err(
@@ -100,13 +116,34 @@ impl Api {
         let prepared = match attached {
             Some(attached) => check_lanes(attached.lanes, lanes),
             None => {
-                let existing = if force { ExistingData::Overwrite } else { ExistingData::Refuse };
+                let overwrite =
+                    if force { Some(self.overwrite_policy(&devices, caller).await?) } else { None };
                 let torn = if non_atomic_writes { TornBlocks::Assume } else { TornBlocks::Detect };
-                prepare_device(&self.cores, Path::new(&path), existing, torn, lanes).await
+                prepare_device(&self.cores, Path::new(&path), overwrite, torn, lanes).await
             }
         };
         prepared.map_err(|error| error.reason().status(error.to_string()))?;
         self.agent.add_device(path.into(), pool, on_other_pool).await.map_err(|error| to_status(&error))
+    }
+
+    /// Returns the limits of a forced format, given this node's `devices`.
+    async fn overwrite_policy(
+        &self,
+        devices: &[DeviceStatus],
+        caller: Caller,
+    ) -> Result<OverwritePolicy, Status> {
+        let local = self.agent.local().node;
+        let mut devices_in_use = BTreeMap::new();
+        let mut local_name = local.to_string();
+        if self.plane.identity().is_some() {
+            let state = self.plane.read(State::clone).await?;
+            local_name = state.node_name(local);
+            devices_in_use = devices_of_live_peers(&state, local);
+        }
+        for device in devices.iter().filter(|device| device.missing_since_s.is_none()) {
+            devices_in_use.insert(device.id.clone(), local_name.clone());
+        }
+        Ok(OverwritePolicy { caller, devices_in_use, bugs: Bugs::NONE })
     }
 
     async fn select_pool(&self, devices: &[DeviceStatus], path: &str) -> Result<String, Status> {
@@ -190,9 +227,11 @@ impl DeviceService for Api {
         request: Request<AddDeviceRequest>,
     ) -> Result<Response<AddDeviceResponse>, Status> {
         self.check_caller(request.metadata()).await?;
+        let is_local = request.extensions().get::<UdsConnectInfo>().is_some();
+        let caller = if is_local { Caller::Socket } else { Caller::Network };
         let api = self.clone();
-        let added =
-            run_to_completion(async move { api.format_and_add(request.into_inner()).await }).await??;
+        let added = run_to_completion(async move { api.format_and_add(request.into_inner(), caller).await })
+            .await??;
         // Without a quorum, the device is still added, and is registered later.
         let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(added)).await;
         let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;

@@ -30,7 +30,7 @@
 //! | `address_selection`, `node_addresses` | the addresses of this node: selecting and changing them |
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `default_pools` | the pool of a device that is added without one |
-//! | `device_format` | formatting of devices that are being added |
+//! | `device_format`, `overwrite_policy` | formatting of devices that are being added, and what it may destroy |
 //! | `device_probes`, `attached_volumes` | avoiding devices that hang, or that this cluster serves |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `workflow_client`, `target_view` | handler state |
@@ -69,6 +69,7 @@ mod member;
 mod node_addresses;
 mod nodes;
 mod operations;
+mod overwrite_policy;
 mod pagination;
 mod policies;
 mod rebalance;

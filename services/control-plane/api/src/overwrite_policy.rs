@@ -1,0 +1,102 @@
+//! Decides what a forced format may destroy (CONTROL C59).
+//!
+//! The exclusive claim already protects a disk that this kernel knows to be in use. It knows nothing of a second path
+//! to the same disk, or of another server in a shared enclosure, so the superblock is checked too.
+
+use std::collections::BTreeMap;
+
+use ashlar_io::{Bug, Bugs};
+use ashlar_reactor::file::FileKind;
+use ashlar_store::device::{Signature, SignatureMatch};
+
+/// How the request has reached the node that has the device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// Through its local socket, so the caller has access to the node's files anyway.
+    Socket,
+    /// With a credential, or forwarded by another node.
+    Network,
+}
+
+/// What may be done to a file or block device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Overwrite,
+    /// It is a file of unknown purpose, and may be formatted only if it is blank.
+    RequireBlank,
+    /// A node is using it.
+    InUse {
+        device: String,
+        node: String,
+    },
+}
+
+#[derive(Debug)]
+pub(crate) struct OverwritePolicy {
+    pub(crate) caller: Caller,
+    /// The node of each device that is attached to a live node, by device ID.
+    pub(crate) devices_in_use: BTreeMap<String, String>,
+    pub(crate) bugs: Bugs,
+}
+
+impl OverwritePolicy {
+    /// Decides on a file or block device that has the signatures in `found`.
+    pub(crate) fn decide(&self, kind: FileKind, found: &[SignatureMatch]) -> Verdict {
+        let ignores_use = cfg!(debug_assertions) && self.bugs.contains(Bug::FormatDeviceInUse);
+        let mut is_ashlar_device = false;
+        for hit in found {
+            match hit.signature {
+                Signature::Ashlar(id) => {
+                    let device = id.to_string();
+                    if !ignores_use && let Some(node) = self.devices_in_use.get(&device) {
+                        return Verdict::InUse { device, node: node.clone() };
+                    }
+                    is_ashlar_device = true;
+                }
+                Signature::AshlarObsolete | Signature::AshlarUnreadable => is_ashlar_device = true,
+                _ => {}
+            }
+        }
+        // The daemon can write to its own state, and to the backups in directory targets.
+        if self.caller == Caller::Network && kind != FileKind::BlockDevice && !is_ashlar_device {
+            return Verdict::RequireBlank;
+        }
+        Verdict::Overwrite
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_store::format::DeviceId;
+    use uuid::Uuid;
+
+    use super::*;
+
+    const USED: DeviceId = DeviceId(Uuid::from_u128(1));
+    const UNUSED: DeviceId = DeviceId(Uuid::from_u128(2));
+
+    fn decide(caller: Caller, kind: FileKind, signature: Signature) -> Verdict {
+        let bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse().expect("ASHLAR_BUGS names bugs");
+        let devices_in_use = BTreeMap::from([(USED.to_string(), "b".to_owned())]);
+        OverwritePolicy { caller, devices_in_use, bugs }
+            .decide(kind, &[SignatureMatch { signature, offset: 0 }])
+    }
+
+    #[test]
+    fn device_in_use_is_never_overwritten() {
+        for caller in [Caller::Socket, Caller::Network] {
+            let verdict = decide(caller, FileKind::BlockDevice, Signature::Ashlar(USED));
+            let expected = Verdict::InUse { device: USED.to_string(), node: "b".to_owned() };
+            assert_eq!(verdict, expected, "a device in use would be formatted (C59)");
+            assert_eq!(decide(caller, FileKind::BlockDevice, Signature::Ashlar(UNUSED)), Verdict::Overwrite);
+        }
+    }
+
+    #[test]
+    fn only_a_local_caller_overwrites_other_files() {
+        assert_eq!(decide(Caller::Network, FileKind::Regular, Signature::Ext4), Verdict::RequireBlank);
+        assert_eq!(decide(Caller::Socket, FileKind::Regular, Signature::Ext4), Verdict::Overwrite);
+        assert_eq!(decide(Caller::Network, FileKind::BlockDevice, Signature::Ext4), Verdict::Overwrite);
+        assert_eq!(decide(Caller::Network, FileKind::Regular, Signature::Ashlar(UNUSED)), Verdict::Overwrite);
+    }
+}
