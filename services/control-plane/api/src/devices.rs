@@ -11,6 +11,7 @@ use ashlar_control::state::State;
 use ashlar_control_server::ControlPlane;
 use ashlar_control_server::devices::removal;
 use ashlar_io::{Bugs, DriveInfo};
+use ashlar_proto::device_path::DevicePath;
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -28,6 +29,7 @@ use ashlar_volume::OnOtherPool;
 use ashlar_volume::status::DeviceStatus;
 use ashlar_workflows::lookup::resource_id;
 use futures_util::future::join_all;
+use tonic::transport::Channel;
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -95,6 +97,91 @@ fn devices_of_live_peers(state: &State, local: NodeId) -> BTreeMap<String, Strin
 }
 
 impl Api {
+    /// Adds a device to the node that `request.path` names.
+    async fn add_on_any_node(&self, request: AddDeviceRequest, caller: Caller) -> Result<Device, Status> {
+        let DevicePath { node, path } = DevicePath::parse(&request.path);
+        let Some(node) = node else {
+            // A client uses whichever address of its credential responds first.
+            if request.force && caller == Caller::Network && self.has_peers().await? {
+                let text = format!("--force with a credential needs the node too: specify NODE:{path}");
+                return Err(Reason::InvalidField.status(text));
+            }
+            return self.add_locally(request, caller).await;
+        };
+        let state = self.plane.read(State::clone).await?;
+        let id = find_node(&state, node)?;
+        let device = if id == self.agent.local().node {
+            self.add_locally(AddDeviceRequest { path: path.to_owned(), ..request.clone() }, caller).await?
+        } else {
+            // With the ID, a node that has taken over the address cannot mistake the disk for its own.
+            let path = format!("{id}:{path}");
+            self.forward_addition(&state, id, AddDeviceRequest { path, ..request.clone() }).await?
+        };
+        Ok(Device { node: state.node_name(id), ..device })
+    }
+
+    async fn forward_addition(
+        &self,
+        state: &State,
+        node: NodeId,
+        request: AddDeviceRequest,
+    ) -> Result<Device, Status> {
+        let name = state.node_name(node);
+        let mut client = self.device_client(state, node)?;
+        let response = client.add_device(self.plane.peer_request(request)).await.map_err(|status| {
+            match Reason::from_status(&status) {
+                Some(_) => status,
+                None => Reason::NotReady.status(format!(
+                    "node {name} did not answer: {}; see `ashlar node list`, and repeat the command when it is up",
+                    status.message()
+                )),
+            }
+        })?;
+        let device = response.into_inner().device.unwrap_or_default();
+        // The caller's next request may depend on this node's copy of the state.
+        let registered = self.wait_until_registered(device_id(&device.name)?);
+        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await;
+        Ok(device)
+    }
+
+    /// Returns a client with which to forward a request to another node.
+    ///
+    /// # Errors
+    /// Fails if the node is not a member, or if the request was already forwarded, and so has reached the wrong node.
+    pub(crate) fn device_client(
+        &self,
+        state: &State,
+        node: NodeId,
+    ) -> Result<DeviceServiceClient<Channel>, Status> {
+        let name = state.node_name(node);
+        if self.origin == RequestOrigin::Network {
+            let text =
+                format!("another node has answered at the address of node {name}; see `ashlar health`");
+            return Err(Reason::NotReady.status(text));
+        }
+        let channel = state.address(node).and_then(|address| self.plane.channel(&address));
+        channel.map(DeviceServiceClient::new).ok_or_else(|| {
+            Reason::NodeDown
+                .status(format!("node {name} has left the cluster; join it again with `ashlar cluster join`"))
+        })
+    }
+
+    async fn add_locally(&self, request: AddDeviceRequest, caller: Caller) -> Result<Device, Status> {
+        let api = self.clone();
+        let added = run_to_completion(async move { api.format_and_add(request, caller).await }).await??;
+        // Without a quorum, the device is still added, and is registered later.
+        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(added)).await;
+        let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
+        let device = local.into_iter().find(|device| device.id == added.to_string());
+        device.map(to_proto).ok_or_else(|| {
+            Reason::DeviceUnusable.status(format!("device {added} was removed while it was being added"))
+        })
+    }
+
+    async fn has_peers(&self) -> Result<bool, Status> {
+        Ok(self.plane.identity().is_some() && self.plane.read_local(|state| !state.is_single_node()).await?)
+    }
+
     async fn format_and_add(&self, request: AddDeviceRequest, caller: Caller) -> Result<DeviceId, Status> {
         let AddDeviceRequest { path, pool, force, non_atomic_writes, lanes } = request;
         if lanes > MAX_LANES {
@@ -147,9 +234,7 @@ impl Api {
     }
 
     async fn select_pool(&self, devices: &[DeviceStatus], path: &str) -> Result<String, Status> {
-        let has_peers =
-            self.plane.identity().is_some() && self.plane.read_local(|state| !state.is_single_node()).await?;
-        let deployment = if has_peers { Deployment::Cluster } else { Deployment::SingleNode };
+        let deployment = if self.has_peers().await? { Deployment::Cluster } else { Deployment::SingleNode };
         // Opening the device reports a bad path.
         let medium = blocking(Path::new(path), medium).await.flatten().unwrap_or("file");
         Ok(default_pool(devices, path, medium, deployment))
@@ -229,13 +314,7 @@ impl DeviceService for Api {
         self.check_caller(request.metadata()).await?;
         let is_local = request.extensions().get::<UdsConnectInfo>().is_some();
         let caller = if is_local { Caller::Socket } else { Caller::Network };
-        let api = self.clone();
-        let added = run_to_completion(async move { api.format_and_add(request.into_inner(), caller).await })
-            .await??;
-        // Without a quorum, the device is still added, and is registered later.
-        let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, self.wait_until_registered(added)).await;
-        let local = self.agent.device_statuses().await.map_err(|error| to_status(&error))?;
-        let device = local.into_iter().find(|device| device.id == added.to_string()).map(to_proto);
+        let device = Some(self.add_on_any_node(request.into_inner(), caller).await?);
         Ok(Response::new(AddDeviceResponse { device }))
     }
 
@@ -311,6 +390,12 @@ impl DeviceService for Api {
         self.commit(Command::DrainDevice { device, replicas: None }).await?;
         Ok(Response::new(CancelDeviceRemovalResponse {}))
     }
+}
+
+pub(crate) fn find_node(state: &State, name_or_id: &str) -> Result<NodeId, Status> {
+    state.find_node(name_or_id).ok_or_else(|| {
+        Reason::NoSuchResource.status(format!("node {name_or_id} not found; see `ashlar node list`"))
+    })
 }
 
 fn device_id(name: &str) -> Result<DeviceId, Status> {

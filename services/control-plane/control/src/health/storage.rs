@@ -16,7 +16,7 @@ pub(crate) const FULL_FREE_PERCENT: u64 = 3;
 fn add_device(state: &State, pool: PoolId) -> String {
     let Some(pool) = state.pools.get(&pool) else { return "add a device".to_owned() };
     let node = state.node_name(pool.node);
-    format!("add a device on node {node} with `ashlar device add --pool {} PATH`", pool.name)
+    format!("add a device with `ashlar device add --pool {} {node}:PATH`", pool.name)
 }
 
 pub(super) fn check(view: ClusterView<'_>, found: &mut Vec<Condition>) {
@@ -66,7 +66,7 @@ fn check_devices(view: ClusterView<'_>, found: &mut Vec<Condition>) {
         }
         let Some(report) = report else { continue };
         if !report.warnings.is_empty() {
-            let replace = format!("run `ashlar device replace {id} PATH` on its node");
+            let replace = format!("run `ashlar device replace {id} PATH`");
             let (kind, remedy) = match (report.is_failing, device.draining.is_some()) {
                 (true, true) => {
                     (Kind::DeviceFailing, "it is being drained; replace the drive afterwards".to_owned())

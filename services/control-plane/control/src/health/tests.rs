@@ -485,7 +485,7 @@ fn pool_is_critical_only_if_writes_can_fail() {
         });
         expect(&seen, VolumeHealth::Healthy, expected);
         for Condition { remedy, .. } in seen.conditions() {
-            assert!(remedy.contains("on node n1 with `ashlar device add --pool p1 PATH`"), "{remedy}");
+            assert!(remedy.contains("`ashlar device add --pool p1 n1:PATH`"), "{remedy}");
         }
     }
 }

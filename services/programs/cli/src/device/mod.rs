@@ -39,7 +39,7 @@ pub(crate) enum DeviceCommand {
     List(ListArgs),
     /// Show a device
     Show(online::ShowArgs),
-    /// Add devices to a running node, formatting blank ones
+    /// Add disks of one or more nodes, formatting blank ones
     Add(online::AddArgs),
     /// Take over devices that were moved here from another node, keeping their data
     Import(import::ImportArgs),

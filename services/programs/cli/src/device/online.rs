@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
+use ashlar_proto::device_path::DevicePath;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, DeviceWriteCache, ListDevicesRequest,
@@ -30,7 +31,7 @@ use crate::watch::{ListArgs, WatchArgs};
 /// Options of `ashlar device show`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ShowArgs {
-    /// Device UUID, or its path on the contacted node
+    /// Device UUID, NODE:PATH, or a path on the contacted node
     device: String,
     #[command(flatten)]
     watch: WatchArgs,
@@ -41,9 +42,10 @@ pub(crate) struct ShowArgs {
 /// Options of `ashlar device add`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
-    /// Block devices or files on the node. Blank ones are formatted
+    /// Disks as NODE:PATH, which `ashlar device scan` lists. A path alone is a block device or file on the contacted
+    /// node. Blank ones are formatted
     #[arg(required = true, value_name = "PATH")]
-    paths: Vec<PathBuf>,
+    paths: Vec<String>,
     /// Pool to add the devices to, created if needed. By default, devices of one medium share a pool, or two pools
     /// that can mirror each other if this is the only node
     #[arg(long)]
@@ -70,11 +72,11 @@ struct FormattingArgs {
 }
 
 impl FormattingArgs {
-    fn request(self, action: &str, path: &Path, pool: &str) -> Outcome<AddDeviceRequest> {
+    fn request(self, action: &str, disk: DevicePath<'_>, pool: &str) -> Outcome<AddDeviceRequest> {
         let Self { force, non_atomic_writes, lanes } = self;
-        let path = std::path::absolute(path).map_err(|error| Failure::file(action, &error))?;
+        let path = std::path::absolute(disk.path).map_err(|error| Failure::file(action, &error))?;
         Ok(AddDeviceRequest {
-            path: path.display().to_string(),
+            path: DevicePath { node: disk.node, path: &path.to_string_lossy() }.to_string(),
             pool: pool.to_owned(),
             force,
             non_atomic_writes,
@@ -86,10 +88,10 @@ impl FormattingArgs {
 /// Options of `ashlar device replace`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReplaceArgs {
-    /// UUID or path of the device to replace
+    /// The device to replace: its UUID, NODE:PATH, or a path on the contacted node
     old: String,
-    /// Path of the new device. A blank one is formatted
-    new: PathBuf,
+    /// Path of the new device, on the same node. A blank one is formatted
+    new: String,
     #[command(flatten)]
     formatting: FormattingArgs,
     /// Return without waiting for the old device to drain
@@ -102,7 +104,7 @@ pub(crate) struct ReplaceArgs {
 /// Options of `ashlar device remove`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RemoveArgs {
-    /// Device UUID, or its path on the contacted node
+    /// Device UUID, NODE:PATH, or a path on the contacted node
     device: String,
     /// Cancel the removal or replacement of this device, and keep using it
     #[arg(long, conflicts_with = "no_wait")]
@@ -128,10 +130,15 @@ fn read_uid(path: &str) -> Option<String> {
     Some(Superblock::decode(&block, 0).ok()?.device.to_string())
 }
 
-/// Returns the UUID of a device that is given by UUID, or by any path to it on the contacted node.
+/// Returns the UUID of a device that is given by UUID, by `NODE:PATH`, or by any path to it on the contacted node.
 fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
     if device.parse::<Uuid>().is_ok() {
         return Ok(device.to_owned());
+    }
+    if let DevicePath { node: Some(name), path } = DevicePath::parse(device) {
+        let all = fetch_all(node, action, false)?.devices;
+        let matches = all.into_iter().filter(|known| known.node == name && known.path == path);
+        return only_match(matches.collect(), action, &format!("node {name}"));
     }
     let local = fetch_all(node, action, true)?.devices;
     // Another path to a device is recognized by the superblock. A stored link may have a different target by now.
@@ -140,9 +147,14 @@ fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
     let path = std::path::absolute(device).ok();
     let is_match =
         |known: &Device| uid.as_ref() == Some(&known.uid) || path.as_deref() == Some(Path::new(&known.path));
-    match Vec::from_iter(local.into_iter().filter(is_match)).as_slice() {
+    only_match(local.into_iter().filter(is_match).collect(), action, "the contacted node")
+}
+
+/// Returns the UUID of the one device that has a path on `owner`.
+fn only_match(matches: Vec<Device>, action: &str, owner: &str) -> Outcome<String> {
+    match matches.as_slice() {
         [found] => Ok(found.uid.clone()),
-        [] => Err(Failure::new(Exit::NotFound, action, "no device of the contacted node has this path")
+        [] => Err(Failure::new(Exit::NotFound, action, format!("no device of {owner} has this path"))
             .hint("run `ashlar device list` to see all devices")),
         // A missing device keeps its last path.
         _ => Err(Failure::usage(action, "several devices have had this path")
@@ -176,14 +188,16 @@ pub(super) fn show(args: &ShowArgs, format: Format) -> Outcome {
 /// Runs `ashlar device add`. Stops at the first failure; devices that were added stay in their pools.
 pub(super) fn add(args: &AddArgs, format: Format) -> Outcome {
     let mut added = ListDevicesResponse::default();
-    let mut paths = Vec::from_iter(&args.paths);
+    let mut disks = Vec::from_iter(args.paths.iter().map(|text| DevicePath::parse(text)));
     if args.pool.is_none() {
-        // Each device goes to the smaller default pool, so this order leaves them most nearly equal.
-        paths.sort_by_cached_key(|path| Reverse(device_bytes(path)));
+        // On a single node, each device goes to the smaller default pool, so this order leaves them most nearly equal.
+        // It makes no difference for the disks of other nodes, whose sizes are unknown here.
+        disks.sort_by_cached_key(|disk| Reverse(device_bytes(Path::new(disk.path))));
     }
-    for path in paths {
-        let action = format!("adding device {}", path.display());
-        let request = args.formatting.request(&action, path, args.pool.as_deref().unwrap_or_default())?;
+    // One at a time, so that two nodes never format a disk that both can see.
+    for disk in disks {
+        let action = format!("adding device {disk}");
+        let request = args.formatting.request(&action, disk, args.pool.as_deref().unwrap_or_default())?;
         let device = args.wait.start().call(&action, async |channel| add_device(channel, request).await)?;
         if format == Format::Table {
             output::print_success(&added_message(&device))?;
@@ -247,19 +261,28 @@ fn cancel_removal(device: &str, node: &ApiArgs) -> Outcome {
 pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
     let action = format!("replacing device {}", args.old);
     let uid = resolve(&args.node, &action, &args.old)?;
-    let local = fetch_all(&args.node, &action, true)?.devices;
-    let old = local.iter().find(|device| device.uid == uid).ok_or_else(|| {
-        Failure::new(Exit::NotFound, &action, "device not found on this node")
-            .hint("find its node with `ashlar device list` and run the command there")
+    let all = fetch_all(&args.node, &action, false)?.devices;
+    let old = all.iter().find(|device| device.uid == uid).ok_or_else(|| {
+        Failure::new(Exit::NotFound, &action, "device not found")
+            .hint("run `ashlar device list` to see all devices")
     })?;
-    let action = format!("adding device {}", args.new.display());
-    let request = args.formatting.request(&action, &args.new, &old.pool)?;
+    let named = DevicePath::parse(&args.new);
+    let disk = DevicePath::from_fields(&old.node, named.path);
+    if named.node.is_some() && named.node != disk.node {
+        return Err(Failure::usage(
+            action,
+            format!("the new device must be in the same pool, {}", pool_name(old)),
+        )
+        .hint("to move the data to another node, run `ashlar device add` and `ashlar device remove`"));
+    }
+    let action = format!("adding device {disk}");
+    let request = args.formatting.request(&action, disk, &old.pool)?;
     let new = args.node.call(&action, async |channel| add_device(channel, request).await)?;
     if new.uid == uid {
         return Err(Failure::usage(action, "this is the device that is to be replaced"));
     }
     if let Err(failure) = begin_removal(&uid, &args.node) {
-        let was_in_pool = local.iter().any(|device| device.uid == new.uid);
+        let was_in_pool = all.iter().any(|device| device.uid == new.uid);
         // Do not roll back if the response was lost: the removal may have started.
         let keep_new = was_in_pool || failure.exit() == Exit::Unavailable;
         if !keep_new && begin_removal(&new.uid, &args.node).is_ok() {
