@@ -14,7 +14,7 @@ pub fn is_on_volume(path: &Path) -> bool {
 }
 
 /// Returns the entry of a block device in sysfs, or `None` if `path` is something else.
-pub(crate) fn sysfs_link(path: &Path) -> Option<PathBuf> {
+fn sysfs_link(path: &Path) -> Option<PathBuf> {
     let number = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?.rdev();
     Some(format!("/sys/dev/block/{}:{}", rustix::fs::major(number), rustix::fs::minor(number)).into())
 }

@@ -16,6 +16,7 @@ use tokio::sync::{Mutex, mpsc};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
+use crate::device_probes::DeviceProbes;
 use crate::node_addresses::AddressRequest;
 use crate::target_view::TargetView;
 use crate::transfer_thread::TransferThread;
@@ -42,6 +43,8 @@ pub struct Api {
     pub(crate) listeners: Arc<Mutex<mpsc::Sender<AddressRequest>>>,
     /// Serializes device additions, so that two devices are not given the same unused pool name.
     pub(crate) add_device_lock: Arc<Mutex<()>>,
+    /// Locked during a scan for blank disks, so that a disk that hangs blocks only one thread.
+    pub(crate) scan_probes: Arc<Mutex<DeviceProbes>>,
 }
 
 impl Api {
@@ -69,6 +72,7 @@ impl Api {
             transfers,
             listeners: Arc::new(Mutex::new(listeners)),
             add_device_lock,
+            scan_probes: Arc::default(),
         })
     }
 

@@ -19,7 +19,8 @@ use ashlar_proto::v1::device_service_server::DeviceService;
 use ashlar_proto::v1::{
     AddDeviceRequest, AddDeviceResponse, CancelDeviceRemovalRequest, CancelDeviceRemovalResponse, Device,
     DeviceHealth, DeviceWriteCache, Drive, ImportDevicesRequest, ImportDevicesResponse, ListDevicesRequest,
-    ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse, Smart,
+    ListDevicesResponse, RemoveDeviceRequest, RemoveDeviceResponse, ScanDisksRequest, ScanDisksResponse,
+    Smart,
 };
 use ashlar_reactor::world::medium;
 use ashlar_store::device::TornBlocks;
@@ -305,6 +306,14 @@ impl DeviceService for Api {
             stored_clusters.extend(stored.keys().map(Uuid::to_string));
         }
         Ok(Response::new(ListDevicesResponse { devices, stored_clusters }))
+    }
+
+    async fn scan_disks(
+        &self,
+        request: Request<ScanDisksRequest>,
+    ) -> Result<Response<ScanDisksResponse>, Status> {
+        self.check_caller(request.metadata()).await?;
+        self.scan_nodes(request.into_inner()).await.map(Response::new)
     }
 
     async fn add_device(

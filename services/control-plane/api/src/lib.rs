@@ -31,6 +31,7 @@
 //! | `stored_clusters` | the clusters recorded on this node's devices |
 //! | `default_pools` | the pool of a device that is added without one |
 //! | `device_format`, `overwrite_policy` | formatting of devices that are being added, and what it may destroy |
+//! | `disk_scan`, `disk_inventory` | the search for blank disks, and what the kernel knows about them |
 //! | `device_probes`, `attached_volumes` | avoiding devices that hang, or that this cluster serves |
 //! | `request_metrics` | request counts and latency |
 //! | `context`, `workflow_client`, `target_view` | handler state |
@@ -53,6 +54,8 @@ mod default_pools;
 mod device_format;
 mod device_probes;
 mod devices;
+mod disk_inventory;
+mod disk_scan;
 mod events;
 mod health;
 mod host_paths;

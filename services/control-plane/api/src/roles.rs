@@ -56,6 +56,8 @@ pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("DeviceService/ImportDevices", &[Admin]),
     ("DeviceService/ListDevices", &[Admin, Viewer]),
     ("DeviceService/RemoveDevice", &[Admin]),
+    // A scan opens and reads disks that do not belong to Ashlar.
+    ("DeviceService/ScanDisks", &[Admin]),
     ("DeviceService/CancelDeviceRemoval", &[Admin]),
     ("EventService/ListEvents", &[Admin, Viewer]),
     ("EventService/WatchEvents", &[Admin, Viewer]),

@@ -5,6 +5,7 @@
 //! - [`check`]: read-only consistency check
 //! - [`salvage`], [`state_backup`]: copies what is readable of a volume to an image
 //! - [`import`]: takes over the devices of another node
+//! - [`scan`]: lists the blank disks of all nodes
 //! - [`online`]: manages the devices of running nodes through the API
 //! - [`offline`], [`summary`]: what these commands share
 
@@ -15,6 +16,7 @@ mod inspect;
 mod offline;
 pub(crate) mod online;
 mod salvage;
+mod scan;
 mod state_backup;
 mod summary;
 
@@ -39,6 +41,8 @@ pub(crate) enum DeviceCommand {
     List(ListArgs),
     /// Show a device
     Show(online::ShowArgs),
+    /// List the blank disks of all nodes
+    Scan(scan::ScanArgs),
     /// Add disks of one or more nodes, formatting blank ones
     Add(online::AddArgs),
     /// Take over devices that were moved here from another node, keeping their data
@@ -58,6 +62,7 @@ pub(crate) fn run(command: &DeviceCommand, format: Format) -> Outcome {
         DeviceCommand::Salvage(args) => salvage::run(args, format),
         DeviceCommand::List(args) => online::list(args, format),
         DeviceCommand::Show(args) => online::show(args, format),
+        DeviceCommand::Scan(args) => scan::run(args, format),
         DeviceCommand::Add(args) => online::add(args, format),
         DeviceCommand::Import(args) => import::run(args, format),
         DeviceCommand::Remove(args) => online::remove(args),
