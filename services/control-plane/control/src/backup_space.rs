@@ -59,6 +59,16 @@ impl ClusterView<'_> {
         physical.chain(shared).max()
     }
 
+    /// Returns the free bytes of the pool's fullest device, or of its shared space if that is less.
+    fn least_free_bytes(&self, pool: PoolId) -> u64 {
+        let shared = self.shared_space(pool).map(|space| space.limit_bytes.saturating_sub(space.used_bytes));
+        let report = self.state.node_of(pool).and_then(|node| self.report(node));
+        let devices = report.into_iter().flat_map(|report| &report.summary.devices);
+        let in_pool =
+            devices.filter(|(id, _)| self.state.devices.get(*id).is_some_and(|device| device.pool == pool));
+        in_pool.map(|(_, usage)| usage.free_bytes).chain(shared).min().unwrap_or(0)
+    }
+
     /// Returns the releases that are due.
     pub(crate) fn backup_releases(&self) -> Vec<BackupChange> {
         let state = self.state;
@@ -89,6 +99,7 @@ impl ClusterView<'_> {
             Some(pool) => Err(SnapshotError::NoSpaceForBackup {
                 volume: volume.name.clone(),
                 pool: self.state.pool_name(pool),
+                free_bytes: self.least_free_bytes(pool),
             }),
             None => Ok(()),
         }

@@ -109,6 +109,26 @@ impl<C: Client> Workflows<'_, C> {
         operator::plan(view, request, &mut IdGenerator::new(high ^ low))
     }
 
+    /// Converts the refusal of a request. If capacity is lacking, the message starts with how much would fit.
+    async fn refusal(
+        &self,
+        state: &State,
+        live_nodes: &BTreeSet<NodeId>,
+        request: &Request,
+        error: PlanError,
+    ) -> Status {
+        let status = plan_status(error);
+        if Reason::from_status(&status) != Some(Reason::NoSpace) {
+            return status;
+        }
+        let view =
+            ClusterView { state, live_nodes, reports: &self.0.reports().await, now_ms: self.0.now_ms() };
+        match operator::what_fits(view, request) {
+            Some(fit) => Reason::NoSpace.status(format!("not enough capacity; {fit}: {}", status.message())),
+            None => status,
+        }
+    }
+
     /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again.
     ///
     /// # Errors
@@ -131,7 +151,7 @@ impl<C: Client> Workflows<'_, C> {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                Err(error) => return Err(plan_status(error)),
+                Err(error) => return Err(self.refusal(&state, &live_nodes, &request, error).await),
             };
             attempt += 1;
             match self.0.propose(command).await? {
@@ -141,7 +161,9 @@ impl<C: Client> Workflows<'_, C> {
                     | Rejection::StaleEpoch { .. }
                     | Rejection::Snapshot(SnapshotError::Flattening(_)),
                 ) if attempt < ATTEMPTS_MAX => {}
-                Err(rejection) => return Err(rejection_status(&rejection)),
+                Err(rejection) => {
+                    return Err(self.refusal(&state, &live_nodes, &request, rejection.into()).await);
+                }
             }
         }
     }
@@ -171,7 +193,11 @@ impl<C: Client> Workflows<'_, C> {
         request: &Request,
         more: &[Command],
     ) -> Result<(), Status> {
-        let command = self.plan(state, &BTreeSet::new(), request).await.map_err(plan_status)?;
+        let live_nodes = BTreeSet::new();
+        let command = match self.plan(state, &live_nodes, request).await {
+            Ok(command) => command,
+            Err(error) => return Err(self.refusal(state, &live_nodes, request, error).await),
+        };
         let command = self.add_data_key(state, request, extend(command, more))?;
         self.simulate_command(state, command)
     }

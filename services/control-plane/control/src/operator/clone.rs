@@ -189,7 +189,12 @@ fn layout(
             bound.push(None);
             continue;
         };
-        let pools = choose(ClusterView { state: &reserved, ..view }, draft, parent, bytes)?;
+        let pools = choose(ClusterView { state: &reserved, ..view }, draft, parent, bytes);
+        let is_full =
+            |pool: &&PoolId| ClusterView { state: &reserved, ..view }.available_bytes(**pool) < bytes;
+        if let Some(&full) = pools.iter().find(is_full) {
+            return Err(no_space(view, draft, full).into());
+        }
         for id in &pools {
             if let Some(pool) = reserved.pools.get_mut(id) {
                 pool.provisioned_bytes += bytes;
@@ -212,12 +217,7 @@ fn layout(
 }
 
 /// Chooses among the pools in which `parent` is in sync. If they are too few, the rebuild adds the other replicas.
-fn choose(
-    view: ClusterView<'_>,
-    clone: &Volume,
-    parent: &Segment,
-    bytes: u64,
-) -> Result<Vec<PoolId>, Rejection> {
+fn choose(view: ClusterView<'_>, clone: &Volume, parent: &Segment, bytes: u64) -> Vec<PoolId> {
     let state = view.state;
     let members = parent.replicas.values().filter(|replica| replica.in_sync.is_some());
     let mut pools = Vec::from_iter(members.map(|replica| replica.pool));
@@ -235,11 +235,24 @@ fn choose(
         (free_bytes < bytes, rank, Reverse(free_bytes))
     });
     pools.truncate(clone.replica_count as usize);
-    let Some(&full) = pools.iter().find(|pool| view.available_bytes(**pool) < bytes) else {
-        return Ok(pools);
-    };
-    let volume = clone.name.clone();
-    let pool = state.pool_name(full);
-    let free_bytes = view.available_bytes(full);
-    Err(SnapshotError::NoSpace { volume, pool, needed_bytes: bytes, free_bytes }.into())
+    pools
+}
+
+/// Returns the error for a pool that is too full, with what the whole clone needs there.
+fn no_space(view: ClusterView<'_>, clone: &Volume, pool: PoolId) -> Rejection {
+    let mut needed_bytes = 0;
+    for (index, segment) in (0_u32..).zip(&clone.segments) {
+        let parent = segment.parent().and_then(|volume| view.state.segment(SegmentId { volume, index }));
+        if parent.is_some_and(|parent| parent.replica_in(pool).is_some()) {
+            needed_bytes += clone.segment_space(index.into());
+        }
+    }
+    let free_bytes = view.available_bytes(pool);
+    SnapshotError::NoSpace {
+        volume: clone.name.clone(),
+        pool: view.state.pool_name(pool),
+        needed_bytes,
+        free_bytes,
+    }
+    .into()
 }

@@ -28,7 +28,7 @@ pub enum PlanError {
     NoPlacement(#[from] PlacementError),
     /// The last segment cannot grow in its pool.
     #[error(
-        "pool {pool} holds a replica of the volume's last segment but has only {} of \
+        "pool {pool} holds the end of the volume but has only {} of \
          unprovisioned capacity; {}",
         Size(*free_bytes),
         if *is_temporary { "try again when more has been freed" } else { "add a device to it or delete volumes" }

@@ -5,6 +5,7 @@
 mod clone;
 mod create;
 mod error;
+mod fit;
 mod recover;
 mod resize;
 mod update;
@@ -21,6 +22,7 @@ use crate::{ClusterView, Command, Rejection};
 pub use clone::{NewClone, layout_copy};
 pub use create::{NewVolume, capacity};
 pub use error::PlanError;
+pub use fit::{Fit, what_fits};
 pub use update::VolumeUpdate;
 
 /// An operator request that needs planning. Simpler ones map directly to a [`Command`].

@@ -99,7 +99,7 @@ impl fmt::Display for InsufficientCapacity {
         if let Some(class) = &self.class {
             write!(f, " of class {class}")?;
         }
-        write!(f, " with {} of unprovisioned capacity for a segment", Size(self.bytes))?;
+        write!(f, " with {} of unprovisioned capacity", Size(self.bytes))?;
         if self.placed > 0 {
             write!(f, " after placing the first {}", Size(self.placed))?;
         }

@@ -91,7 +91,7 @@ fn segments_are_spread_by_free_capacity() {
     let rejected = place(&state, &request(2, 9, FailureDomain::Node)).expect_err("cluster is full");
     assert_eq!(
         rejected.to_string(),
-        "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity for a segment after \
+        "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
          placing the first 80 GiB: none; add nodes or devices, use fewer replicas, or see \
          `ashlar pool set --help` for overcommit"
     );
@@ -132,8 +132,8 @@ fn placement_error_lists_eligible_domains() {
     let state = cluster(&[("a", 40), ("a", 40), ("b", 40), ("c", 5)]);
     let rejected =
         place(&state, &request(3, 1, FailureDomain::Topology("zone".to_owned()))).expect_err("two zones");
-    let expected = "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity for a \
-        segment: a, b; add";
+    let expected = "need 3 zones, but 2 have a pool of class nvme with 10 GiB of unprovisioned capacity: \
+        a, b; add";
     assert!(rejected.to_string().starts_with(expected), "{rejected}");
 }
 

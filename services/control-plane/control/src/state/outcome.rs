@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SnapshotError;
 use crate::ids::{PoolId, VolumeId};
+use crate::size::Size;
 
 /// The result of an accepted command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +46,7 @@ pub enum Rejection {
     #[error("cannot remove a replica that may hold the only up-to-date data")]
     LastInSyncReplica,
     /// The pool has too little unprovisioned capacity.
-    #[error("pool {pool} has only {free_bytes} bytes of unprovisioned capacity")]
+    #[error("pool {pool} has only {} of unprovisioned capacity", Size(*free_bytes))]
     NoSpace {
         pool: PoolId,
         /// The pool's unprovisioned bytes.

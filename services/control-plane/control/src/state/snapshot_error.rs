@@ -68,13 +68,16 @@ pub enum SnapshotError {
     },
     /// The snapshot of a backup would be released at once (BACKUP B16).
     #[error(
-        "cannot take a snapshot for a backup of volume {volume}: pool {pool} is full; free space or add a device, or \
-         back up an existing snapshot with --snapshot"
+        "cannot take a snapshot for a backup of volume {volume}: pool {pool} is full, with only {} free where it is \
+         fullest; free space or add a device, or back up an existing snapshot with --snapshot",
+        Size(*free_bytes)
     )]
     NoSpaceForBackup {
         volume: String,
         /// The name of the pool.
         pool: String,
+        /// The bytes that are left on its fullest device, or in the space that snapshots share if that is less.
+        free_bytes: u64,
     },
     /// The families of a segment could not be divided among the devices of a pool.
     #[error(

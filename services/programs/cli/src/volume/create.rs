@@ -6,11 +6,9 @@ use ashlar_client::output::{self, Format};
 use ashlar_client::requests::{fetch_keys, fetch_with_paths};
 use ashlar_client::units::{InvalidValue, format_bytes, parse_volume_size};
 use ashlar_nvme::connect_command;
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, HostKeys, Volume};
 use clap::Args;
-use tonic::Status;
 
 use super::limits::LimitArgs;
 use super::security::{self, Mechanism};
@@ -177,25 +175,13 @@ pub(super) fn create(args: &CreateArgs) -> Outcome {
         block_size: args.block_size,
         ..args.placement.apply(args.new.request()?)
     };
-    let replica_count = request.replica_count;
-    let explain = |status: Status| {
-        match Reason::from_status(&status) {
-        // The scheduler reports the one segment that it could not place, not the size that was requested.
-        Some(Reason::NoSpace) => Reason::NoSpace.status(format!(
-            "cannot place {replica_count} × {}: {}; `ashlar pool query-size` shows the largest volume that fits",
-            format_bytes(args.size),
-            status.message()
-        )),
-        _ => status,
-    }
-    };
     let created = args.node.call(&action, async |channel| {
         let mut client = VolumeServiceClient::new(channel);
         if args.dry_run {
             let request = CheckVolumeRequest { request: Some(request) };
-            return Ok(client.check_volume(request).await.map_err(explain)?.into_inner().volume);
+            return Ok(client.check_volume(request).await?.into_inner().volume);
         }
-        Ok(client.create_volume(request).await.map_err(explain)?.into_inner().volume)
+        Ok(client.create_volume(request).await?.into_inner().volume)
     })?;
     let volume = created.unwrap_or_default();
     if args.dry_run {
