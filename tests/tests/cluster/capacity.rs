@@ -70,3 +70,21 @@ fn overcommit_is_opt_in() {
     let error = cluster.expect_failure(&["pool", "set", "a/fast", "--overcommit", "100"], 5);
     assert!(error.contains("more than the new limit"), "{error}");
 }
+
+#[test]
+fn capacity_errors_name_a_size_that_fits() {
+    let cluster = Cluster::start(1);
+    let largest = |args: &[&str]| {
+        let error = cluster.expect_failure(args, 5);
+        let (_, rest) = error.split_once("at most ").unwrap_or_else(|| panic!("{error}"));
+        let (size, _) = rest.split_once(" would fit").unwrap_or_else(|| panic!("{error}"));
+        size.replace(' ', "")
+    };
+    let create =
+        |name: &str, size: &str| cluster.run(&["volume", "create", name, "--replicas", "1", "--size", size]);
+    create("db", "16m");
+    cluster.snapshot("daily", &["db"]);
+    largest(&["volume", "clone", "db@daily", "copy", "--size", "1t"]);
+    largest(&["volume", "resize", "db", "1t"]);
+    create("rest", &largest(&["volume", "create", "rest", "--replicas", "1", "--size", "1t"]));
+}

@@ -1,10 +1,13 @@
-//! `ashlar device add`: formatting rules and default pools.
+//! `ashlar device add` and `scan`: formatting rules, default pools, and the disks of other nodes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::{ashlar, succeed};
+use ashlar_tests::loop_device::LoopDevice;
+use serde_json::Value;
 
 /// Creates a sparse 1 GiB file with `data` at `offset`, and returns it with its path.
 fn disk(cluster: &Cluster, name: &str, offset: u64, data: &[u8]) -> (File, String) {
@@ -97,4 +100,63 @@ fn a_device_changes_pools_only_if_it_is_reformatted() {
     expect_mismatch();
     let added = cluster.run(&["device", "add", &path, "--pool", "two", "--force"]);
     assert!(added.contains("added to pool two"), "{added}");
+}
+
+#[test]
+#[ignore = "make test-long: needs loop devices and three nodes"]
+fn disks_of_other_nodes_are_scanned_added_and_replaced() {
+    let mut cluster = Cluster::start(3);
+    // The nodes share this machine, so each sees both.
+    let blank = LoopDevice::sparse(1024).expect("create loop device");
+    let swap = LoopDevice::sparse(1024).expect("create loop device");
+    let file = File::options().write(true).open(swap.path()).expect("open loop device");
+    file.write_all_at(b"SWAPSPACE2", 4086).expect("write signature");
+    drop(file);
+    let scan = |args: &[&str], path: &Path| {
+        let output = cluster.run(&[&["device", "scan", "-o", "json"][..], args].concat());
+        let response: Value = serde_json::from_str(&output).expect("parse JSON");
+        let disks = response["disks"].as_array().into_iter().flatten();
+        Vec::from_iter(disks.filter(|disk| disk["kernel_path"].as_str() == path.to_str()).cloned())
+    };
+    let found = scan(&[], blank.path());
+    assert_eq!(found.len(), 3, "{found:?}");
+    let node = found[1]["node"].as_str().expect("disk has a node");
+    let last_node = found[2]["node"].as_str().expect("disk has a node");
+    assert!(scan(&[], swap.path()).is_empty());
+    assert_eq!(scan(&["--all", node], swap.path())[0]["reason"], "not blank: swap space");
+
+    let old = format!("{node}:{}", found[1]["path"].as_str().expect("disk has a path"));
+    let (_, spare) = disk(&cluster, "spare", 0, &[]);
+    let added = cluster.run(&["device", "add", &old, &format!("{last_node}:{spare}")]);
+    assert!(
+        added.contains(&format!("on node {node}")) && added.contains(&format!("on node {last_node}")),
+        "{added}"
+    );
+    assert!(scan(&[], blank.path()).is_empty());
+    cluster.expect_failure(&["device", "add", &format!("unknown:{spare}")], 3);
+
+    // A copy of the superblock stands for a second path to the same disk.
+    let (alias, alias_path) = disk(&cluster, "alias", 0, &first_mib(&File::open(&spare).expect("open file")));
+    let (image, image_path) = disk(&cluster, "image", 0, b"XFSB");
+    for (file, path, expected) in
+        [(alias, alias_path, "is using"), (image, image_path, "on that node itself")]
+    {
+        let before = first_mib(&file);
+        let error = cluster.expect_failure(&["device", "add", &format!("{node}:{path}"), "--force"], 5);
+        assert!(error.contains(expected), "{error}");
+        assert!(first_mib(&file) == before, "a refused device was modified");
+    }
+
+    let new = swap.path().display().to_string();
+    cluster.expect_failure(&["device", "replace", &old, &format!("{last_node}:{new}")], 2);
+    cluster.run(&["device", "replace", &old, &new, "--force"]);
+    cluster.run(&["device", "show", &format!("{node}:{new}")]);
+    cluster.expect_failure(&["device", "show", &old], 3);
+
+    cluster.nodes[2].stop().expect("stop node");
+    let error = cluster.expect_failure(&["device", "scan"], 7);
+    assert!(error.contains(&format!("node {last_node} did not answer")), "{error}");
+    cluster.expect_failure(&["device", "add", &format!("{last_node}:{spare}")], 6);
+    // The nodes must release the loop devices first.
+    drop(cluster);
 }
