@@ -191,7 +191,7 @@ pub(crate) fn join_error(address: &str, status: Status) -> ControlPlaneError {
             ControlPlaneError::Unreachable { address, reason }
         }
         Some(Reason::AddressUnusable) => {
-            ControlPlaneError::JoinCheck(format!("the member at {address} {}", status.message()))
+            ControlPlaneError::JoinCheck(format!("the node at {address} {}", status.message()))
         }
         // Version 0.4 does not know `CheckJoin`, and so demands a certificate for it.
         Some(Reason::OtherCluster) => ControlPlaneError::InvalidResponse(address),

@@ -113,7 +113,7 @@ impl ControlPlane {
 
     /// Stops the member because another copy of its directory has its identity.
     pub(crate) async fn stop_duplicate(&self, evidence: &str) {
-        self.stop_member(self.log_failure(&format!("duplicate member: {evidence}"), FailureKind::Permanent))
+        self.stop_member(self.log_failure(&format!("duplicate node: {evidence}"), FailureKind::Permanent))
             .await;
     }
 

@@ -160,8 +160,8 @@ impl ControlPlane {
             let Some(channel) = channel else { continue };
             error = match timeout(CALL_TIMEOUT, call(MemberServiceClient::new(channel))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) => format!("member {id}: {}", status.message()),
-                Err(_) => format!("member {id} did not respond"),
+                Ok(Err(status)) => format!("node number {id}: {}", status.message()),
+                Err(_) => format!("node number {id} did not respond"),
             };
         }
         let text = format!("failed to call a holder of the CA key: {error}; run `ashlar cluster check`");

@@ -101,7 +101,7 @@ pub enum SnapshotError {
     /// A pool would exceed [`crate::state::clone_shards_max`].
     #[error(
         "cannot create volume {volume}: the clones in pool {pool} would have {shards} shards (normally 32 \
-         per segment), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones"
+         per 32 GiB), and the limit for its capacity is {max}; delete clones in that pool, or flatten writable clones"
     )]
     TooManyClones {
         /// The new clone.

@@ -29,14 +29,6 @@ use crate::watch::ListArgs;
 /// Manage storage devices
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DeviceCommand {
-    /// Format a block device or file for use by Ashlar (offline)
-    Format(format::FormatArgs),
-    /// Show a device's on-disk metadata, or the history of one block (offline)
-    Inspect(inspect::InspectArgs),
-    /// Check a device for corruption without modifying it (offline)
-    Check(check::CheckArgs),
-    /// Copy what is readable of a volume to an image file, without modifying the devices (offline)
-    Salvage(salvage::SalvageArgs),
     /// List devices, including missing ones
     List(ListArgs),
     /// Show a device
@@ -51,6 +43,14 @@ pub(crate) enum DeviceCommand {
     Remove(online::RemoveArgs),
     /// Replace a device with a new one on the same node
     Replace(online::ReplaceArgs),
+    /// Format a block device or file for use by Ashlar (offline)
+    Format(format::FormatArgs),
+    /// Show a device's on-disk metadata, or the history of one block (offline)
+    Inspect(inspect::InspectArgs),
+    /// Check a device for corruption without modifying it (offline)
+    Check(check::CheckArgs),
+    /// Copy what is readable of a volume to an image file, without modifying the devices (offline)
+    Salvage(salvage::SalvageArgs),
 }
 
 /// Runs `ashlar device`.

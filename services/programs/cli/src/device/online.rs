@@ -12,6 +12,7 @@ use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::device_path::DevicePath;
+use ashlar_proto::short_id;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
 use ashlar_proto::v1::{
     AddDeviceRequest, CancelDeviceRemovalRequest, Device, DeviceHealth, DeviceWriteCache, ListDevicesRequest,
@@ -24,6 +25,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::summary::tearing_note;
+use crate::lookup::whole_id;
 use crate::operation;
 use crate::wait::WaitArgs;
 use crate::watch::{ListArgs, WatchArgs};
@@ -48,7 +50,7 @@ pub(crate) struct AddArgs {
     paths: Vec<String>,
     /// Pool to add the devices to, created if needed. By default, devices of one medium share a pool, or two pools
     /// that can mirror each other if this is the only node
-    #[arg(long)]
+    #[arg(long, value_name = "NAME")]
     pool: Option<String>,
     #[command(flatten)]
     formatting: FormattingArgs,
@@ -67,7 +69,7 @@ struct FormattingArgs {
     non_atomic_writes: bool,
     /// Number of lanes, each with its own journal and served by one core. Defaults to 4 for a blank device. A device
     /// that is already formatted must match
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
+    #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     lanes: Option<u32>,
 }
 
@@ -89,8 +91,10 @@ impl FormattingArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReplaceArgs {
     /// The device to replace: its UUID, NODE:PATH, or a path on the contacted node
+    #[arg(value_name = "DEVICE")]
     old: String,
     /// Path of the new device, on the same node. A blank one is formatted
+    #[arg(value_name = "PATH")]
     new: String,
     #[command(flatten)]
     formatting: FormattingArgs,
@@ -147,7 +151,15 @@ fn resolve(node: &ApiArgs, action: &str, device: &str) -> Outcome<String> {
     let path = std::path::absolute(device).ok();
     let is_match =
         |known: &Device| uid.as_ref() == Some(&known.uid) || path.as_deref() == Some(Path::new(&known.path));
-    only_match(local.into_iter().filter(is_match).collect(), action, "the contacted node")
+    let matches = Vec::from_iter(local.into_iter().filter(is_match));
+    if matches.is_empty() && short_id::is_short(device) {
+        let all = fetch_all(node, action, false)?.devices;
+        let uid = whole_id(action, device, all.iter().map(|known| known.uid.as_str()))?;
+        if uid != device {
+            return Ok(uid.to_owned());
+        }
+    }
+    only_match(matches, action, "the contacted node")
 }
 
 /// Returns the UUID of the one device that has a path on `owner`.
@@ -350,7 +362,6 @@ fn details(device: &Device) -> Table {
         let left = if removal.replicas == 0 { device.used_bytes } else { removal.replica_bytes };
         details.add_row(["draining", &format!("{} left", format_bytes(left))]);
     }
-    details.add_row(["lanes", &format_lanes(device)]);
     details.add_row(["used", &format_usage(device, device.used_bytes)]);
     details.add_row(["free", &format_usage(device, device.free_bytes)]);
     details.add_row(["write cache", format_write_cache(device)]);
@@ -379,10 +390,6 @@ fn format_write_cache(device: &Device) -> &'static str {
     }
 }
 
-fn format_lanes(device: &Device) -> String {
-    if device.lanes == 0 { "-".to_owned() } else { device.lanes.to_string() }
-}
-
 /// Formats `bytes`, or returns "-" if the device's usage is unknown.
 fn format_usage(device: &Device, bytes: u64) -> String {
     let is_known = device.used_bytes + device.free_bytes > 0;
@@ -399,7 +406,6 @@ fn device_table(devices: &[Device]) -> Table {
         Column::Text("pool"),
         Column::Number("used"),
         Column::Number("free"),
-        Column::Number("lanes"),
         Column::Text("cache"),
         Column::Text("path"),
     ]);
@@ -414,7 +420,6 @@ fn device_table(devices: &[Device]) -> Table {
             pool_name(device),
             format_usage(device, device.used_bytes),
             format_usage(device, device.free_bytes),
-            format_lanes(device),
             format_write_cache(device).to_owned(),
             path,
         ]);
