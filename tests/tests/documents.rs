@@ -9,10 +9,15 @@ use std::process::Command;
 use ashlar_tests::built;
 use ashlar_tests::command::{ashlar, succeed};
 
+/// Reads a file whose path is relative to `docs`.
+fn read_document(document: &str) -> String {
+    let path = format!("{}/../docs/{document}", env!("CARGO_MANIFEST_DIR"));
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
 /// Returns the contents of a document's `sh` code blocks.
 fn shell_blocks(document: &str) -> Vec<String> {
-    let path = format!("{}/../docs/{document}", env!("CARGO_MANIFEST_DIR"));
-    let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
+    let text = read_document(document);
     let blocks = text.split("\n```sh\n").skip(1).map(|rest| rest.split("\n```").next().unwrap_or_default());
     blocks.map(str::to_owned).collect()
 }
@@ -289,22 +294,60 @@ fn every_key_of_the_configuration_is_documented() {
     assert_eq!(tables, BTreeSet::new(), "tables that are not documented");
 }
 
+/// Asserts that an `ashlar` command line consists of existing subcommands and options.
+fn assert_command_exists(line: &str) {
+    let words: Vec<&str> = line.split(' ').skip(1).collect();
+    // Subcommands are the leading lowercase words. Any arguments among them do not prevent the help.
+    let command = words.iter().take_while(|word| word.starts_with(|first: char| first.is_ascii_lowercase()));
+    let help = succeed(ashlar().args(command).arg("--help"));
+    for option in words.iter().filter(|word| word.starts_with("--")) {
+        assert!(help.contains(option), "{line}");
+    }
+}
+
 #[test]
 fn upgrade_guide_uses_existing_commands() {
-    let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/upgrade.md"))
-        .expect("read document");
-    let lines = text.lines().filter_map(|line| line.strip_prefix("    ashlar "));
-    let mut count = 0;
-    for line in lines {
-        // The first two words are the subcommand; the rest are arguments.
-        let command: Vec<&str> = line.split(' ').take(2).collect();
-        let help = succeed(ashlar().args(&command).arg("--help"));
-        for option in line.split(' ').filter(|word| word.starts_with("--")) {
-            assert!(help.contains(option), "{line}");
-        }
-        count += 1;
+    let text = read_document("how-to/upgrade.md");
+    let indented = text.lines().filter_map(|line| line.strip_prefix("    "));
+    let commands: Vec<&str> = indented.filter(|line| line.starts_with("ashlar ")).collect();
+    assert!(commands.len() >= 4, "{commands:?}");
+    for command in commands {
+        assert_command_exists(command);
     }
-    assert!(count >= 4, "{count}");
+}
+
+/// `packaging/getting_started.sh` runs these commands.
+#[test]
+fn getting_started_guide_has_at_most_twelve_commands_and_edits_no_file() {
+    let script = shell_blocks("getting-started.md").join("\n");
+    let commands: Vec<&str> = script.lines().filter(|line| !line.starts_with("# On ")).collect();
+    assert!((1..=12).contains(&commands.len()), "{commands:#?}");
+    for command in commands {
+        assert!(!command.contains([';', '&', '|', '>', '$', '`']), "not a single command: {command}");
+        if command.starts_with("ashlar ") {
+            assert_command_exists(command);
+        } else {
+            assert!(command.starts_with("scp "), "this command may edit a file: {command}");
+        }
+    }
+}
+
+#[test]
+fn troubleshooting_guide_uses_existing_commands() {
+    let text = read_document("troubleshooting.md");
+    let inline = text.split('`').skip(1).step_by(2);
+    let commands: BTreeSet<&str> = inline.filter(|code| code.starts_with("ashlar ")).collect();
+    assert!(commands.len() >= 10, "{commands:?}");
+    for command in commands {
+        assert_command_exists(&command.replace('\n', " "));
+    }
+}
+
+#[test]
+fn first_guides_need_no_reference_page() {
+    for document in ["getting-started.md", "troubleshooting.md"] {
+        assert!(!read_document(document).contains("(reference/"), "{document}");
+    }
 }
 
 /// Appends the contents of all Rust files under `directory`.

@@ -1,8 +1,8 @@
 //! Tests the Helm chart and its guide (`ops/scripts/check-helm`), the release files on Kubernetes, the Debian package's
-//! lifecycle and systemd unit (`ops/deb/check`), and the README on a clean system.
+//! lifecycle and systemd unit (`ops/deb/check`), and the README and the getting started guide on clean systems.
 
 use std::error::Error;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -67,6 +67,19 @@ fn claims_of_recovered_volumes_bind_on_kubernetes() {
 fn quick_start_and_package_work_on_a_clean_system() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
     run_isolated("quick_start.sh", &[], directory.path());
+}
+
+#[test]
+#[ignore = "make test-long: boots three Debian servers and, twice, an emulated host"]
+fn getting_started_guide_leads_to_a_mount_that_survives_a_reboot() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
+    // Download while the network is reachable.
+    let ops = Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops");
+    succeed(Command::new(ops.join("scripts/guest-kernel")).arg("6.12"));
+    let debian = directory.path().join("debian");
+    fs::create_dir(&debian).expect("create directory");
+    succeed(Command::new(ops.join("deb/debian")).arg(&debian));
+    run_isolated("getting_started.sh", &["--net"], directory.path());
 }
 
 /// Builds a command that runs a script in `ops/deb` on the built binaries.

@@ -1,0 +1,217 @@
+#!/usr/bin/env bash
+# Installs the Debian package on three servers and a host, opens only the ports that docs/getting-started.md lists, and
+# runs the commands of that page. The mount must then survive a new path, a failover, and a reboot beside its clone.
+#
+# Usage: getting_started.sh DIRECTORY     as root, in new mount, network and PID namespaces
+#
+# DIRECTORY/debian holds the output of ops/deb/debian. The binaries are taken from $ASHLAR_BIN_DIR.
+set -euo pipefail
+repository=$(cd "$(dirname "$0")/../../.." && pwd)
+work=$1
+guide=$repository/docs/getting-started.md
+PATH=$PATH:/usr/sbin:/sbin
+source "$(dirname "$0")/machines.sh"
+
+SERVERS=(node1 node2 node3)
+
+# run MACHINE COMMAND     Logs the command and its output, which it also leaves in $output. The command must succeed.
+run() {
+    local status=0
+    log "$1# $2"
+    output=$(on "$1" "$2") || status=$?
+    [ -z "$output" ] || printf '%s\n' "$output"
+    [ $status = 0 ] || fail "the command failed"
+}
+
+# expect MACHINE COMMAND PATTERN     The command must succeed, and print a match.
+expect() {
+    run "$1" "$2"
+    [[ $output =~ $3 ]] || fail "the output does not match: $3"
+}
+
+# refused MACHINE COMMAND PATTERN     The command must fail, and print a match.
+refused() { expect "$1" "! $2" "$3"; }
+
+show_state() {
+    local server
+    set +e
+    TIMEOUT_S=60
+    for server in "${!server_pid[@]}"; do
+        on "$server" 'journalctl --no-pager --lines 40 --unit ashlard; ashlar cluster check'
+    done
+    on node1 'ashlar host connections; ashlar events -n 30'
+    on "$HOST" 'systemctl --no-pager list-jobs; systemctl --no-pager --failed; grep nvme /proc/mounts'
+    on "$HOST" 'dmesg | grep -E "nvme|EXT4"; grep . /sys/class/nvme/*/{address,state}; ls -l /dev/ashlar'
+    tail -n 80 "$work"/*.log
+}
+trap '[ $? = 0 ] || show_state >&2; stop_servers' EXIT
+
+# Prints an nftables rule for each row of the guide's table of ports.
+documented_rules() {
+    awk -F '|' -v servers="$SUBNET.1-$SUBNET.3" -v host="$HOST_ADDRESS" '$2 ~ /^ [0-9]+ $/ {
+        if ($3 ~ /servers/) print "ip saddr " servers " tcp dport" $2 "accept"
+        if ($3 ~ /hosts/) print "ip saddr " host " tcp dport" $2 "accept"
+    }' "$guide"
+}
+
+# filter SERVER RULES     Replaces a server's firewall with one that drops whatever the rules do not accept.
+filter() {
+    ip netns exec "$1" nft --file - << END
+flush ruleset
+table inet filter {
+    chain input {
+        type filter hook input priority 0; policy drop;
+        iif lo accept
+        ct state established,related accept
+        $2
+    }
+}
+END
+}
+
+install_the_package() {
+    local number=0 server
+    cp "$(CARGO_TARGET_DIR=$work "$repository/ops/deb/build" "$ASHLAR_BIN_DIR")" "$work/debian/package.deb"
+    # The guide does not ask for it.
+    chroot "$work/debian" sh -c 'dpkg --purge nvme-cli && rm -rf /etc/nvme'
+    create_network
+    create_root "$HOST"
+    chroot "$work/$HOST" dpkg --install /package.deb
+    # The host does not use it, and it takes minutes to start under emulation.
+    chroot "$work/$HOST" systemctl disable ashlard
+    start_host
+    for server in "${SERVERS[@]}"; do
+        start_server "$server" $((++number)) 100G
+        filter "$server" "$(documented_rules)"
+        run "$server" 'dpkg --install /package.deb'
+    done
+    wait_until "the host has booted" has_booted "$HOST"
+}
+
+# As a reader would, this replaces TOKEN and HOST_NQN with what earlier commands have printed.
+follow_the_guide() {
+    local commands command machine host_nqn tokens=()
+    mapfile -t commands < <(sed -n '/^```sh$/,/^```$/ { /^```/ !p }' "$guide")
+    for command in "${commands[@]}"; do
+        case $command in
+        '# On '*)
+            machine=${command#'# On '}
+            ;;
+        "scp "*" $HOST:")
+            log "$machine# $command"
+            copy_to_host "$machine" "$(cut -d ' ' -f 2 <<< "$command")"
+            ;;
+        *TOKEN*)
+            run "$machine" "${command/TOKEN/${tokens[0]}}"
+            tokens=("${tokens[@]:1}")
+            ;;
+        *)
+            run "$machine" "${command/HOST_NQN/${host_nqn-}}"
+            mapfile -t -O "${#tokens[@]}" tokens < <(sed -n 's/^ashlar cluster join //p' <<< "$output")
+            [[ $output != nqn.* ]] || host_nqn=$output
+            ;;
+        esac
+    done
+}
+
+# is_mounted VOLUME DIRECTORY
+is_mounted() { on "$HOST" "[ \"\$(findmnt --noheadings --output SOURCE $2)\" -ef /dev/ashlar/$1 ]"; }
+
+is_healthy() { on node1 'ashlar cluster check'; }
+
+# Bypasses the page cache. has_content FILE TEXT
+has_content() { expect "$HOST" "dd if=$1 iflag=direct bs=4k status=none" "^$2\$"; }
+
+verify_data() { expect "$HOST" "dd if=$1/file iflag=direct bs=1M status=none | md5sum" "$checksum"; }
+
+volume_is_mounted() {
+    local server
+    is_mounted db /data || fail "db is not mounted"
+    for server in "${SERVERS[@]}"; do
+        run "$server" 'cmp /etc/ashlar/ashlard.toml /usr/share/ashlar/ashlard.toml'
+    done
+    run "$HOST" 'head -c 4M /dev/urandom | tee /data/file | md5sum && echo original > /data/name && sync -f /data'
+    checksum=$output
+    wait_until "the cluster is healthy" is_healthy
+    # The kernel shows a key only if the connection uses it.
+    run "$HOST" 'grep -q DHHC-1 /sys/class/nvme/*/dhchap_secret'
+}
+
+clone_is_attached_and_not_formatted() {
+    run node1 'ashlar snapshot create db@first'
+    run node1 'ashlar volume clone db@first copy'
+    refused "$HOST" 'ashlar volume attach copy --api web1.json' credential
+    run node1 'ashlar credential set web1 --add-volume copy'
+    run "$HOST" 'ashlar volume attach copy --mount /copy --mkfs --api web1.json'
+    verify_data /copy
+    run "$HOST" 'echo clone > /copy/name && sync -f /copy'
+}
+
+volume_in_use_is_neither_deleted_nor_detached() {
+    refused node2 'ashlar volume delete db --yes' 'connected|attached'
+    refused "$HOST" 'ashlar volume detach db 3< /data/file' 'in use|busy'
+    is_mounted db /data || fail "the refused detach has unmounted db"
+}
+
+replica_nodes() { on node1 'ashlar replica list db' | grep -o 'node[123]' | sort -u; }
+
+has_three_paths() {
+    on "$HOST" 'cd /sys/block/$(basename $(readlink /dev/ashlar/db))/device && [ $(grep -x live */state | wc -l) = 3 ]'
+}
+
+writes_continue_on_a_new_path_and_after_a_failover() {
+    local new writer='while dd if=/dev/zero of=busy bs=4k count=4 oflag=sync status=none; do sleep 1; done; exit 1'
+    new=$(printf '%s\n' "${SERVERS[@]}" | grep -vxF "$(replica_nodes)")
+    run "$HOST" "systemd-run --unit writer --property After=data.mount --working-directory /data sh -c '$writer'"
+    run node1 'ashlar volume set db --replicas 3'
+    run node1 'ashlar volume wait db --timeout 5m'
+    wait_until "the host has a path to $new" has_three_paths
+    run node1 "ashlar volume move db $new"
+    ip link set "$new" nomaster
+    run "$HOST" 'echo failover > /data/new && sync -f /data'
+    ip link set "$new" master switch
+    wait_until "the cluster is healthy" is_healthy
+    expect "$HOST" 'systemctl is-active writer' '^active'
+}
+
+# The servers restart too, and must keep their addresses. The host cannot reach the API while it boots.
+mounts_survive_a_reboot() {
+    local server
+    for server in "${SERVERS[@]}"; do
+        filter "$server" "ip saddr $HOST_ADDRESS tcp dport 4421 drop; $(documented_rules)"
+        run "$server" 'systemctl restart ashlard'
+    done
+    reboot_host
+    wait_until "db is mounted" is_mounted db /data
+    wait_until "copy is mounted" is_mounted copy /copy
+    has_content /data/name original
+    has_content /copy/name clone
+    has_content /data/new failover
+    verify_data /data
+    ! grep -E 'I/O error|EXT4-fs error|recovering journal' "$work/$HOST.log" || fail "the shutdown was not clean"
+    run "$HOST" "! dmesg | grep 'EXT4-fs.*recovery'"
+    for server in "${SERVERS[@]}"; do
+        filter "$server" "$(documented_rules)"
+    done
+    wait_until "the host has all paths" has_three_paths
+}
+
+deleted_volume_comes_back() {
+    run "$HOST" 'ashlar volume detach copy'
+    run "$HOST" '! findmnt /copy && [ ! -e /dev/ashlar/copy ]'
+    run node2 'ashlar volume delete copy --yes'
+    run node3 'ashlar volume undelete copy'
+    run "$HOST" 'ashlar volume attach copy --mount /copy --api web1.json'
+    has_content /copy/name clone
+    verify_data /copy
+    wait_until "the cluster is healthy" is_healthy
+    run node1 'ashlar status'
+}
+
+for step in install_the_package follow_the_guide volume_is_mounted clone_is_attached_and_not_formatted \
+    volume_in_use_is_neither_deleted_nor_detached writes_continue_on_a_new_path_and_after_a_failover \
+    mounts_survive_a_reboot deleted_volume_comes_back; do
+    log "== $step"
+    "$step"
+done
+log passed
