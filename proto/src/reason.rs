@@ -109,6 +109,8 @@ reasons! {
     SnapshotAborted = "SNAPSHOT_ABORTED", Aborted;
     /// The request conflicts with the dependency of a clone on its source.
     CloneDependency = "CLONE_DEPENDENCY", FailedPrecondition;
+    /// The volume has delete protection.
+    VolumeProtected = "VOLUME_PROTECTED", FailedPrecondition;
     /// The volume is a read-only clone.
     VolumeReadOnly = "VOLUME_READ_ONLY", FailedPrecondition;
     /// The volume is being imported or restored, or is a standby.

@@ -521,6 +521,16 @@ bugs! {
     TransferCrashIsMissing = "B13",
     /// All transfer permits are shared, so a backup target that hangs can hold them all.
     ShareAllTransfers = "B14",
+    /// A permanent deletion ignores delete protection.
+    PurgeProtectedVolume = "C62",
+    /// An undeleted volume admits the hosts of its former attachments.
+    UndeleteAttachments = "C62",
+    /// A purge is applied although its volume has left the trash since it was planned.
+    PurgeUndeletedVolume = "C62",
+    /// The retention of the trash follows the wall clock.
+    ExpireByWallClock = "C63",
+    /// The trash is emptied for a request or a rebuild that fails anyway.
+    PurgeInVain = "C64",
     /// The log is compacted without syncing the state first.
     StateIsNotSynced = "C4",
     /// The applied index is not written atomically with the state.

@@ -225,6 +225,7 @@ impl Operator {
         let spec = NewVolume {
             required_security: Default::default(),
             has_thick_snapshots: random.one_in(4),
+            is_protected: false,
             is_encrypted: (self.cluster.keys.are_used() && random.one_in(5)).then_some(false),
             population: None,
             write_cache: Some(WriteCache::WriteBack),

@@ -27,6 +27,7 @@ use crate::devices::pool_import::PoolImporter;
 use crate::devices::registration::{NodeInfo, Registration};
 use crate::devices::shard_moves::reconcile_moves;
 use crate::devices::shared_space::limit_shared_space;
+use crate::devices::trash_usage::TrashUsage;
 use crate::dispatcher::Dispatcher;
 use crate::encryption::keyring::MasterKeys;
 use crate::encryption::unlock::Unlocker;
@@ -149,8 +150,9 @@ impl<E: Environment> Agent<E> {
         self.repeat(Task::Devices, async |agent| agent.devices.reconcile().await);
         self.repeat(Task::ShardMoves, async |agent| reconcile_moves(&agent.node).await);
         let mut releasing = BTreeSet::new();
+        let mut trash = TrashUsage::default();
         self.repeat(Task::SharedSpace, async move |agent| {
-            limit_shared_space(&agent.node, &agent.reporter, &mut releasing).await
+            limit_shared_space(&agent.node, &agent.reporter, &mut releasing, &mut trash).await
         });
         self.repeat(Task::GarbageCollection, async move |_| collector.collect().await);
         let agent = Rc::clone(self);

@@ -19,7 +19,7 @@ pub(crate) fn views(volume: &Volume, head: Layer) -> History {
     let revert = volume.history.reverting.filter(|revert| revert.stage == CopyStage::Copying);
     History {
         snapshots: volume.history.snapshots.range(..head).map(|(layer, _)| store_layer(*layer)).collect(),
-        head: if volume.is_hidden() { Head::Deleted } else { Head::Live(store_layer(head)) },
+        head: if volume.has_head() { Head::Live(store_layer(head)) } else { Head::Deleted },
         reverting_to: revert.map(|revert| store_layer(revert.layer)),
     }
 }

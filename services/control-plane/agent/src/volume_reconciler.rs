@@ -13,7 +13,7 @@
 //! An epoch permits only one takeover, so a node never reopens a volume by itself. In `Failed` it resigns, and the
 //! control plane assigns a new epoch, possibly to the same node. The volume is exported in every state, and its path is
 //! accessible only in `Primary`, unless the node is isolated (CONTROL C20) or the volume locked (ENCRYPTION E10). A
-//! hidden volume (C35) is opened like any other, but not exported.
+//! hidden volume (C35, C62) is opened like any other, but not exported.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -150,8 +150,10 @@ pub(crate) async fn run<E: Environment>(parts: Rc<ReconcilerParts<E>>, id: Volum
 impl<E: Environment> Reconciler<'_, E> {
     async fn reconcile(&mut self, volume: &Rc<Volume>) -> Result<Progress, AgentError> {
         let assigned_epoch = (volume.primary == Some(self.node.as_primary())).then_some(volume.primary_epoch);
-        if volume.is_hidden() && self.may_be_exported {
-            // Hiding a volume ends its primary epoch.
+        let is_newly_hidden = volume.is_hidden() && self.may_be_exported;
+        let is_newly_visible = !volume.is_hidden() && !self.may_be_exported;
+        if is_newly_hidden || is_newly_visible {
+            // Deleting a volume ends its primary epoch, and so does undeleting it.
             self.close().await?;
             self.unexport().await?;
         }

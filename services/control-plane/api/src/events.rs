@@ -7,7 +7,7 @@ use ashlar_control::health::Object;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{
     self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange,
-    PrimaryChangeCause, ReplicaChange, State, VolumeChange,
+    PrimaryChangeCause, PurgeCause, ReplicaChange, State, VolumeChange,
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
@@ -202,7 +202,11 @@ fn volume_event_type(change: VolumeChange) -> EventType {
         VolumeChange::ReplicaCountChanged => EventType::VolumeReplicaCountChanged,
         VolumeChange::FailureDomainChanged => EventType::VolumeFailureDomainChanged,
         VolumeChange::ClassChanged => EventType::VolumeClassChanged,
-        VolumeChange::Deleted => EventType::VolumeDeleted,
+        VolumeChange::Deleted | VolumeChange::Trashed => EventType::VolumeDeleted,
+        VolumeChange::Undeleted => EventType::VolumeUndeleted,
+        VolumeChange::Purged(PurgeCause::Requested | PurgeCause::Expired) => EventType::VolumePurged,
+        VolumeChange::Purged(_) => EventType::VolumePurgedEarly,
+        VolumeChange::Protected | VolumeChange::Unprotected => EventType::VolumeProtectionChanged,
         VolumeChange::PossibleWriteLoss => EventType::VolumePossibleWriteLoss,
         VolumeChange::Recovered => EventType::VolumeRecovered,
         VolumeChange::Reverted => EventType::VolumeReverted,

@@ -30,15 +30,19 @@ pub(crate) fn to_proto(state: &State, condition: &Condition) -> v1::Condition {
     }
 }
 
-/// Sets the fields of a volume that derive from its conditions.
-pub(crate) fn set_conditions(state: &State, volume: &mut v1::Volume, conditions: &[Condition]) {
-    volume.set_health(match VolumeHealth::from_conditions(conditions) {
+pub(crate) fn health_to_proto(health: VolumeHealth) -> v1::VolumeHealth {
+    match health {
         VolumeHealth::Healthy => v1::VolumeHealth::Healthy,
         VolumeHealth::Resyncing => v1::VolumeHealth::Resyncing,
         VolumeHealth::Degraded => v1::VolumeHealth::Degraded,
         VolumeHealth::Unknown => v1::VolumeHealth::Unknown,
         VolumeHealth::Unavailable => v1::VolumeHealth::Unavailable,
-    });
+    }
+}
+
+/// Sets the fields of a volume that derive from its conditions.
+pub(crate) fn set_conditions(state: &State, volume: &mut v1::Volume, conditions: &[Condition]) {
+    volume.set_health(health_to_proto(VolumeHealth::from_conditions(conditions)));
     let critical = conditions.iter().find(|condition| condition.kind.severity() == Severity::Critical);
     volume.reason = critical.map(|condition| condition.cause.clone()).unwrap_or_default();
     volume.conditions = conditions.iter().map(|condition| to_proto(state, condition)).collect();

@@ -13,7 +13,7 @@
 //! | `volume_requests` | volume lookups and changes through the control plane |
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `volume_usage` | the space that volumes use |
-//! | `snapshots`, `policies`, `keys` | the snapshot, policy and key services |
+//! | `snapshots`, `policies`, `keys`, `trash` | the snapshot, policy, key and trash services |
 //! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and their thread |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
@@ -87,6 +87,7 @@ mod socket;
 mod stored_clusters;
 mod target_view;
 mod transfer_thread;
+mod trash;
 mod volume_report;
 mod volume_requests;
 mod volume_status;

@@ -112,6 +112,7 @@ fn list(state: &State, now_ms: u64) -> v1::ListPoliciesResponse {
     for (&id, volume) in &state.volumes {
         let policies = &volume.history.policies;
         if volume.history.access == Access::ReadWrite
+            && !volume.is_trashed()
             && policies.iter().all(|item| item.policy.target.is_none())
         {
             response.volumes_without_backups += 1;

@@ -32,6 +32,7 @@ use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
 use ashlar_proto::v1::policy_service_server::PolicyServiceServer;
 use ashlar_proto::v1::snapshot_service_server::SnapshotServiceServer;
+use ashlar_proto::v1::trash_service_server::TrashServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
 use axum::middleware::from_fn_with_state;
 use futures_util::TryStreamExt as _;
@@ -161,6 +162,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(OperationServiceServer::new(api.clone()))
         .add_service(PolicyServiceServer::new(api.clone()))
         .add_service(SnapshotServiceServer::new(api.clone()))
+        .add_service(TrashServiceServer::new(api.clone()))
         .add_service(VolumeServiceServer::new(api.clone()));
     let reflection = || {
         tonic_reflection::server::Builder::configure()

@@ -172,6 +172,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         class: placement.class.unwrap_or_default(),
         reservation: crate::reservations::to_proto(&volume.reservations.state),
         block_size: volume.block_size.bytes(),
+        delete_protection: volume.is_protected,
         write_through: volume.write_cache == state::WriteCache::WriteThrough,
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),

@@ -1,6 +1,6 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::{IntegrityChange, SnapshotChange};
+use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy, State};
 use ashlar_control::{Command, operator};
@@ -21,6 +21,7 @@ use ashlar_proto::v1::{
     ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
+use ashlar_workflows::trash::Deletion;
 use ashlar_workflows::volume_spec::validate_create;
 use ashlar_workflows::{CreatedClone, SourcePolicy};
 use prost::Message as _;
@@ -179,7 +180,7 @@ impl VolumeService for Api {
         request: Request<FlattenVolumeRequest>,
     ) -> Result<Response<FlattenVolumeResponse>, Status> {
         let volume = self.resolve_mutable(resource_id("volumes", &request.get_ref().name)?).await?;
-        self.workflows().change_snapshots(SnapshotChange::Flatten { volume }).await?;
+        self.workflows().flatten(volume).await?;
         // Operations are listed from local state, which this read brings up to date.
         self.plane.read(|_| ()).await?;
         Ok(Response::new(FlattenVolumeResponse { operation: flatten_operation_name(&volume.to_string()) }))
@@ -227,7 +228,9 @@ impl VolumeService for Api {
             class,
             ..CreateVolumeRequest::default()
         })?;
-        Ok(Response::new(match self.plane.query(|view| operator::capacity(view, &spec)).await? {
+        let capacity =
+            self.plane.query(|view| operator::capacity(view.without_trash().view(), &spec)).await?;
+        Ok(Response::new(match capacity {
             Ok((capacity, domain)) => GetCapacityResponse {
                 max_volume_bytes: capacity.largest_bytes,
                 available_bytes: capacity.total_bytes,
@@ -404,20 +407,18 @@ impl VolumeService for Api {
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
-        let is_hidden = self
+        let DeleteVolumeRequest { force, purge, .. } = request.into_inner();
+        // Do not have anyone disconnect hosts for a deletion that is refused anyway.
+        let is_protected = self
             .plane
-            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_hidden()));
-        if is_hidden.await? {
-            return Err(Reason::CloneDependency.status(
-                "the volume is hidden and remains only for its snapshots; delete them, and flatten or delete their \
-                 clones",
-            ));
-        }
-        if !request.get_ref().force {
+            .read_local(move |state| state.volumes.get(&volume).is_some_and(|item| item.is_protected))
+            .await?;
+        if !force && !is_protected {
             self.check_no_connected_hosts(volume).await?;
         }
-        self.workflows().execute(operator::Request::DeleteVolume { volume }).await?;
-        Ok(Response::new(DeleteVolumeResponse {}))
+        let deletion = if purge { Deletion::Permanent } else { Deletion::ToTrash };
+        let trashed_as = self.workflows().delete_volume(volume, deletion).await?;
+        Ok(Response::new(DeleteVolumeResponse { trashed_as: trashed_as.unwrap_or_default() }))
     }
 }
 

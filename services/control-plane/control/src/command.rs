@@ -9,6 +9,7 @@ mod maintenance;
 mod placement;
 mod policies;
 mod snapshots;
+mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -36,6 +37,7 @@ pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
 pub use self::policies::PolicyChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
+pub use self::trash::TrashChange;
 
 /// The payload of a Raft log entry. An unknown command or field halts the member; it is never skipped (CONTROL C8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -474,7 +476,9 @@ pub enum Command {
     ChangePolicies { change: Box<PolicyChange> },
     /// Changes master keys, or what they wrap.
     ChangeEncryption { change: EncryptionChange },
-    /// Deletes a volume. Its snapshots remain.
+    /// Moves volumes to the trash and out of it, or protects them from deletion (CONTROL C62–C64).
+    ChangeTrash { change: TrashChange },
+    /// Deletes a volume permanently. Its snapshots remain.
     DeleteVolume { volume: VolumeId },
     /// Changes the primaries of a batch of volumes.
     ChangePrimaries {
@@ -636,6 +640,7 @@ impl Command {
             Self::ChangeBackups { change } => change.is_idempotent(),
             Self::ChangePolicies { change } => change.is_idempotent(),
             Self::ChangeEncryption { change } => change.is_idempotent(),
+            Self::ChangeTrash { change } => change.is_idempotent(),
             Self::AddToken { .. }
             | Self::UseToken { .. }
             | Self::Batch { .. }

@@ -69,6 +69,7 @@ pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
     NewVolume {
         required_security: Default::default(),
         has_thick_snapshots: false,
+        is_protected: false,
         is_encrypted: None,
         write_cache: None,
         population: None,

@@ -24,6 +24,7 @@
 //! | [`health`] | health conditions |
 //! | [`gray_failure`] | comparison of devices, nodes and links with their peers |
 //! | [`operator`] | planning of operator requests: create, resize, update, move, delete |
+//! | [`forecast`] | the cluster after purges from the trash, and the choice of what to purge |
 //! | [`membership`] | decisions on requests to join and to leave |
 //! | [`pki`] | decisions on CA keys, certificates and CA rotation |
 //! | [`takeover`] | in-sync set changes made by a new primary |
@@ -34,6 +35,7 @@ pub mod backup;
 pub mod calendar;
 pub mod command;
 pub mod feature_level;
+pub mod forecast;
 pub mod gray_failure;
 pub mod health;
 pub mod ids;

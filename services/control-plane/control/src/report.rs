@@ -229,6 +229,10 @@ pub struct VolumeReport {
     /// This node's replicas of the volume that are stored on a missing device, wholly or in part.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub missing_replicas: BTreeSet<ReplicaId>,
+    /// The bytes that a volume in the trash has allocated in each of this node's pools. After a purge, they stay until
+    /// the reported usage no longer includes them (CONTROL C64).
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub trashed_bytes: BTreeMap<PoolId, u64>,
 }
 
 /// The direction in which a host path drops large packets.

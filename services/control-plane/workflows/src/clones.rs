@@ -11,6 +11,7 @@ use tonic::Status;
 use crate::client::{Client, Workflows};
 use crate::lookup::{check_adopted, resolve_in, resource_id};
 use crate::snapshot_catalog::{Selector, origin};
+use crate::trash::TRIAL_SNAPSHOT;
 use crate::volume_spec::validate_create;
 
 /// What a clone is created from.
@@ -124,6 +125,7 @@ impl<'a> CloneSpec<'a> {
             domain,
             class,
             labels,
+            is_protected,
             preferred_topology,
             io_limits,
             hosts,
@@ -141,6 +143,7 @@ impl<'a> CloneSpec<'a> {
             domain,
             class,
             labels,
+            is_protected,
             preferred_topology,
             io_limits,
             hosts,
@@ -197,8 +200,9 @@ impl<C: Client> Workflows<'_, C> {
         // The name is unique, because the snapshot of an interrupted call would lack the writes since then.
         let name = format!("{TEMPORARY_PREFIX}{new}");
         let temporary = Selector::group(&name);
+        let trial = spec.to_request(new, SnapshotRef { volume: source, snapshot: TRIAL_SNAPSHOT });
         let create = async {
-            let state = self.take_snapshot(&name, &[source].into()).await?;
+            let state = self.take_snapshot_for(&name, &[source].into(), Some(&trial)).await?;
             self.execute(spec.to_request(new, temporary.one(&state)?.reference())).await
         };
         let result = create.await;

@@ -12,17 +12,18 @@ use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 use crate::client::{Client, Workflows};
+use crate::trash::Trial;
 
 /// Maximum number of attempts when a proposal loses a race.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// How long a resize waits for space that is being freed. Shorter than the default timeout of the CLI.
-const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a request waits for space that is being freed. Shorter than the default timeout of the CLI.
+pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a clone waits for the flatten of its source, which the leader may have started.
 const FLATTEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns how long to wait for the cause of an error to pass.
 fn retry_timeout(error: &PlanError) -> Duration {
@@ -33,7 +34,7 @@ fn retry_timeout(error: &PlanError) -> Duration {
     }
 }
 
-fn plan_status(error: PlanError) -> Status {
+pub(crate) fn plan_status(error: PlanError) -> Status {
     let reason = match &error {
         PlanError::Rejected(rejection) => return rejection_status(rejection),
         PlanError::InvalidSize(_) => Reason::InvalidField,
@@ -57,6 +58,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::InUse(_) => Reason::VolumeInUse,
         Rejection::TooFrequent(_) => Reason::RateLimited,
         Rejection::Incomplete(_) => Reason::VolumeIncomplete,
+        Rejection::Protected(_) => Reason::VolumeProtected,
         Rejection::NoSpace { .. } => Reason::NoSpace,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
         Rejection::Snapshot(error) => match error {
@@ -85,8 +87,19 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
     reason.status(rejection.to_string())
 }
 
+/// Starts the refusal of a request with how much would fit, if capacity is lacking.
+pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: Status) -> Status {
+    if Reason::from_status(&refusal) != Some(Reason::NoSpace) {
+        return refusal;
+    }
+    match operator::what_fits(view, request) {
+        Some(fit) => Reason::NoSpace.status(format!("not enough capacity; {fit}: {}", refusal.message())),
+        None => refusal,
+    }
+}
+
 /// Inserts commands after the first of a plan, which creates the volume.
-fn extend(plan: Command, more: &[Command]) -> Command {
+pub(crate) fn extend(plan: Command, more: &[Command]) -> Command {
     if more.is_empty() {
         return plan;
     }
@@ -109,7 +122,7 @@ impl<C: Client> Workflows<'_, C> {
         operator::plan(view, request, &mut IdGenerator::new(high ^ low))
     }
 
-    /// Converts the refusal of a request. If capacity is lacking, the message starts with how much would fit.
+    /// Converts the refusal of a request.
     async fn refusal(
         &self,
         state: &State,
@@ -117,19 +130,13 @@ impl<C: Client> Workflows<'_, C> {
         request: &Request,
         error: PlanError,
     ) -> Status {
-        let status = plan_status(error);
-        if Reason::from_status(&status) != Some(Reason::NoSpace) {
-            return status;
-        }
         let view =
             ClusterView { state, live_nodes, reports: &self.0.reports().await, now_ms: self.0.now_ms() };
-        match operator::what_fits(view, request) {
-            Some(fit) => Reason::NoSpace.status(format!("not enough capacity; {fit}: {}", status.message())),
-            None => status,
-        }
+        add_what_fits(view, request, plan_status(error))
     }
 
-    /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again.
+    /// Plans and commits an operator request. A plan that loses a race for capacity or an epoch is made again. The
+    /// trash is purged as far as the request needs it.
     ///
     /// # Errors
     /// Fails if the request is refused or there is no quorum.
@@ -141,6 +148,8 @@ impl<C: Client> Workflows<'_, C> {
     pub(crate) async fn execute_with(&self, request: Request, more: &[Command]) -> Result<(), Status> {
         let mut attempt = 0;
         let started = self.0.now();
+        let trial = Trial::Request { request: &request, more };
+        let mut waiting_since = None;
         loop {
             let live_nodes =
                 if request.needs_liveness() { self.0.live_nodes().await? } else { BTreeSet::new() };
@@ -151,7 +160,11 @@ impl<C: Client> Workflows<'_, C> {
                     self.0.sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                Err(error) => return Err(self.refusal(&state, &live_nodes, &request, error).await),
+                Err(error) => {
+                    let refusal = self.refusal(&state, &live_nodes, &request, error).await;
+                    self.make_room(&state, trial, refusal, &mut waiting_since).await?;
+                    continue;
+                }
             };
             attempt += 1;
             match self.0.propose(command).await? {
@@ -162,7 +175,8 @@ impl<C: Client> Workflows<'_, C> {
                     | Rejection::Snapshot(SnapshotError::Flattening(_)),
                 ) if attempt < ATTEMPTS_MAX => {}
                 Err(rejection) => {
-                    return Err(self.refusal(&state, &live_nodes, &request, rejection.into()).await);
+                    let refusal = self.refusal(&state, &live_nodes, &request, rejection.into()).await;
+                    self.make_room(&state, trial, refusal, &mut waiting_since).await?;
                 }
             }
         }
@@ -186,7 +200,8 @@ impl<C: Client> Workflows<'_, C> {
         Ok(state)
     }
 
-    /// Applies to a copy of the state what [`Self::execute_with`] would commit.
+    /// Applies to a copy of the state what [`Self::execute_with`] would commit. If that needs the space of the trash,
+    /// the copy loses all of it.
     pub(crate) async fn simulate(
         &self,
         state: &mut State,
@@ -194,12 +209,14 @@ impl<C: Client> Workflows<'_, C> {
         more: &[Command],
     ) -> Result<(), Status> {
         let live_nodes = BTreeSet::new();
-        let command = match self.plan(state, &live_nodes, request).await {
-            Ok(command) => command,
-            Err(error) => return Err(self.refusal(state, &live_nodes, request, error).await),
+        let planned = match self.plan(state, &live_nodes, request).await {
+            Ok(command) => self.add_data_key(state, request, extend(command, more)),
+            Err(error) => Err(self.refusal(state, &live_nodes, request, error).await),
         };
-        let command = self.add_data_key(state, request, extend(command, more))?;
-        self.simulate_command(state, command)
+        if let Err(refusal) = planned.and_then(|command| self.simulate_command(state, command)) {
+            *state = self.assume_room(state, Trial::Request { request, more }, refusal).await?;
+        }
+        Ok(())
     }
 
     /// Applies a command to a copy of the state.

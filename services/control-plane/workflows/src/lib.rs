@@ -9,6 +9,7 @@
 //! | `execution` | planning and committing one operator request |
 //! | `snapshot_creation` | taking and deleting snapshots |
 //! | `clones` | clones and reverts |
+//! | [`trash`] | deleting and undeleting volumes, and purging the trash for other requests |
 //! | [`changed_ranges`] | the difference between two snapshots |
 //! | [`transfer`] | reading and writing the data of volumes |
 //! | `images` | imports and exports |
@@ -32,6 +33,7 @@ pub mod snapshot_catalog;
 mod snapshot_creation;
 mod switchover;
 pub mod transfer;
+pub mod trash;
 pub mod volume_spec;
 
 pub use client::{Client, DataClient, Workflows};

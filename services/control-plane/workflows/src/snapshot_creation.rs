@@ -9,6 +9,7 @@ use std::time::Duration;
 use ashlar_control::apply::SnapshotError;
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
+use ashlar_control::operator::Request;
 use ashlar_control::state::{
     ANCESTORS_MAX, AbortCause, BACKUP_PREFIX, GROUP_VOLUMES_MAX, SnapshotEvent, SnapshotState, State,
 };
@@ -21,6 +22,7 @@ use tonic::Status;
 use crate::client::{Client, Workflows};
 use crate::lookup::{check_adopted, resolve_in, resource_id};
 use crate::snapshot_catalog::{Entry, Selector, to_proto};
+use crate::trash::Trial;
 
 /// How long a call waits. Shorter than the timeout of the CLI, which can then show the cause.
 const READY_TIMEOUT: Duration = Duration::from_secs(50);
@@ -40,11 +42,13 @@ enum Step {
     Request,
 }
 
-/// The response to a proposed snapshot, unless that is a permanent refusal.
+/// The response to a proposed snapshot.
 enum Proposal {
     Committed,
     /// It may succeed once the state has changed. Contains the error to return on timeout.
     Deferred(Status),
+    /// It will not succeed by waiting.
+    Refused(Status),
 }
 
 /// Returns the members of a snapshot that has taken `name` for these volumes, if there is one.
@@ -152,7 +156,18 @@ impl<C: Client> Workflows<'_, C> {
         name: &str,
         volumes: &BTreeSet<VolumeId>,
     ) -> Result<State, Status> {
+        self.take_snapshot_for(name, volumes, None).await
+    }
+
+    /// Like [`Self::take_snapshot`], but the trash is purged for the snapshot only if `clone` would succeed too.
+    pub(crate) async fn take_snapshot_for(
+        &self,
+        name: &str,
+        volumes: &BTreeSet<VolumeId>,
+        clone: Option<&Request>,
+    ) -> Result<State, Status> {
         let deadline = self.0.now() + READY_TIMEOUT;
+        let mut waiting_since = None;
         let mut attempts = 0;
         let mut awaited = None;
         loop {
@@ -178,6 +193,11 @@ impl<C: Client> Workflows<'_, C> {
                             continue;
                         }
                         Proposal::Deferred(blocker) => blocker,
+                        Proposal::Refused(refusal) => {
+                            let trial = Trial::Snapshot { name, volumes, clone };
+                            self.make_room(&state, trial, refusal, &mut waiting_since).await?;
+                            continue;
+                        }
                     }
                 }
             };
@@ -203,11 +223,8 @@ impl<C: Client> Workflows<'_, C> {
             reports: &reports,
             now_ms: self.0.now_ms(),
         };
-        for id in volumes {
-            view.check_headroom(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-            if name.starts_with(BACKUP_PREFIX) {
-                view.check_backup_space(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
-            }
+        if let Err(refusal) = check_space(view, &name, volumes) {
+            return Ok(Proposal::Refused(refusal));
         }
         let create = SnapshotChange::Create { snapshot, name, volumes: volumes.clone(), schedule: None };
         let Err(refusal) = self.change_snapshots(create).await else { return Ok(Proposal::Committed) };
@@ -219,8 +236,23 @@ impl<C: Client> Workflows<'_, C> {
             Some(Reason::NoSpace) => awaits_seal(before) || awaits_seal(&self.0.read().await?),
             _ => false,
         };
-        if is_temporary { Ok(Proposal::Deferred(refusal)) } else { Err(refusal) }
+        Ok(if is_temporary { Proposal::Deferred(refusal) } else { Proposal::Refused(refusal) })
     }
+}
+
+/// Checks that the pools of `volumes` have room for what hosts write after the snapshot `name`.
+pub(crate) fn check_space(
+    view: ClusterView<'_>,
+    name: &str,
+    volumes: &BTreeSet<VolumeId>,
+) -> Result<(), Status> {
+    for id in volumes {
+        view.check_headroom(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        if name.starts_with(BACKUP_PREFIX) {
+            view.check_backup_space(*id).map_err(|error| Reason::NoSpace.status(error.to_string()))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the volumes of a new snapshot.

@@ -37,6 +37,7 @@ pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status
     Ok(NewVolume {
         name,
         labels: parse_labels(request.labels)?,
+        is_protected: request.delete_protection,
         bytes: round_size(request.size_bytes),
         segment_bytes: SEGMENT_BYTES,
         shards: SHARDS_PER_SEGMENT,
@@ -89,6 +90,7 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
             "thick_snapshots" if desired.thick_snapshots => changes.provisioning = Some(Provisioning::Thick),
             "thick_snapshots" => changes.provisioning = Some(Provisioning::Thin),
             "write_through" => changes.write_cache = Some(write_cache(desired.write_through)),
+            "delete_protection" => changes.is_protected = Some(desired.delete_protection),
             "host_nqns" => nqns = &desired.host_nqns,
             "allow_any_host" => any = desired.allow_any_host,
             "labels" => labels.clone_from(&desired.labels),
@@ -116,7 +118,7 @@ fn write_cache(is_write_through: bool) -> WriteCache {
     if is_write_through { WriteCache::WriteThrough } else { WriteCache::WriteBack }
 }
 
-fn parse_name(text: &str) -> Result<String, Status> {
+pub(crate) fn parse_name(text: &str) -> Result<String, Status> {
     Ok(Name::parse(text).map_err(|error| invalid(format!("display_name: {error}")))?.to_string())
 }
 

@@ -28,6 +28,7 @@ mod status;
 mod support;
 mod telemetry;
 mod top;
+mod trash;
 mod volume;
 mod wait;
 mod watch;
@@ -76,6 +77,9 @@ enum Command {
     /// Manage volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
+    /// List and purge deleted volumes, and set how long they are kept
+    #[command(subcommand)]
+    Trash(trash::TrashCommand),
     /// Manage snapshots and their schedules
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -160,6 +164,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Io(command) => io::run(command, format),
         Command::Device(command) => device::run(command, format),
         Command::Volume(command) => volume::run(command, format),
+        Command::Trash(command) => trash::run(command, format),
         Command::Snapshot(command) => snapshot::run(command, format),
         Command::Backup(command) => backup::run(command, format),
         Command::Policy(command) => policy::run(command, format),

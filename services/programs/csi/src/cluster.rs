@@ -134,7 +134,7 @@ impl Cluster {
     }
 
     pub(crate) async fn delete(&self, id: &str) -> Result<(), Status> {
-        let request = DeleteVolumeRequest { name: format!("volumes/{id}"), force: false };
+        let request = DeleteVolumeRequest { name: format!("volumes/{id}"), force: false, purge: false };
         self.volumes(async |mut client| client.delete_volume(request).await).await.map(drop)
     }
 

@@ -1,6 +1,6 @@
 //! Collects metrics snapshots from a running node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -42,6 +42,8 @@ pub struct Observer {
     /// The display names of hidden volumes by ID. From the last observation of the cluster, so that series keep their
     /// labels while the member is down.
     hidden_names: Mutex<BTreeMap<String, String>>,
+    /// The IDs of the volumes in the trash, which have no series, so that no alert is about them.
+    trashed: Mutex<BTreeSet<String>>,
 }
 
 /// Events of the cluster since the first scrape.
@@ -73,6 +75,7 @@ impl Observer {
             counts: Mutex::new(NodeCounts { start_s, ..NodeCounts::default() }),
             events: Mutex::default(),
             hidden_names: Mutex::default(),
+            trashed: Mutex::default(),
         }
     }
 
@@ -118,6 +121,8 @@ impl Observer {
         let hidden = observation.state.volumes.iter().filter(|(_, volume)| volume.is_hidden());
         *self.hidden_names.lock() =
             hidden.map(|(id, volume)| (id.to_string(), volume.display_name(*id))).collect();
+        *self.trashed.lock() =
+            observation.state.trashed().iter().map(|trashed| trashed.id.to_string()).collect();
         let mut reported = self.events.lock();
         let (status, last_event) = cluster_status(observation, self.agent.local().node, after);
         // A concurrent scrape may already have counted these events.
@@ -146,6 +151,7 @@ impl Source for Observer {
         let target = self.target.metrics();
         let calls = self.calls.snapshot();
         let stages = self.cores.cores().stages();
+        volumes.retain(|volume| !self.trashed.lock().contains(&volume.id));
         let hidden_names = self.hidden_names.lock();
         for volume in &mut volumes {
             if let Some(name) = hidden_names.get(&volume.id) {

@@ -37,7 +37,8 @@ pub struct SharingPolicy {
     pub thin: VolumeSet,
     /// The volumes that had some. They have their guarantee again, unless the others have used that space meanwhile.
     pub formerly_thin: VolumeSet,
-    /// Whether writes that find no space wait for the release of snapshots, instead of failing (BACKUP B16).
+    /// Whether writes that find no space wait for the release of snapshots or a purge of the trash, instead of failing
+    /// (BACKUP B16, CONTROL C64).
     pub expects_space: bool,
 }
 
@@ -128,6 +129,15 @@ impl<P: Platform> SharedSpace<P> {
         self.limits.replace(limits);
         self.platform.on_all_cores(|core| async move { core.set_space_limits(&by_device) }).await?;
         Ok(usages)
+    }
+
+    /// Returns the bytes that each volume has allocated in each pool. May wait for a change of the placement.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down.
+    pub async fn allocated_by_pool(&self) -> Result<Rc<Allocated>, EngineError> {
+        let map = self.placement.lock().await;
+        Ok(self.allocated_bytes(&map).await?)
     }
 
     /// Returns the space of the live shards.

@@ -7,8 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_control::command::ITEMS_MAX;
+use ashlar_control::forecast::Relief;
 use ashlar_control::ids::{DeviceId, IdGenerator, PoolId, ReplicaId, SegmentId};
 use ashlar_control::operator::{self, Request};
 use ashlar_control::state::State;
@@ -24,6 +26,33 @@ use crate::node::local_node::LocalNode;
 use crate::replicas::local::clones_by_replica;
 
 type SegmentReplica = (SegmentId, ReplicaId);
+
+/// How long the removal of a device waits for purged volumes to be freed. Shorter than the timeout of the CLI.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(8);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A pool without one of its devices.
+struct RestOfPool {
+    pool: PoolId,
+    /// The capacity of the attached devices that stay.
+    capacity_bytes: u64,
+    /// The data on all devices of the pool.
+    used_bytes: u64,
+}
+
+impl RestOfPool {
+    /// Returns whether it can hold what `state` provisions in the pool.
+    fn suffices(&self, state: &State) -> bool {
+        let Some(pool) = state.pools.get(&self.pool) else { return false };
+        // Replicas that are about to be freed need no capacity.
+        let tombstones = state.tombstones.get(&self.pool).into_iter().flat_map(BTreeMap::values);
+        let unfreed_bytes: u64 = tombstones.map(|tombstone| tombstone.bytes).sum();
+        let provisioned_bytes = pool.provisioned_bytes.saturating_sub(unfreed_bytes);
+        provisioned_bytes <= pool.limit_for(self.capacity_bytes)
+            && self.used_bytes.min(provisioned_bytes) <= self.capacity_bytes
+    }
+}
 
 /// Whether the other attached devices of a pool can hold what is provisioned and stored in it.
 enum Remainder {
@@ -124,6 +153,41 @@ impl<E: Environment> DeviceAdmin<E> {
 
     /// Implements [`crate::Agent::remove_device`].
     pub(crate) async fn remove_device(&self, device: DeviceId) -> Result<(), AgentError> {
+        let result = self.remove_or_drain(device).await;
+        if matches!(result, Err(AgentError::Plan(_))) && self.make_room_in_pool(device).await? {
+            return self.remove_or_drain(device).await;
+        }
+        result
+    }
+
+    /// Purges the trash if that lets the rest of a pool take the data of a device (CONTROL C64). Returns whether it
+    /// can now.
+    async fn make_room_in_pool(&self, device: DeviceId) -> Result<bool, AgentError> {
+        if self.node.env().read_local().await?.state.trashed().is_empty() {
+            return Ok(false);
+        }
+        let platform = self.node.platform();
+        let started = platform.now();
+        while platform.now().since(started) < PURGE_TIMEOUT {
+            let live_nodes = self.node.env().live_nodes().await?;
+            let state = self.node.env().read().await?.state;
+            let Some(rest) = self.rest_of_pool(&state, device).await? else { return Ok(false) };
+            if rest.suffices(&state) {
+                return Ok(true);
+            }
+            let reports = self.node.env().reports().await;
+            let now_ms = platform.unix_time_s() * 1000;
+            let view = ClusterView { state: &state, live_nodes: &live_nodes, reports: &reports, now_ms };
+            match view.relief_for_request(|view| rest.suffices(view.state)) {
+                Relief::Impossible => return Ok(false),
+                Relief::Pending => platform.sleep(POLL_INTERVAL).await,
+                Relief::Purge(command) => self.node.commit(*command).await?,
+            }
+        }
+        Ok(false)
+    }
+
+    async fn remove_or_drain(&self, device: DeviceId) -> Result<(), AgentError> {
         match self.remove_now(device).await {
             Err(
                 AgentError::Rebuild(RebuildBlocker::NoCapacity)
@@ -151,21 +215,25 @@ impl<E: Environment> DeviceAdmin<E> {
         if !self.node.engine().devices().is_attached(device) {
             return Ok(Remainder::Unknown);
         }
-        let Some(known) = state.devices.get(&device) else { return Ok(Remainder::Unknown) };
-        let id = known.pool;
-        let Some(pool) = state.pools.get(&id) else { return Ok(Remainder::Unknown) };
-        let staying = state.devices.iter().filter(|(_, other)| other.pool == id && other.draining.is_none());
-        let capacity =
+        Ok(match self.rest_of_pool(state, device).await? {
+            Some(rest) if rest.suffices(state) => Remainder::Sufficient,
+            Some(rest) => Remainder::Insufficient(rest.pool),
+            None => Remainder::Unknown,
+        })
+    }
+
+    /// Returns `None` if the device or its pool is not registered.
+    async fn rest_of_pool(&self, state: &State, device: DeviceId) -> Result<Option<RestOfPool>, AgentError> {
+        let known = state.devices.get(&device).filter(|known| state.pools.contains_key(&known.pool));
+        let Some(pool) = known.map(|known| known.pool) else { return Ok(None) };
+        let staying =
+            state.devices.iter().filter(|(_, other)| other.pool == pool && other.draining.is_none());
+        let capacity_bytes =
             self.node.engine().devices().pool_capacity(staying.map(|(id, _)| *id).filter(|id| *id != device));
         let statuses = self.node.engine().reporter().device_statuses().await?.into_iter();
-        let used_bytes: u64 =
-            statuses.filter(|status| status.pool_id == id).map(|status| status.used_bytes).sum();
-        // Replicas that are about to be freed need no capacity.
-        let unfreed: u64 =
-            state.tombstones.get(&id).into_iter().flatten().map(|(_, tombstone)| tombstone.bytes).sum();
-        let provisioned = pool.provisioned_bytes.saturating_sub(unfreed);
-        let fits = provisioned <= pool.limit_for(capacity) && used_bytes.min(provisioned) <= capacity;
-        Ok(if fits { Remainder::Sufficient } else { Remainder::Insufficient(id) })
+        let used_bytes =
+            statuses.filter(|status| status.pool_id == pool).map(|status| status.used_bytes).sum();
+        Ok(Some(RestOfPool { pool, capacity_bytes, used_bytes }))
     }
 
     /// Returns whether provisioned space depends on a device, which may hold no shard yet.

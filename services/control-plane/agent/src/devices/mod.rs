@@ -8,6 +8,7 @@
 //! | `pool_import`, `import_plan` | `PoolImporter`: takes over the devices of another node |
 //! | `shard_moves` | the policy for moving shards between local devices |
 //! | `shared_space` | the limit on volumes with thin snapshots |
+//! | `trash_usage` | `TrashUsage`: the space of the volumes in the trash |
 
 mod cache_reports;
 pub(crate) mod device_drain;
@@ -17,3 +18,4 @@ mod pool_wait;
 pub(crate) mod registration;
 pub(crate) mod shard_moves;
 pub(crate) mod shared_space;
+pub(crate) mod trash_usage;

@@ -8,6 +8,7 @@ use ashlar_control::state::State;
 use ashlar_io::Bug;
 use ashlar_volume::{SharedUsage, SharingPolicy};
 
+use crate::devices::trash_usage::TrashUsage;
 use crate::environment::Environment;
 use crate::error::AgentError;
 use crate::node::local_node::LocalNode;
@@ -45,11 +46,12 @@ fn update_releasing(state: &State, releasing: &mut BTreeSet<VolumeId>) {
     releasing.extend(state.releasable_snapshots().map(|snapshot| snapshot.volume));
 }
 
-/// Applies the limits. `releasing` must be kept between calls, and starts empty.
+/// Applies the limits. `releasing` and `trash` must be kept between calls, and start empty.
 pub(crate) async fn limit_shared_space<E: Environment>(
     node: &LocalNode<E>,
     reporter: &Reporter<E>,
     releasing: &mut BTreeSet<VolumeId>,
+    trash: &mut TrashUsage,
 ) -> Result<(), AgentError> {
     let state = node.env().read_local().await?.state;
     let local = node.engine().state()?;
@@ -79,6 +81,10 @@ pub(crate) async fn limit_shared_space<E: Environment>(
         Some((pool, SharingPolicy { limit_bytes: limit_bytes(node, &state, pool, &policy)?, ..policy }))
     });
     let mut limited = BTreeMap::from_iter(limited);
+    trash.update(node, &state, &pools, &BTreeSet::from_iter(limited.keys().copied())).await?;
+    for pool in trash.relieved_pools() {
+        limited.entry(pool).or_default().expects_space = true;
+    }
     if !node.bug(Bug::FailWriteBeforeRelease) {
         update_releasing(&state, releasing);
     }
@@ -93,6 +99,13 @@ pub(crate) async fn limit_shared_space<E: Environment>(
         let unprovisioned_bytes = used_bytes.saturating_sub(provisioned_bytes);
         (pool, SharedSpace { limit_bytes, used_bytes, unprovisioned_bytes })
     });
-    reporter.update_lazily(|report| report.summary.shared_space = reported.collect());
+    reporter.update_lazily(|report| {
+        report.summary.shared_space = reported.collect();
+        report.replace_field(
+            trash.reported(),
+            |volume| &volume.trashed_bytes,
+            |volume, new| volume.trashed_bytes = new,
+        );
+    });
     Ok(())
 }

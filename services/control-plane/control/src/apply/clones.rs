@@ -72,6 +72,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
     Ok(Volume {
         name: name.to_owned(),
         labels: BTreeMap::new(),
+        is_protected: false,
         bytes,
         segment_bytes: parent.segment_bytes,
         shards: parent.shards,
@@ -249,8 +250,7 @@ pub(super) fn release_copy(state: &mut State, id: VolumeId) -> Result<(), Reject
 /// Drops a volume's head. The volume remains while it has snapshots, and gets a new primary for them (CONTROL C35).
 pub(super) fn hide(state: &mut State, id: VolumeId) {
     snapshots::abort(state, id, AbortCause::Deleted);
-    state.paths.remove(&id);
-    let mut keyed_hosts = BTreeMap::new();
+    hosts::remove_all(state, id);
     update(state, id, |volume| {
         // The head's space stays provisioned until the primary has reclaimed it.
         space::hold(volume, |volume, index| {
@@ -259,6 +259,7 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
             volume.segment_space(index).saturating_sub(round_up_to_extents(held))
         });
         volume.history.access = Access::Hidden;
+        volume.history.trash = None;
         volume.history.flatten.take_if(|stage| *stage == CopyStage::Copying);
         volume.history.reverting = None;
         volume.history.next_placement = None;
@@ -266,19 +267,18 @@ pub(super) fn hide(state: &mut State, id: VolumeId) {
         volume.history.unrestored = None;
         volume.history.schedules.clear();
         volume.history.policies.clear();
-        volume.hosts.clear();
-        volume.read_only_hosts.clear();
-        volume.revoking_hosts.clear();
         volume.primary = None;
         volume.primary_epoch.advance();
-        keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
     });
-    hosts::release(state, keyed_hosts.keys());
     snapshots::collect(state, [id]);
 }
 
 pub(super) fn flatten(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
-    let volume = records::writable(state, id)?;
+    // A rebuild or a drain may have to flatten a clone in the trash.
+    let volume = match state.trashed_volume(id) {
+        Some(trashed) if trashed.volume.history.access == Access::ReadWrite => trashed.volume,
+        _ => records::writable(state, id)?,
+    };
     if volume.history.flatten.is_some() || volume.ancestors().is_empty() {
         return Ok(());
     }

@@ -138,6 +138,17 @@ pub(super) fn complete_revocation(state: &mut State, id: VolumeId, host: &str) -
     })
 }
 
+/// Takes a volume that is being deleted from all its hosts. The caller must end its primary epoch, which fences them.
+pub(super) fn remove_all(state: &mut State, id: VolumeId) {
+    state.paths.remove(&id);
+    let Some(volume) = state.volumes.get_mut(&id) else { return };
+    volume.hosts.clear();
+    volume.read_only_hosts.clear();
+    volume.revoking_hosts.clear();
+    let keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
+    release(state, keyed_hosts.keys());
+}
+
 /// Recomputes a volume's `keyed_hosts` after a change to its allow list or to a host.
 pub(super) fn update_volume(state: &mut State, id: VolumeId) {
     let Some(volume) = state.volumes.get(&id) else { return };

@@ -42,9 +42,10 @@ mod restore_in_place;
 mod reverts;
 mod snapshot_adoption;
 mod snapshot_changes;
-mod snapshot_space;
+pub(crate) mod snapshot_space;
 pub(crate) mod snapshots;
 mod time;
+pub(crate) mod trash;
 mod unwritten;
 mod volumes;
 pub(crate) mod write_cache;
@@ -56,6 +57,7 @@ use crate::state::State;
 
 pub(crate) use self::backups::BACKUPS_MAX;
 pub use self::host_registry::HOST_RENEWAL_MS;
+pub use self::snapshots::assume_sealed;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
 pub use records::REPLICAS_MAX;
 
@@ -200,6 +202,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::ChangeBackups { change } => atomically(state, |next| backup_changes::apply(next, change))?,
         Command::ChangePolicies { change } => atomically(state, |next| policies::apply(next, change))?,
         Command::ChangeEncryption { change } => encryption::apply(state, change)?,
+        Command::ChangeTrash { change } => atomically(state, |next| trash::apply(next, change))?,
         Command::DeleteVolume { volume } => volumes::delete(state, *volume)?,
         Command::ClearTombstones { pool, replicas } => volumes::clear_tombstones(state, *pool, replicas)?,
         Command::ReplaceUnwrittenSets { volume, primary, primary_epoch, sets } => {

@@ -241,7 +241,7 @@ fn discard_replicas(state: &mut State, id: NodeId) -> Result<(), Rejection> {
             if segment.replicas.values().any(|replica| is_on_node(replica) && replica.in_sync.is_some()) {
                 let message = format!(
                     "node {id} holds an in-sync replica of volume {}; wait for the rebuild or drain the node",
-                    info.name
+                    info.display_name(*volume)
                 );
                 return Err(Rejection::InUse(message));
             }

@@ -144,14 +144,15 @@ fn add_schedule(state: &mut State, id: VolumeId, policy: Policy) -> Result<(), R
     Ok(())
 }
 
-fn schedules(volume: &Volume) -> Vec<Arc<Policy>> {
+/// Returns a volume's own schedules.
+pub(super) fn schedules(volume: &Volume) -> Vec<Arc<Policy>> {
     let all = volume.history.policies.iter().map(|assignment| &assignment.policy);
     all.filter(|policy| policy.scope == PolicyScope::Own).cloned().collect()
 }
 
 /// Returns the policies that cover a volume with these `schedules`, ordered by name and target.
 fn covering(state: &State, volume: &Volume, schedules: Vec<Arc<Policy>>) -> Vec<Arc<Policy>> {
-    if volume.history.access != Access::ReadWrite {
+    if volume.history.access != Access::ReadWrite || volume.is_trashed() {
         return Vec::new();
     }
     let has_label = |key: &str, value: &str| volume.labels.get(key).is_some_and(|own| own == value);
@@ -196,6 +197,14 @@ fn assign_with(state: &mut State, id: VolumeId, schedules: Vec<Arc<Policy>>) {
     {
         volume.history.policies = wanted;
     }
+}
+
+/// Gives an undeleted volume its schedules back, except those whose target has been removed.
+pub(super) fn resume(state: &mut State, id: VolumeId, mut schedules: Vec<Arc<Policy>>) {
+    schedules.retain(|policy| {
+        policy.target.as_ref().is_none_or(|target| state.backups.targets.contains_key(target))
+    });
+    assign_with(state, id, schedules);
 }
 
 /// Gives volumes the policies that cover them now.

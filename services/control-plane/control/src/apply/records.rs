@@ -6,7 +6,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, SnapshotError};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
-use crate::state::{Access, State, Tombstone, Volume};
+use crate::state::{Access, Population, State, Tombstone, Volume};
 
 /// Maximum replica count (design §7).
 pub const REPLICAS_MAX: u32 = 3;
@@ -28,6 +28,17 @@ pub(super) fn writable(state: &State, id: VolumeId) -> Result<&Volume, Rejection
         return Err(SnapshotError::ReadOnly(volume.name.clone()).into());
     }
     Ok(volume)
+}
+
+/// Fails if a volume has delete protection. That of an import begins when it is complete.
+pub(super) fn check_unprotected(volume: &Volume, action: &str) -> Result<(), Rejection> {
+    if !volume.is_protected || volume.history.population == Some(Population::Import) {
+        return Ok(());
+    }
+    Err(Rejection::Protected(format!(
+        "cannot {action} volume {name}: it is protected; first run `ashlar volume set {name} --unprotect`",
+        name = volume.name
+    )))
 }
 
 /// Fails while the volume has a mix of its previous contents and those of a snapshot.

@@ -22,6 +22,7 @@ pub(super) fn find_revertible(state: &State, id: VolumeId) -> Result<&Volume, Re
     let volume = records::writable(state, id)?;
     if volume.history.before_restore().is_none() {
         volume.check_complete()?;
+        records::check_unprotected(volume, "replace the contents of")?;
     }
     check_detached(state, volume)?;
     Ok(volume)

@@ -9,7 +9,7 @@ use crate::ids::VolumeId;
 use crate::state::{SNAPSHOTS_MAX, SnapshotUsage, State, Volume};
 
 /// Changes a volume, but not its replicas, and provisions or releases the difference even if a pool is too full.
-pub(super) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Volume)) {
+pub(crate) fn update(state: &mut State, id: VolumeId, change: impl FnOnce(&mut Volume)) {
     let Some(volume) = state.volumes.get_mut(&id) else { return };
     let before = volume.space_by_pool();
     change(volume);

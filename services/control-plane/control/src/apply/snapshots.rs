@@ -223,6 +223,19 @@ pub(super) fn make_ready(state: &mut State, id: VolumeId) {
     record_event(state, id, layer, SnapshotEvent::Created);
 }
 
+/// Makes the pending snapshot of a volume ready in a dry run, as if all its segments had been written.
+pub fn assume_sealed(state: &mut State, id: VolumeId) {
+    let Some(&Cut { layer, .. }) = cut_of(state, id) else { return };
+    update(state, id, |volume| {
+        for index in 0..volume.segments.len() {
+            if let Some(segment) = volume.segments.get_mut(index) {
+                segment.history.written_since.get_or_insert(layer);
+            }
+        }
+    });
+    make_ready(state, id);
+}
+
 /// Call whenever a volume's primary epoch is raised: the new primary knows nothing about the cut (CONTROL C32).
 pub(super) fn on_new_epoch(state: &mut State, id: VolumeId) {
     if !state.has_bug(Bug::KeepCutInNewEpoch) {
@@ -311,7 +324,7 @@ pub(super) fn collect(state: &mut State, volumes: impl IntoIterator<Item = Volum
             let cloned = state.cloned_layers(id);
             unused.retain(|layer| !cloned.contains_key(layer));
         }
-        if volume.is_hidden() && unused.len() == volume.history.snapshots.len() {
+        if !volume.has_head() && unused.len() == volume.history.snapshots.len() {
             queue.extend(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
             records::remove(state, id);
         } else if !unused.is_empty() {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::{Bug, MembershipEpoch, PrimaryEpoch};
 
 use super::records::{
-    CapacityDemand, check_name, check_new, check_replica_count, find, invalid, visible, writable,
+    CapacityDemand, check_name, check_new, check_replica_count, check_unprotected, find, invalid, visible,
+    writable,
 };
 use super::{Rejection, adoption, backups, clones, family, family_limits, hosts, policies};
 use crate::command::{Command, Placement};
@@ -61,6 +62,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         keyed_hosts: BTreeMap::new(),
         required_security: BTreeSet::new(),
         labels: BTreeMap::new(),
+        is_protected: false,
         format: None,
         primary_epoch: PrimaryEpoch::ZERO,
         primary: None,
@@ -233,14 +235,22 @@ pub(super) fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
     if volume.primary.is_some() {
         return Err(Rejection::InUse(format!("volume {} still has a primary", volume.name)));
     }
-    let standby = volume.history.restore().and_then(|restore| restore.reached.clone());
+    if !state.has_bug(Bug::PurgeProtectedVolume) {
+        check_unprotected(volume, "delete")?;
+    }
+    destroy(state, id);
+    Ok(())
+}
+
+/// Deletes a visible volume permanently.
+pub(super) fn destroy(state: &mut State, id: VolumeId) {
+    let standby = state.volumes.get(&id).and_then(|volume| volume.history.restore()?.reached.clone());
     state.record_volume_event(id, VolumeChange::Deleted);
     clones::hide(state, id);
     if let Some((_, snapshot)) = standby {
         backups::release(state, SnapshotRef { volume: id, snapshot });
     }
     backups::on_volume_deleted(state, id);
-    Ok(())
 }
 
 pub(super) fn clear_tombstones(

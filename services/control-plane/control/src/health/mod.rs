@@ -64,8 +64,7 @@ impl Observation {
     /// Returns all conditions, most severe first and grouped by kind.
     pub fn conditions(&self) -> Vec<Condition> {
         let mut found = self.infrastructure_conditions();
-        let volumes = self.state.volumes.keys().chain(self.state.adoptions.keys());
-        found.extend(volumes.copied().flat_map(self.volume_checker()));
+        found.extend(self.state.monitored_volumes().flat_map(self.volume_checker()));
         sorted(found)
     }
 
@@ -109,6 +108,7 @@ impl Observation {
     pub(crate) fn conclusiveness_checker(&self) -> impl Fn(&Object) -> bool {
         let volume_conditions = self.volume_checker();
         move |object| match object {
+            Object::Volume(id) if self.state.trashed_volume(*id).is_some() => true,
             Object::Volume(id) => VolumeHealth::from_conditions(&volume_conditions(*id)).is_available(),
             _ => object.node(&self.state).is_none_or(|node| {
                 !self.state.nodes.contains_key(&node) || self.view().report(node).is_some()

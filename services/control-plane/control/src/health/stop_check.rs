@@ -71,7 +71,7 @@ impl Observation {
         let view = self.view();
         let state = &self.state;
         let mut moving = Vec::new();
-        for (&id, volume) in &state.volumes {
+        for (&id, volume) in state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()) {
             let Some(primary) = volume.primary else { continue };
             let open_epoch = view.report(primary.node).and_then(|report| report.volumes.get(&id)?.open_epoch);
             let has_replica = || volume.pools().into_iter().any(|pool| state.node_of(pool) == Some(node));
@@ -142,7 +142,8 @@ impl StopCheck<'_> {
         let mut single = Vec::new();
         let mut replicated = Vec::new();
         let mut locked = Vec::new();
-        for (&id, volume) in &self.view.state.volumes {
+        // A volume in the trash may be unavailable for a while.
+        for (&id, volume) in self.view.state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()) {
             let loses_primary = volume.primary.is_some_and(|primary| self.stopping.contains(&primary.node));
             let sources = |segment| self.sources(id, volume, segment);
             let lacks_key = |node| self.view.can_unlock(node, volume) != Some(true);

@@ -74,6 +74,9 @@ fn check_volume(state: &State, id: VolumeId, volume: &Volume) -> Result<(), Viol
     }
     if volume.is_hidden() {
         ensure!(volume.hosts.is_empty(), "volume {id} is hidden, but has hosts (C35)");
+    }
+    if !volume.has_head() {
+        ensure!(!volume.is_trashed(), "volume {id} is in the trash, but has no head (C62)");
         ensure!(!volume.history.snapshots.is_empty(), "volume {id} is hidden, but has no snapshot (C35)");
     }
     ensure!(

@@ -56,7 +56,7 @@ pub(super) fn check_volume(id: VolumeId, old: &Volume, new: &Volume) -> Result<(
         new.write_cache == old.write_cache || new.write_cache == WriteCache::WriteThrough,
         "write-through volume {id} has become write-back (N16)"
     );
-    ensure!(new.is_hidden() || !old.is_hidden(), "deleted volume {id} has been revived (C35)");
+    ensure!(old.has_head() || !new.has_head(), "deleted volume {id} has been revived (C35)");
     ensure!(
         new.reservations.version >= old.reservations.version,
         "the reservations of volume {id} have returned to an earlier version (C30)"

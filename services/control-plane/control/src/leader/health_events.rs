@@ -63,7 +63,7 @@ impl HealthEvents {
             if !self.changes.is_empty() || !self.last_visit.is_some_and(is_unchanged) {
                 self.last_visit = Some(visit);
                 self.found.clear();
-                self.remaining.extend(state.volumes.keys().chain(state.adoptions.keys()));
+                self.remaining.extend(state.monitored_volumes());
             }
         }
         let observation = Observation::new(member, now_ms);

@@ -22,6 +22,7 @@ use crate::reconcile::rebuild::Rebuild;
 use crate::reconcile::runner::Runner;
 use crate::reconcile::snapshots::Snapshots;
 use crate::reconcile::spare_capacity::SpareCapacity;
+use crate::reconcile::trash::Trash;
 use crate::{ClusterView, Command, Entry};
 
 /// All reconcilers of one member. They are active only while it is the leader.
@@ -48,6 +49,7 @@ struct Leadership {
     primary_balancer: Runner<PrimaryBalancer>,
     snapshots: Runner<Snapshots>,
     policies: Runner<Policies>,
+    trash: Runner<Trash>,
 }
 
 impl Reconcilers {
@@ -83,6 +85,7 @@ impl Reconcilers {
             primary_balancer,
             snapshots,
             policies,
+            trash,
             ..
         } = self.leadership.get_or_insert_with(|| Leadership {
             term,
@@ -98,6 +101,7 @@ impl Reconcilers {
             primary_balancer: Runner::new(PrimaryBalancer::default()),
             snapshots: Runner::new(Snapshots::default()),
             policies: Runner::new(Policies::default()),
+            trash: Runner::new(Trash::default()),
         });
         *elapsed += TICK;
         rewind_time(member, now_ms);
@@ -114,6 +118,7 @@ impl Reconcilers {
         primary_balancer.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         snapshots.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         policies.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
+        trash.tick(member, &live_nodes, now_ms, *elapsed, &mut self.ids);
         health_events.tick(member, now_ms, *elapsed);
         voters.tick(member, *elapsed);
     }
@@ -129,6 +134,7 @@ impl Reconcilers {
             primary_balancer,
             snapshots,
             policies,
+            trash,
             ..
         }) = &mut self.leadership
         {
@@ -140,6 +146,7 @@ impl Reconcilers {
             primary_balancer.on_completion(ticket, completion);
             snapshots.on_completion(ticket, completion);
             policies.on_completion(ticket, completion);
+            trash.on_completion(ticket, completion);
         }
     }
 }

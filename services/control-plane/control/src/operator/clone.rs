@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::create::{place, thick_snapshots, with_settings};
+use super::create::{place, protection, thick_snapshots, with_settings};
 use super::error::PlanError;
 use super::update::{self, VolumeUpdate};
 use crate::apply::clones::CloneSpec;
@@ -36,6 +36,8 @@ pub struct NewClone {
     pub class: Option<String>,
     /// Informational labels.
     pub labels: BTreeMap<String, String>,
+    /// Whether the clone has delete protection.
+    pub is_protected: bool,
     /// Topology labels of the preferred location for the primary.
     pub preferred_topology: BTreeMap<String, String>,
     /// Limits on host I/O.
@@ -97,6 +99,9 @@ pub(super) fn plan(
     }
     if spec.has_thick_snapshots {
         commands.push(thick_snapshots(volume));
+    }
+    if spec.is_protected {
+        commands.push(protection(volume, true));
     }
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }

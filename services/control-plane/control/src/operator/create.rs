@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::PlanError;
 use crate::apply::write_cache;
-use crate::command::{BackupChange, Placement, SnapshotChange};
+use crate::command::{BackupChange, Placement, SnapshotChange, TrashChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
@@ -20,6 +20,8 @@ pub struct NewVolume {
     pub name: String,
     /// Informational labels.
     pub labels: BTreeMap<String, String>,
+    /// Whether the volume has delete protection.
+    pub is_protected: bool,
     /// Size in bytes.
     pub bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
@@ -159,6 +161,9 @@ pub(super) fn plan(
     if spec.has_thick_snapshots {
         commands.push(thick_snapshots(volume));
     }
+    if spec.is_protected {
+        commands.push(protection(volume, true));
+    }
     Ok(with_settings(commands, volume, spec.io_limits, &spec.labels, &spec.required_security))
 }
 
@@ -166,6 +171,11 @@ pub(super) fn plan(
 pub(super) fn thick_snapshots(volume: VolumeId) -> Command {
     let change = SnapshotChange::SetProvisioning { volume, provisioning: Provisioning::Thick };
     Command::ChangeSnapshots { change }
+}
+
+/// Returns the command that turns the delete protection of a volume on or off.
+pub(super) fn protection(volume: VolumeId, is_protected: bool) -> Command {
+    Command::ChangeTrash { change: TrashChange::Protect { volume, is_protected } }
 }
 
 /// Combines the commands that create a volume with those for the settings that differ from their defaults.

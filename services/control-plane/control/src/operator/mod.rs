@@ -61,7 +61,7 @@ pub enum Request {
         /// The node whose replicas become authoritative.
         from: NodeId,
     },
-    /// Deletes a volume and its data, but not its snapshots. Nodes free the space asynchronously.
+    /// Permanently deletes a volume and its data, but not its snapshots. Nodes free the space asynchronously.
     DeleteVolume { volume: VolumeId },
     /// Starts moving all replicas and primaries off a node.
     DrainNode {

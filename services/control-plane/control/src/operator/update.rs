@@ -18,6 +18,8 @@ pub struct VolumeUpdate {
     pub name: Option<String>,
     /// All labels.
     pub labels: Option<BTreeMap<String, String>>,
+    /// Whether the volume has delete protection.
+    pub is_protected: Option<bool>,
     /// Size in bytes.
     pub bytes: Option<u64>,
     /// Desired number of replicas.
@@ -50,6 +52,7 @@ impl VolumeUpdate {
         let Self {
             name,
             labels,
+            is_protected,
             bytes: _,
             replica_count,
             domain,
@@ -67,6 +70,9 @@ impl VolumeUpdate {
         }
         if let Some(labels) = labels {
             commands.push(Command::SetLabels { volume, labels });
+        }
+        if let Some(is_protected) = is_protected {
+            commands.push(create::protection(volume, is_protected));
         }
         if let Some(replica_count) = replica_count {
             commands.push(Command::SetReplicaCount { volume, replica_count });

@@ -27,11 +27,19 @@ pub struct DrainProgress {
     pub is_done: bool,
 }
 
-/// Checks that there is capacity for draining `new` in addition to the drains in progress.
+/// Checks that there is capacity for draining `new` in addition to the drains in progress. The space of the trash
+/// counts as free, because the rebuild purges as much of it as it needs (CONTROL C64).
 ///
 /// # Errors
 /// Names the first volume whose replica cannot be placed.
 pub fn check_capacity(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
+    match check_placement(view, new) {
+        Err(_) if view.state.has_deleted_data() => check_placement(view.without_trash().view(), new),
+        result => result,
+    }
+}
+
+fn check_placement(view: ClusterView<'_>, new: &DrainSet) -> Result<(), PlacementError> {
     let mut classifier = Classifier::new(view);
     classifier.draining.nodes.extend(&new.nodes);
     classifier.draining.replicas.extend(&new.replicas);

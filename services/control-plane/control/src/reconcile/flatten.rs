@@ -98,7 +98,7 @@ impl<'a> Crowding<'a> {
 /// Returns whether a volume's ancestors exist only for its sake, so that a flatten frees as much as it copies.
 fn is_last_reader(state: &State, id: VolumeId, sources: &BTreeSet<VolumeId>) -> bool {
     let is_deleted = |source: &Volume| {
-        source.is_hidden()
+        !source.has_head()
             && source.history.listed().next().is_none()
             && source.history.snapshot_copy.is_none()
     };
@@ -142,7 +142,9 @@ pub(super) fn plan(view: ClusterView<'_>) -> Vec<Command> {
     let mut next = state.clone();
     let mut commands = Vec::new();
     let mut crowding = Crowding::new(view);
-    let is_candidate = |history: &History| history.access == Access::ReadWrite && history.flatten.is_none();
+    let is_candidate = |history: &History| {
+        history.access == Access::ReadWrite && history.flatten.is_none() && history.trash.is_none()
+    };
     for (id, volume) in state.clones().filter(|(_, volume)| is_candidate(&volume.history)) {
         let sources = BTreeSet::from_iter(volume.ancestors().into_iter().map(|ancestor| ancestor.volume));
         let is_due = match volume.depth() {

@@ -18,6 +18,7 @@
 //! | [`copy_estimate`] | the data that a drain or a rebalance has yet to copy |
 //! | `snapshots` | the timeouts of pending and temporary snapshots |
 //! | `policies` | the runs and the retention of policies |
+//! | `trash` | the retention of deleted volumes, and their purge from pools that are nearly full |
 //! | `flatten`, `snapshot_copies` | which clones are flattened, and which snapshots are copied for their clones |
 //! | `diagnosis`, `impairments` | gray failures of nodes and devices |
 //! | `candidates`, `link_quality` | the ranking of possible primaries, and their links to the data |
@@ -47,5 +48,6 @@ pub(crate) mod runner;
 mod snapshot_copies;
 pub(crate) mod snapshots;
 pub(crate) mod spare_capacity;
+pub(crate) mod trash;
 
 pub use classifier::PlacementError;

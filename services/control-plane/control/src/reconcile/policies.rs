@@ -11,12 +11,15 @@ mod retention;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use self::groups::{Group, GroupKey, Member};
 use self::retention::Expiry;
 use super::runner::{Plan, Reconciler};
 use crate::apply::{SnapshotError, execute};
 use crate::calendar::{Calendar, compact_utc};
 use crate::command::{BackupChange, SnapshotChange};
+use crate::forecast::Relief;
 use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, Policy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, State,
@@ -161,7 +164,10 @@ impl<'a> Pass<'a> {
                 Err(Rejection::Snapshot(SnapshotError::NoSpace { .. })) if awaits_seal(&self.next) => {
                     return Ok(());
                 }
-                Err(error) => attempts.failure = Some(error.to_string()),
+                Err(error) => {
+                    attempts.failure = Some(error.to_string());
+                    self.make_room(group);
+                }
             }
             attempts.backoff = (attempts.backoff * 2).clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX);
             attempts.retry_at = self.elapsed + attempts.backoff;
@@ -170,14 +176,28 @@ impl<'a> Pass<'a> {
     }
 
     fn request_snapshot(&mut self, group: &Group<'_>) -> Result<SnapshotId, Rejection> {
-        for member in &group.members {
-            self.view.check_headroom(member.id)?;
-            if group.policy.target.is_some() {
-                self.view.check_backup_space(member.id)?;
-            }
-        }
-        let Policy { name: policy, target, .. } = group.policy;
+        check_space(self.view, group)?;
         let snapshot = SnapshotId(self.ids.generate());
+        self.propose(self.snapshot_command(group, snapshot))?;
+        Ok(snapshot)
+    }
+
+    /// Purges the trash as far as that lets the next attempt of a run take its snapshot (CONTROL C64).
+    fn make_room(&mut self, group: &Group<'_>) {
+        if !self.next.has_deleted_data() {
+            return;
+        }
+        let command = self.snapshot_command(group, SnapshotId(Uuid::nil()));
+        let relief = ClusterView { state: &self.next, ..self.view }.relief_for_request(|view| {
+            check_space(view, group).is_ok() && execute(&mut view.state.clone(), &command).is_ok()
+        });
+        if let Relief::Purge(purge) = relief {
+            self.propose(*purge).expect("the purge was planned for this state");
+        }
+    }
+
+    fn snapshot_command(&self, group: &Group<'_>, snapshot: SnapshotId) -> Command {
+        let Policy { name: policy, target, .. } = group.policy;
         let name = match target {
             Some(target) => format!("{BACKUP_PREFIX}{target}:{:08x}", snapshot.0.as_fields().0),
             // The last part of a UUID has 48 random bits. Among 10,000 volumes, a collision has a probability of 2e-7.
@@ -188,8 +208,7 @@ impl<'a> Pass<'a> {
         };
         let volumes = group.members.iter().map(|member| member.id).collect();
         let change = SnapshotChange::Create { snapshot, name, volumes, schedule: Some(policy.clone()) };
-        self.propose(Command::ChangeSnapshots { change })?;
-        Ok(snapshot)
+        Command::ChangeSnapshots { change }
     }
 
     fn start_backups(&mut self, policy: &str, target: &str, snapshot: &Snapshot) -> Result<(), Rejection> {
@@ -208,6 +227,17 @@ impl<'a> Pass<'a> {
         };
         self.propose(Command::ChangeBackups { change: Box::new(change) })
     }
+}
+
+/// Checks that the pools of a group have room for what hosts write after its snapshot.
+fn check_space(view: ClusterView<'_>, group: &Group<'_>) -> Result<(), SnapshotError> {
+    for member in &group.members {
+        view.check_headroom(member.id)?;
+        if group.policy.target.is_some() {
+            view.check_backup_space(member.id)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the snapshot that a backup policy has taken for its current run, once that is ready.

@@ -14,9 +14,10 @@ use super::classifier::{ClassifiedSegment, Classifier, ExpiredOutages, Placement
 use super::runner::{Plan, Reconciler, Timers};
 use super::{flatten, mass_failure};
 use crate::command::Placement;
+use crate::forecast::Relief;
 use crate::ids::{IdGenerator, NodeId, PoolId, ReplicaId, VolumeId};
 use crate::rebuild_outlook::{RebuildOutlook, RebuildStart};
-use crate::state::{Replica, Segment, State};
+use crate::state::{PurgeCause, Replica, Segment, State, TRASH_VOLUMES_MAX, Volume};
 use crate::{ClusterView, Command};
 
 /// Maximum number of replicas that a primary writes to (docs/design/replication.md).
@@ -105,9 +106,55 @@ impl Reconciler for Rebuild {
             allows_early: self.delay.is_some(),
         };
         self.outlook.pending = self.pending(view.state, &expired, elapsed);
-        let ReplicaPlan { plan, withheld_bytes } = plan_replicas(view, expired, ids);
+        let ReplicaPlan { mut plan, withheld_bytes, starved } = plan_replicas(view, expired.clone(), ids);
+        if !starved.is_empty() {
+            plan_purge(view, &expired, &mut plan);
+        }
+        for command in &plan.commands {
+            log(view.state, command);
+        }
         self.outlook.withheld_bytes = withheld_bytes;
         Plan { is_waiting: plan.is_waiting || has_outage, ..plan }
+    }
+}
+
+/// Adds the purge that lets as many volumes be rebuilt as an empty trash would (CONTROL C64).
+fn plan_purge(view: ClusterView<'_>, expired: &ExpiredOutages, plan: &mut Plan) {
+    let undersized = view.state.undersized_pools();
+    let shortage = |view: ClusterView<'_>| -> u64 {
+        // A pool that has lost a device rebuilds its replicas by itself if the other devices suffice.
+        let relieved = &(&undersized - &view.state.undersized_pools()) - &view.state.slow_pools();
+        let expired = ExpiredOutages { pools: &expired.pools - &relieved, ..expired.clone() };
+        let starved = plan_replicas(view, expired, &mut IdGenerator::new(0)).starved;
+        let in_use = starved.iter().filter(|id| view.state.trashed_volume(**id).is_none()).count() as u64;
+        // To purge a volume for the sake of a drain is of no use while others are stuck too.
+        if in_use > 0 { in_use + u64::from(TRASH_VOLUMES_MAX) } else { starved.len() as u64 }
+    };
+    let relief = view.relief(PurgeCause::BlockedRebuild, shortage);
+    if relief == Relief::Impossible {
+        return;
+    }
+    // The trash must not take the space that is being freed for other volumes.
+    plan.commands.retain(|command| match command {
+        Command::PlaceReplica { segment, .. } => {
+            !view.state.volumes.get(&segment.volume).is_some_and(Volume::is_trashed)
+        }
+        _ => true,
+    });
+    if let Relief::Purge(command) = relief {
+        plan.commands.push(*command);
+    }
+}
+
+fn log(state: &State, command: &Command) {
+    match command {
+        Command::RemoveReplica { segment, replica, .. } => {
+            tracing::info!(%segment, %replica, "removing surplus replica");
+        }
+        Command::PlaceReplica { segment, new: Placement { replica, pool }, .. } => {
+            tracing::info!(%segment, %replica, pool = state.pool_name(*pool), "placing new replica");
+        }
+        _ => {}
     }
 }
 
@@ -132,6 +179,8 @@ struct ReplicaPlan {
     plan: Plan,
     /// See [`RebuildOutlook::withheld_bytes`].
     withheld_bytes: u64,
+    /// See [`Unplaced::starved`].
+    starved: BTreeSet<VolumeId>,
 }
 
 /// The segments for which a pass has placed no replica.
@@ -140,6 +189,8 @@ struct Unplaced {
     /// The clones that cannot follow their parents.
     stranded: BTreeSet<VolumeId>,
     withheld_bytes: u64,
+    /// The volumes that have found no pool, and are worth a purge. One in the trash is only if it holds up a drain.
+    starved: BTreeSet<VolumeId>,
 }
 
 /// Plans at most one command per segment, because each changes the membership epoch.
@@ -150,12 +201,12 @@ fn plan_replicas(view: ClusterView<'_>, expired: ExpiredOutages, ids: &mut IdGen
     let mut budget = UnwrittenBudget { remaining: UNWRITTEN_CHANGES_MAX };
     let incomplete = plan_removals(&classifier, &mut budget, &mut plan);
     if incomplete.is_empty() || view.state.has_bug(Bug::SkipRebuild) {
-        return ReplicaPlan { plan, withheld_bytes: 0 };
+        return ReplicaPlan { plan, withheld_bytes: 0, starved: BTreeSet::new() };
     }
-    let Unplaced { stranded, withheld_bytes } =
+    let Unplaced { stranded, withheld_bytes, starved } =
         plan_placements(&classifier, incomplete, &mut budget, ids, &mut plan);
     plan_flattens(view, stranded, &mut plan);
-    ReplicaPlan { plan, withheld_bytes }
+    ReplicaPlan { plan, withheld_bytes, starved }
 }
 
 fn rebuilds_max(view: ClusterView<'_>) -> usize {
@@ -202,7 +253,6 @@ fn plan_removals<'a>(
         if let Some(replica) = removable
             && (plan.commands.len() < REMOVALS_MAX || budget.spend_on(view, &segment))
         {
-            tracing::info!(segment = %segment.id, %replica, "removing surplus replica");
             plan.commands.push(Command::RemoveReplica {
                 segment: segment.id,
                 epoch: segment.all.membership_epoch,
@@ -213,7 +263,7 @@ fn plan_removals<'a>(
     incomplete
 }
 
-/// Adds new replicas to `plan`, the least redundant segments first.
+/// Adds new replicas to `plan`, the least redundant segments first, and those in the trash last.
 fn plan_placements(
     classifier: &Classifier<'_>,
     mut incomplete: Vec<ClassifiedSegment<'_>>,
@@ -225,7 +275,13 @@ fn plan_placements(
     let state = view.state;
     let slow = state.slow_pools();
     incomplete.sort_by_cached_key(|segment| {
-        (is_unwritten(view, segment), segment.all.in_sync().count(), segment.only_replaces_slow(), segment.id)
+        (
+            segment.volume.is_trashed(),
+            is_unwritten(view, segment),
+            segment.all.in_sync().count(),
+            segment.only_replaces_slow(),
+            segment.id,
+        )
     });
     // Rebuilds in slow pools are suspended (CONTROL C19), so they hold up only further ones in such pools.
     let rebuilds = active_rebuilds(classifier);
@@ -242,7 +298,13 @@ fn plan_placements(
         if !matches!(reserved, Ok(Some(_))) && segment.only_replaces_slow() {
             continue;
         }
+        let is_draining =
+            |(id, replica): (&ReplicaId, &Replica)| classifier.draining.contains(state, *id, replica);
+        let is_worth_a_purge = !segment.volume.is_trashed() || segment.all.replicas.iter().any(is_draining);
         if reserved.as_ref().is_err_and(PlacementError::is_withheld) {
+            if is_worth_a_purge {
+                unplaced.starved.insert(segment.id.volume);
+            }
             unplaced.withheld_bytes += segment.volume.segment_space(segment.id.index.into());
             continue;
         }
@@ -260,13 +322,15 @@ fn plan_placements(
                 active += 1;
                 let replica = ReplicaId(ids.generate());
                 let old = replaced_replica(classifier, &segment, pool);
-                tracing::info!(segment = %segment.id, %replica, pool = state.pool_name(pool), "placing new replica");
                 let epoch = segment.all.membership_epoch;
                 let new = Placement { replica, pool };
                 plan.commands.push(Command::PlaceReplica { segment: segment.id, epoch, new, old });
             }
             Ok(_) => {}
             Err(error) => {
+                if is_worth_a_purge {
+                    unplaced.starved.insert(segment.id.volume);
+                }
                 plan.blocked.entry(segment.id.volume).or_insert_with(|| error.to_string());
             }
         }

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::snapshot::AbortCause;
-use super::{ConditionKey, IntegrityEvent, SchedulingState, Volume};
+use super::{ConditionKey, IntegrityEvent, PurgeCause, SchedulingState, Volume};
 use crate::ids::{DeviceId, VolumeId};
 use crate::revision::StateRevision;
 
@@ -196,8 +196,18 @@ pub enum VolumeChange {
     FailureDomainChanged,
     /// The pool class changed.
     ClassChanged,
-    /// The volume was deleted.
+    /// The volume was deleted permanently.
     Deleted,
+    /// The volume was moved to the trash.
+    Trashed,
+    /// The volume was taken out of the trash.
+    Undeleted,
+    /// The volume was in the trash, and has been deleted permanently.
+    Purged(PurgeCause),
+    /// Delete protection was turned on.
+    Protected,
+    /// Delete protection was turned off.
+    Unprotected,
     /// An operator recovered the volume from stale replicas, accepting data loss.
     Recovered,
     /// Replicas that may have had the only copy of unflushed writes left the in-sync set (PROTOCOL R31).
@@ -378,6 +388,11 @@ impl VolumeChange {
             Self::FailureDomainChanged => "has a new failure domain",
             Self::ClassChanged => "has a new pool class",
             Self::Deleted => "was deleted",
+            Self::Trashed => "was deleted, and moved to the trash",
+            Self::Undeleted => "was undeleted",
+            Self::Purged(cause) => cause.description(),
+            Self::Protected => "is protected from deletion",
+            Self::Unprotected => "is no longer protected from deletion",
             Self::Recovered => "was recovered from stale replicas with accepted data loss",
             Self::PossibleWriteLoss => {
                 "continues without a replica that is absent or damaged after an outage; unflushed writes may be lost"

@@ -39,6 +39,7 @@ mod series_index;
 mod snapshot;
 mod snapshot_error;
 mod table;
+mod trash;
 mod units;
 mod volume;
 mod volume_backup;
@@ -94,6 +95,7 @@ pub use policy::{
     Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Schedule, SchedulePolicy, Timing,
 };
 pub use population::{Population, Restore, RestoreGoal};
+pub use queries::TrashedVolume;
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
 };
@@ -108,6 +110,7 @@ pub use snapshot::{
 };
 pub use snapshot_error::SnapshotError;
 pub use table::Table;
+pub use trash::{PurgeCause, TRASH_AGE_STEP_S, TRASH_VOLUMES_MAX, TrashEntry, TrashRef, TrashSettings};
 pub use units::{BLOCK_BYTES, EXTENT_BYTES, round_up_to_extents};
 pub use volume::{ANY_HOST, Primary, Replica, SEGMENTS_MAX, Segment, Tombstone, Volume, subsystem};
 pub use volume_backup::{
@@ -168,10 +171,14 @@ pub struct State {
     pub rebalance_progress: RebalanceProgress,
     /// The remaining moves of the current rebalance, by the replica that each removes.
     pub replica_moves: Table<ReplicaId, ReplicaMove>,
-    /// Volumes, including hidden ones (CONTROL C35), except those awaiting adoption.
+    /// Volumes, including hidden ones (CONTROL C35, C62), except those awaiting adoption.
     pub volumes: Table<VolumeId, Volume>,
     /// An index of `volumes`. Never stored or replicated.
     pub volume_index: VolumeIndex,
+    /// The limits of the trash.
+    pub trash: TrashSettings,
+    /// The seconds for which each trashed volume had been in the trash when the leader last recorded it (CONTROL C63).
+    pub trash_ages_s: Table<VolumeId, u32>,
     /// The host paths of the volumes that have any (CONTROL C17).
     pub paths: Table<VolumeId, VolumePaths>,
     /// Deleted or replaced replicas that have not been freed yet, by pool. Nodes need a tombstone to
@@ -230,6 +237,8 @@ impl State {
             replica_moves: Table::default(),
             volumes: Table::default(),
             volume_index: VolumeIndex::default(),
+            trash: TrashSettings::default(),
+            trash_ages_s: Table::default(),
             paths: Table::default(),
             tombstones: Table::default(),
             adoptions: Table::default(),

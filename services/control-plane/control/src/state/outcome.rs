@@ -67,6 +67,9 @@ pub enum Rejection {
     /// The volume is being imported or restored, or is a standby.
     #[error("{0}")]
     Incomplete(String),
+    /// The volume has delete protection.
+    #[error("{0}")]
+    Protected(String),
     /// The command conflicts with a rule for snapshots or clones.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),

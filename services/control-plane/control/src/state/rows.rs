@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::{
     BackgroundPriority, EncryptionSettings, RebalanceProgress, RebalanceSettings, ReportStatus, Segment,
-    State, Table,
+    State, Table, TrashSettings,
 };
 use crate::feature_level::{FeatureLevel, UnsupportedFeatureLevel};
 use crate::ids::{MemberId, NodeId, SegmentId, VolumeId};
@@ -72,6 +72,8 @@ struct Header {
     encryption: Option<EncryptionSettings>,
     rebalance: RebalanceSettings,
     rebalance_progress: RebalanceProgress,
+    #[serde(default, skip_serializing_if = "super::is_default")]
+    trash: TrashSettings,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node_reports: Option<BTreeMap<NodeId, ReportStatus>>,
 }
@@ -105,6 +107,7 @@ impl State {
             encryption: self.encryption,
             rebalance: self.rebalance,
             rebalance_progress: self.rebalance_progress,
+            trash: self.trash,
             node_reports: self.node_reports.clone(),
         };
         let value = serde_json::to_vec(&header)?;
@@ -131,6 +134,7 @@ impl State {
         changes.take("move", &mut self.replica_moves)?;
         changes.take("device", &mut self.devices)?;
         self.take_volumes(&mut changes)?;
+        changes.take("trash_age", &mut self.trash_ages_s)?;
         changes.take("paths", &mut self.paths)?;
         changes.take("tombstone", &mut self.tombstones)?;
         changes.take("adoption", &mut self.adoptions)?;
@@ -192,6 +196,7 @@ impl State {
                 rows.push(segment_row(*id, index, segment)?);
             }
         }
+        put_all("trash_age", &self.trash_ages_s, &mut rows)?;
         put_all("paths", &self.paths, &mut rows)?;
         put_all("tombstone", &self.tombstones, &mut rows)?;
         put_all("adoption", &self.adoptions, &mut rows)?;
@@ -232,6 +237,7 @@ impl State {
                     encryption: header.encryption,
                     rebalance: header.rebalance,
                     rebalance_progress: header.rebalance_progress,
+                    trash: header.trash,
                     ..state
                 };
                 continue;
@@ -255,6 +261,7 @@ impl State {
                 b"device" => restore(&mut state.devices, key, value),
                 b"volume" => restore(&mut state.volumes, key, value),
                 b"segment" => restore_segment(&mut segments, key, value),
+                b"trash_age" => restore(&mut state.trash_ages_s, key, value),
                 b"paths" => restore(&mut state.paths, key, value),
                 b"tombstone" => restore(&mut state.tombstones, key, value),
                 b"adoption" => restore(&mut state.adoptions, key, value),

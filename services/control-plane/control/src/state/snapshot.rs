@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Assignment, Format, PlacementSettings, Population, Schedule, Unrestored};
+use super::{Assignment, Format, PlacementSettings, Population, Schedule, TrashEntry, Unrestored};
 use crate::ids::{Layer, ReplicaId, SnapshotId, VolumeId};
 use crate::revision::HistoryRevision;
 
@@ -45,6 +45,9 @@ pub struct History {
     /// Whether the head can be written, or exists at all.
     #[serde(skip_serializing_if = "is_default")]
     pub access: Access,
+    /// Set while the volume is in the trash (CONTROL C62).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trash: Option<Box<TrashEntry>>,
     /// The snapshots whose data must be kept, by the layer that each ended.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: Arc<BTreeMap<Layer, Snapshot>>,
@@ -120,7 +123,7 @@ pub enum Access {
     ReadWrite,
     /// Only read. The volume is a clone that exposes its source snapshot.
     ReadOnly,
-    /// Nothing. The volume was deleted, has no head, and remains only for its snapshots.
+    /// Nothing. The volume was deleted permanently, has no head, and remains only for its snapshots.
     Hidden,
 }
 

@@ -34,6 +34,9 @@ pub struct Volume {
     /// The labels, by which policies select volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
+    /// Whether the volume may be neither deleted, reverted nor overwritten by a restore (CONTROL C62).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_protected: bool,
     /// Size in bytes; it only grows.
     pub bytes: u64,
     /// Segment size in bytes. The last segment may be shorter.
@@ -155,6 +158,7 @@ impl Volume {
         Self {
             name: self.name.clone(),
             labels: self.labels.clone(),
+            is_protected: self.is_protected,
             bytes: self.bytes,
             segment_bytes: self.segment_bytes,
             shards: self.shards,

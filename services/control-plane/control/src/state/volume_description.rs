@@ -24,6 +24,8 @@ pub struct VolumeDescription {
     /// The other fields of a deleted volume are as they were last, or have their defaults.
     pub is_deleted: bool,
     pub labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_protected: bool,
     pub replica_count: u32,
     pub domain: Option<FailureDomain>,
     pub class: Option<String>,
@@ -74,7 +76,7 @@ pub struct RecordedDescription {
 }
 
 impl HostProtection {
-    fn of(host: Option<&Host>) -> Self {
+    pub(crate) fn of(host: Option<&Host>) -> Self {
         match host {
             None => Self::None,
             Some(host) if host.version.uses_tls => Self::Tls,
@@ -84,17 +86,23 @@ impl HostProtection {
 }
 
 impl State {
-    fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
-        let placement = volume.requested_placement();
+    /// Returns the grants of a volume by NQN, without its attachments.
+    pub(crate) fn permanent_grants(&self, volume: &Volume) -> BTreeMap<String, Grant> {
         let hosts = volume.hosts.iter().filter(|nqn| *nqn != ANY_HOST && !is_attachment(nqn));
         let grant = |nqn: &String| Grant {
             is_read_only: volume.read_only_hosts.contains(nqn),
             keys: HostProtection::of(self.host(nqn)),
         };
+        hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect()
+    }
+
+    fn describe_volume(&self, key: &SeriesKey, volume: &Volume) -> VolumeDescription {
+        let placement = volume.requested_placement();
         VolumeDescription {
             volume: Some(key.volume),
             is_deleted: false,
             labels: volume.labels.clone(),
+            is_protected: volume.is_protected,
             replica_count: placement.replica_count,
             domain: Some(placement.domain),
             class: placement.class,
@@ -105,7 +113,7 @@ impl State {
             resync_limit: volume.resync_limit,
             required_security: volume.required_security.clone(),
             allows_any_host: volume.hosts.contains(ANY_HOST),
-            grants: hosts.map(|nqn| (nqn.clone(), grant(nqn))).collect(),
+            grants: self.permanent_grants(volume),
             policies: volume.history.policies.iter().map(|item| Policy::clone(&item.policy)).collect(),
             target: key.target.clone(),
         }

@@ -49,6 +49,7 @@ pub(crate) enum VolumeKey<'a> {
     Restore(SeriesId),
     /// Its allow list has this NQN.
     Host(&'a str),
+    Trashed,
 }
 
 impl VolumeKey<'_> {
@@ -64,6 +65,7 @@ impl VolumeKey<'_> {
             Self::Snapshot(SnapshotKey::Backup) => (7, &[]),
             Self::Restore(id) => (8, id.0.as_bytes()),
             Self::Host(nqn) => (9, nqn.as_bytes()),
+            Self::Trashed => (10, &[]),
         };
         crc32c::crc32c_append(kind, bytes)
     }
@@ -74,6 +76,9 @@ fn keys<'a>(volume: &'a Volume, other: Option<&Volume>) -> Vec<VolumeKey<'a>> {
     let mut keys = vec![VolumeKey::Name(&volume.name)];
     if volume.history.origin.is_some() {
         keys.push(VolumeKey::Clone);
+    }
+    if volume.is_trashed() {
+        keys.push(VolumeKey::Trashed);
     }
     keys.extend(volume.history.restore().map(|restore| VolumeKey::Restore(restore.series)));
     if other.is_none_or(|other| other.hosts != volume.hosts) {

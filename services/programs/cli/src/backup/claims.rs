@@ -1,4 +1,4 @@
-//! Kubernetes manifests that bind recovered volumes to the claims that they had.
+//! Kubernetes manifests that bind recovered and undeleted volumes to the claims that they had.
 
 use ashlar_proto::v1::Volume;
 use ashlar_proto::{PVC_ACCESS_MODES_LABEL, PVC_VOLUME_MODE_LABEL, VolumeClaim, volume_claim};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 const DRIVER: &str = "csi.ashlar.io";
 
-pub(super) fn claim_of(volume: &Volume) -> Option<VolumeClaim> {
+pub(crate) fn claim_of(volume: &Volume) -> Option<VolumeClaim> {
     volume_claim(|key| volume.labels.get(key).cloned())
 }
 
@@ -17,7 +17,7 @@ pub(super) fn has_unknown_modes(volume: &Volume) -> bool {
 
 /// Returns a PersistentVolume and its claim. Each names the other, so that neither can bind to a third object.
 /// An empty `class` keeps Kubernetes from adding the default one to the claim, which would then not match.
-pub(super) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [Value; 2] {
+pub(crate) fn manifests(volume: &Volume, claim: &VolumeClaim, class: &str) -> [Value; 2] {
     let label = |key: &str| volume.labels.get(key).map(String::as_str);
     // A guess must never let a node format what was a raw block volume.
     let guess = if volume.filesystem.is_empty() { "Block" } else { "Filesystem" };

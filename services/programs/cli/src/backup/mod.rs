@@ -1,6 +1,6 @@
 //! `ashlar backup`: creates, verifies and deletes backups.
 
-mod claims;
+pub(crate) mod claims;
 pub(crate) mod damage;
 mod dismiss;
 mod in_place;

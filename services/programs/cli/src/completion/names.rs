@@ -23,6 +23,7 @@ use tonic::Status;
 
 use crate::backup::list::all_backups;
 use crate::pool::qualified_name;
+use crate::trash::fetch_trash;
 
 /// Longest time for which a Tab may block the shell.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,6 +38,8 @@ pub(super) enum Kind {
     VolumeOrSnapshot,
     Backup,
     VolumeOrBackup,
+    /// A volume in the trash.
+    Trashed,
     Node,
     Pool,
     Device,
@@ -57,6 +60,7 @@ impl Kind {
             "VOLUME[@SNAPSHOT]" => Self::VolumeOrSnapshot,
             "BACKUP" => Self::Backup,
             "VOLUME[@BACKUP]" => Self::VolumeOrBackup,
+            "TRASHED" => Self::Trashed,
             "NODE" | "NODE[/POOL]" => Self::Node,
             "POOL" => Self::Pool,
             "DEVICE" => Self::Device,
@@ -108,6 +112,9 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
             let volume = volume.unwrap_or_default().to_owned();
             let all = all_backups(channel, ListBackupsRequest { volume, ..Default::default() }).await?;
             all.backups.iter().map(|item| format!("{}@{}", item.volume, item.display_name)).collect()
+        }
+        Kind::Trashed => {
+            fetch_trash(channel).await?.volumes.into_iter().map(|item| item.display_name).collect()
         }
         Kind::Node => fetch_nodes(channel).await?.nodes.into_iter().map(|node| node.display_name).collect(),
         Kind::Pool => {

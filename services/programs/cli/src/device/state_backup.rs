@@ -64,6 +64,8 @@ struct Encryption {
 #[serde(default)]
 struct History {
     access: String,
+    /// Present while the volume is in the trash.
+    trash: Option<serde::de::IgnoredAny>,
     snapshots: BTreeMap<u32, Snapshot>,
 }
 
@@ -175,7 +177,7 @@ impl Backups {
             short_id::expand(selection.volume, ids).map_err(|error| Failure::usage(&action, error))?;
         let wanted = whole.or(Uuid::parse_str(selection.volume).ok().map(VolumeId));
         // A deleted volume stays hidden while it has snapshots (CONTROL C35).
-        let found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
+        let mut found = Vec::from_iter(volumes.iter().filter(|(id, volume)| {
             let has_name = volume.name == selection.volume;
             let has_id = wanted == Some(**id);
             if selection.snapshot.is_some() {
@@ -184,6 +186,10 @@ impl Backups {
                 has_id || (has_name && volume.history.access != "hidden")
             }
         }));
+        // A name selects a volume in the trash only if no other has it (CONTROL C62).
+        if selection.snapshot.is_none() && found.iter().any(|(_, volume)| volume.history.trash.is_none()) {
+            found.retain(|(_, volume)| volume.history.trash.is_none());
+        }
         let unrecorded = Volume { segment_bytes: SEGMENT_BYTES, shards: SHARDS, ..Volume::default() };
         // Without a record, a volume can be selected only by its ID, and has no known snapshots.
         let stored_id = wanted.filter(|id| stored.contains(id) && selection.snapshot.is_none());

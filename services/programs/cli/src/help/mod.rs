@@ -23,7 +23,7 @@ struct Section {
 const SECTIONS: [Section; 5] = [
     Section {
         heading: "Everyday commands",
-        commands: &["status", "volume", "snapshot", "backup", "top", "events"],
+        commands: &["status", "volume", "snapshot", "backup", "trash", "top", "events"],
     },
     Section {
         heading: "Cluster commands",

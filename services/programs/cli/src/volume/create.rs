@@ -107,6 +107,9 @@ pub(super) struct NewVolumeOptions {
     /// Whether hosts must flush their writes [default: write-through if no pool of the volume has a volatile cache]
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
+    /// Refuse to delete the volume, revert it or restore a backup into it, until `ashlar volume set --unprotect`
+    #[arg(long)]
+    protect: bool,
 }
 
 /// Value of `--write-cache`.
@@ -140,6 +143,7 @@ impl NewVolumeOptions {
             required_security: security::required(&self.require)?,
             thick_snapshots: self.snapshot_provisioning == Provisioning::Thick,
             encrypted: self.encrypted,
+            delete_protection: self.protect,
             write_through: self.write_cache.map(|mode| mode == WriteCache::WriteThrough),
             io_limits: Some(self.limits.limits()),
             labels: self.labels.iter().cloned().collect(),

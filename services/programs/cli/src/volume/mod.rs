@@ -23,8 +23,8 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{DeleteVolumeRequest, ListSnapshotsRequest};
 use clap::{Args, Subcommand};
 
-use crate::backup;
 use crate::watch::ListArgs;
+use crate::{backup, trash};
 
 /// Manage volumes
 #[derive(Debug, Clone, Subcommand)]
@@ -57,7 +57,7 @@ pub(crate) enum VolumeCommand {
     Wait(wait::VolumeWaitArgs),
     /// Print the `nvme connect` commands for all paths to a volume
     Connect(create::ConnectArgs),
-    /// Change a volume's replica count, pool class, limits or write cache mode
+    /// Change a volume's replica count, pool class, limits, write cache mode or delete protection
     Set(update::SetArgs),
     /// Rename a volume. Its hosts stay connected
     Rename(update::RenameArgs),
@@ -79,8 +79,10 @@ pub(crate) enum VolumeCommand {
     AcknowledgeDamage(backup::damage::AcknowledgeArgs),
     /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
     ClearReservation(reservation::ClearArgs),
-    /// Permanently delete a volume and its data, but not its snapshots and clones
+    /// Move a volume to the trash. Its snapshots, clones and backups remain
     Delete(DeleteArgs),
+    /// Bring a deleted volume back from the trash
+    Undelete(trash::UndeleteArgs),
 }
 
 /// Options of `ashlar volume delete`.
@@ -89,9 +91,12 @@ pub(crate) struct DeleteArgs {
     /// Volume name or ID
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// Confirm that the volume's data will be destroyed
+    /// Confirm that the volume's data will be destroyed when it leaves the trash, by default after a day
     #[arg(long)]
     yes: bool,
+    /// Skip the trash, and destroy the data now
+    #[arg(long)]
+    purge: bool,
     /// Delete the volume even if hosts are connected
     #[arg(long)]
     force: bool,
@@ -128,17 +133,21 @@ pub(crate) fn run(command: &VolumeCommand, format: Format) -> Outcome {
         VolumeCommand::AcknowledgeDamage(args) => backup::damage::acknowledge(args),
         VolumeCommand::ClearReservation(args) => reservation::clear(args),
         VolumeCommand::Delete(args) => delete(args),
+        VolumeCommand::Undelete(args) => trash::undelete(args),
     }
 }
 
 fn delete(args: &DeleteArgs) -> Outcome {
     let action = format!("deleting volume {}", args.name);
     if !args.yes {
-        return Err(Failure::usage(action, "all data will be lost, except for its snapshots")
+        let when = if args.purge { "" } else { ", once it is purged from the trash" };
+        return Err(Failure::usage(action, format!("all data will be lost, except for its snapshots{when}"))
             .hint("use --yes to confirm"));
     }
-    let request = DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force };
-    args.node
+    let request =
+        DeleteVolumeRequest { name: format!("volumes/{}", args.name), force: args.force, purge: args.purge };
+    let response = args
+        .node
         .call(&action, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await)?;
     let name = &args.name;
     let request = ListSnapshotsRequest { volume: format!("volumes/{name}"), ..Default::default() };
@@ -149,5 +158,9 @@ fn delete(args: &DeleteArgs) -> Outcome {
     } else {
         String::new()
     };
-    output::print_success(&format!("volume {name} deleted{note}"))
+    let outcome = match response.into_inner().trashed_as.as_str() {
+        "" => "deleted permanently".to_owned(),
+        trashed_as => format!("deleted; to undo that, run `ashlar volume undelete {trashed_as}`"),
+    };
+    output::print_success(&format!("volume {name} {outcome}{note}"))
 }

@@ -119,6 +119,9 @@ fn notes(all: &[Volume]) -> String {
     for volume in all.iter().filter(|volume| volume.encrypted) {
         text += &format!("{}: encrypted under master key {}\n", volume.display_name, volume.master_key_id);
     }
+    for volume in all.iter().filter(|volume| volume.delete_protection) {
+        text += &format!("{}: protected from deletion\n", volume.display_name);
+    }
     for volume in all.iter().filter(|volume| volume.thick_snapshots) {
         text += &format!("{}: snapshots are thick\n", volume.display_name);
     }

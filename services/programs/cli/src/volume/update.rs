@@ -84,6 +84,12 @@ struct VolumeSettings {
     /// volume cannot become write-back
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
+    /// Refuse to delete the volume, revert it or restore a backup into it, also on behalf of Kubernetes
+    #[arg(long)]
+    protect: bool,
+    /// Remove that protection
+    #[arg(long, conflicts_with = "protect")]
+    unprotect: bool,
     /// Add or change a label, by which policies select volumes. Repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
@@ -204,6 +210,8 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         require,
         snapshot_provisioning,
         write_cache,
+        protect,
+        unprotect,
         labels,
         removed_labels,
     } = settings;
@@ -222,6 +230,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         required_security: security::required(require)?,
         thick_snapshots: *snapshot_provisioning == Some(Provisioning::Thick),
         write_through: *write_cache == Some(WriteCache::WriteThrough),
+        delete_protection: *protect,
         labels: labels.iter().cloned().collect(),
         ..Volume::default()
     };
@@ -232,6 +241,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         resync_limit.map(|_| "resync_limit"),
         snapshot_provisioning.map(|_| "thick_snapshots"),
         write_cache.map(|_| "write_through"),
+        (*protect || *unprotect).then_some("delete_protection"),
     ];
     let label_keys = labels.iter().map(|(key, _)| key).chain(removed_labels);
     let label_fields = Vec::from_iter(label_keys.map(|key| format!("labels.{key}")));
@@ -267,6 +277,9 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     }
     if write_cache.is_some() {
         limit += &format!(", {}", describe_write_cache(&volume));
+    }
+    if *protect || *unprotect {
+        limit += if volume.delete_protection { ", protected from deletion" } else { ", not protected" };
     }
     if !label_fields.is_empty() {
         let mut labels = Vec::from_iter(volume.labels.iter().map(|(key, value)| format!("{key}={value}")));

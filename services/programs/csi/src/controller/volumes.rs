@@ -96,6 +96,7 @@ impl Controller {
             encrypted: settings.encrypted,
             write_through: settings.write_through,
             thick_snapshots: settings.thick_snapshots,
+            delete_protection: false,
             io_limits: Some(settings.io_limits),
             labels,
             preferred_topology: topology::preferred(request.accessibility_requirements),

@@ -19,7 +19,7 @@ pub struct ClusterStatus {
     pub nodes: NodeCount,
     /// The health of every volume.
     pub volumes: BTreeMap<String, VolumeHealth>,
-    /// The health of the records that remain only for their snapshots.
+    /// The health of the records that are in the trash, or remain only for their snapshots.
     pub hidden_volumes: BTreeMap<String, VolumeHealth>,
     /// The snapshots of each volume that has any and whose primary is this node.
     pub snapshots: BTreeMap<String, SnapshotSummary>,
@@ -35,6 +35,8 @@ pub struct ClusterStatus {
     pub snapshot_aborts: u64,
     /// Pools of this node.
     pub pools: BTreeMap<PoolId, Pool>,
+    /// The bytes that the trash keeps provisioned in each pool that has any.
+    pub trash_bytes: BTreeMap<PoolId, u64>,
     /// Expiry of each API credential by name, as a Unix timestamp in seconds.
     pub credentials: BTreeMap<String, u64>,
 }
@@ -125,8 +127,17 @@ fn status(observation: &Observation, local: NodeId, after: u64) -> ClusterStatus
         failovers: failovers.count() as u64,
         snapshot_aborts: aborts.count() as u64,
         pools: pools.map(|(id, pool)| (*id, pool.clone())).collect(),
+        trash_bytes: trash_bytes(state),
         credentials: credentials.collect(),
     }
+}
+
+fn trash_bytes(state: &State) -> BTreeMap<PoolId, u64> {
+    let mut sums = BTreeMap::<PoolId, u64>::new();
+    for (pool, bytes) in state.trashed().iter().flat_map(|trashed| trashed.volume.space_by_pool()) {
+        *sums.entry(pool).or_default() += bytes;
+    }
+    sums
 }
 
 /// Summarizes the snapshots of each volume whose primary is on this node.

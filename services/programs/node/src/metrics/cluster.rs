@@ -44,8 +44,10 @@ const STANDBY: Descriptor = Descriptor::seconds(
 );
 const CREDENTIAL: Descriptor =
     Descriptor::seconds("credential_expiry_timestamp", "Unix time at which a credential expires.");
-const POOL: Descriptor =
-    Descriptor::bytes("pool_space", "Capacity and provisioned space of each pool on this node.");
+const POOL: Descriptor = Descriptor::bytes(
+    "pool_space",
+    "Capacity, provisioned space and the trash's part of it, for each local pool.",
+);
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus) -> Result<(), fmt::Error> {
     infos(encoder, &NODE, [[("node", status.node.to_string()), ("name", status.name.clone())]])?;
@@ -76,10 +78,11 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, status: &ClusterStatus
         .iter()
         .map(|(name, expiry_s)| (Labels([("credential", name.as_str())]), *expiry_s));
     gauges(encoder, &CREDENTIAL, expiries)?;
-    let pools: Vec<_> = status.pools.iter().map(|(id, pool)| (id.to_string(), pool)).collect();
-    let space = pools.iter().flat_map(|(id, pool)| {
-        [("capacity", pool.capacity_bytes), ("provisioned", pool.provisioned_bytes)]
-            .map(|(state, bytes)| (Labels([("pool", id.as_str()), ("state", state)]), bytes))
+    let pools: Vec<_> = status.pools.iter().map(|(id, pool)| (id.to_string(), id, pool)).collect();
+    let space = pools.iter().flat_map(|(label, id, pool)| {
+        let trash_bytes = status.trash_bytes.get(*id).copied().unwrap_or(0);
+        [("capacity", pool.capacity_bytes), ("provisioned", pool.provisioned_bytes), ("trash", trash_bytes)]
+            .map(|(state, bytes)| (Labels([("pool", label.as_str()), ("state", state)]), bytes))
     });
     gauges(encoder, &POOL, space)
 }

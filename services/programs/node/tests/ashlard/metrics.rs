@@ -87,6 +87,7 @@ fn node_metrics_have_the_expected_values() {
         ("ashlar_device_latency_seconds_count", vec![("device", "d"), ("operation", "write")], 5.0),
         ("ashlar_pool_info", vec![("name", "b")], 1.0),
         ("ashlar_pool_space_bytes", vec![("state", "provisioned")], 60.0),
+        ("ashlar_pool_space_bytes", vec![("state", "trash")], 20.0),
         ("ashlar_node_info", vec![("name", "left")], 1.0),
         ("ashlar_cluster_nodes", vec![("state", "unreachable")], 1.0),
         ("ashlar_cluster_volumes", vec![("state", "unavailable")], 1.0),

@@ -187,6 +187,7 @@ pub(crate) fn cluster() -> ClusterStatus {
         failovers: 3,
         snapshot_aborts: 2,
         pools: BTreeMap::from([(PoolId(POOL), pool)]),
+        trash_bytes: BTreeMap::from([(PoolId(POOL), 20)]),
         credentials: BTreeMap::from([("csi".to_owned(), 1_800_000_000)]),
     }
 }

@@ -19,7 +19,7 @@ const SHORT_LIVED: u32 = 16;
 
 pub(crate) fn delete(member: &Member, name: &str) -> Result<(), Status> {
     // Without `force`, the request fails if a primary that is busy opening volumes takes a second to list its hosts.
-    let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: true };
+    let request = DeleteVolumeRequest { name: format!("volumes/{name}"), force: true, purge: true };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).delete_volume(request).await.map(drop))
 }
 

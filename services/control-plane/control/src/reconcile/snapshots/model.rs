@@ -155,6 +155,7 @@ impl Model {
             domain: None,
             class: None,
             labels: BTreeMap::new(),
+            is_protected: false,
             preferred_topology: BTreeMap::new(),
             io_limits: Default::default(),
             hosts: BTreeSet::new(),

@@ -29,6 +29,8 @@ impl State {
         self.replica_moves.retain(|_, _| false);
         self.tokens.retain(|_, _| false);
         self.failures.retain(|_, _| false);
+        // A volume may have been undeleted and deleted again since, so every retention starts over.
+        self.trash_ages_s.retain(|_, _| false);
         let nodes: Vec<NodeId> = self.nodes.keys().copied().collect();
         for node in nodes {
             if let Some(node) = self.nodes.get_mut(&node) {

@@ -57,6 +57,7 @@ mod tests {
             keyed_hosts: BTreeMap::new(),
             required_security: BTreeSet::new(),
             labels: BTreeMap::new(),
+            is_protected: false,
             format: None,
             primary_epoch: PrimaryEpoch(1),
             primary: None,

@@ -18,3 +18,6 @@ mod policies;
 mod population;
 mod rebalance;
 mod snapshots;
+mod trash;
+
+pub use trash::TrashedVolume;

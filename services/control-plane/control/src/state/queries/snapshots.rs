@@ -16,9 +16,14 @@ impl Segment {
 }
 
 impl Volume {
-    /// Returns whether the volume was deleted, and remains only for its snapshots.
+    /// Returns whether the volume was deleted. It is then in the trash, or remains only for its snapshots.
     pub fn is_hidden(&self) -> bool {
-        self.history.access == Access::Hidden
+        self.is_trashed() || !self.has_head()
+    }
+
+    /// Returns whether the volume has contents of its own, besides those of its snapshots.
+    pub fn has_head(&self) -> bool {
+        self.history.access != Access::Hidden
     }
 
     /// Returns the name under which operators see the volume `id`. That of a hidden one ends with the start of its ID,

@@ -38,6 +38,7 @@ fn described(name: &str, description: &VolumeDescription) -> CreateVolumeRequest
         preferred_topology: description.preferred_topology.clone().into_iter().collect(),
         write_through: Some(description.write_cache == WriteCache::WriteThrough),
         thick_snapshots: description.has_thick_snapshots,
+        delete_protection: description.is_protected,
         io_limits: Some(IoLimits {
             iops: limits.iops,
             burst_ios: limits.burst_ios,

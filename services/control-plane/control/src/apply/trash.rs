@@ -1,0 +1,154 @@
+//! Moves volumes to the trash and back, purges them, and protects volumes from deletion (CONTROL C62, C63).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_io::Bug;
+
+use super::records::{self, invalid};
+use super::{Rejection, adoption, backups, clones, hosts, policies, snapshots, volumes};
+use crate::command::TrashChange;
+use crate::ids::VolumeId;
+use crate::state::{
+    ANY_HOST, AbortCause, Grant, HostProtection, PurgeCause, State, TRASH_VOLUMES_MAX, TrashEntry, TrashRef,
+    VolumeChange,
+};
+
+/// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
+pub(super) fn apply(state: &mut State, change: &TrashChange) -> Result<(), Rejection> {
+    if !state.feature_level.allows_io() {
+        let text = "cannot use the trash or delete protection before `ashlar cluster finalize-upgrade`";
+        return invalid(text.to_owned());
+    }
+    match change {
+        TrashChange::Delete { volume } => delete(state, *volume)?,
+        TrashChange::Undelete { volume, name } => undelete(state, *volume, name)?,
+        TrashChange::Purge { volumes, cause } => {
+            for reference in volumes {
+                if !is_current(state, *reference) && !state.has_bug(Bug::PurgeUndeletedVolume) {
+                    return Err(not_in_trash(state, reference.volume));
+                }
+                purge(state, reference.volume, *cause);
+            }
+        }
+        TrashChange::RecordAges { ages_s } => {
+            for &(reference, age_s) in ages_s {
+                if is_current(state, reference) {
+                    let recorded_s = state.trash_ages_s.get_or_default(reference.volume);
+                    *recorded_s = age_s.max(*recorded_s);
+                }
+            }
+        }
+        TrashChange::Configure { retention_s, volumes_max } => configure(state, *retention_s, *volumes_max)?,
+        TrashChange::Protect { volume, is_protected } => protect(state, *volume, *is_protected)?,
+    }
+    Ok(())
+}
+
+fn is_current(state: &State, reference: TrashRef) -> bool {
+    state.trashed_volume(reference.volume).is_some_and(|trashed| trashed.reference() == reference)
+}
+
+fn not_in_trash(state: &State, id: VolumeId) -> Rejection {
+    Rejection::NotFound(format!("deleted volume {}", state.volume_name(id)))
+}
+
+fn delete(state: &mut State, id: VolumeId) -> Result<(), Rejection> {
+    if state.adoptions.contains_key(&id) {
+        return adoption::delete_pending(state, id);
+    }
+    let volume = records::visible(state, id)?;
+    records::check_unprotected(volume, "delete")?;
+    // An import, a restore or a standby has nothing that its source lacks, and its deletion cancels it.
+    if volume.history.population.is_some() || state.trash.retention_s == 0 {
+        volumes::destroy(state, id);
+        return Ok(());
+    }
+    let mut grants = state.permanent_grants(volume);
+    if state.has_bug(Bug::UndeleteAttachments) {
+        let grant = Grant { is_read_only: false, keys: HostProtection::None };
+        grants.extend(volume.hosts.iter().map(|nqn| (nqn.clone(), grant)));
+    }
+    let entry = TrashEntry {
+        position: state.trashed().last().map_or(0, |newest| newest.entry.position + 1),
+        epoch: volume.primary_epoch.next(),
+        deleted_ms: state.now_ms,
+        grants,
+        allows_any_host: volume.hosts.contains(ANY_HOST),
+        schedules: policies::schedules(volume),
+    };
+    state.record_volume_event(id, VolumeChange::Trashed);
+    snapshots::abort(state, id, AbortCause::Deleted);
+    hosts::remove_all(state, id);
+    let volume = records::find(state, id)?;
+    // The takeover fences the last writes of hosts, and makes all earlier ones durable.
+    volume.primary_epoch = entry.epoch;
+    volume.history.policies.clear();
+    volume.history.trash = Some(Box::new(entry));
+    backups::on_volume_deleted(state, id);
+    enforce_limit(state);
+    Ok(())
+}
+
+fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection> {
+    let entry = state.trashed_volume(id).ok_or_else(|| not_in_trash(state, id))?.entry.clone();
+    records::check_name(state, name)?;
+    // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
+    let mut grants: BTreeMap<String, Grant> = entry.grants;
+    grants.retain(|nqn, grant| HostProtection::of(state.host(nqn)) >= grant.keys);
+    let read_only = grants.iter().filter(|(_, grant)| grant.is_read_only).map(|(nqn, _)| nqn.clone());
+    let read_only_hosts = BTreeSet::from_iter(read_only);
+
+    let volume = records::find(state, id)?;
+    volume.history.trash = None;
+    name.clone_into(&mut volume.name);
+    volume.hosts = grants.into_keys().collect();
+    volume.read_only_hosts = read_only_hosts;
+    if entry.allows_any_host && volume.required_security.is_empty() {
+        volume.hosts.insert(ANY_HOST.to_owned());
+    }
+    // The primary has opened the volume without its NVMe reservations, so it must reopen it.
+    volume.primary_epoch.advance();
+    state.trash_ages_s.remove(&id);
+    state.backups.rename(id, name);
+    hosts::update_volume(state, id);
+    policies::resume(state, id, entry.schedules);
+    state.record_volume_event(id, VolumeChange::Undeleted);
+    Ok(())
+}
+
+/// Drops the head of a trashed volume. The volume remains for as long as it has snapshots (CONTROL C35).
+pub(crate) fn purge(state: &mut State, id: VolumeId, cause: PurgeCause) {
+    state.record_volume_event(id, VolumeChange::Purged(cause));
+    state.trash_ages_s.remove(&id);
+    clones::hide(state, id);
+}
+
+fn enforce_limit(state: &mut State) {
+    let trashed = Vec::from_iter(state.trashed().iter().map(|trashed| trashed.id));
+    let excess = trashed.len().saturating_sub(state.trash.volumes_max as usize);
+    for id in trashed.into_iter().take(excess) {
+        purge(state, id, PurgeCause::TrashFull);
+    }
+}
+
+fn configure(state: &mut State, retention_s: Option<u32>, volumes_max: Option<u32>) -> Result<(), Rejection> {
+    let volumes_max = volumes_max.unwrap_or(state.trash.volumes_max);
+    if !(1..=TRASH_VOLUMES_MAX).contains(&volumes_max) {
+        return invalid(format!(
+            "invalid limit of {volumes_max} volumes in the trash: must be between 1 and {TRASH_VOLUMES_MAX}"
+        ));
+    }
+    state.trash.retention_s = retention_s.unwrap_or(state.trash.retention_s);
+    state.trash.volumes_max = volumes_max;
+    enforce_limit(state);
+    Ok(())
+}
+
+fn protect(state: &mut State, id: VolumeId, is_protected: bool) -> Result<(), Rejection> {
+    if records::visible(state, id)?.is_protected != is_protected {
+        records::find(state, id)?.is_protected = is_protected;
+        let change = if is_protected { VolumeChange::Protected } else { VolumeChange::Unprotected };
+        state.record_volume_event(id, change);
+    }
+    Ok(())
+}

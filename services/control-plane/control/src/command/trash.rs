@@ -1,0 +1,39 @@
+//! Commands for the trash and for delete protection (CONTROL C62–C64).
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::VolumeId;
+use crate::state::{PurgeCause, TrashRef};
+
+/// A change to the trash. All need feature level 14.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum TrashChange {
+    /// Moves a volume to the trash. One that is incomplete is deleted permanently, as are all without a retention.
+    Delete { volume: VolumeId },
+    /// Takes a volume out of the trash.
+    Undelete {
+        volume: VolumeId,
+        /// The name that it gets, which may be its former one.
+        name: String,
+    },
+    /// Deletes volumes permanently. If one has left the trash since, the others stay too.
+    Purge { volumes: Vec<TrashRef>, cause: PurgeCause },
+    /// Records for how many seconds volumes have been in the trash. Those that have left it are skipped.
+    RecordAges { ages_s: Vec<(TrashRef, u32)> },
+    /// Changes the settings that are given.
+    Configure { retention_s: Option<u32>, volumes_max: Option<u32> },
+    /// Turns the delete protection of a volume on or off.
+    Protect { volume: VolumeId, is_protected: bool },
+}
+
+impl TrashChange {
+    /// See [`super::Command::is_idempotent`].
+    pub(super) fn is_idempotent(&self) -> bool {
+        match self {
+            Self::Delete { .. } | Self::Undelete { .. } => false,
+            Self::Purge { cause, .. } => *cause != PurgeCause::Requested,
+            Self::RecordAges { .. } | Self::Configure { .. } | Self::Protect { .. } => true,
+        }
+    }
+}

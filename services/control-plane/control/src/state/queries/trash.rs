@@ -1,0 +1,60 @@
+//! Queries about the volumes in the trash (CONTROL C62).
+
+use crate::ids::VolumeId;
+use crate::state::{State, TrashEntry, TrashRef, Volume, VolumeKey};
+
+/// A volume in the trash.
+#[derive(Debug, Clone, Copy)]
+pub struct TrashedVolume<'a> {
+    pub id: VolumeId,
+    pub volume: &'a Volume,
+    pub entry: &'a TrashEntry,
+}
+
+impl TrashedVolume<'_> {
+    /// Returns the form in which commands name this stay in the trash.
+    pub fn reference(&self) -> TrashRef {
+        TrashRef { volume: self.id, epoch: self.entry.epoch }
+    }
+}
+
+impl Volume {
+    /// Returns whether the volume is in the trash. It is then also [hidden](Self::is_hidden).
+    pub fn is_trashed(&self) -> bool {
+        self.history.trash.is_some()
+    }
+
+    /// Returns whether the volume was purged, and its primary has yet to report what its snapshots still hold.
+    pub fn is_reclaiming_head(&self) -> bool {
+        let history = &self.history;
+        !self.has_head() && history.flatten.is_none() && history.reported_revision != history.revision
+    }
+}
+
+impl State {
+    /// Returns the volumes in the trash, oldest first. Those that await adoption are left out.
+    pub fn trashed(&self) -> Vec<TrashedVolume<'_>> {
+        let candidates = self.volumes_with([VolumeKey::Trashed]);
+        let mut all = Vec::from_iter(candidates.filter_map(|(id, _)| self.trashed_volume(id)));
+        all.sort_by_key(|trashed| (trashed.entry.position, trashed.id));
+        all
+    }
+
+    /// Looks up a volume in the trash.
+    pub fn trashed_volume(&self, id: VolumeId) -> Option<TrashedVolume<'_>> {
+        let volume = self.volumes.get(&id)?;
+        Some(TrashedVolume { id, volume, entry: volume.history.trash.as_deref()? })
+    }
+
+    /// Returns the volumes whose conditions are those of the cluster. No host depends on the ones in the trash.
+    pub(crate) fn monitored_volumes(&self) -> impl Iterator<Item = VolumeId> {
+        let adopted = self.volumes.iter().filter(|(_, volume)| !volume.is_trashed()).map(|(id, _)| id);
+        adopted.chain(self.adoptions.keys()).copied()
+    }
+
+    /// Returns whether deleted volumes have space that they could give back, or are giving back.
+    pub fn has_deleted_data(&self) -> bool {
+        !self.tombstones.is_empty()
+            || self.volumes.values().any(|volume| volume.is_trashed() || volume.is_reclaiming_head())
+    }
+}

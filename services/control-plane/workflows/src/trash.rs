@@ -1,0 +1,278 @@
+//! Deletes and undeletes volumes, and purges the trash for requests that need its space (CONTROL C62, C64).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_control::apply::assume_sealed;
+use ashlar_control::command::{SnapshotChange, TrashChange};
+use ashlar_control::forecast::Relief;
+use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
+use ashlar_control::operator::{self, Request};
+use ashlar_control::state::{PurgeCause, State, TrashedVolume};
+use ashlar_control::{ClusterView, Command};
+use ashlar_io::Instant;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::short_id;
+use tonic::Status;
+use uuid::Uuid;
+
+use crate::client::{Client, Workflows};
+use crate::execution::{POLL_INTERVAL, SPACE_TIMEOUT, add_what_fits, extend, plan_status};
+use crate::lookup::{check_adopted, check_all_reported};
+use crate::snapshot_creation::check_space;
+use crate::volume_spec::parse_name;
+
+/// A request starts no purge later than this, so that it can still see the space before its [`SPACE_TIMEOUT`].
+const PURGE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Maximum number of volumes that an error lists.
+const LISTED_MAX: usize = 8;
+
+/// The ID of the snapshot in a [`Trial::Snapshot`].
+pub(crate) const TRIAL_SNAPSHOT: SnapshotId = SnapshotId(Uuid::nil());
+
+/// Whether a deletion can be undone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deletion {
+    ToTrash,
+    Permanent,
+}
+
+/// A refused request, in a form that can be tried on a forecast of the cluster.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Trial<'a> {
+    /// See [`Workflows::execute_with`].
+    Request {
+        request: &'a Request,
+        more: &'a [Command],
+    },
+    Command(&'a Command),
+    Snapshot {
+        name: &'a str,
+        volumes: &'a BTreeSet<VolumeId>,
+        /// The clone of [`TRIAL_SNAPSHOT`] for which the snapshot is taken, if any.
+        clone: Option<&'a Request>,
+    },
+}
+
+/// Returns the volume in the trash that has this UID, short ID, display name or former name.
+///
+/// # Errors
+/// Fails if there is none, or if several have the name.
+pub fn find_trashed<'a>(state: &'a State, key: &str) -> Result<TrashedVolume<'a>, Status> {
+    let all = state.trashed();
+    let has_key = |trashed: &&TrashedVolume<'_>| {
+        trashed.volume.name == key
+            || trashed.volume.display_name(trashed.id) == key
+            || trashed.id.to_string() == key
+    };
+    let matches = Vec::from_iter(all.iter().filter(has_key).copied());
+    if let [only] = matches[..] {
+        return Ok(only);
+    }
+    if !matches.is_empty() {
+        let newest = matches.iter().rev().take(LISTED_MAX);
+        let names = Vec::from_iter(newest.map(|trashed| trashed.volume.display_name(trashed.id)));
+        return Err(Reason::InvalidField.status(format!(
+            "the trash has {} volumes named {key}; specify one of {} (newest first), or see `ashlar trash list`",
+            matches.len(),
+            names.join(", ")
+        )));
+    }
+    let whole = short_id::expand(key, all.iter().map(|trashed| trashed.id))?;
+    if let Some(trashed) = whole.and_then(|id| state.trashed_volume(id)) {
+        return Ok(trashed);
+    }
+    check_all_reported(state, &format!("deleted volume {key}"))?;
+    Err(Reason::NoSuchResource.status(format!(
+        "volume {key} is not in the trash; see `ashlar trash list`, and `ashlar events` for what has been purged"
+    )))
+}
+
+/// Returns whether the volumes in the trash could be the cause of a refusal.
+fn may_blame_trash(state: &State, refusal: &Status) -> bool {
+    let reasons = [Reason::NoSpace, Reason::SnapshotLimit, Reason::CloneDependency];
+    Reason::from_status(refusal).is_some_and(|reason| reasons.contains(&reason)) && state.has_deleted_data()
+}
+
+impl<C: Client> Workflows<'_, C> {
+    /// Deletes a volume, or purges one that is in the trash. Returns its name in the trash, unless it is gone for good.
+    ///
+    /// # Errors
+    /// Fails if the volume is protected or has been deleted already.
+    pub async fn delete_volume(
+        &self,
+        volume: VolumeId,
+        deletion: Deletion,
+    ) -> Result<Option<String>, Status> {
+        let state = self.0.read().await?;
+        if let Some(trashed) = state.trashed_volume(volume) {
+            if deletion == Deletion::ToTrash {
+                let text = "the volume is in the trash already; use --purge to delete it permanently";
+                return Err(Reason::NoSuchResource.status(text));
+            }
+            return self.purge(trashed).await.map(|()| None);
+        }
+        if state.volumes.get(&volume).is_some_and(|record| !record.has_head()) {
+            return Err(Reason::CloneDependency.status(
+                "the volume is hidden and remains only for its snapshots; delete them, and flatten or delete their \
+                 clones",
+            ));
+        }
+        // Version 0.4 has no trash.
+        if deletion == Deletion::Permanent || !state.feature_level.allows_io() {
+            return self.execute(Request::DeleteVolume { volume }).await.map(|()| None);
+        }
+        self.change_trash(TrashChange::Delete { volume }).await?;
+        let state = self.0.read().await?;
+        Ok(state.trashed_volume(volume).map(|trashed| trashed.volume.display_name(volume)))
+    }
+
+    /// Takes a volume out of the trash, and returns its ID. An empty `new_name` stands for its former one.
+    ///
+    /// # Errors
+    /// Fails if `key` selects no single volume in the trash, or another volume has the name.
+    pub async fn undelete_volume(&self, key: &str, new_name: &str) -> Result<VolumeId, Status> {
+        let state = self.0.read().await?;
+        let trashed = find_trashed(&state, key)?;
+        let volume = trashed.id;
+        check_adopted(&state, volume)?;
+        let name = if new_name.is_empty() { trashed.volume.name.clone() } else { parse_name(new_name)? };
+        if state.find_volume(&name).is_some() {
+            return Err(Reason::NameTaken
+                .status(format!("another volume is named {name}; choose a different name with --name")));
+        }
+        self.change_trash(TrashChange::Undelete { volume, name }).await?;
+        Ok(volume)
+    }
+
+    /// Permanently deletes a volume in the trash.
+    ///
+    /// # Errors
+    /// Fails if it has left the trash meanwhile.
+    pub async fn purge(&self, trashed: TrashedVolume<'_>) -> Result<(), Status> {
+        let volumes = vec![trashed.reference()];
+        self.change_trash(TrashChange::Purge { volumes, cause: PurgeCause::Requested }).await
+    }
+
+    /// Commits a change that needs no planning.
+    ///
+    /// # Errors
+    /// Fails if the change is rejected or there is no quorum.
+    pub async fn change_trash(&self, change: TrashChange) -> Result<(), Status> {
+        self.submit(Command::ChangeTrash { change }).await
+    }
+
+    /// Starts to flatten a clone.
+    ///
+    /// # Errors
+    /// Fails if the volume has clones, or its pools lack the space.
+    pub async fn flatten(&self, volume: VolumeId) -> Result<(), Status> {
+        let command = Command::ChangeSnapshots { change: SnapshotChange::Flatten { volume } };
+        let mut waiting_since = None;
+        loop {
+            let Err(refusal) = self.submit(command.clone()).await else { return Ok(()) };
+            let state = self.0.read().await?;
+            self.make_room(&state, Trial::Command(&command), refusal, &mut waiting_since).await?;
+        }
+    }
+
+    /// Purges as much of the trash as a request needs that was refused in `state`, and pauses while nodes free the
+    /// space. The caller then repeats the request with the same `waiting_since`, which is `None` at first.
+    ///
+    /// # Errors
+    /// Returns the refusal, or the one that would remain with an empty trash. Nothing is purged in that case.
+    pub(crate) async fn make_room(
+        &self,
+        state: &State,
+        trial: Trial<'_>,
+        refusal: Status,
+        waiting_since: &mut Option<Instant>,
+    ) -> Result<(), Status> {
+        if !may_blame_trash(state, &refusal) {
+            return Err(refusal);
+        }
+        let live_nodes = self.0.live_nodes().await?;
+        let reports = self.0.reports().await;
+        let view = ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: self.0.now_ms() };
+        let now = self.0.now();
+        let waited = now.since(*waiting_since.get_or_insert(now));
+        let relief = view.relief_for_request(|view| self.try_out(view, trial).is_ok());
+        match relief {
+            // A report may have arrived since the refusal.
+            Relief::Impossible if waited < SPACE_TIMEOUT && self.try_out(view, trial).is_ok() => {}
+            Relief::Impossible => {
+                return Err(self.try_without_trash(view, trial).err().unwrap_or(refusal));
+            }
+            Relief::Purge(command) if waited < PURGE_TIME_MAX => {
+                // If a volume has left the trash meanwhile, the next round chooses again.
+                drop(self.0.propose(*command).await?);
+            }
+            Relief::Pending if waited < SPACE_TIMEOUT => {}
+            Relief::Purge(_) | Relief::Pending => {
+                let text = "the space of deleted volumes is still being freed; try again";
+                return Err(Reason::NoSpace.status(text));
+            }
+        }
+        self.0.sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    /// Returns `state` with an empty trash, if a request that it has refused would succeed then. Purges nothing.
+    pub(crate) async fn assume_room(
+        &self,
+        state: &State,
+        trial: Trial<'_>,
+        refusal: Status,
+    ) -> Result<State, Status> {
+        if !may_blame_trash(state, &refusal) {
+            return Err(refusal);
+        }
+        let live_nodes = self.0.live_nodes().await?;
+        let reports = self.0.reports().await;
+        let view = ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: self.0.now_ms() };
+        self.try_without_trash(view, trial)
+    }
+
+    /// Like [`Self::try_out`] with an empty trash, so that a refusal says how much a purge would make room for.
+    fn try_without_trash(&self, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
+        let forecast = view.without_trash();
+        self.try_out(forecast.view(), trial).map_err(|refusal| match trial {
+            Trial::Request { request, .. } => add_what_fits(forecast.view(), request, refusal),
+            Trial::Command(_) | Trial::Snapshot { .. } => refusal,
+        })
+    }
+
+    /// Returns the state after a request, with all checks that it would have to pass.
+    fn try_out(&self, view: ClusterView<'_>, trial: Trial<'_>) -> Result<State, Status> {
+        let mut state = view.state.clone();
+        match trial {
+            Trial::Request { request, more } => {
+                let (high, low) = self.0.new_id().as_u64_pair();
+                let plan =
+                    operator::plan(view, request, &mut IdGenerator::new(high ^ low)).map_err(plan_status)?;
+                let command = self.add_data_key(view.state, request, extend(plan, more))?;
+                self.simulate_command(&mut state, command)?;
+            }
+            Trial::Command(command) => self.simulate_command(&mut state, command.clone())?,
+            Trial::Snapshot { name, volumes, clone } => {
+                check_space(view, name, volumes)?;
+                let change = SnapshotChange::Create {
+                    snapshot: TRIAL_SNAPSHOT,
+                    name: name.to_owned(),
+                    volumes: volumes.clone(),
+                    schedule: None,
+                };
+                self.simulate_command(&mut state, Command::ChangeSnapshots { change })?;
+                if let Some(request) = clone {
+                    for volume in volumes {
+                        assume_sealed(&mut state, *volume);
+                    }
+                    let sealed = ClusterView { state: &state, ..view };
+                    return self.try_out(sealed, Trial::Request { request, more: &[] });
+                }
+            }
+        }
+        Ok(state)
+    }
+}
