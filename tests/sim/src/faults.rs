@@ -34,7 +34,7 @@ const TRANSIENT_ERRORS: Injector = Injector {
 };
 
 /// One year.
-const CLOCK_JUMP_MS: u64 = 365 * 24 * 3600 * 1000;
+pub(crate) const CLOCK_JUMP_MS: u64 = 365 * 24 * 3600 * 1000;
 
 /// Larger than any machine index, so that adding it to an address gives an unused one.
 const ADDRESS_STEP: usize = 100;

@@ -236,7 +236,9 @@ impl Monitor {
         // A path that appears and fails between two checks ends one outage and starts another.
         let new_paths = cluster.host_log.new_paths.take();
         self.without_path.retain(|id, _| !new_paths.contains(id));
-        track(&mut self.without_path, state.volumes.keys().copied().filter(|id| !has_path(id)), now);
+        // The time in the trash is no outage.
+        let in_use = state.volumes.iter().filter(|(_, volume)| !volume.is_trashed()).map(|(id, _)| *id);
+        track(&mut self.without_path, in_use.filter(|id| !has_path(id)), now);
     }
 
     fn track_stranded_hosts(&mut self, cluster: &Cluster, state: &State, now: Instant) {

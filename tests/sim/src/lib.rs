@@ -13,6 +13,7 @@
 //! |---|---|
 //! | `scenario` | runs with random faults and operations |
 //! | `lane` | runs of one device, which reach many more crash points per second |
+//! | `trash` | runs that delete, undelete and purge volumes in full pools |
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
@@ -84,6 +85,7 @@ mod snapshot_audit;
 mod snapshot_model;
 mod snapshot_operations;
 mod trace;
+mod trash;
 mod wait_checker;
 mod workflow_client;
 
@@ -111,6 +113,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
         &ClusterScenario::new(Profile::Backup),
         &ClusterScenario::new(Profile::Encryption),
         &ClusterScenario::new(Profile::Network),
+        &trash::TrashScenario,
         &scripts::AllScripts,
     ];
     ALL.iter().copied()

@@ -18,6 +18,9 @@ pub(crate) fn describe(state: &State, id: VolumeId) -> String {
             text += &format!(" {}:{:.4}{mark}", state.pool_name(replica.pool), id.to_string());
         }
     }
+    if volume.is_trashed() {
+        text += " | in the trash";
+    }
     if !volume.history.is_plain() {
         let History { access, head, revision, reported_revision, .. } = &volume.history;
         text += &format!(" | {access:?} in layer {head}, reported {reported_revision} of {revision}");

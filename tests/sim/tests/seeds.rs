@@ -110,6 +110,28 @@ fn named(name: &str) -> &'static dyn Scenario {
 }
 
 #[test]
+fn undeleted_volumes_are_intact_and_no_purge_is_needless() {
+    assert_passes(named("trash"), 1);
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn trash_seeds_reach_every_cause_of_a_purge() {
+    let Summary { coverage, .. } = assert_passes(named("trash"), 60);
+    for name in [
+        "volumes read after an undelete",
+        "purges after the retention",
+        "purges from a full trash",
+        "purges for a nearly full pool",
+        "purges for a rebuild or drain",
+        "purges shown to be necessary",
+        "refused requests that purged nothing",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
+}
+
+#[test]
 fn lanes_survive_crashes_and_power_losses() {
     let Summary { coverage, .. } = assert_passes(named("lane"), 30);
     for name in [
