@@ -18,7 +18,10 @@ use ashlar_client::requests::{all_volumes, fetch_nodes};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
-use ashlar_proto::v1::{Cluster, GetClusterRequest, GetHealthRequest, Health, Node, Operation};
+use ashlar_proto::v1::trash_service_client::TrashServiceClient;
+use ashlar_proto::v1::{
+    Cluster, GetClusterRequest, GetHealthRequest, Health, ListTrashRequest, Node, Operation, TrashedVolume,
+};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -42,6 +45,7 @@ struct Responses {
     nodes: Fetched<Vec<Node>>,
     volumes: Fetched<Samples>,
     operations: Fetched<Vec<Operation>>,
+    trash: Fetched<Vec<TrashedVolume>>,
 }
 
 /// The volumes at two times.
@@ -123,9 +127,16 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
     };
     let volumes = sample_volumes(&channel, timeout);
     let operations = within(timeout, all_operations(channel.clone()));
-    let (health, (cluster, nodes), volumes, operations) =
-        tokio::join!(health, control_plane, volumes, operations);
-    Responses { health, cluster, nodes, volumes, operations }
+    let trash = within(timeout, async {
+        Ok(TrashServiceClient::new(channel.clone())
+            .list_trash(ListTrashRequest {})
+            .await?
+            .into_inner()
+            .volumes)
+    });
+    let (health, (cluster, nodes), volumes, operations, trash) =
+        tokio::join!(health, control_plane, volumes, operations, trash);
+    Responses { health, cluster, nodes, volumes, operations, trash }
 }
 
 async fn sample_volumes(channel: &Channel, timeout: Duration) -> Fetched<Samples> {

@@ -3,7 +3,7 @@
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
 use ashlar_proto::v1::{Health, Operation};
 
-use super::summary::{Capacity, ControlPlane, Nodes, Section, Summary, Volumes};
+use super::summary::{Capacity, ControlPlane, Nodes, Section, Summary, Trash, Volumes};
 use crate::display::percent;
 use crate::health::severity;
 use crate::top::IoRates;
@@ -22,6 +22,7 @@ pub(super) fn screen(summary: &Summary) -> String {
     text += &section("nodes", &summary.nodes, nodes);
     text += &section("capacity", &summary.capacity, capacity);
     text += &section("volumes", &summary.volumes, volumes);
+    text += &section("trash", &summary.trash, trash);
     text += &section("I/O", &summary.io, io);
     text += &section("operations", &summary.operations, |running| operations(running));
     if let Some(step) = summary.next_step() {
@@ -124,6 +125,14 @@ fn volumes(volumes: &Volumes) -> String {
     }
     let states = Vec::from_iter(volumes.by_health.iter().map(|(health, count)| format!("{count} {health}")));
     format!("{}; {} in total, {} in use", states.join(", "), format_bytes(volumes.size_bytes), volumes.in_use)
+}
+
+fn trash(trash: &Trash) -> String {
+    if trash.volumes == 0 {
+        return "empty".to_owned();
+    }
+    let provisioned = format_bytes(trash.provisioned_bytes);
+    format!("{}, {provisioned} provisioned; see `ashlar trash list`", counted(trash.volumes, "volume"))
 }
 
 fn io(rates: &IoRates) -> String {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
-use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, Volume};
+use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, TrashedVolume, Volume};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -77,6 +77,13 @@ pub(super) struct Volumes {
     pub(super) by_health: BTreeMap<&'static str, usize>,
 }
 
+#[derive(Debug, Serialize)]
+pub(super) struct Trash {
+    pub(super) volumes: usize,
+    /// Included in [`Capacity::provisioned_bytes`].
+    pub(super) provisioned_bytes: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Summary {
     pub(super) health: Section<Health>,
@@ -84,13 +91,14 @@ pub(super) struct Summary {
     pub(super) nodes: Section<Nodes>,
     pub(super) capacity: Section<Capacity>,
     pub(super) volumes: Section<Volumes>,
+    pub(super) trash: Section<Trash>,
     pub(super) io: Section<IoRates>,
     pub(super) operations: Section<Vec<Operation>>,
 }
 
 impl Summary {
     pub(super) fn new(responses: Responses) -> Self {
-        let Responses { health, cluster, nodes, volumes, operations } = responses;
+        let Responses { health, cluster, nodes, volumes, operations, trash } = responses;
         Self {
             health: Section::new(&health, Health::clone),
             control_plane: Section::new(&cluster, summarize_control_plane),
@@ -100,6 +108,7 @@ impl Summary {
             },
             capacity: Section::new(&nodes, |nodes| summarize_capacity(nodes)),
             volumes: Section::new(&volumes, |samples| summarize_volumes(&samples.later.volumes)),
+            trash: Section::new(&trash, |volumes| summarize_trash(volumes)),
             io: Section::new(&volumes, |Samples { earlier, later }| total_rates(earlier, later)),
             operations: Section::new(&operations, Vec::clone),
         }
@@ -131,6 +140,7 @@ impl Summary {
             "nodes": self.nodes,
             "capacity": self.capacity,
             "volumes": self.volumes,
+            "trash": self.trash,
             "io": self.io,
             "operations": operations,
             "next_steps": Vec::from_iter(self.next_step()),
@@ -185,6 +195,12 @@ fn summarize_capacity(nodes: &[Node]) -> Capacity {
         }
     }
     sum
+}
+
+fn summarize_trash(volumes: &[TrashedVolume]) -> Trash {
+    let provisioned_bytes =
+        volumes.iter().map(|volume| volume.provisioned_bytes).fold(0, u64::saturating_add);
+    Trash { volumes: volumes.len(), provisioned_bytes }
 }
 
 fn summarize_volumes(volumes: &[Volume]) -> Volumes {

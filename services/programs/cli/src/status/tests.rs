@@ -21,6 +21,7 @@ fn responses() -> Responses {
         nodes: Ok(Vec::new()),
         volumes: samples(0, |_| Volume::default()),
         operations: Ok(Vec::new()),
+        trash: Ok(Vec::new()),
     }
 }
 
@@ -63,6 +64,7 @@ fn large_cluster_with_many_problems_fits_one_screen() {
         nodes: Ok((0..128).map(node).collect()),
         volumes: samples(1000, volume),
         operations: Ok(operations),
+        trash: Ok(vec![TrashedVolume { provisioned_bytes: 1 << 30, ..TrashedVolume::default() }; 256]),
         ..responses()
     });
     assert!(output::wrap(&text, 80).lines().count() <= 24, "{text}");
@@ -73,6 +75,7 @@ fn large_cluster_with_many_problems_fits_one_screen() {
         "108 ready, 20 unreachable (node-0,",
         "unknown for 20 pools",
         "1000 degraded",
+        "256 volumes, 256 GiB",
         "1000 KiB/s",
         "blocked: no space",
     ] {
@@ -89,6 +92,7 @@ fn what_is_unknown_does_not_look_healthy_or_idle() {
         nodes: Err(Status::unavailable("no leader")),
         volumes: samples(2, |_| Volume::default()),
         operations: Err(Status::unavailable("no answer")),
+        trash: Err(Status::unavailable("no answer")),
     });
     let text = render::screen(&summary);
     for expected in
@@ -96,7 +100,7 @@ fn what_is_unknown_does_not_look_healthy_or_idle() {
     {
         assert!(text.contains(expected), "{expected} in\n{text}");
     }
-    for misleading in [" ok", "healthy", "idle", "no disks", "next:"] {
+    for misleading in [" ok", "healthy", "idle", "empty", "no disks", "next:"] {
         assert!(!text.contains(misleading), "{misleading} in\n{text}");
     }
     let document = summary.to_json().expect("convert to JSON");
