@@ -33,40 +33,44 @@ pub(crate) enum VolumeCommand {
     List(ListArgs),
     /// Show a volume's health, usage, hosts, snapshots, replicas and scrub status
     Show(show::ShowArgs),
-    /// Measure where a volume's reads and writes spend their time, and name the bottleneck
-    Latency(latency::LatencyArgs),
     /// Create a replicated volume
     Create(create::CreateArgs),
     /// Connect a volume to this host, and optionally mount it. Both survive a reboot
     Attach(attach::AttachArgs),
     /// Unmount and disconnect a volume that is attached to this host, unless it is in use
     Detach(attach::DetachArgs),
-    /// Create a volume from a snapshot or another volume, without copying data
-    Clone(clone::CloneArgs),
-    /// Copy the data that a clone shares with its source, making it independent
-    Flatten(clone::FlattenArgs),
-    /// Return a detached volume to one of its snapshots
-    Revert(clone::RevertArgs),
-    /// Create a volume from a disk image, a URL, a block device or a pipe
-    Import(transfer::ImportArgs),
-    /// Write a volume or snapshot to a raw or qcow2 image, a block device or a pipe
-    Export(transfer::ExportArgs),
-    /// Apply the newest backup to a standby, and make it an ordinary volume
-    Promote(backup::restore::PromoteArgs),
-    /// Wait until a volume is healthy, available or degraded
-    Wait(wait::VolumeWaitArgs),
-    /// Print the `nvme connect` commands for all paths to a volume
-    Connect(create::ConnectArgs),
+    /// Expand a volume online
+    Resize(update::ResizeArgs),
     /// Change a volume's replica count, pool class, limits, write cache mode or delete protection
     Set(update::SetArgs),
     /// Rename a volume. Its hosts stay connected
     Rename(update::RenameArgs),
-    /// Expand a volume online
-    Resize(update::ResizeArgs),
+    /// Create a volume from a snapshot or another volume, without copying data
+    Clone(clone::CloneArgs),
+    /// Return a detached volume to one of its snapshots
+    Revert(clone::RevertArgs),
+    /// Move a volume to the trash. Its snapshots, clones and backups remain
+    Delete(DeleteArgs),
+    /// Bring a deleted volume back from the trash
+    Undelete(trash::UndeleteArgs),
+    /// Measure where a volume's reads and writes spend their time, and name the bottleneck
+    Latency(latency::LatencyArgs),
+    /// Create a volume from a disk image, a URL, a block device or a pipe
+    Import(transfer::ImportArgs),
+    /// Write a volume or snapshot to a raw or qcow2 image, a block device or a pipe
+    Export(transfer::ExportArgs),
+    /// Wait until a volume is healthy, available or degraded
+    Wait(wait::VolumeWaitArgs),
     /// Grant a host access to a volume
     Grant(update::GrantArgs),
     /// Revoke a host's access to a volume
     Revoke(update::RevokeArgs),
+    /// Print the `nvme connect` commands for all paths to a volume
+    Connect(create::ConnectArgs),
+    /// Copy the data that a clone shares with its source, making it independent
+    Flatten(clone::FlattenArgs),
+    /// Apply the newest backup to a standby, and make it an ordinary volume
+    Promote(backup::restore::PromoteArgs),
     /// Switch a volume's primary over to another node
     Move(update::MoveArgs),
     /// Stop waiting for absent replicas, or recover from a stale one. Loses unflushed or missed writes
@@ -79,10 +83,6 @@ pub(crate) enum VolumeCommand {
     AcknowledgeDamage(backup::damage::AcknowledgeArgs),
     /// Remove a volume's NVMe reservation and all its registrants. Fenced hosts can write again
     ClearReservation(reservation::ClearArgs),
-    /// Move a volume to the trash. Its snapshots, clones and backups remain
-    Delete(DeleteArgs),
-    /// Bring a deleted volume back from the trash
-    Undelete(trash::UndeleteArgs),
 }
 
 /// Options of `ashlar volume delete`.
