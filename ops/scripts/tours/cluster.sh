@@ -73,7 +73,7 @@ run ashlar backup list
 heading "Delete the volume, restore it from the backup, and compare its images"
 run ashlar volume export db before.raw
 run ashlar snapshot delete before-mistake --yes
-run ashlar volume delete db --yes --force
+run ashlar volume delete db --yes --force --purge
 run ashlar backup restore db@changes db --allow-any-host
 run ashlar volume wait db
 run ashlar volume export db after.raw

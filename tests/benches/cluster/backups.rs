@@ -71,7 +71,7 @@ impl Bench {
 
     fn restore_seconds(&self, backup: &str) -> f64 {
         let seconds = self.seconds(&format!("backup restore db@{backup} copy"));
-        self.seconds("volume delete copy --yes");
+        self.seconds("volume delete copy --yes --purge");
         seconds
     }
 

@@ -86,7 +86,7 @@ fn cli_manages_the_volume_lifecycle() {
     check_credential_roles(&fixture);
     cli_checks::check_adding_replica(&fixture);
     assert!(fixture.expect_failure(&["volume", "delete", "db"], 2).contains("all data will be lost"));
-    fixture.run(&["volume", "delete", "db", "--yes"]);
+    fixture.run(&["volume", "delete", "db", "--yes", "--purge"]);
     fixture.expect_failure(&["volume", "show", "db"], 3);
     assert!(
         fixture
@@ -186,7 +186,7 @@ fn cli_replaces_a_device() {
     wait_until("all replicas are in sync", || fixture.is_healthy("everywhere"));
     assert!(fixture.expect_failure(&["device", "replace", &old, new], 5).contains("rolled back"));
     assert_eq!(devices(&fixture, NAMES[0]), [old.as_str()]);
-    fixture.run(&["volume", "delete", "everywhere", "--yes"]);
+    fixture.run(&["volume", "delete", "everywhere", "--yes", "--purge"]);
     fixture.run(&["volume", "create", "small", "--size", "32m", "--replicas", "3", "--host", HOST]);
     wait_until("all replicas are in sync", || fixture.is_healthy("small"));
     let response = fixture.run(&["device", "replace", &old, new]);

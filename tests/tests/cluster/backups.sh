@@ -32,5 +32,5 @@ for backup in $(request replace the cluster); do
     check "$backup unmounts" umount /mnt
     check "$backup has a consistent file system" e2fsck -f -n "$(disk 1)"
     disconnect
-    perform ashlar volume delete copy --yes --force
+    perform ashlar volume delete copy --yes --force --purge
 done

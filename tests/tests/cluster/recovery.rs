@@ -222,7 +222,7 @@ fn nodes_replicate_to_each_other_after_changing_clusters() {
     let create = ["volume", "create", "db", "--size", "64m", "--replicas", "2", "--allow-any-host"];
     former.run(&create);
     former.wait_until_healthy("db");
-    former.run(&["volume", "delete", "db", "--yes"]);
+    former.run(&["volume", "delete", "db", "--yes", "--purge"]);
     former.run(&["cluster", "remove", "2"]);
     let mut next = Cluster::form(vec![node(2, ports[0], ports[1])]);
     for node in former.nodes.drain(..).rev() {

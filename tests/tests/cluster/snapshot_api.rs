@@ -96,7 +96,7 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.expect("create runtime").block_on(check_pages_and_retries(&cli));
 
-    assert!(cli.run("volume delete db --yes --force").contains("snapshots remain"));
+    assert!(cli.run("volume delete db --yes --force --purge").contains("snapshots remain"));
     cli.refuses("volume show db", 3, "not found");
     assert_eq!(cli.query("snapshot show db@three")["volume_deleted"], true);
     cli.assert_diff("three --base two", &[2, 4]);
@@ -106,8 +106,8 @@ fn snapshots_keep_their_names_and_ranges_across_reverts_clones_and_deletions() {
     cli.refuses(&format!("volume delete {hidden} --yes"), 5, "only for its snapshots");
     cli.run("volume create db --size 16m --allow-any-host");
     cli.refuses("volume revert db one --yes", 3, "belongs to a deleted volume");
-    cli.run("volume delete db --yes --force");
-    cli.run("volume delete large --yes --force");
+    cli.run("volume delete db --yes --force --purge");
+    cli.run("volume delete large --yes --force --purge");
     for name in ["one", "two", "three", "four"] {
         cli.run(&format!("snapshot delete {name} --yes"));
     }
@@ -201,7 +201,7 @@ fn check_clones(cli: &Cli) {
     cli.assert_diff("four", &[0, 4, 20]);
     cli.run("volume clone view --snapshot two --read-only --allow-any-host");
     cli.refuses("snapshot create five view", 5, "read-only clone");
-    cli.run("volume delete view --yes --force");
+    cli.run("volume delete view --yes --force --purge");
 }
 
 fn check_groups_and_schedules(cli: &Cli) {
@@ -238,7 +238,7 @@ async fn check_pages_and_retries(cli: &Cli) {
             is_retry
         );
     }
-    cli.run("volume delete copy --yes");
+    cli.run("volume delete copy --yes --purge");
 
     let mut request = ListSnapshotsRequest { page_size: 3, ..Default::default() };
     for expected in [&["one", "two", "three"][..], &["four"]] {

@@ -155,7 +155,7 @@ fn snapshots_and_clones_keep_their_data() {
     fixture.check("db", &db);
 
     fixture.run("volume flatten copy");
-    fixture.run("volume delete log --yes --force");
+    fixture.run("volume delete log --yes --force --purge");
     fixture.run("snapshot delete group --yes");
     fixture.run("snapshot delete first --yes");
     fixture.cluster.nodes.iter_mut().try_for_each(Node::crash).expect("kill nodes");

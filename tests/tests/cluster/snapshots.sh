@@ -45,5 +45,5 @@ for number in $(seq "$SNAPSHOTS"); do
     check "snapshot $number unmounts" umount /mnt
     check "snapshot $number has a consistent file system" e2fsck -f -n "$(disk 1)"
     disconnect
-    perform ashlar volume delete copy --yes
+    perform ashlar volume delete copy --yes --purge
 done

@@ -9,6 +9,7 @@ mod pods;
 mod snapshots;
 mod status_codes;
 mod topology;
+mod trash;
 mod worker;
 
 use std::collections::BTreeSet;
