@@ -93,6 +93,16 @@ export default board('device', 'Devices and pools', 'Device failures, capacity a
           ) + ' * on (instance, pool) group_left (name) ashlar_pool_info',
       },
     }),
+    graphPanel({
+      title: 'Trash by pool',
+      description: 'Capacity that is provisioned to deleted volumes. They are purged when it is needed.',
+      unit: 'bytes',
+      queries: {
+        '{{node_name}} {{name}}':
+          top(20, 'max by (instance, pool) (ashlar_pool_space_bytes{state="trash"})') +
+          ' * on (instance, pool) group_left (name) ashlar_pool_info',
+      },
+    }),
   ],
   Performance: [
     graphPanel({

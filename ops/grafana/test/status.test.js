@@ -78,7 +78,7 @@ function scrape(node, { down = [], found = {} }) {
   add('cluster_degraded_volumes', ranks.length > 0 && !isUnavailable);
   if (found.VolumeUnavailable) add('health_condition', 1, 'kind="VolumeUnavailable",object="volume db"');
   for (const state of ['used', 'free']) add('device_space_bytes', 1, `state="${state}"`);
-  for (const state of ['provisioned', 'capacity']) add('pool_space_bytes', 1, `state="${state}"`);
+  for (const state of ['provisioned', 'capacity', 'trash']) add('pool_space_bytes', 1, `state="${state}"`);
   add('node_info', 1, `name="${node}"`);
   add('control_leader', node === 'b');
   add('control_leader_known', !found.NoLeader);
