@@ -118,15 +118,18 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
             Ok(response.into_inner().cluster.unwrap_or_default())
         });
         let cluster = cluster.await;
-        let nodes = match &cluster {
-            // Only the leader lists nodes, and the request would wait for an election.
-            Ok(Cluster { leader_id: 0, .. }) => Err(Status::unavailable("the control plane has no quorum")),
-            _ => within(timeout, fetch_nodes(channel.clone())).await.map(|response| response.nodes),
-        };
-        (cluster, nodes)
+        // Only the leader lists nodes and operations, and the requests would wait for an election.
+        if matches!(cluster, Ok(Cluster { leader_id: 0, .. })) {
+            let error = Status::unavailable("the control plane has no quorum");
+            return (cluster, Err(error.clone()), Err(error));
+        }
+        let (nodes, operations) = tokio::join!(
+            within(timeout, fetch_nodes(channel.clone())),
+            within(timeout, all_operations(channel.clone()))
+        );
+        (cluster, nodes.map(|response| response.nodes), operations)
     };
     let volumes = sample_volumes(&channel, timeout);
-    let operations = within(timeout, all_operations(channel.clone()));
     let trash = within(timeout, async {
         Ok(TrashServiceClient::new(channel.clone())
             .list_trash(ListTrashRequest {})
@@ -134,8 +137,8 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
             .into_inner()
             .volumes)
     });
-    let (health, (cluster, nodes), volumes, operations, trash) =
-        tokio::join!(health, control_plane, volumes, operations, trash);
+    let (health, (cluster, nodes, operations), volumes, trash) =
+        tokio::join!(health, control_plane, volumes, trash);
     Responses { health, cluster, nodes, volumes, operations, trash }
 }
 

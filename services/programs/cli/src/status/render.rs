@@ -141,7 +141,11 @@ fn io(rates: &IoRates) -> String {
         if rate.ops_per_second > 0.0 {
             let ops = format_rate(rate.ops_per_second);
             let bytes = format_bytes(rate.bytes_per_second as u64);
-            lines.push(format!("{name} {ops} IOPS, {bytes}/s, mean latency {}", format_ns(rate.mean_ns)));
+            let mut line = format!("{name} {ops} IOPS, {bytes}/s");
+            if rate.mean_ns > 0.0 {
+                line += &format!(", mean latency {}", format_ns(rate.mean_ns));
+            }
+            lines.push(line);
         }
     }
     if rates.unmeasured_volumes > 0 {
