@@ -210,7 +210,8 @@ pub(crate) fn print_created(volume: &Volume, outcome: &str) -> Outcome {
         format!("{ATTACH_COMMENT}\n{}", connect_commands(volume))
     } else {
         format!(
-            "no host can connect yet: run `ashlar volume grant {name} NQN` (on Linux, see /etc/nvme/hostnqn)"
+            "no host can connect yet: run `ashlar volume attach {name}` on a node, or on a host with a credential \
+             from `ashlar credential create`; for nvme-cli, run `ashlar volume grant {name} NQN`"
         )
     };
     let summary = format!("volume {name} {outcome}: {}\n{next_step}", placement(volume));
