@@ -156,8 +156,9 @@ impl Api {
     ) -> Result<DeviceServiceClient<Channel>, Status> {
         let name = state.node_name(node);
         if self.origin == RequestOrigin::Network {
-            let text =
-                format!("another node has answered at the address of node {name}; see `ashlar health`");
+            let text = format!(
+                "another node has answered at the address of node {name}; see `ashlar cluster check`"
+            );
             return Err(Reason::NotReady.status(text));
         }
         let channel = state.address(node).and_then(|address| self.plane.channel(&address));
