@@ -102,7 +102,7 @@ pub(crate) struct ReplaceArgs {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    node: ApiArgs,
+    wait: WaitArgs,
 }
 
 /// Options of `ashlar device remove`.
@@ -271,9 +271,10 @@ fn cancel_removal(device: &str, node: &ApiArgs) -> Outcome {
 
 /// Runs `ashlar device replace`.
 pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
+    let node = args.wait.per_request();
     let action = format!("replacing device {}", args.old);
-    let uid = resolve(&args.node, &action, &args.old)?;
-    let all = fetch_all(&args.node, &action, false)?.devices;
+    let uid = resolve(&node, &action, &args.old)?;
+    let all = fetch_all(&node, &action, false)?.devices;
     let old = all.iter().find(|device| device.uid == uid).ok_or_else(|| {
         Failure::new(Exit::NotFound, &action, "device not found")
             .hint("run `ashlar device list` to see all devices")
@@ -289,20 +290,20 @@ pub(super) fn replace(args: &ReplaceArgs) -> Outcome {
     }
     let action = format!("adding device {disk}");
     let request = args.formatting.request(&action, disk, &old.pool)?;
-    let new = args.node.call(&action, async |channel| add_device(channel, request).await)?;
+    let new = node.call(&action, async |channel| add_device(channel, request).await)?;
     if new.uid == uid {
         return Err(Failure::usage(action, "this is the device that is to be replaced"));
     }
-    if let Err(failure) = begin_removal(&uid, &args.node) {
+    if let Err(failure) = begin_removal(&uid, &node) {
         let was_in_pool = all.iter().any(|device| device.uid == new.uid);
         // Do not roll back if the response was lost: the removal may have started.
         let keep_new = was_in_pool || failure.exit() == Exit::Unavailable;
-        if !keep_new && begin_removal(&new.uid, &args.node).is_ok() {
+        if !keep_new && begin_removal(&new.uid, &node).is_ok() {
             return Err(failure.hint("the replacement was rolled back"));
         }
         return Err(failure.hint(format!("device {} remains in pool {}", new.uid, new.pool)));
     }
-    let removed = wait_for_removal(&uid, Some(old), args.no_wait, &args.node)?;
+    let removed = wait_for_removal(&uid, Some(old), args.no_wait, &node)?;
     output::print_success(&format!("{}\n{removed}", added_message(&new)))
 }
 
