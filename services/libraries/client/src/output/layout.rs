@@ -34,6 +34,10 @@ pub(super) fn fit_table(table: &Table, width: usize) -> String {
         .collect();
     if total(&minimum) <= width {
         for (column, minimum) in table.column_iter_mut().zip(minimum) {
+            // An identifier is never wrapped.
+            if matches!(column.constraint(), Some(ColumnConstraint::ContentWidth)) {
+                continue;
+            }
             column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(
                 u16::try_from(minimum).unwrap_or(u16::MAX),
             )));
@@ -176,6 +180,15 @@ mod tests {
         let text = fit_table(&long, WIDTH);
         assert_fits(&text);
         assert!(text.lines().count() > 3 && !text.contains("value:"), "{text}");
+    }
+
+    #[test]
+    fn identifier_stays_whole_beside_wrapped_text() {
+        let mut rows = table(&[Column::Id("disk"), Column::Text("status")]);
+        rows.add_row(["node2:/dev/nvme10n1", &"it does not answer ".repeat(8)]);
+        let text = fit_table(&rows, WIDTH);
+        assert_fits(&text);
+        assert!(text.contains("node2:/dev/nvme10n1"), "{text}");
     }
 
     #[test]
