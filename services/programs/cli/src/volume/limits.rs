@@ -1,16 +1,16 @@
 //! The I/O limit options of `ashlar volume create|set`.
 
-use ashlar_client::units::{format_bytes, parse_size};
+use ashlar_client::units::{format_bytes, parse_count, parse_size};
 use ashlar_proto::v1::IoLimits;
 use clap::Args;
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct LimitArgs {
-    /// Maximum commands per second, reads and writes combined. 0 means unlimited
-    #[arg(long, value_name = "COUNT")]
+    /// Maximum commands per second, such as 10k, reads and writes combined. 0 means unlimited
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     iops_limit: Option<u64>,
     /// Number of unused commands that can accumulate and then exceed the IOPS limit
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
     iops_burst: Option<u64>,
     /// Maximum bytes per second, such as 200M, reads and writes combined. At least 256K, or 0 for unlimited
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
