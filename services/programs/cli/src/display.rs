@@ -1,10 +1,32 @@
-//! How times, intervals, fractions and volume states appear in the output of several commands.
+//! How times, intervals, fractions, hosts and volume states appear in the output of several commands.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::units::{InvalidValue, parse_duration};
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use prost_types::Timestamp;
+
+/// Starts the NQN that is generated for `ashlar volume attach`. The host's name and a dot follow (CONTROL C60).
+const ATTACHMENT_PREFIX: &str = "nqn.2026-01.io.ashlar:host.";
+
+/// Returns the name in the NQN of an attachment, or else the NQN. `ashlar volume revoke` accepts both.
+pub(crate) fn host_name(nqn: &str) -> &str {
+    match nqn.strip_prefix(ATTACHMENT_PREFIX).and_then(|rest| rest.split_once('.')) {
+        Some((name, _)) => name,
+        None => nqn,
+    }
+}
+
+/// Lists the hosts that have access to a volume, or says `any` or `none`.
+pub(crate) fn allowed_hosts(volume: &Volume) -> String {
+    if volume.allow_any_host {
+        "any".to_owned()
+    } else if volume.host_nqns.is_empty() {
+        "none".to_owned()
+    } else {
+        Vec::from_iter(volume.host_nqns.iter().map(|nqn| host_name(nqn))).join(", ")
+    }
+}
 
 /// Formats a time in whole seconds.
 pub(crate) fn format_time(time: Option<Timestamp>) -> String {
@@ -85,6 +107,15 @@ pub(crate) fn describe_population(volume: &Volume) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_attachments_of_hosts_are_shown_by_name() {
+        let attached =
+            "nqn.2026-01.io.ashlar:host.web1.0123456789abcdef.8329ea62-dee9-8004-916a-b36cca7c3201";
+        let granted = "nqn.2026-01.com.example:host.web2.a";
+        let volume = Volume { host_nqns: vec![attached.to_owned(), granted.to_owned()], ..Volume::default() };
+        assert_eq!(allowed_hosts(&volume), format!("web1, {granted}"));
+    }
 
     #[test]
     fn intervals_are_shown_as_they_were_given() {

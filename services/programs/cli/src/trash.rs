@@ -19,7 +19,7 @@ use prost_types::FieldMask;
 use tonic::Status;
 
 use crate::backup::claims;
-use crate::display::{age, format_age, format_interval, health_name, parse_interval};
+use crate::display::{age, allowed_hosts, format_age, format_interval, health_name, parse_interval};
 use crate::watch::ListArgs;
 
 /// List and purge deleted volumes, and set how long they are kept
@@ -211,13 +211,7 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
         TrashServiceClient::new(channel).undelete_volume(request).await
     })?;
     let volume = response.into_inner().volume.unwrap_or_default();
-    let hosts = if volume.allow_any_host {
-        "any".to_owned()
-    } else if volume.host_nqns.is_empty() {
-        "none".to_owned()
-    } else {
-        volume.host_nqns.join(", ")
-    };
+    let hosts = allowed_hosts(&volume);
     let mut summary = format!("volume {} undeleted; allowed hosts: {hosts}", volume.display_name);
     if let Some(yaml) = claim_manifests(&volume, args.storage_class.as_deref().unwrap_or_default()) {
         // The volume has been undeleted, so the manifests must not get lost.

@@ -7,6 +7,8 @@ use ashlar_proto::CONNECTIONS_BYTES_MAX;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
 
+use crate::display::host_name;
+
 pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let response = node.call("listing connections", async |channel| {
         let mut client = HostServiceClient::new(channel).max_decoding_message_size(CONNECTIONS_BYTES_MAX);
@@ -26,7 +28,7 @@ fn render(response: &ListConnectionsResponse) -> String {
     ]);
     for connection in &response.connections {
         rows.add_row([
-            connection.host_nqn.as_str(),
+            host_name(&connection.host_nqn),
             if connection.volume.is_empty() { &connection.subsystem_nqn } else { &connection.volume },
             &connection.node,
             yes_or_no(connection.authenticated),

@@ -14,6 +14,7 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::keys::state_name;
+use crate::display::host_name;
 
 /// The state of each host's keys, by NQN.
 type KeyStates = BTreeMap<String, KeyState>;
@@ -132,7 +133,10 @@ fn render(attachments: &BTreeSet<Attachment>) -> String {
             Access::None => "none",
         };
         let connected = yes_or_no(attachment.connected);
-        rows.add_row([attachment.host_nqn.as_str(), &attachment.volume, access, attachment.keys, connected]);
+        // Keys that are left over can be deleted only by their NQN.
+        let nqn = attachment.host_nqn.as_str();
+        let host = if attachment.access == Access::None { nqn } else { host_name(nqn) };
+        rows.add_row([host, &attachment.volume, access, attachment.keys, connected]);
     }
     render_table(&rows)
 }

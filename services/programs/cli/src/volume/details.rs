@@ -10,7 +10,7 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{GetVolumeRequest, ListSnapshotsRequest, Snapshot, Volume, VolumeHealth};
 
 use super::create::describe_write_cache;
-use crate::display::{age, percent};
+use crate::display::{age, host_name, percent};
 
 /// Time for listing the snapshots, which unlike the volume needs a quorum.
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ fn hosts(volume: &Volume) -> Vec<String> {
             "connection unknown"
         };
         let access = if volume.read_only_host_nqns.contains(host) { ", read-only" } else { "" };
-        format!("{host} ({connection}{access})")
+        format!("{} ({connection}{access})", host_name(host))
     };
     let mut hosts = Vec::new();
     if volume.allow_any_host {

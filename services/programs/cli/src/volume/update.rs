@@ -15,6 +15,7 @@ use prost_types::FieldMask;
 use super::create::{Provisioning, WriteCache, describe_write_cache, parse_key_value};
 use super::limits::{self, LimitArgs};
 use super::security::{self, Mechanism};
+use crate::display::allowed_hosts;
 
 /// Options of `ashlar volume rename`.
 #[derive(Debug, Clone, Args)]
@@ -295,13 +296,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
 
 /// Prints a volume's allowed hosts after an access change.
 fn print_allowed_hosts(name: &str, volume: &Volume) -> Outcome {
-    let hosts = if volume.allow_any_host {
-        "any".to_owned()
-    } else if volume.host_nqns.is_empty() {
-        "none".to_owned()
-    } else {
-        volume.host_nqns.join(", ")
-    };
+    let hosts = allowed_hosts(volume);
     output::print_updated(volume, &format!("volume {name} updated; allowed hosts: {hosts}"))
 }
 
