@@ -1,5 +1,6 @@
 //! The text of `ashlar status`. Its length does not depend on the size of the cluster.
 
+use ashlar_client::output::wrap;
 use ashlar_client::units::{format_bytes, format_ns, format_rate};
 use ashlar_proto::v1::{Health, Operation};
 
@@ -10,21 +11,55 @@ use crate::top::IoRates;
 
 const LABEL_COLUMNS: usize = 12;
 
-/// Number of kinds of conditions that are shown with a cause and a remedy.
-const KINDS_MAX: usize = 3;
+/// Width of the smallest common terminal.
+const SCREEN_COLUMNS: usize = 80;
 
-/// Number of operations, and of node names for each state, that are shown.
-const ITEMS_MAX: usize = 3;
+/// Height of that terminal, without the line of the next prompt.
+const SCREEN_LINES: usize = 23;
 
+/// Number of node names that are shown for each state.
+const NAMES_MAX: usize = 3;
+
+/// How many items of the lists are shown. The others are only counted.
+#[derive(Debug, Clone, Copy)]
+struct Detail {
+    /// Kinds of conditions, each with a cause and a remedy.
+    kinds: usize,
+    operations: usize,
+}
+
+/// The levels of detail, in order of preference.
+const DETAILS: [Detail; 4] = [
+    Detail { kinds: 3, operations: 3 },
+    Detail { kinds: 3, operations: 1 },
+    Detail { kinds: 2, operations: 1 },
+    Detail { kinds: 1, operations: 1 },
+];
+
+/// Returns the most detailed text that fits the screen when it is wrapped, or else the shortest.
 pub(super) fn screen(summary: &Summary) -> String {
-    let mut text = section("health", &summary.health, health);
+    let mut text = String::new();
+    for detail in DETAILS {
+        text = sections(summary, detail);
+        if wrap(&text, SCREEN_COLUMNS).lines().count() <= SCREEN_LINES {
+            break;
+        }
+    }
+    text
+}
+
+fn sections(summary: &Summary, detail: Detail) -> String {
+    let mut text = section("health", &summary.health, |health| severity(health.status()).to_owned());
+    if let Section::Known(health) = &summary.health {
+        text += &conditions(health, detail.kinds);
+    }
     text += &section("cluster", &summary.control_plane, control_plane);
     text += &section("nodes", &summary.nodes, nodes);
     text += &section("capacity", &summary.capacity, capacity);
     text += &section("volumes", &summary.volumes, volumes);
     text += &section("trash", &summary.trash, trash);
     text += &section("I/O", &summary.io, io);
-    text += &section("operations", &summary.operations, |running| operations(running));
+    text += &section("operations", &summary.operations, |running| operations(running, detail.operations));
     if let Some(step) = summary.next_step() {
         text += &labeled("next", step);
     }
@@ -52,30 +87,30 @@ fn counted(count: usize, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// Shows the first condition of the most severe kinds, and the numbers of the others.
-fn health(health: &Health) -> String {
-    let mut text = severity(health.status()).to_owned();
+/// Shows the first condition of the most severe kinds, and the numbers of the others. The lines are long, so they are
+/// indented less than those of a section.
+fn conditions(health: &Health, kinds_max: usize) -> String {
+    let mut text = String::new();
     let mut other_kinds = Vec::new();
     let mut has_omitted = false;
     for (index, same_kind) in health.conditions.chunk_by(|a, b| a.kind == b.kind).enumerate() {
         let first = &same_kind[0];
         let count = health.counts.get(&first.kind).copied().unwrap_or(1);
-        has_omitted |= count > 1 || index >= KINDS_MAX;
-        if index >= KINDS_MAX {
+        if index >= kinds_max {
             other_kinds.push(format!("{count} {}", first.kind));
             continue;
         }
+        has_omitted |= count > 1;
         let object = first.object.clone().unwrap_or_default();
         let object = format!("{} {}", object.r#type, object.display_name);
         let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-        text += &format!("\n[{}] {} ({}{more})", severity(first.severity()), first.kind, object.trim_end());
-        text += &format!("\n  {}\n  remedy: {}", first.cause, first.remedy);
+        text += &format!("  [{}] {} ({}{more})\n", severity(first.severity()), first.kind, object.trim_end());
+        text += &format!("    {}\n    remedy: {}\n", first.cause, first.remedy);
     }
     if !other_kinds.is_empty() {
-        text += &format!("\nalso {}", other_kinds.join(", "));
-    }
-    if has_omitted {
-        text += "\n`ashlar cluster check` lists all problems";
+        text += &format!("  also {}; `ashlar cluster check` lists all problems\n", other_kinds.join(", "));
+    } else if has_omitted {
+        text += "  `ashlar cluster check` lists all problems\n";
     }
     text
 }
@@ -96,9 +131,9 @@ fn nodes(nodes: &Nodes) -> String {
     let describe = |(state, names): (&&str, &Vec<String>)| {
         let count = names.len();
         match count {
-            0..=ITEMS_MAX => format!("{count} {state} ({})", names.join(", ")),
+            0..=NAMES_MAX => format!("{count} {state} ({})", names.join(", ")),
             _ if matches!(*state, "ready" | "reachable") => format!("{count} {state}"),
-            _ => format!("{count} {state} ({}, ...)", names[..ITEMS_MAX].join(", ")),
+            _ => format!("{count} {state} ({}, ...)", names[..NAMES_MAX].join(", ")),
         }
     };
     Vec::from_iter(nodes.by_state.iter().map(describe)).join(", ")
@@ -116,7 +151,7 @@ fn capacity(capacity: &Capacity) -> String {
     };
     let provisioned = format_bytes(capacity.provisioned_bytes);
     let available = format_bytes(capacity.available_bytes);
-    format!("{usage}\n{provisioned} provisioned, {available} available; each replica counts")
+    format!("{usage}\n{provisioned} provisioned, {available} available, counting every replica")
 }
 
 fn volumes(volumes: &Volumes) -> String {
@@ -124,7 +159,8 @@ fn volumes(volumes: &Volumes) -> String {
         return "none".to_owned();
     }
     let states = Vec::from_iter(volumes.by_health.iter().map(|(health, count)| format!("{count} {health}")));
-    format!("{}; {} in total, {} in use", states.join(", "), format_bytes(volumes.size_bytes), volumes.in_use)
+    let size = format_bytes(volumes.size_bytes);
+    format!("{}; {} connected; total size {size}", states.join(", "), volumes.in_use)
 }
 
 fn trash(trash: &Trash) -> String {
@@ -155,12 +191,12 @@ fn io(rates: &IoRates) -> String {
 }
 
 /// Shows blocked operations first.
-fn operations(running: &[Operation]) -> String {
+fn operations(running: &[Operation], shown_max: usize) -> String {
     let mut sorted = Vec::from_iter(running);
     sorted.sort_by_key(|operation| operation.blocked_reason.is_empty());
-    let mut lines = Vec::from_iter(sorted.into_iter().take(ITEMS_MAX).map(operation));
-    if running.len() > ITEMS_MAX {
-        lines.push(format!("and {} more; see `ashlar operation list`", running.len() - ITEMS_MAX));
+    let mut lines = Vec::from_iter(sorted.into_iter().take(shown_max).map(operation));
+    if running.len() > shown_max {
+        lines.push(format!("and {} more; see `ashlar operation list`", running.len() - shown_max));
     }
     if lines.is_empty() { "none".to_owned() } else { lines.join("\n") }
 }

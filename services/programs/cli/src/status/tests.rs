@@ -84,6 +84,23 @@ fn large_cluster_with_many_problems_fits_one_screen() {
 }
 
 #[test]
+fn long_remedies_and_operations_give_way_to_fit_one_screen() {
+    let condition = |index: usize| Condition {
+        kind: format!("Kind{index}"),
+        cause: "long cause ".repeat(9),
+        remedy: "long remedy ".repeat(14),
+        ..Condition::default()
+    };
+    let health = Health { conditions: (0..3).map(condition).collect(), ..Health::default() };
+    let operation = Operation { message: "long message ".repeat(8), ..Operation::default() };
+    let text = screen(Responses { health: Ok(health), operations: Ok(vec![operation; 3]), ..responses() });
+    assert!(output::wrap(&text, 80).lines().count() < 24, "{text}");
+    for expected in ["remedy: long", "1 Kind2; `ashlar cluster check`", "and 2 more"] {
+        assert!(text.contains(expected), "{expected} in\n{text}");
+    }
+}
+
+#[test]
 fn what_is_unknown_does_not_look_healthy_or_idle() {
     let members = vec![Member { node: "b".to_owned(), unreachable: true, ..Member::default() }];
     let summary = Summary::new(Responses {
