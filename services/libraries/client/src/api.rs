@@ -173,7 +173,7 @@ pub fn status_to_failure(action: &str, address: &str, status: &Status) -> Failur
         }
         // The connection was lost before the response arrived.
         Code::Unknown if Reason::from_status(status).is_none() => {
-            let reason = format!("lost connection to ashlard at {address} ({})", status.message());
+            let reason = format!("lost the connection to {address} ({})", status.message());
             return Failure::new(Exit::Unavailable, action, reason)
                 .hint("check whether the change was applied before retrying");
         }

@@ -177,7 +177,8 @@ fn create(args: &CreateArgs) -> Outcome {
     let expires = credential.expire_time.unwrap_or_default();
     let usage = match args.volumes.first() {
         Some(volume) => {
-            format!("copy {file} to the host, and there run `ashlar volume attach {volume} --api FILE`")
+            let copy = Path::new(args.file.file_name().unwrap_or_default()).display();
+            format!("copy {file} to the host, and there run `ashlar volume attach {volume} --api {copy}`")
         }
         None => format!("use it with --api {file} or ASHLAR_API"),
     };

@@ -223,6 +223,9 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
             }
             None => summary += &format!("\nManifests for `kubectl apply`, which bind its claim:\n{yaml}..."),
         }
+    } else if !volume.allow_any_host && volume.host_nqns.is_empty() {
+        summary +=
+            &format!("\nto use it again, run `ashlar volume attach {}` on its host", volume.display_name);
     }
     output::print_updated(&volume, &summary)
 }

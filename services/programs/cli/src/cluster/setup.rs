@@ -166,7 +166,8 @@ pub(super) fn join(args: &JoinArgs) -> Outcome {
     let id = response.get_ref().member_id;
     let cluster = waiter.poll("waiting for this node to become ready", node_readiness)?;
     let member = cluster.members.iter().find(|member| member.id == id);
-    let address = member.map(|member| format!(" at {}", member.address)).unwrap_or_default();
+    let address =
+        member.map(|member| format!("; this node's address is {}", member.address)).unwrap_or_default();
     output::print_success(&format!("joined the cluster{address}"))
 }
 
