@@ -88,6 +88,9 @@ fn authorize(role: CredentialRole, path: &str) -> Result<CredentialRole, Status>
     match roles::lookup(path) {
         None => Err(Status::unimplemented(format!("method {path} is not implemented in this version"))),
         Some((_, roles)) if roles.contains(&role) => Ok(role),
+        Some(_) if role == CredentialRole::Host => Err(Reason::NotAllowed.status(
+            "a host's credential can only attach and detach its volumes; run other commands on a node",
+        )),
         Some(_) => Err(Reason::NotAllowed.status(format!("role {role} is not allowed to call this method"))),
     }
 }

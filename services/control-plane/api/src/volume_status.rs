@@ -100,8 +100,12 @@ impl Api {
             Some(report) if report.iter().all(|volume| volume.connected_host_nqns.is_empty()) => {
                 return Ok(());
             }
-            Some(_) => "hosts are connected; disconnect those that `ashlar host list` shows",
-            None => "the primary did not respond, so hosts may be connected; try again",
+            Some(_) => format!(
+                "hosts are connected; run `ashlar volume detach {}` or `nvme disconnect` on those that \
+                 `ashlar host list` shows",
+                state.volume_name(id)
+            ),
+            None => "the primary did not respond, so hosts may be connected; try again".to_owned(),
         };
         Err(Reason::VolumeInUse.status(format!("{cause}, or pass `--force`")))
     }

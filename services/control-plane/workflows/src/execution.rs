@@ -93,7 +93,9 @@ pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: S
         return refusal;
     }
     match operator::what_fits(view, request) {
-        Some(fit) => Reason::NoSpace.status(format!("not enough capacity; {fit}: {}", refusal.message())),
+        Some(fit) => {
+            Reason::NoSpace.status(format!("not enough capacity; {fit}. Details: {}", refusal.message()))
+        }
         None => refusal,
     }
 }

@@ -14,7 +14,15 @@ pub fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
     }
     check_all_reported(state, &format!("volume {name_or_id}"))?;
     let whole = short_id::expand(name_or_id, state.known_volumes().map(|(id, _)| id))?;
-    whole.and_then(|id| state.find_volume(&id.to_string())).ok_or_else(|| volume_not_found(name_or_id))
+    if let Some(id) = whole.and_then(|id| state.find_volume(&id.to_string())) {
+        return Ok(id);
+    }
+    if state.trashed().iter().any(|trashed| trashed.volume.name == name_or_id) {
+        return Err(Reason::NoSuchResource.status(format!(
+            "volume {name_or_id} not found; it was deleted, and `ashlar volume undelete {name_or_id}` brings it back"
+        )));
+    }
+    Err(volume_not_found(name_or_id))
 }
 
 /// Returns the node with this name, UID or short ID, if there is one.
