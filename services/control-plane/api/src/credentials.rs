@@ -15,6 +15,7 @@ use ashlar_proto::v1::{
     ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
 };
 use ashlar_workflows::lookup::{resolve_in, resource_id};
+use ashlar_workflows::trash::has_key;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
@@ -36,7 +37,9 @@ const CERTIFICATE_BYTES_MAX: usize = 4096;
 
 fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Credential {
     let describe = |id: &VolumeId| {
-        Some(CredentialVolume { uid: id.to_string(), display_name: state.visible_volume(*id)?.name.clone() })
+        // The host can attach a volume in the trash again once it is undeleted.
+        let volume = state.known_volume(*id).filter(|volume| !volume.is_hidden() || volume.is_trashed())?;
+        Some(CredentialVolume { uid: id.to_string(), display_name: volume.display_name(*id) })
     };
     let mut volumes =
         Vec::from_iter(credential.host.iter().flat_map(|scope| &scope.volumes).filter_map(describe));
@@ -60,6 +63,24 @@ fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Creden
 
 fn resolve_volumes(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
     names.iter().map(|name| resolve_in(state, resource_id("volumes", name)?)).collect()
+}
+
+/// Like [`resolve_volumes`], but a name also selects the volumes in the trash that have or had it. A host would
+/// otherwise regain them when they are undeleted.
+fn resolve_removals(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+    let trash = state.trashed();
+    let mut ids = BTreeSet::new();
+    for name in names {
+        let key = resource_id("volumes", name)?;
+        let deleted = Vec::from_iter(trash.iter().filter(|trashed| has_key(trashed, key)));
+        match resolve_in(state, key) {
+            Ok(id) => ids.extend([id]),
+            Err(status) if deleted.is_empty() => return Err(status),
+            Err(_) => {}
+        }
+        ids.extend(deleted.iter().map(|trashed| trashed.id));
+    }
+    Ok(ids)
 }
 
 fn parse_scope(state: &State, request: &CreateCredentialRequest) -> Result<Option<HostScope>, Status> {
@@ -159,7 +180,7 @@ impl CredentialService for Api {
         self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
         let add = resolve_volumes(&state, add_volumes)?;
-        let remove = resolve_volumes(&state, remove_volumes)?;
+        let remove = resolve_removals(&state, remove_volumes)?;
         self.workflows().submit(Command::UpdateCredential { name: name.to_owned(), add, remove }).await?;
         let state = self.plane.read(State::clone).await?;
         let credential = state.credentials.get(name).map(|credential| to_proto(&state, name, credential));
@@ -174,5 +195,94 @@ impl CredentialService for Api {
         let name = resource_id("credentials", &request.get_ref().name)?.to_owned();
         self.commit(Command::RemoveCredential { name }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use ashlar_control::command::{Placement, TrashChange};
+    use ashlar_control::ids::{Instance, MemberId, NodeId, PoolId, ReplicaId};
+    use ashlar_control::state::{BlockSize, FailureDomain, WriteCache};
+    use ashlar_control::{Entry, apply};
+    use ashlar_workflows::trash::check_hosts_can_change;
+    use uuid::Uuid;
+
+    use super::*;
+
+    const DELETED: VolumeId = VolumeId(Uuid::from_u128(1));
+    const LIVE: VolumeId = VolumeId(Uuid::from_u128(2));
+    const POOL: PoolId = PoolId(Uuid::from_u128(3));
+    const VOLUME_BYTES: u64 = 64 << 20;
+
+    fn create_db(volume: VolumeId) -> Command {
+        Command::CreateVolume {
+            volume,
+            name: "db".to_owned(),
+            bytes: VOLUME_BYTES,
+            segment_bytes: VOLUME_BYTES,
+            shards: 1,
+            replica_count: 1,
+            domain: FailureDomain::Node,
+            class: None,
+            block_size: BlockSize::default(),
+            write_cache: WriteCache::default(),
+            preferred_topology: BTreeMap::new(),
+            hosts: BTreeSet::new(),
+            segments: vec![vec![Placement { replica: ReplicaId(Uuid::new_v4()), pool: POOL }]],
+        }
+    }
+
+    /// Returns a cluster in which a volume has taken the name `db` from one in the trash.
+    fn cluster_with_reused_name() -> State {
+        let node = NodeId(Uuid::from_u128(4));
+        let commands = [
+            Command::RegisterNode {
+                node,
+                name: "a".to_owned(),
+                instance: Instance(Uuid::from_u128(5)),
+                member: MemberId(1),
+                addresses: Vec::new(),
+                topology: BTreeMap::new(),
+            },
+            Command::SetPool {
+                pool: POOL,
+                node,
+                name: "fast".to_owned(),
+                class: "nvme".to_owned(),
+                capacity_bytes: 100 * VOLUME_BYTES,
+                is_volatile: false,
+            },
+            create_db(DELETED),
+            Command::ChangeTrash { change: TrashChange::Delete { volume: DELETED } },
+            create_db(LIVE),
+        ];
+        let mut state = State::new(Uuid::nil());
+        for command in commands {
+            apply(&mut state, &Entry { now_ms: 0, request: None, command }).expect("apply command");
+        }
+        state
+    }
+
+    #[test]
+    fn access_that_an_undelete_restores_is_listed_and_never_seems_removed() {
+        let state = cluster_with_reused_name();
+        let credential = state::Credential {
+            certificate: String::new(),
+            role: CredentialRole::Host,
+            expires_at_ms: 0,
+            host: Some(HostScope { nqn: String::new(), volumes: [DELETED].into(), allowance_full_ms: 0 }),
+        };
+        let listed = to_proto(&state, "web1", &credential).volumes;
+        assert_eq!(Vec::from_iter(listed.iter().map(|volume| volume.display_name.as_str())), ["db~00000000"]);
+
+        let removed = |name: &str| resolve_removals(&state, &[format!("volumes/{name}")]).ok();
+        assert_eq!(removed("db"), Some(BTreeSet::from([DELETED, LIVE])));
+        assert_eq!(removed("db~00000000"), Some(BTreeSet::from([DELETED])));
+        assert_eq!(removed("logs"), None);
+
+        assert!(check_hosts_can_change(&state, DELETED).is_err());
+        assert!(check_hosts_can_change(&state, LIVE).is_ok());
     }
 }

@@ -8,9 +8,9 @@ const PACKAGE: &str = "/ashlar.v1.";
 
 /// Every API method and the roles that may call it. Calls of methods that `Viewer` may not call are audited.
 ///
-/// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, and
-/// its clones keep their source's host policy. `CsiNode` must name a host that the volume is attached to. `Host` is
-/// limited to the NQN and the volumes of its credential.
+/// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, may
+/// not purge one, and its clones keep their source's host policy. `CsiNode` must name a host that the volume is
+/// attached to. `Host` is limited to the NQN and the volumes of its credential.
 pub const METHODS: &[(&str, &[CredentialRole])] = &[
     ("AttachmentService/AttachVolume", &[Admin, Host]),
     ("AttachmentService/DetachVolume", &[Admin, Host]),

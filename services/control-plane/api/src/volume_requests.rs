@@ -12,6 +12,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth};
 use ashlar_workflows::lookup::{check_adopted, resolve_in, volume_not_found};
 use ashlar_workflows::snapshot_catalog;
+use ashlar_workflows::trash::check_hosts_can_change;
 use ashlar_workflows::volume_spec::validate_update;
 use tonic::Status;
 
@@ -96,10 +97,14 @@ impl Api {
         let before = self.get(id).await?;
         let changes = validate_update(&before, desired, mask)?;
         let is_updated = |field: &str| mask.iter().any(|path| path == field);
+        let updates_hosts = is_updated("host_nqns") || is_updated("allow_any_host");
+        if updates_hosts {
+            self.plane.read_local(move |state| check_hosts_can_change(state, id)).await??;
+        }
         let allows_any_host =
             if is_updated("allow_any_host") { desired.allow_any_host } else { before.allow_any_host };
         self.workflows().execute(Request::UpdateVolume { volume: id, update: changes }).await?;
-        if (is_updated("host_nqns") || is_updated("allow_any_host")) && !allows_any_host {
+        if updates_hosts && !allows_any_host {
             self.wait_for_all_revocations(id, before.allow_any_host).await?;
         }
         self.get(id).await

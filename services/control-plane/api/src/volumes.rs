@@ -21,7 +21,7 @@ use ashlar_proto::v1::{
     ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
 };
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
-use ashlar_workflows::trash::Deletion;
+use ashlar_workflows::trash::{Deletion, check_hosts_can_change};
 use ashlar_workflows::volume_spec::validate_create;
 use ashlar_workflows::{CreatedClone, SourcePolicy};
 use prost::Message as _;
@@ -84,6 +84,7 @@ impl Api {
     /// Resolves the volume of a request that grants or revokes one host's access.
     async fn resolve_for_host(&self, name: &str) -> Result<VolumeId, Status> {
         let id = self.resolve_mutable(resource_id("volumes", name)?).await?;
+        self.plane.read_local(move |state| check_hosts_can_change(state, id)).await??;
         if self.plane.read(move |state| find(state, id)).await?.is_some_and(|volume| volume.allow_any_host) {
             let text = "the volume allows any host; per-host access does not apply";
             return Err(Reason::AnyHostAllowed.status(text));
@@ -406,6 +407,10 @@ impl VolumeService for Api {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
+        let role = request.extensions().get::<CredentialRole>().copied();
+        if role == Some(CredentialRole::CsiController) && request.get_ref().purge {
+            return Err(Reason::NotAllowed.status("this credential's role cannot purge volumes"));
+        }
         let volume = self.resolve(resource_id("volumes", &request.get_ref().name)?).await?;
         let DeleteVolumeRequest { force, purge, .. } = request.into_inner();
         // Do not have anyone disconnect hosts for a deletion that is refused anyway.

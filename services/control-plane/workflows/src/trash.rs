@@ -55,18 +55,20 @@ pub(crate) enum Trial<'a> {
     },
 }
 
+/// Returns whether `key` is the UID, the display name or the former name of a volume in the trash.
+pub fn has_key(trashed: &TrashedVolume<'_>, key: &str) -> bool {
+    trashed.volume.name == key
+        || trashed.volume.display_name(trashed.id) == key
+        || trashed.id.to_string() == key
+}
+
 /// Returns the volume in the trash that has this UID, short ID, display name or former name.
 ///
 /// # Errors
 /// Fails if there is none, or if several have the name.
 pub fn find_trashed<'a>(state: &'a State, key: &str) -> Result<TrashedVolume<'a>, Status> {
     let all = state.trashed();
-    let has_key = |trashed: &&TrashedVolume<'_>| {
-        trashed.volume.name == key
-            || trashed.volume.display_name(trashed.id) == key
-            || trashed.id.to_string() == key
-    };
-    let matches = Vec::from_iter(all.iter().filter(has_key).copied());
+    let matches = Vec::from_iter(all.iter().filter(|trashed| has_key(trashed, key)).copied());
     if let [only] = matches[..] {
         return Ok(only);
     }
@@ -86,6 +88,18 @@ pub fn find_trashed<'a>(state: &'a State, key: &str) -> Result<TrashedVolume<'a>
     check_all_reported(state, &format!("deleted volume {key}"))?;
     Err(Reason::NoSuchResource.status(format!(
         "volume {key} is not in the trash; see `ashlar trash list`, and `ashlar events` for what has been purged"
+    )))
+}
+
+/// Checks that a volume's hosts can be changed.
+///
+/// # Errors
+/// Fails if it is in the trash. Its list is empty there, so a revocation would seem to succeed until an undelete.
+pub fn check_hosts_can_change(state: &State, id: VolumeId) -> Result<(), Status> {
+    let Some(trashed) = state.trashed_volume(id) else { return Ok(()) };
+    Err(Reason::NoSuchResource.status(format!(
+        "volume {} is in the trash, and gets its former hosts back if it is undeleted; change them after that",
+        trashed.volume.display_name(id)
     )))
 }
 
