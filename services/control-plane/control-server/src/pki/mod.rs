@@ -52,9 +52,10 @@ pub(crate) use self::tls::{ALPN_LINK, ALPN_MEMBER, anonymous_config, join_config
 use self::trust::TrustReport;
 pub use self::trust::{Peer, PeerError};
 
-/// Returns the CA fingerprint in a join secret.
+/// Returns the CA fingerprint in a join secret, or `None` if it is missing or was cut off.
 pub(crate) fn ca_fingerprint_in(secret: &str) -> Option<&str> {
-    secret.split_once('.').map(|(_, ca)| ca)
+    let (_, fingerprint) = secret.split_once('.')?;
+    blake3::Hash::from_hex(fingerprint).is_ok().then_some(fingerprint)
 }
 
 /// A keyring and the TLS configurations made from it.
