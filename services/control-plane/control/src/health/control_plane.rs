@@ -74,8 +74,8 @@ fn check_quorum(observation: &Observation, found: &mut Vec<Condition>) {
     }
     if !has_leader {
         let cause = format!("no leader, so changes and failovers are blocked; {count}");
-        let remedy = "start the voters; if they are running, check the links, firewalls and `cluster.listen`, also of \
-            this node; if their addresses have changed, set `cluster.seeds`; if most are lost, \
+        let remedy = "start the voters; if they are running, check the links, firewalls and addresses, also of this \
+            node; if their addresses have changed, set `cluster.seeds` in its configuration; if most are lost, \
             see `ashlard control recover --help`";
         found.push(Kind::NoLeader.on(Object::Cluster, cause, remedy).caused_by(down));
     } else if !down.is_empty() && reachable <= voters.len() / 2 + 1 {

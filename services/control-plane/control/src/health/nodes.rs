@@ -46,8 +46,8 @@ pub(super) fn check(observation: &Observation, found: &mut Vec<Condition>) {
             raise(
                 Kind::NodeDown,
                 &cause,
-                "start ashlard on it, or check its log, `cluster.listen`, links and firewall; if the addresses of the \
-                 other nodes have changed, set `cluster.seeds` on it",
+                "start ashlard on it, or check its log, address, links and firewall; if the addresses of the other \
+                 nodes have changed, set `cluster.seeds` in its configuration",
             );
         } else if let Some(report) = view.report(id) {
             if let Some(shortage) = &report.summary.resource_shortage {

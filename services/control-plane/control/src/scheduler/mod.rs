@@ -103,9 +103,7 @@ impl fmt::Display for InsufficientCapacity {
         if self.placed > 0 {
             write!(f, " after placing the first {}", Size(self.placed))?;
         }
-        if self.eligible.is_empty() {
-            f.write_str(": none")?;
-        } else {
+        if !self.eligible.is_empty() {
             write!(f, ": {}", self.eligible.join(", "))?;
         }
         for obstacle in &self.obstacles {

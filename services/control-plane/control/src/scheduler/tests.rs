@@ -92,7 +92,7 @@ fn segments_are_spread_by_free_capacity() {
     assert_eq!(
         rejected.to_string(),
         "need 2 nodes, but 0 have a pool of class nvme with 10 GiB of unprovisioned capacity after \
-         placing the first 80 GiB: none; add nodes or devices, use fewer replicas, or see \
+         placing the first 80 GiB; add nodes or devices, use fewer replicas, or see \
          `ashlar pool set --help` for overcommit"
     );
 }

@@ -3,7 +3,16 @@
 use serde::{Deserialize, Serialize};
 
 use crate::size::Size;
-use crate::state::{ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, SNAPSHOTS_MAX};
+use crate::state::{ANCESTORS_MAX, ANY_HOST, Access, GROUP_VOLUMES_MAX, HostAttachment, SNAPSHOTS_MAX};
+
+/// Says that `host`, an entry in a volume's list of hosts, has access to it, and how to end that.
+fn explain_access(volume: &str, host: &str) -> String {
+    if let Some(HostAttachment { name, .. }) = HostAttachment::parse(host) {
+        return format!("it is attached to host {name}; run `ashlar volume detach {volume}` there");
+    }
+    let host = if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") };
+    format!("{host} has access to it; unmount it, then run `ashlar volume revoke {volume} --all`")
+}
 
 /// Returns how to end the dependency of a clone on its source.
 fn unlink_remedy(access: Access) -> &'static str {
@@ -140,11 +149,7 @@ pub enum SnapshotError {
     )]
     ReadOnly(String),
     /// A host has access to the volume, or may still have I/O in flight.
-    #[error(
-        "cannot replace the contents of volume {volume}: {} has access to it; unmount it, then run `ashlar volume \
-         revoke {volume} --all`",
-        if host == ANY_HOST { "any host".to_owned() } else { format!("host {host}") }
-    )]
+    #[error("cannot replace the contents of volume {volume}: {}", explain_access(volume, host))]
     Attached {
         volume: String,
         /// One of the hosts.
