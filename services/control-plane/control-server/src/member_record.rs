@@ -101,6 +101,12 @@ impl MemberRecord {
         }
     }
 
+    /// Returns whether `directory` contains anything but a record, or the remains of an interrupted [`Self::save`].
+    pub(crate) fn has_other_files(directory: &Path) -> bool {
+        let mut entries = directory.read_dir().into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name() != FILE && entry.file_name() != NEW_FILE)
+    }
+
     fn decode(bytes: &[u8]) -> io::Result<Self> {
         let file: Versioned<serde_json::Value> = serde_json::from_slice(bytes)?;
         let reason = match file.version {
@@ -136,6 +142,15 @@ impl MemberRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn interrupted_first_save_leaves_the_directory_usable() {
+        let directory = tempfile::tempdir().expect("create directory");
+        fs::write(directory.path().join(NEW_FILE), "{").expect("write file");
+        assert!(!MemberRecord::has_other_files(directory.path()));
+        fs::create_dir(directory.path().join("state")).expect("create directory");
+        assert!(MemberRecord::has_other_files(directory.path()));
+    }
 
     #[test]
     fn other_format_versions_are_rejected_by_name() {

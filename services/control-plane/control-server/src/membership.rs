@@ -42,7 +42,7 @@ impl ControlPlane {
         check_not_interrupted(directory)?;
         let record = match MemberRecord::load(directory)? {
             Some(record) => record,
-            None if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) => {
+            None if MemberRecord::has_other_files(directory) => {
                 return Err(ControlPlaneError::OrphanedDatabases(directory.clone()));
             }
             None => MemberRecord::new(),
