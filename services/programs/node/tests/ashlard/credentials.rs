@@ -11,7 +11,8 @@ use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     CloneVolumeRequest, CreateCredentialRequest, CreateVolumeRequest, CredentialRole,
-    DeleteCredentialRequest, GetVolumeRequest, ListVolumesRequest, UpdateVolumeRequest, Volume,
+    DeleteCredentialRequest, DeleteVolumeRequest, GetVolumeRequest, ListVolumesRequest, UpdateVolumeRequest,
+    Volume,
 };
 use prost::Message as _;
 use prost_types::{FieldMask, FileDescriptorSet};
@@ -227,6 +228,9 @@ fn csi_controller_cannot_widen_access() {
             ..Default::default()
         };
         let rejection = volumes.clone_volume(clone).await.expect_err("the source admits no host");
+        assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
+        let purge = DeleteVolumeRequest { name: "volumes/db".to_owned(), purge: true, ..Default::default() };
+        let rejection = volumes.delete_volume(purge).await.expect_err("the role may not skip the trash");
         assert_eq!(Reason::from_status(&rejection), Some(Reason::NotAllowed), "{rejection}");
     });
 }
