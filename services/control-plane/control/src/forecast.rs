@@ -2,7 +2,7 @@
 //!
 //! A purge frees no space by itself: nodes delete the replicas afterwards, or the primary reclaims the head of a volume
 //! that remains for its snapshots. A [`Forecast`] is a copy of the state and the reports in which that has happened.
-//! Whoever is blocked runs its ordinary planning on forecasts, so there is no second definition of what fits.
+//! A blocked caller runs its ordinary planning on forecasts, so there is no second definition of what fits.
 
 use std::collections::BTreeMap;
 

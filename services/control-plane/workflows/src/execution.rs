@@ -87,7 +87,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
     reason.status(rejection.to_string())
 }
 
-/// Starts the refusal of a request with how much would fit, if capacity is lacking.
+/// Starts the refusal of a request with how much would fit, if capacity is insufficient.
 pub(crate) fn add_what_fits(view: ClusterView<'_>, request: &Request, refusal: Status) -> Status {
     if Reason::from_status(&refusal) != Some(Reason::NoSpace) {
         return refusal;

@@ -22,7 +22,7 @@ const LIMIT_SHARE_MIN: f64 = 0.3;
 /// A device or link that responds within this time is not slow.
 const FAST_NS: f64 = 1e6;
 
-/// Commands that are faster than this are not held up by anybody. The fair queues aim no lower.
+/// Commands that are faster than this count as not delayed. The fair queues aim no lower.
 const UNDISTURBED_NS: f64 = 250e3;
 
 /// The utilization from which a core delays everything that it measures.

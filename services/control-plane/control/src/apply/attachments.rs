@@ -108,7 +108,7 @@ pub(super) fn check_new_grants(volume: &Volume, hosts: &BTreeSet<String>) -> Res
             )));
         }
     }
-    // A volume that allows any host checks no keys, and can fence nobody.
+    // A volume that allows any host checks no keys, and cannot fence a host.
     if hosts.contains(ANY_HOST) && hosts.iter().any(|nqn| HostAttachment::parse(nqn).is_some()) {
         return Err(Rejection::InUse(format!("volume {name} cannot both allow any host and be attached")));
     }
