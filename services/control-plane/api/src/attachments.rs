@@ -1,5 +1,7 @@
 //! `AttachmentService` handlers (CONTROL C60).
 
+use std::time::{Duration, Instant};
+
 use ashlar_control::Command;
 use ashlar_control::command::NewAttachment;
 use ashlar_control::ids::VolumeId;
@@ -21,6 +23,15 @@ use crate::context::Api;
 use crate::host_scope::HostCredential;
 use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys, keys_to_proto};
 use crate::volume_requests::{find, read_or_stale};
+
+/// `GetAttachment` starts no measurement of a volume's usage later than this.
+const USAGE_WAIT_MAX: Duration = Duration::from_secs(12);
+
+/// How long one measurement waits for a node. With [`USAGE_WAIT_MAX`], less than the default timeout of a client.
+const USAGE_NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Delay between measurements, for example while the volume is being opened.
+const USAGE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Checks the NQN with which a host identifies itself.
 pub(crate) fn check_own_nqn(host_nqn: &str) -> Result<(), Status> {
@@ -230,7 +241,18 @@ impl AttachmentService for Api {
         };
         let mut attachment = self.describe_attachment(&state, &listed).await?;
         if *include_usage {
-            self.add_usage(attachment.volume.as_mut_slice()).await;
+            // The host is about to decide whether the volume is blank, so an answer is worth a wait.
+            let deadline = Instant::now() + USAGE_WAIT_MAX;
+            loop {
+                self.add_usage_within(attachment.volume.as_mut_slice(), USAGE_NODE_TIMEOUT).await;
+                let is_measured =
+                    attachment.volume.as_ref().is_some_and(|volume| volume.used_bytes.is_some());
+                if is_measured || Instant::now() >= deadline {
+                    break;
+                }
+                tokio::time::sleep(USAGE_RETRY_DELAY).await;
+                attachment = self.describe_attachment(&state, &listed).await?;
+            }
         }
         Ok(Response::new(GetAttachmentResponse {
             attachment: Some(attachment),

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use crate::context::Api;
 
-/// Timeout for querying a node. After it, the other replicas are used.
-const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a listing waits for a node. After it, the other replicas are used.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Allocated bytes by replica UUID.
 type NodeUsage = HashMap<String, u64>;
@@ -47,6 +47,11 @@ fn used_bytes(state: &State, id: VolumeId, measured: &BTreeMap<NodeId, NodeUsage
 impl Api {
     /// Sets `used_bytes` where it can be measured. The volumes must have their live status.
     pub(crate) async fn add_usage(&self, volumes: &mut [Volume]) {
+        self.add_usage_within(volumes, LISTING_TIMEOUT).await;
+    }
+
+    /// Like [`Self::add_usage`], but waits up to `timeout` for each node.
+    pub(crate) async fn add_usage_within(&self, volumes: &mut [Volume], timeout: Duration) {
         let Ok(state) = self.plane.read_local(State::clone).await else { return };
         let mut by_node = BTreeMap::<NodeId, Vec<String>>::new();
         for id in volumes.iter().filter_map(measurable_id) {
@@ -62,11 +67,11 @@ impl Api {
                 // A replica that is measured twice would count twice.
                 ids.dedup();
                 nodes.push(node);
-                calls.push(self.measure_on(&state, node, ids));
+                calls.push(tokio::time::timeout(timeout, self.measure_on(&state, node, ids)));
             }
         }
         let responses = nodes.into_iter().zip(join_all(calls).await);
-        let measured = BTreeMap::from_iter(responses.filter_map(|(node, usage)| Some((node, usage?))));
+        let measured = BTreeMap::from_iter(responses.filter_map(|(node, usage)| Some((node, usage.ok()??))));
         for volume in volumes {
             volume.used_bytes = measurable_id(volume).and_then(|id| used_bytes(&state, id, &measured));
         }
@@ -75,7 +80,7 @@ impl Api {
     async fn measure_on(&self, state: &State, node: NodeId, volumes: Vec<String>) -> Option<NodeUsage> {
         let mut client = ReplicaServiceClient::new(self.plane.channel(&state.address(node)?)?);
         let request = self.plane.peer_request(MeasureReplicasRequest { volumes, ..Default::default() });
-        let response = tokio::time::timeout(NODE_TIMEOUT, client.measure_replicas(request)).await;
-        Some(response.ok()?.ok()?.into_inner().allocated_bytes)
+        let response = client.measure_replicas(request).await.ok()?;
+        Some(response.into_inner().allocated_bytes)
     }
 }

@@ -28,12 +28,6 @@ const CONNECT_ATTEMPTS: usize = 3;
 /// Delay between those attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Attempts to learn whether a volume is blank. The API leaves the usage out if a node is slow to measure it.
-const USAGE_ATTEMPTS: usize = 15;
-
-/// Delay between those attempts.
-const USAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
-
 /// Whether to create a file system if the volume is blank.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mkfs {
@@ -431,25 +425,12 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         Ok(filesystem)
     }
 
-    /// Returns the bytes that the volume has allocated, or `None` if its nodes keep failing to measure them.
-    async fn used_bytes(&self, record: &Record) -> Result<Option<u64>, Status> {
-        let name = resource_name(record.volume);
-        let request = GetAttachmentRequest { name, host_nqn: record.host_nqn.clone(), include_usage: true };
-        for attempt in 0..USAGE_ATTEMPTS {
-            if attempt > 0 {
-                tokio::time::sleep(USAGE_RETRY_DELAY).await;
-            }
-            let attachment = self.cluster.get(&record.api, request.clone()).await?.attachment;
-            if let Some(bytes) = attachment.and_then(|attachment| attachment.volume?.used_bytes) {
-                return Ok(Some(bytes));
-            }
-        }
-        Ok(None)
-    }
-
     /// Fails if the volume has data, which a probe of its two ends would miss.
     async fn check_unwritten(&self, record: &Record) -> Result<(), Status> {
-        match self.used_bytes(record).await? {
+        let name = resource_name(record.volume);
+        let request = GetAttachmentRequest { name, host_nqn: record.host_nqn.clone(), include_usage: true };
+        let attachment = self.cluster.get(&record.api, request).await?.attachment;
+        match attachment.and_then(|attachment| attachment.volume?.used_bytes) {
             Some(0) => Ok(()),
             Some(bytes) => Err(Status::failed_precondition(format!(
                 "volume has no file system, but {} MiB of data; refusing to format it unless you erase it with \
