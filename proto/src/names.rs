@@ -8,6 +8,12 @@ const NAME_BYTES_MAX: usize = 63;
 /// Prefix of the host NQN of a CSI attachment. It is followed by the CSI node ID, a dot and a UUID.
 pub const CSI_HOST_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:csi.";
 
+/// Prefix of the NQN that is generated for `ashlar volume attach`. The host's name and a dot follow (CONTROL C60).
+pub const ATTACHMENT_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:host.";
+
+/// Prefix of a volume's subsystem NQN. It is followed by the volume ID.
+pub const SUBSYSTEM_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:volume.";
+
 /// The parts of the host NQN of a CSI attachment. Neither is validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsiHostNqn<'a> {

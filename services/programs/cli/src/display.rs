@@ -3,15 +3,13 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::units::{InvalidValue, parse_duration};
+use ashlar_proto::names::ATTACHMENT_NQN_PREFIX;
 use ashlar_proto::v1::{PopulationType, Volume, VolumeHealth};
 use prost_types::Timestamp;
 
-/// Starts the NQN that is generated for `ashlar volume attach`. The host's name and a dot follow (CONTROL C60).
-const ATTACHMENT_PREFIX: &str = "nqn.2026-01.io.ashlar:host.";
-
 /// Returns the name in the NQN of an attachment, or else the NQN. `ashlar volume revoke` accepts both.
 pub(crate) fn host_name(nqn: &str) -> &str {
-    match nqn.strip_prefix(ATTACHMENT_PREFIX).and_then(|rest| rest.split_once('.')) {
+    match nqn.strip_prefix(ATTACHMENT_NQN_PREFIX).and_then(|rest| rest.split_once('.')) {
         Some((name, _)) => name,
         None => nqn,
     }

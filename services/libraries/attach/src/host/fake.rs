@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_proto::names::SUBSYSTEM_NQN_PREFIX;
 use ashlar_proto::v1::{HostKeys, Volume};
 use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use super::{
-    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    SUBSYSTEM_NQN_PREFIX, Usage,
+    CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind, Usage,
 };
 use crate::filesystem::FormatProgress;
 

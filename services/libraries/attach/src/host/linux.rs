@@ -9,13 +9,14 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use ashlar_proto::names::SUBSYSTEM_NQN_PREFIX;
 use rustix::fs::{OFlags, statvfs, syncfs};
 use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::{
     CommandOutput, ConnectParams, Controller, Disk, FilesystemUsage, Host, Mount, MountPointKind,
-    NO_AUTHENTICATION, SUBSYSTEM_NQN_PREFIX, Usage, mountinfo, users,
+    NO_AUTHENTICATION, Usage, mountinfo, users,
 };
 use crate::locks::OperationLocks;
 

@@ -18,9 +18,6 @@ use uuid::Uuid;
 
 pub use linux::Linux;
 
-/// Prefix of a volume's subsystem NQN, followed by the volume ID.
-const SUBSYSTEM_NQN_PREFIX: &str = "nqn.2026-01.io.ashlar:volume.";
-
 /// Why a volume that requires authentication cannot be attached to some hosts, and the remedy.
 pub(crate) const NO_AUTHENTICATION: &str = "the kernel does not support DH-HMAC-CHAP; use one with \
     CONFIG_NVME_HOST_AUTH (CONFIG_NVME_AUTH before Linux 6.7), or a volume that does not require it";
