@@ -9,7 +9,7 @@ use ashlar_cipher::{Entropy, Keyring};
 use ashlar_control::ids::{NodeId, VolumeId};
 use ashlar_control::report::Reports;
 use ashlar_control::revision::StateRevision;
-use ashlar_control::{Command, Outcome, Rejection, State};
+use ashlar_control::{ClusterView, Command, Outcome, Rejection, State};
 use ashlar_io::Instant;
 use ashlar_volume::DataRange;
 use tonic::Status;
@@ -89,3 +89,24 @@ pub trait DataClient: Client {
 
 /// The workflows, as run by one client.
 pub struct Workflows<'a, C>(pub &'a C);
+
+/// The parts of a [`ClusterView`] that are not replicated, as read at one moment.
+pub(crate) struct Observation {
+    live_nodes: BTreeSet<NodeId>,
+    reports: Reports,
+    now_ms: u64,
+}
+
+impl Observation {
+    pub(crate) fn view<'a>(&'a self, state: &'a State) -> ClusterView<'a> {
+        ClusterView { state, live_nodes: &self.live_nodes, reports: &self.reports, now_ms: self.now_ms }
+    }
+}
+
+impl<C: Client> Workflows<'_, C> {
+    /// Reads the reports and the time. `live_nodes` is empty for a decision that does not depend on liveness.
+    pub(crate) async fn observe(&self, live_nodes: BTreeSet<NodeId>) -> Observation {
+        let reports = self.0.reports().await;
+        Observation { live_nodes, reports, now_ms: self.0.now_ms() }
+    }
+}

@@ -6,7 +6,7 @@ use ashlar_cipher::{CipherError, DataKey, KeyId};
 use ashlar_control::command::EncryptionChange;
 use ashlar_control::operator::Request;
 use ashlar_control::report::KeyringReport;
-use ashlar_control::{ClusterView, Command, State};
+use ashlar_control::{Command, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{ListMasterKeysResponse, MasterKey, MasterKeyState};
 use tonic::Status;
@@ -108,9 +108,8 @@ impl<C: Client> Workflows<'_, C> {
     }
 
     async fn keyrings(&self, state: &State) -> Vec<NodeKeyring> {
-        let reports = &self.0.reports().await;
-        let live_nodes = &BTreeSet::new();
-        let view = ClusterView { state, live_nodes, reports, now_ms: self.0.now_ms() };
+        let observation = self.observe(BTreeSet::new()).await;
+        let view = observation.view(state);
         let mut keyrings = Vec::from_iter(state.nodes.iter().map(|(id, node)| NodeKeyring {
             node: node.name.clone(),
             report: view.report(*id).map(|report| report.summary.keyring.clone()),

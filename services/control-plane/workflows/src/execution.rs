@@ -118,8 +118,8 @@ impl<C: Client> Workflows<'_, C> {
         live_nodes: &BTreeSet<NodeId>,
         request: &Request,
     ) -> Result<Command, PlanError> {
-        let view =
-            ClusterView { state, live_nodes, reports: &self.0.reports().await, now_ms: self.0.now_ms() };
+        let observation = self.observe(live_nodes.clone()).await;
+        let view = observation.view(state);
         let (high, low) = self.0.new_id().as_u64_pair();
         operator::plan(view, request, &mut IdGenerator::new(high ^ low))
     }
@@ -132,8 +132,8 @@ impl<C: Client> Workflows<'_, C> {
         request: &Request,
         error: PlanError,
     ) -> Status {
-        let view =
-            ClusterView { state, live_nodes, reports: &self.0.reports().await, now_ms: self.0.now_ms() };
+        let observation = self.observe(live_nodes.clone()).await;
+        let view = observation.view(state);
         add_what_fits(view, request, plan_status(error))
     }
 

@@ -216,13 +216,8 @@ impl<C: Client> Workflows<'_, C> {
         volumes: &BTreeSet<VolumeId>,
     ) -> Result<Proposal, Status> {
         let name = name.to_owned();
-        let reports = self.0.reports().await;
-        let view = ClusterView {
-            state: before,
-            live_nodes: &BTreeSet::new(),
-            reports: &reports,
-            now_ms: self.0.now_ms(),
-        };
+        let observation = self.observe(BTreeSet::new()).await;
+        let view = observation.view(before);
         if let Err(refusal) = check_space(view, &name, volumes) {
             return Ok(Proposal::Refused(refusal));
         }

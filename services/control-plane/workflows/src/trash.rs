@@ -206,9 +206,8 @@ impl<C: Client> Workflows<'_, C> {
         if !may_blame_trash(state, &refusal) {
             return Err(refusal);
         }
-        let live_nodes = self.0.live_nodes().await?;
-        let reports = self.0.reports().await;
-        let view = ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: self.0.now_ms() };
+        let observation = self.observe(self.0.live_nodes().await?).await;
+        let view = observation.view(state);
         let now = self.0.now();
         let waited = now.since(*waiting_since.get_or_insert(now));
         let relief = view.relief_for_request(|view| self.try_out(view, trial).is_ok());
@@ -242,9 +241,8 @@ impl<C: Client> Workflows<'_, C> {
         if !may_blame_trash(state, &refusal) {
             return Err(refusal);
         }
-        let live_nodes = self.0.live_nodes().await?;
-        let reports = self.0.reports().await;
-        let view = ClusterView { state, live_nodes: &live_nodes, reports: &reports, now_ms: self.0.now_ms() };
+        let observation = self.observe(self.0.live_nodes().await?).await;
+        let view = observation.view(state);
         self.try_without_trash(view, trial)
     }
 

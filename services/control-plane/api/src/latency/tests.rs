@@ -198,7 +198,11 @@ fn fast_replicas_are_not_blamed() {
 fn flush_of_a_durable_write_counts_as_device_time() {
     let mut measurement = writing(9000, [0, 200, 200], [100; 3]);
     measurement.add_requests(IoKind::Flush, "b", 200, 8000);
-    assert_eq!(parts_us(report(&measurement).writes), [0, 8700, 200, 100], "nobody waits for this flush");
+    assert_eq!(
+        parts_us(report(&measurement).writes),
+        [0, 8700, 200, 100],
+        "a background flush adds no latency"
+    );
     measurement.primary_mut().flushed_writes = COUNT;
     assert_eq!(parts_us(report(&measurement).writes), [0, 500, 400, 8100]);
     assert_eq!(diagnose(&measurement, BottleneckKind::Device).nodes, ["b"]);
