@@ -127,7 +127,13 @@ fn parse_request(state: &State, request: &CreateCredentialRequest) -> Result<sta
     }
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
     let host = parse_scope(state, request)?;
-    Ok(state::Credential { certificate: fingerprint(&request.certificate), role, expires_at_ms, host })
+    Ok(state::Credential {
+        certificate: fingerprint(&request.certificate),
+        role,
+        expires_at_ms,
+        host,
+        project: None,
+    })
 }
 
 #[tonic::async_trait]
@@ -269,6 +275,7 @@ mod tests {
     fn access_that_an_undelete_restores_is_listed_and_never_seems_removed() {
         let state = cluster_with_reused_name();
         let credential = state::Credential {
+            project: None,
             certificate: String::new(),
             role: CredentialRole::Host,
             expires_at_ms: 0,

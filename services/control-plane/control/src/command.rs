@@ -8,6 +8,7 @@ mod integrity;
 mod maintenance;
 mod placement;
 mod policies;
+mod projects;
 mod snapshots;
 mod trash;
 
@@ -36,6 +37,7 @@ pub use self::integrity::IntegrityChange;
 pub use self::maintenance::MaintenanceStart;
 pub use self::placement::Placement;
 pub use self::policies::PolicyChange;
+pub use self::projects::ProjectChange;
 pub use self::snapshots::{CloneLayout, Proposer, SnapshotChange};
 pub use self::trash::TrashChange;
 
@@ -348,6 +350,8 @@ pub enum Command {
     },
     /// Changes the trusted CAs or the members' keys (CONTROL C26, C27).
     ChangePki { change: PkiChange },
+    /// Creates, changes or deletes a project.
+    ChangeProject { name: String, change: ProjectChange },
     /// Adds a credential for remote access to the management API.
     AddCredential {
         /// The credential name.
@@ -362,7 +366,7 @@ pub enum Command {
         /// The credential name.
         name: String,
     },
-    /// Renames a volume, with its hidden records.
+    /// Renames a volume, with its hidden records. A name in another project moves the volume there (CONTROL C65).
     RenameVolume { volume: VolumeId, name: String },
     /// Sets a volume's desired replica count. The leader adds or removes replicas asynchronously.
     SetReplicaCount {
@@ -645,6 +649,7 @@ impl Command {
             | Self::UseToken { .. }
             | Self::Batch { .. }
             | Self::MarkNodeLost { .. }
+            | Self::ChangeProject { .. }
             | Self::AddCredential { .. }
             | Self::UpdateCredential { .. }
             | Self::RemoveCredential { .. }

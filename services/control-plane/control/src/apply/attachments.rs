@@ -140,6 +140,7 @@ mod tests {
         state.bugs = std::env::var("ASHLAR_BUGS").unwrap_or_default().parse::<Bugs>().expect("names of bugs");
         for name in ["a", "b"] {
             let credential = Credential {
+                project: None,
                 certificate: name.to_owned(),
                 role: CredentialRole::Host,
                 expires_at_ms: u64::MAX,

@@ -96,6 +96,7 @@ mod tests {
                 role: CredentialRole::Viewer,
                 expires_at_ms,
                 host: None,
+                project: None,
             },
         };
         let mut submit = |now_ms, command| apply(&mut state, &Entry { now_ms, request: None, command }).err();

@@ -34,6 +34,7 @@ mod pki;
 mod policies;
 mod pool_move;
 mod population;
+mod projects;
 mod rebalance;
 mod records;
 mod replicas;
@@ -135,6 +136,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::AddToken { hash, expires_at_ms } => join_tokens::add(state, hash, *expires_at_ms)?,
         Command::UseToken { hash, disk } => join_tokens::redeem(state, hash, *disk)?,
         Command::ChangePki { change } => pki::change(state, change)?,
+        Command::ChangeProject { name, change } => projects::change(state, name, *change)?,
         Command::AddCredential { name, credential } => credentials::add(state, name, credential)?,
         Command::UpdateCredential { name, add, remove } => credentials::update(state, name, add, remove)?,
         Command::RemoveCredential { name } => credentials::remove(state, name)?,

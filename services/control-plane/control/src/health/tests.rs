@@ -614,7 +614,7 @@ fn member_node_and_credential_problems_are_reported() {
         let expires_at_ms = days * 86_400_000;
         seen.state.credentials.insert(
             name.to_owned(),
-            Credential { role, certificate: String::new(), expires_at_ms, host: None },
+            Credential { role, certificate: String::new(), expires_at_ms, host: None, project: None },
         );
     }
     let expected = [

@@ -59,6 +59,9 @@ pub struct Credential {
     /// Set if, and only if, the role is [`CredentialRole::Host`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<HostScope>,
+    /// The project to which the credential is limited, if any. Needs feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
 }
 
 /// What a host's credential is bound to (CONTROL C61).

@@ -30,6 +30,7 @@ mod paths;
 mod pki;
 mod policy;
 mod population;
+mod project;
 mod queries;
 mod rebalance;
 mod request_cache;
@@ -95,6 +96,9 @@ pub use policy::{
     Assignment, OPT_OUT_LABEL, Policy, PolicyScope, Retention, Schedule, SchedulePolicy, Timing,
 };
 pub use population::{Population, Restore, RestoreGoal};
+pub use project::{
+    DEFAULT_PROJECT, KUBERNETES_PROJECT, Project, ProjectUsage, QualifiedName, is_project_name,
+};
 pub use queries::TrashedVolume;
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
@@ -149,6 +153,8 @@ pub struct State {
     pub certificate_authorities: Table<CaGeneration, CertificateAuthority>,
     /// The keys of current and removed members.
     pub member_keys: Table<DiskId, MemberKey>,
+    /// Projects by name. The default project has a row only if it has a quota.
+    pub projects: Table<String, Project>,
     /// Management API credentials by name.
     pub credentials: Table<String, Credential>,
     /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
@@ -224,6 +230,7 @@ impl State {
             tokens: Table::default(),
             certificate_authorities: Table::default(),
             member_keys: Table::default(),
+            projects: Table::default(),
             credentials: Table::default(),
             registered_hosts: Table::default(),
             revoked_host_keys: Table::default(),

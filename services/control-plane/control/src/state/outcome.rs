@@ -52,6 +52,9 @@ pub enum Rejection {
         /// The pool's unprovisioned bytes.
         free_bytes: u64,
     },
+    /// The project has reached its quota, or its share of a table (CONTROL C66, C67).
+    #[error("{0}")]
+    QuotaExceeded(String),
     /// The resource is still in use.
     #[error("{0}")]
     InUse(String),

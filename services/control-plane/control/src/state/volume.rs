@@ -29,7 +29,7 @@ pub fn subsystem(volume: VolumeId) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// The volume name, unique in the cluster.
+    /// The [qualified name](super::QualifiedName), unique in the cluster.
     pub name: String,
     /// The labels, by which policies select volumes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -16,6 +16,7 @@ mod paths;
 mod pki;
 mod policies;
 mod population;
+mod projects;
 mod rebalance;
 mod snapshots;
 mod trash;
