@@ -23,6 +23,7 @@ const FILES: &[&str] = &[
     "ashlar/v1/node.proto",
     "ashlar/v1/operation.proto",
     "ashlar/v1/policy.proto",
+    "ashlar/v1/project.proto",
     "ashlar/v1/snapshot.proto",
     "ashlar/v1/trash.proto",
     "ashlar/v1/volume.proto",

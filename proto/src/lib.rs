@@ -5,6 +5,7 @@ pub mod credential;
 pub mod device_path;
 mod json;
 pub mod names;
+pub mod project;
 pub mod readiness;
 pub mod reason;
 pub mod short_id;

@@ -99,6 +99,10 @@ reasons! {
     NameTaken = "NAME_TAKEN", AlreadyExists;
     /// There is not enough capacity to place the replicas.
     NoSpace = "NO_SPACE", ResourceExhausted;
+    /// The request would exceed the project's quota, or its share of a table of the cluster.
+    QuotaExceeded = "QUOTA_EXCEEDED", ResourceExhausted;
+    /// The project is not empty.
+    ProjectInUse = "PROJECT_IN_USE", FailedPrecondition;
     /// A limit on the number of snapshots, clones or ancestors, or on the memory for them, has been reached.
     SnapshotLimit = "SNAPSHOT_LIMIT", ResourceExhausted;
     /// A snapshot is being taken or a volume is being reverted. A retry may succeed.
