@@ -16,6 +16,7 @@ use ashlar_io::World;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
+use ashlar_workflows::scope::Scope;
 use ashlar_workflows::snapshot_catalog::Selector;
 use ashlar_workflows::{SourcePolicy, Workflows};
 use futures_util::future::{join, join_all};
@@ -203,7 +204,8 @@ impl Operator {
     pub(crate) async fn snapshot(&self, group: &[VolumeId], writes: u64) -> Option<SnapshotId> {
         let cluster = &self.cluster;
         let name = format!("s{}", self.cluster.world.random());
-        let listed = || Some(Selector::group(&name).all(&cluster.state()).first()?.snapshot.clone());
+        let listed =
+            || Some(Selector::group(&name).all(&cluster.state(), &Scope::Cluster).first()?.snapshot.clone());
         let is_pending = || listed().is_some_and(|snapshot| snapshot.state == SnapshotState::Pending);
         let volumes = Vec::from_iter(group.iter().map(|id| format!("volumes/{id}")));
         let race = async {

@@ -13,6 +13,7 @@ use ashlar_control::{Command, Outcome, Rejection, State};
 use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::Client;
+use ashlar_workflows::scope::Scope;
 use tonic::Status;
 use uuid::Uuid;
 
@@ -20,6 +21,10 @@ use crate::operator::Operator;
 use crate::rpc::{new_id, now_ms, run_in};
 
 impl Client for Operator {
+    fn scope(&self) -> &Scope {
+        &Scope::Cluster
+    }
+
     async fn read(&self) -> Result<State, Status> {
         Ok(self.view(|view| view.state.clone()).await)
     }

@@ -14,8 +14,9 @@ use ashlar_proto::v1::{
     GetAttachmentRequest, GetAttachmentResponse, Volume, VolumeOrigin,
 };
 use ashlar_workflows::lookup::{
-    check_adopted, check_all_reported, resolve_in, resource_id, volume_not_found,
+    check_adopted, check_all_reported, find_volume, resolve_in, resource_id, volume_not_found,
 };
+use ashlar_workflows::scope::Scope;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -46,6 +47,7 @@ pub(crate) fn check_own_nqn(host_nqn: &str) -> Result<(), Status> {
 struct Subject<'a> {
     /// `None` for an administrator.
     credential: Option<&'a HostCredential>,
+    scope: &'a Scope,
     host_nqn: &'a str,
     /// A name or an ID.
     volume: &'a str,
@@ -59,16 +61,26 @@ struct Listed {
 }
 
 impl<'a> Subject<'a> {
-    fn new<T>(request: &'a Request<T>, name: &'a str, host_nqn: &'a str) -> Result<Self, Status> {
+    fn new<T>(
+        scope: &'a Scope,
+        request: &'a Request<T>,
+        name: &'a str,
+        host_nqn: &'a str,
+    ) -> Result<Self, Status> {
         check_own_nqn(host_nqn)?;
-        Ok(Self { credential: request.extensions().get(), host_nqn, volume: resource_id("volumes", name)? })
+        Ok(Self {
+            credential: request.extensions().get(),
+            scope,
+            host_nqn,
+            volume: resource_id("volumes", name)?,
+        })
     }
 
     /// Returns the volume if the caller may see it.
     fn find_volume(&self, state: &State) -> Option<VolumeId> {
         match self.credential {
             Some(credential) => credential.find_volume(state, self.volume).ok(),
-            None => resolve_in(state, self.volume).ok(),
+            None => resolve_in(state, self.scope, self.volume).ok(),
         }
     }
 
@@ -78,7 +90,7 @@ impl<'a> Subject<'a> {
         if let Some(credential) = self.credential {
             credential.check_host(state, self.host_nqn)?;
         }
-        let Some(id) = self.find_volume(state).or_else(|| state.find_volume(self.volume)) else {
+        let Some(id) = self.find_volume(state).or_else(|| find_volume(state, self.scope, self.volume)) else {
             return Ok(None);
         };
         let Some(volume) = state.known_volume(id) else { return Ok(None) };
@@ -174,7 +186,7 @@ impl AttachmentService for Api {
     ) -> Result<Response<AttachVolumeResponse>, Status> {
         let AttachVolumeRequest { name, host_nqn, host_name, shared, read_only, authenticate } =
             request.get_ref();
-        let subject = Subject::new(&request, name, host_nqn)?;
+        let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
         self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
         let id = match subject.credential {
@@ -182,7 +194,7 @@ impl AttachmentService for Api {
                 credential.check_host(&state, host_nqn)?;
                 credential.find_volume(&state, subject.volume)?
             }
-            None => resolve_in(&state, subject.volume)?,
+            None => resolve_in(&state, &self.scope, subject.volume)?,
         };
         let volume = check_adopted(&state, id)?;
         if volume.hosts.contains(ANY_HOST) {
@@ -224,7 +236,7 @@ impl AttachmentService for Api {
         request: Request<GetAttachmentRequest>,
     ) -> Result<Response<GetAttachmentResponse>, Status> {
         let GetAttachmentRequest { name, host_nqn, include_usage } = request.get_ref();
-        let subject = Subject::new(&request, name, host_nqn)?;
+        let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
         let mut quorum_error = None;
         // Hosts must be able to connect without a quorum, because I/O does not need one.
         let read = read_or_stale(self.plane.read(State::clone), |error| {
@@ -267,7 +279,7 @@ impl AttachmentService for Api {
         request: Request<DetachVolumeRequest>,
     ) -> Result<Response<DetachVolumeResponse>, Status> {
         let DetachVolumeRequest { name, host_nqn } = request.get_ref();
-        let subject = Subject::new(&request, name, host_nqn)?;
+        let subject = Subject::new(&self.scope, &request, name, host_nqn)?;
         let state = self.plane.read(State::clone).await?;
         match subject.find_attachment(&state)? {
             Some(Listed { volume, attachment, .. }) => {

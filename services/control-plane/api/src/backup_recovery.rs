@@ -13,8 +13,7 @@ impl BackupRecoveryService for Api {
         request: Request<v1::PlanRecoveryRequest>,
     ) -> Result<Response<v1::PlanRecoveryResponse>, Status> {
         let request = request.into_inner();
-        let plan =
-            self.transfers.call(async move |workflows| workflows.plan_recovery(&request).await).await?;
+        let plan = self.run_transfer(async move |workflows| workflows.plan_recovery(&request).await).await?;
         Ok(Response::new(plan))
     }
 
@@ -23,7 +22,7 @@ impl BackupRecoveryService for Api {
         request: Request<v1::ApplyRecoveryRequest>,
     ) -> Result<Response<v1::ApplyRecoveryResponse>, Status> {
         let request = request.into_inner();
-        let id = self.transfers.call(async move |workflows| workflows.apply_recovery(request).await).await?;
+        let id = self.run_transfer(async move |workflows| workflows.apply_recovery(request).await).await?;
         Ok(Response::new(v1::ApplyRecoveryResponse { volume_uid: id.to_string() }))
     }
 }

@@ -20,7 +20,7 @@ impl BackupService for Api {
         request: Request<v1::SetBackupTargetRequest>,
     ) -> Reply<v1::SetBackupTargetResponse> {
         let request = request.into_inner();
-        let target = self.transfers.call(async |workflows| workflows.set_target(request).await).await?;
+        let target = self.run_transfer(async |workflows| workflows.set_target(request).await).await?;
         Ok(Response::new(v1::SetBackupTargetResponse { target: Some(target) }))
     }
 
@@ -29,7 +29,7 @@ impl BackupService for Api {
         request: Request<v1::UpdateBackupTargetRequest>,
     ) -> Reply<v1::UpdateBackupTargetResponse> {
         let request = request.into_inner();
-        let target = self.transfers.call(async |workflows| workflows.update_target(request).await).await?;
+        let target = self.run_transfer(async |workflows| workflows.update_target(request).await).await?;
         Ok(Response::new(v1::UpdateBackupTargetResponse { target: Some(target) }))
     }
 
@@ -58,23 +58,21 @@ impl BackupService for Api {
         request: Request<v1::CreateBackupRequest>,
     ) -> Reply<v1::CreateBackupResponse> {
         let request = request.into_inner();
-        self.transfers
-            .call(async move |workflows| workflows.create_backup(&request).await)
+        self.run_transfer(async move |workflows| workflows.create_backup(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn list_backups(&self, request: Request<v1::ListBackupsRequest>) -> Reply<v1::ListBackupsResponse> {
         let request = request.into_inner();
-        self.transfers
-            .call(async move |workflows| workflows.list_backups(&request).await)
+        self.run_transfer(async move |workflows| workflows.list_backups(&request).await)
             .await
             .map(Response::new)
     }
 
     async fn get_backup(&self, request: Request<v1::GetBackupRequest>) -> Reply<v1::GetBackupResponse> {
         let name = request.into_inner().name;
-        let backup = self.transfers.call(async move |workflows| workflows.get_backup(&name).await).await?;
+        let backup = self.run_transfer(async move |workflows| workflows.get_backup(&name).await).await?;
         Ok(Response::new(v1::GetBackupResponse { backup: Some(backup) }))
     }
 
@@ -83,7 +81,7 @@ impl BackupService for Api {
         request: Request<v1::DeleteBackupRequest>,
     ) -> Reply<v1::DeleteBackupResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |workflows| workflows.delete_backup(&name).await).await?;
+        self.run_transfer(async move |workflows| workflows.delete_backup(&name).await).await?;
         Ok(Response::new(v1::DeleteBackupResponse {}))
     }
 
@@ -92,7 +90,7 @@ impl BackupService for Api {
         request: Request<v1::DeleteBackupSeriesRequest>,
     ) -> Reply<v1::DeleteBackupSeriesResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |workflows| workflows.delete_series(&name).await).await?;
+        self.run_transfer(async move |workflows| workflows.delete_series(&name).await).await?;
         Ok(Response::new(v1::DeleteBackupSeriesResponse {}))
     }
 
@@ -101,8 +99,7 @@ impl BackupService for Api {
         request: Request<v1::VerifyBackupRequest>,
     ) -> Reply<v1::VerifyBackupResponse> {
         let request = request.into_inner();
-        self.transfers
-            .call(async move |workflows| workflows.verify_backup(&request).await)
+        self.run_transfer(async move |workflows| workflows.verify_backup(&request).await)
             .await
             .map(Response::new)
     }
@@ -112,7 +109,7 @@ impl BackupService for Api {
         request: Request<v1::RestoreBackupRequest>,
     ) -> Reply<v1::RestoreBackupResponse> {
         let request = request.into_inner();
-        let id = self.transfers.call(async |workflows| workflows.restore_backup(request).await).await?;
+        let id = self.run_transfer(async |workflows| workflows.restore_backup(request).await).await?;
         Ok(Response::new(v1::RestoreBackupResponse { volume: Some(self.get(id).await?) }))
     }
 
@@ -122,7 +119,7 @@ impl BackupService for Api {
     ) -> Reply<v1::RestoreBackupInPlaceResponse> {
         let request = request.into_inner();
         let started =
-            self.transfers.call(async move |workflows| workflows.restore_in_place(&request).await).await?;
+            self.run_transfer(async move |workflows| workflows.restore_in_place(&request).await).await?;
         let volume = Some(self.get(started.volume).await?);
         Ok(Response::new(v1::RestoreBackupInPlaceResponse { volume, snapshot: started.snapshot }))
     }
@@ -134,7 +131,7 @@ impl BackupService for Api {
         let state = self.plane.read(State::clone).await?;
         let volume = match resource_id("volumes", &request.get_ref().volume)? {
             "-" => None,
-            name => Some(resolve_in(&state, name)?),
+            name => Some(resolve_in(&state, &self.scope, name)?),
         };
         self.workflows().change_backups(BackupChange::DismissStopped { volume }).await?;
         Ok(Response::new(v1::DismissStoppedBackupsResponse {}))
@@ -145,7 +142,7 @@ impl BackupService for Api {
         request: Request<v1::AcknowledgeRestoreDamageRequest>,
     ) -> Reply<v1::AcknowledgeRestoreDamageResponse> {
         let name = request.into_inner().name;
-        self.transfers.call(async move |workflows| workflows.acknowledge_unrestored(&name).await).await?;
+        self.run_transfer(async move |workflows| workflows.acknowledge_unrestored(&name).await).await?;
         Ok(Response::new(v1::AcknowledgeRestoreDamageResponse {}))
     }
 
@@ -154,7 +151,7 @@ impl BackupService for Api {
         request: Request<v1::PromoteStandbyRequest>,
     ) -> Reply<v1::PromoteStandbyResponse> {
         let v1::PromoteStandbyRequest { name, force } = request.into_inner();
-        self.transfers.call(async move |workflows| workflows.promote_standby(&name, force).await).await?;
+        self.run_transfer(async move |workflows| workflows.promote_standby(&name, force).await).await?;
         Ok(Response::new(v1::PromoteStandbyResponse {}))
     }
 
@@ -166,11 +163,10 @@ impl BackupService for Api {
             request.into_inner().schedule.unwrap_or_default();
         let v1::SnapshotSchedule { display_name, interval_seconds, keep } = policy.unwrap_or_default();
         let policy = Some(SchedulePolicy { interval_s: interval_seconds, keep });
-        self.transfers
-            .call(async move |workflows| {
-                workflows.set_backup_schedule(&volume, &target, display_name, policy).await
-            })
-            .await?;
+        self.run_transfer(async move |workflows| {
+            workflows.set_backup_schedule(&volume, &target, display_name, policy).await
+        })
+        .await?;
         Ok(Response::new(v1::SetBackupScheduleResponse {}))
     }
 
@@ -187,11 +183,10 @@ impl BackupService for Api {
         request: Request<v1::DeleteBackupScheduleRequest>,
     ) -> Reply<v1::DeleteBackupScheduleResponse> {
         let v1::DeleteBackupScheduleRequest { volume, target, display_name } = request.into_inner();
-        self.transfers
-            .call(async move |workflows| {
-                workflows.set_backup_schedule(&volume, &target, display_name, None).await
-            })
-            .await?;
+        self.run_transfer(async move |workflows| {
+            workflows.set_backup_schedule(&volume, &target, display_name, None).await
+        })
+        .await?;
         Ok(Response::new(v1::DeleteBackupScheduleResponse {}))
     }
 }

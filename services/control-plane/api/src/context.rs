@@ -12,6 +12,7 @@ use ashlar_proto::reason::Reason;
 use ashlar_reactor::CoresHandle;
 use ashlar_transfer::Supervisor;
 use ashlar_workflows::Workflows;
+use ashlar_workflows::scope::Scope;
 use tokio::sync::{Mutex, mpsc};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
@@ -38,6 +39,8 @@ pub struct Api {
     pub(crate) target: Arc<dyn TargetView>,
     pub(crate) cores: CoresHandle,
     pub(crate) origin: RequestOrigin,
+    /// The projects of the caller. The server builds an `Api` for each management call.
+    pub(crate) scope: Scope,
     pub(crate) transfers: TransferThread,
     /// Leads to the node's listeners. The lock is held until a change of addresses is final or undone.
     pub(crate) listeners: Arc<Mutex<mpsc::Sender<AddressRequest>>>,
@@ -69,6 +72,7 @@ impl Api {
             target,
             cores,
             origin,
+            scope: Scope::Cluster,
             transfers,
             listeners: Arc::new(Mutex::new(listeners)),
             add_device_lock,

@@ -15,7 +15,8 @@ use ashlar_proto::v1::{
     ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
 };
 use ashlar_workflows::lookup::{resolve_in, resource_id};
-use ashlar_workflows::trash::has_key;
+use ashlar_workflows::scope::Scope;
+use ashlar_workflows::trash::trashed_with_key;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tonic::{Request, Response, Status};
@@ -61,19 +62,18 @@ fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Creden
     }
 }
 
-fn resolve_volumes(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
-    names.iter().map(|name| resolve_in(state, resource_id("volumes", name)?)).collect()
+fn resolve_volumes(state: &State, scope: &Scope, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+    names.iter().map(|name| resolve_in(state, scope, resource_id("volumes", name)?)).collect()
 }
 
 /// Like [`resolve_volumes`], but a name also selects the volumes in the trash that have or had it. A host would
 /// otherwise regain them when they are undeleted.
-fn resolve_removals(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
-    let trash = state.trashed();
+fn resolve_removals(state: &State, scope: &Scope, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
     let mut ids = BTreeSet::new();
     for name in names {
         let key = resource_id("volumes", name)?;
-        let deleted = Vec::from_iter(trash.iter().filter(|trashed| has_key(trashed, key)));
-        match resolve_in(state, key) {
+        let deleted = trashed_with_key(state, scope, key);
+        match resolve_in(state, scope, key) {
             Ok(id) => ids.extend([id]),
             Err(status) if deleted.is_empty() => return Err(status),
             Err(_) => {}
@@ -83,11 +83,15 @@ fn resolve_removals(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId
     Ok(ids)
 }
 
-fn parse_scope(state: &State, request: &CreateCredentialRequest) -> Result<Option<HostScope>, Status> {
+fn parse_scope(
+    state: &State,
+    scope: &Scope,
+    request: &CreateCredentialRequest,
+) -> Result<Option<HostScope>, Status> {
     let CreateCredentialRequest { host_nqn, volumes, .. } = request;
     if request.role() == ProtoRole::Host {
         check_own_nqn(host_nqn)?;
-        let volumes = resolve_volumes(state, volumes)?;
+        let volumes = resolve_volumes(state, scope, volumes)?;
         Ok(Some(HostScope { nqn: host_nqn.clone(), volumes, allowance_full_ms: 0 }))
     } else if host_nqn.is_empty() && volumes.is_empty() {
         Ok(None)
@@ -185,8 +189,8 @@ impl CredentialService for Api {
         let name = resource_id("credentials", name)?;
         self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
-        let add = resolve_volumes(&state, add_volumes)?;
-        let remove = resolve_removals(&state, remove_volumes)?;
+        let add = resolve_volumes(&state, &self.scope, add_volumes)?;
+        let remove = resolve_removals(&state, &self.scope, remove_volumes)?;
         self.workflows().submit(Command::UpdateCredential { name: name.to_owned(), add, remove }).await?;
         let state = self.plane.read(State::clone).await?;
         let credential = state.credentials.get(name).map(|credential| to_proto(&state, name, credential));
@@ -284,7 +288,7 @@ mod tests {
         let listed = to_proto(&state, "web1", &credential).volumes;
         assert_eq!(Vec::from_iter(listed.iter().map(|volume| volume.display_name.as_str())), ["db~00000000"]);
 
-        let removed = |name: &str| resolve_removals(&state, &[format!("volumes/{name}")]).ok();
+        let removed = |name: &str| resolve_removals(&state, &self.scope, &[format!("volumes/{name}")]).ok();
         assert_eq!(removed("db"), Some(BTreeSet::from([DELETED, LIVE])));
         assert_eq!(removed("db~00000000"), Some(BTreeSet::from([DELETED])));
         assert_eq!(removed("logs"), None);

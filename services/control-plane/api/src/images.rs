@@ -74,7 +74,7 @@ impl ImageService for Api {
             volume.ok_or_else(|| Reason::InvalidField.status("the first message must have a volume"))?;
         // The response is a stream only to escape the timeout of requests.
         let response = async move {
-            let id = api.transfers.call(async move |workflows| {
+            let id = api.run_transfer(async move |workflows| {
                 let _permit = permit;
                 workflows.import(volume, batches(first, messages)).await
             });
@@ -89,7 +89,7 @@ impl ImageService for Api {
         &self,
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
-        let transfers = self.transfers.clone();
+        let api = self.clone();
         let permit = admit()?;
         let source = request.into_inner().source;
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
@@ -102,7 +102,7 @@ impl ImageService for Api {
         tokio::spawn(async move {
             let _permit = permit;
             if let Err(status) =
-                transfers.call(async move |workflows| workflows.export(&source, send).await).await
+                api.run_transfer(async move |workflows| workflows.export(&source, send).await).await
             {
                 // The client may be gone.
                 let _ = sender.send(Err(status)).await;

@@ -68,7 +68,7 @@ impl SnapshotService for Api {
             snapshot: if snapshot.is_empty() { None } else { Some(snapshot.as_str()) },
         };
         let state = self.plane.read(State::clone).await?;
-        let mut entries = selector.all_expanded(&state)?;
+        let mut entries = selector.all_expanded(&state, &self.scope)?;
         if entries.is_empty() && selector.snapshot.is_some() {
             check_all_reported(&state, &selector.to_string())?;
         }
@@ -87,7 +87,7 @@ impl SnapshotService for Api {
     ) -> Result<Response<GetSnapshotResponse>, Status> {
         let selector = Selector::parse(&request.get_ref().name)?;
         let state = self.plane.read(State::clone).await?;
-        let entries = [selector.one(&state)?];
+        let entries = [selector.one(&state, &self.scope)?];
         let mut snapshots = to_proto(&state, &entries);
         if request.get_ref().include_space {
             self.add_space(&state, &entries, &mut snapshots).await;
@@ -129,7 +129,7 @@ impl SnapshotService for Api {
     ) -> Result<Response<DeleteSnapshotScheduleResponse>, Status> {
         let DeleteSnapshotScheduleRequest { volume, display_name: name } = request.into_inner();
         let state = self.plane.read(State::clone).await?;
-        let volume = resolve_in(&state, resource_id("volumes", &volume)?)?;
+        let volume = resolve_in(&state, &self.scope, resource_id("volumes", &volume)?)?;
         let current = check_adopted(&state, volume)?;
         if !state.schedules_of(volume, current).iter().any(|schedule| schedule.policy.is(&name, None)) {
             return Err(Reason::NoSuchResource

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{ChangeQuery, ChangedRanges, DataRequest};
@@ -21,6 +22,7 @@ use ashlar_io::Instant;
 use ashlar_proto::reason::Reason;
 use ashlar_transfer::{ProcessBucket, Supervisor};
 use ashlar_volume::DataRange;
+use ashlar_workflows::scope::Scope;
 use ashlar_workflows::transfer::transfer_status;
 use ashlar_workflows::{Client, DataClient, Workflows};
 use futures_util::future::LocalBoxFuture;
@@ -44,7 +46,7 @@ const BLOCKING_THREADS_MAX: usize = 32;
 /// The nice value of all these threads, and of the transfer processes.
 const NICE: i32 = 5;
 
-type Task = Box<dyn for<'a> FnOnce(&'a TransferClient) -> LocalBoxFuture<'a, ()> + Send>;
+type Task = Box<dyn FnOnce(TransferClient) -> LocalBoxFuture<'static, ()> + Send>;
 
 fn stopped() -> Status {
     Reason::NotReady.status("the node is shutting down")
@@ -58,13 +60,9 @@ impl TransferThread {
     /// Starts the thread, with the handlers that `api` builds around it. It ends with the current runtime.
     pub(crate) fn start(supervisor: Supervisor, api: impl FnOnce(Self) -> Api) -> io::Result<Api> {
         let (tasks, mut queued) = mpsc::channel::<Task>(REQUESTS_MAX);
-        let client = TransferClient {
-            api: api(Self(tasks)),
-            api_runtime: Handle::current(),
-            call_slots: CallSlots::new(),
-            supervisor,
-        };
-        let api = client.api.clone();
+        let api = api(Self(tasks));
+        let thread_api = api.clone();
+        let api_runtime = Handle::current();
         let (running, ended) = oneshot::channel::<()>();
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -74,9 +72,15 @@ impl TransferThread {
         std::thread::Builder::new().name("transfer".to_owned()).spawn(move || {
             // Fails only if the process already has a lower priority.
             let _ = rustix::process::setpriority_process(None, NICE);
+            let client = TransferClient {
+                api: thread_api,
+                api_runtime,
+                call_slots: Rc::new(CallSlots::new()),
+                supervisor: Rc::new(supervisor),
+            };
             runtime.block_on(async {
                 let tasks = stream::poll_fn(|context| queued.poll_recv(context));
-                let admitted = tasks.then(|task| client.call_slots.admit(task(&client)));
+                let admitted = tasks.then(|task| client.call_slots.admit(task(client.clone())));
                 let workflows = Workflows(&client);
                 tokio::select! {
                     () = admitted.for_each_concurrent(None, |call| call) => {}
@@ -92,33 +96,38 @@ impl TransferThread {
         });
         Ok(api)
     }
+}
 
-    /// Runs `work` on the thread. It continues if the caller is canceled.
-    pub(crate) async fn call<T: Send + 'static>(
+impl Api {
+    /// Runs `work` on the transfer thread, in the caller's scope. It continues if the caller is canceled.
+    pub(crate) async fn run_transfer<T: Send + 'static>(
         &self,
         work: impl AsyncFnOnce(Workflows<'_, TransferClient>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         let (reply, response) = oneshot::channel();
         let span = Span::current();
-        let task: Task = Box::new(move |client| {
+        let api = self.clone();
+        let task: Task = Box::new(move |shared| {
+            let client = TransferClient { api, ..shared };
             let run = async move {
-                let result = work(Workflows(client)).await;
+                let result = work(Workflows(&client)).await;
                 // The caller may have been canceled.
                 let _ = reply.send(result);
             };
             Box::pin(run.instrument(span))
         });
-        self.0.send(task).await.map_err(|_| stopped())?;
+        self.transfers.0.send(task).await.map_err(|_| stopped())?;
         response.await.map_err(|_| stopped())?
     }
 }
 
 /// The access of the workflows on the thread to the cluster.
+#[derive(Clone)]
 pub(crate) struct TransferClient {
     api: Api,
     api_runtime: Handle,
-    call_slots: CallSlots,
-    supervisor: Supervisor,
+    call_slots: Rc<CallSlots>,
+    supervisor: Rc<Supervisor>,
 }
 
 impl TransferClient {
@@ -134,6 +143,10 @@ impl TransferClient {
 }
 
 impl Client for TransferClient {
+    fn scope(&self) -> &Scope {
+        &self.api.scope
+    }
+
     async fn read(&self) -> Result<State, Status> {
         self.api.read().await
     }

@@ -82,7 +82,7 @@ impl TrashService for Api {
 
     async fn purge_volume(&self, request: Request<v1::PurgeVolumeRequest>) -> Reply<v1::PurgeVolumeResponse> {
         let state = self.plane.read(State::clone).await?;
-        let trashed = find_trashed(&state, resource_id("trash", &request.get_ref().name)?)?;
+        let trashed = find_trashed(&state, &self.scope, resource_id("trash", &request.get_ref().name)?)?;
         self.workflows().purge(trashed).await?;
         Ok(Response::new(v1::PurgeVolumeResponse {}))
     }

@@ -51,7 +51,8 @@ impl Api {
             return Err(volume_not_found(name_or_id));
         }
         let state = self.plane.read(State::clone).await?;
-        resolve_in(&state, name_or_id).or_else(|error| state.find_hidden(name_or_id).ok_or(error))
+        resolve_in(&state, &self.scope, name_or_id)
+            .or_else(|error| state.find_hidden(name_or_id).ok_or(error))
     }
 
     /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.

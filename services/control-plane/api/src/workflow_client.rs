@@ -14,12 +14,17 @@ use ashlar_io::Instant;
 use ashlar_proto::control::v1::{ListLayerChangesRequest, ListLayerChangesResponse};
 use ashlar_proto::reason::Reason;
 use ashlar_workflows::Client;
+use ashlar_workflows::scope::Scope;
 use tonic::Status;
 use uuid::Uuid;
 
 use crate::context::Api;
 
 impl Client for Api {
+    fn scope(&self) -> &Scope {
+        &self.scope
+    }
+
     async fn read(&self) -> Result<State, Status> {
         self.plane.read(State::clone).await
     }

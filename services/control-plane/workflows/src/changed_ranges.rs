@@ -20,6 +20,7 @@ use tonic::Status;
 
 use crate::client::{Client, Workflows};
 use crate::lookup::page_size;
+use crate::scope::Scope;
 use crate::snapshot_catalog::{Entry, Selector};
 
 /// Maximum number of ranges in a response, which keeps it below the 4 MiB gRPC message limit.
@@ -65,8 +66,8 @@ fn difference(a: &Lineage, b: &Lineage) -> Vec<LayerSpan> {
     spans
 }
 
-fn find_ready<'a>(state: &'a State, name: &str) -> Result<Entry<'a>, Status> {
-    let entry = Selector::parse(name)?.one(state)?;
+fn find_ready<'a>(state: &'a State, scope: &Scope, name: &str) -> Result<Entry<'a>, Status> {
+    let entry = Selector::parse(name)?.one(state, scope)?;
     if entry.snapshot.state == SnapshotState::Ready {
         return Ok(entry);
     }
@@ -100,8 +101,12 @@ impl<C: Client> Workflows<'_, C> {
         request: &ListChangedRangesRequest,
     ) -> Result<ListChangedRangesResponse, Status> {
         let state = self.0.read().await?;
-        let snapshot = find_ready(&state, &request.name)?;
-        let base = if request.base.is_empty() { None } else { Some(find_ready(&state, &request.base)?) };
+        let snapshot = find_ready(&state, self.0.scope(), &request.name)?;
+        let base = if request.base.is_empty() {
+            None
+        } else {
+            Some(find_ready(&state, self.0.scope(), &request.base)?)
+        };
         let start = request.start_offset;
         let size_bytes = snapshot.snapshot.bytes;
         if start > size_bytes {

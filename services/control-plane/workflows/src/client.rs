@@ -16,9 +16,13 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::backup::BackupLimits;
+use crate::scope::Scope;
 
 /// A node's view of the cluster. A request fails if the node is not in a cluster or finds no quorum.
 pub trait Client {
+    /// Returns the projects in which the caller acts.
+    fn scope(&self) -> &Scope;
+
     /// Returns a state that includes every command committed before the call.
     fn read(&self) -> impl Future<Output = Result<State, Status>>;
 

@@ -54,7 +54,7 @@ impl<'a> CloneSpec<'a> {
         let volume = request.volume.clone().unwrap_or_default();
         Ok(Self {
             source: match resource_id("volumes", &request.source)? {
-                path if path.contains('/') => Source::Snapshot(Selector::parse(&request.source)?),
+                path if path.contains("/snapshots/") => Source::Snapshot(Selector::parse(&request.source)?),
                 name => Source::Volume(name),
             },
             access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
@@ -183,12 +183,12 @@ impl<C: Client> Workflows<'_, C> {
     async fn clone_source(&self, state: &State, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
         match spec.source {
             Source::Snapshot(selector) => {
-                let entry = selector.one(state)?;
+                let entry = selector.one(state, self.0.scope())?;
                 let spec = spec.inherit(check_adopted(state, entry.volume_id)?)?;
                 self.execute(spec.to_request(new, entry.reference())).await
             }
             Source::Volume(name) => {
-                let id = resolve_in(state, name)?;
+                let id = resolve_in(state, self.0.scope(), name)?;
                 let spec = spec.inherit(check_adopted(state, id)?)?;
                 self.clone_head(id, &spec, new).await
             }
@@ -199,11 +199,12 @@ impl<C: Client> Workflows<'_, C> {
     async fn clone_head(&self, source: VolumeId, spec: &CloneSpec<'_>, new: VolumeId) -> Result<(), Status> {
         // The name is unique, because the snapshot of an interrupted call would lack the writes since then.
         let name = format!("{TEMPORARY_PREFIX}{new}");
-        let temporary = Selector::group(&name);
+        let source_uid = source.to_string();
+        let temporary = Selector { volume: Some(&source_uid), snapshot: Some(&name) };
         let trial = spec.to_request(new, SnapshotRef { volume: source, snapshot: TRIAL_SNAPSHOT });
         let create = async {
             let state = self.take_snapshot_for(&name, &[source].into(), Some(&trial)).await?;
-            self.execute(spec.to_request(new, temporary.one(&state)?.reference())).await
+            self.execute(spec.to_request(new, temporary.one(&state, self.0.scope())?.reference())).await
         };
         let result = create.await;
         if let Err(status) = self.delete_selected(temporary).await
@@ -217,15 +218,16 @@ impl<C: Client> Workflows<'_, C> {
     /// Starts reverting a volume, and returns its ID.
     pub async fn revert(&self, name_or_id: &str, snapshot: &str) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
-        let volume = resolve_in(&state, name_or_id)?;
+        let volume = resolve_in(&state, self.0.scope(), name_or_id)?;
         check_adopted(&state, volume)?;
         // A deleted volume may have had the same name.
-        let named = Selector::group(snapshot).all_expanded(&state)?;
-        let own = named.into_iter().find(|entry| entry.volume_id == volume);
+        let named = Selector { volume: Some(&volume.to_string()), snapshot: Some(snapshot) }
+            .all_expanded(&state, self.0.scope())?;
+        let own = named.first();
         let wanted = Selector { volume: Some(name_or_id), snapshot: Some(snapshot) };
         let source = match own {
             Some(entry) => entry.reference(),
-            None if wanted.all(&state).is_empty() => return Err(wanted.not_found(&state)),
+            None if wanted.all(&state, self.0.scope()).is_empty() => return Err(wanted.not_found(&state)),
             None => {
                 return Err(Reason::NoSuchResource.status(format!(
                     "snapshot {snapshot} belongs to a deleted volume that was also named {name_or_id}; clone it with \

@@ -140,13 +140,16 @@ impl<C: DataClient> Workflows<'_, C> {
         if source.contains("/snapshots/") {
             return self.send_snapshot(&state, Selector::parse(source)?, send).await;
         }
-        let id = resolve_in(&state, resource_id("volumes", source)?)?;
+        let id = resolve_in(&state, self.0.scope(), resource_id("volumes", source)?)?;
         let name = format!("export-{:08x}", self.0.new_id().as_fields().0);
         let state = self.take_snapshot(&name, &BTreeSet::from([id])).await?;
         let volume = id.to_string();
         let selector = Selector { volume: Some(&volume), snapshot: Some(&name) };
         let result = self.send_snapshot(&state, selector, send).await;
-        let deletion = SnapshotChange::Delete { snapshot: selector.one(&state)?.snapshot.id, volume: None };
+        let deletion = SnapshotChange::Delete {
+            snapshot: selector.one(&state, self.0.scope())?.snapshot.id,
+            volume: None,
+        };
         if let Err(error) = self.change_snapshots(deletion).await {
             tracing::warn!(
                 %volume,
@@ -164,7 +167,7 @@ impl<C: DataClient> Workflows<'_, C> {
         selector: Selector<'_>,
         mut send: impl AsyncFnMut(u64, Batch) -> Result<(), Status>,
     ) -> Result<(), Status> {
-        let entry = selector.one(state)?;
+        let entry = selector.one(state, self.0.scope())?;
         let mut batches = pin!(self.read_ranges(state, entry.reference(), None, 0));
         while let Some(mut batch) = batches.try_next().await? {
             batch.ranges.retain(|part| !part.data.is_empty());

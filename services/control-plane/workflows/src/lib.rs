@@ -17,6 +17,7 @@
 //! | [`policies`] | validation, defaults and the API form of policies |
 //! | `encryption` | master keys, and the keys of new volumes |
 //! | `switchover` | moving a primary once its hosts can follow |
+//! | [`scope`] | the projects that a caller can reach |
 //! | [`lookup`], [`snapshot_catalog`] | finding volumes and snapshots by name |
 //! | [`volume_spec`] | validation and defaults of the settings of a volume |
 
@@ -29,6 +30,7 @@ mod execution;
 mod images;
 pub mod lookup;
 pub mod policies;
+pub mod scope;
 pub mod snapshot_catalog;
 mod snapshot_creation;
 mod switchover;

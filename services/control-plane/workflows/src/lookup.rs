@@ -2,24 +2,47 @@
 
 use ashlar_control::health::{Condition, adoption_condition};
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
-use ashlar_control::state::{self, State};
+use ashlar_control::state::{self, QualifiedName, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use tonic::Status;
+use uuid::Uuid;
 
-/// Returns the ID of the volume with this name, UID or short ID.
-pub fn resolve_in(state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
-    if let Some(id) = state.find_volume(name_or_id) {
+use crate::scope::Scope;
+
+/// Returns the ID of the volume in `scope` that has exactly this name or UID.
+pub fn find_volume(state: &State, scope: &Scope, name_or_id: &str) -> Option<VolumeId> {
+    let by_id = Uuid::parse_str(name_or_id).map(VolumeId).ok();
+    let by_id = by_id.filter(|id| state.visible_volume(*id).is_some() && scope.has_volume(state, *id));
+    by_id.or_else(|| {
+        let id = state.find_volume(&scope.stored_name(state, name_or_id))?;
+        scope.has_volume(state, id).then_some(id)
+    })
+}
+
+/// Returns the ID of the volume with this name, UID or short ID. One outside `scope` gives the error of a missing one.
+pub fn resolve_in(state: &State, scope: &Scope, name_or_id: &str) -> Result<VolumeId, Status> {
+    if let Some(id) = find_volume(state, scope, name_or_id) {
         return Ok(id);
     }
     check_all_reported(state, &format!("volume {name_or_id}"))?;
-    let whole = short_id::expand(name_or_id, state.known_volumes().map(|(id, _)| id))?;
-    if let Some(id) = whole.and_then(|id| state.find_volume(&id.to_string())) {
+    let whole = short_id::expand(name_or_id, scope.volumes(state).map(|(id, _)| id))?;
+    if let Some(id) = whole.filter(|id| state.visible_volume(*id).is_some()) {
         return Ok(id);
     }
-    if state.trashed().iter().any(|trashed| trashed.volume.name == name_or_id) {
+    let name = scope.stored_name(state, name_or_id);
+    let is_meant = |volume: &state::Volume| volume.name == name && scope.contains(volume.project());
+    if state.trashed().iter().any(|trashed| is_meant(trashed.volume)) {
         return Err(Reason::NoSuchResource.status(format!(
             "volume {name_or_id} not found; it was deleted, and `ashlar volume undelete {name_or_id}` brings it back"
+        )));
+    }
+    let mut volumes = scope.volumes(state).map(|(_, volume)| volume).filter(|volume| !volume.is_hidden());
+    if let Some(namesake) = volumes.find(|volume| QualifiedName::parse(&volume.name).name == name_or_id) {
+        let project = namesake.project();
+        return Err(Reason::NoSuchResource.status(format!(
+            "volume {name_or_id} not found in project {}; project {project} has one: use {project}/{name_or_id}",
+            QualifiedName::parse(&name).project
         )));
     }
     Err(volume_not_found(name_or_id))

@@ -13,6 +13,7 @@ use tonic::Status;
 use crate::backup::select_writable;
 use crate::client::{Client, Workflows};
 use crate::lookup::resolve_in;
+use crate::scope::Scope;
 use crate::volume_spec::{LABEL_KEY_BYTES_MAX, parse_labels};
 
 /// Long enough for the leader to request the snapshots of several thousand volumes without a queue.
@@ -43,8 +44,8 @@ fn parse_scope(
     }
 }
 
-fn parse_policy(state: &State, policy: v1::Policy, now_ms: u64) -> Result<Policy, Status> {
-    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, name)?)))?;
+fn parse_policy(state: &State, caller: &Scope, policy: v1::Policy, now_ms: u64) -> Result<Policy, Status> {
+    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, caller, name)?)))?;
     let target = match policy.target.as_str() {
         "" => None,
         name => Some(select_writable(state, name)?),
@@ -139,7 +140,7 @@ impl<C: Client> Workflows<'_, C> {
     /// # Errors
     /// Fails if a setting is invalid, or the target or a named volume does not exist.
     pub async fn set_policy(&self, policy: v1::Policy) -> Result<(), Status> {
-        let policy = parse_policy(&self.0.read().await?, policy, self.0.now_ms())?;
+        let policy = parse_policy(&self.0.read().await?, self.0.scope(), policy, self.0.now_ms())?;
         self.change_policies(PolicyChange::Set { policy }).await
     }
 }

@@ -12,6 +12,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::lookup::check_all_reported;
+use crate::scope::Scope;
 
 /// Maximum number of clones listed per snapshot. Keeps a page below the 4 MiB gRPC message limit.
 const CLONES_MAX: usize = 32;
@@ -84,12 +85,6 @@ fn list<'a>(entries: &[Entry<'a>], describe: impl Fn(&Entry<'a>) -> String) -> S
     items.join(", ")
 }
 
-/// Returns a function that tells whether `key` is an object's UID or display name.
-fn matcher(key: Option<&str>) -> impl Fn(Uuid, &str) -> bool {
-    let wanted = key.and_then(|key| Uuid::parse_str(key).ok());
-    move |uid, name| key.is_none_or(|key| key == name || wanted == Some(uid))
-}
-
 impl<'a> Selector<'a> {
     /// Selects the snapshots of all volumes that have this name or UID.
     pub fn group(name: &'a str) -> Self {
@@ -98,8 +93,11 @@ impl<'a> Selector<'a> {
 
     /// Parses the resource name of a snapshot.
     pub fn parse(name: &'a str) -> Result<Self, Status> {
-        match Vec::from_iter(name.splitn(5, '/'))[..] {
-            ["volumes", volume, "snapshots", snapshot] if !volume.is_empty() && !snapshot.is_empty() => {
+        let parts = name.strip_prefix("volumes/").and_then(|rest| rest.rsplit_once("/snapshots/"));
+        match parts {
+            Some((volume, snapshot))
+                if !volume.is_empty() && !snapshot.is_empty() && !snapshot.contains('/') =>
+            {
                 Ok(Self { volume: (volume != "-").then_some(volume), snapshot: Some(snapshot) })
             }
             _ => Err(Reason::InvalidField
@@ -115,30 +113,39 @@ impl<'a> Selector<'a> {
         found.map(|(id, ..)| id).chain(state.adoptions.keys().copied()).collect()
     }
 
-    /// Returns the matches in listing order, including those that await adoption.
-    pub fn all(self, state: &State) -> Vec<Entry<'_>> {
-        let is_volume = matcher(self.volume);
-        let is_snapshot = matcher(self.snapshot);
+    /// Returns the matches in `scope` in listing order, including those that await adoption.
+    pub fn all<'s>(self, state: &'s State, scope: &Scope) -> Vec<Entry<'s>> {
+        let volume_id = self.volume.and_then(|key| Uuid::parse_str(key).ok());
+        let volume_name = self.volume.map(|key| scope.stored_name(state, key));
+        let snapshot_id = self.snapshot.and_then(|key| Uuid::parse_str(key).ok());
+        let is_volume = |id: VolumeId, volume: &Volume| {
+            volume_name.as_ref().is_none_or(|name| *name == volume.name) || volume_id == Some(id.0)
+        };
+        let is_snapshot = |entry: &Entry<'_>| {
+            let is_searched = self.volume.is_some() || scope.lists(entry.volume.project());
+            let has_name = self.snapshot.is_none_or(|key| key == entry.snapshot.name);
+            (is_searched && has_name) || snapshot_id == Some(entry.snapshot.id.0)
+        };
         let volumes = self.candidates(state).into_iter().filter_map(|id| Some((id, state.known_volume(id)?)));
-        let volumes = volumes.filter(|(id, volume)| is_volume(id.0, &volume.name));
+        let volumes =
+            volumes.filter(|(id, volume)| scope.contains(volume.project()) && is_volume(*id, volume));
         let entries = volumes.flat_map(|(volume_id, volume)| {
             volume.history.listed().map(move |(layer, snapshot)| Entry { volume_id, volume, layer, snapshot })
         });
-        let mut found =
-            Vec::from_iter(entries.filter(|entry| is_snapshot(entry.snapshot.id.0, &entry.snapshot.name)));
+        let mut found = Vec::from_iter(entries.filter(is_snapshot));
         found.sort_by_key(Entry::sort_key);
         found
     }
 
     /// Like [`Self::all`], but if nothing matches exactly, the volume and the snapshot may be short IDs.
-    pub fn all_expanded(self, state: &State) -> Result<Vec<Entry<'_>>, Status> {
-        let exact = self.all(state);
+    pub fn all_expanded<'s>(self, state: &'s State, scope: &Scope) -> Result<Vec<Entry<'s>>, Status> {
+        let exact = self.all(state, scope);
         if !exact.is_empty() {
             return Ok(exact);
         }
-        let volume_ids = state.known_volumes().map(|(id, _)| id);
+        let volume_ids = scope.volumes(state).map(|(id, _)| id);
         let volume = short_id::expand(self.volume.unwrap_or_default(), volume_ids)?;
-        let snapshots = state.known_volumes().flat_map(|(_, volume)| volume.history.listed());
+        let snapshots = scope.volumes(state).flat_map(|(_, volume)| volume.history.listed());
         let snapshot_ids = snapshots.map(|(_, snapshot)| snapshot.id);
         let snapshot = short_id::expand(self.snapshot.unwrap_or_default(), snapshot_ids)?;
         if volume.is_none() && snapshot.is_none() {
@@ -150,12 +157,12 @@ impl<'a> Selector<'a> {
             volume: volume.as_deref().or(self.volume),
             snapshot: snapshot.as_deref().or(self.snapshot),
         };
-        Ok(whole.all(state))
+        Ok(whole.all(state, scope))
     }
 
     /// Returns the matching members of one snapshot or group. Fails if there are none, or if several have the name.
-    pub fn members(self, state: &State) -> Result<Vec<Entry<'_>>, Status> {
-        let entries = self.all_expanded(state)?;
+    pub fn members<'s>(self, state: &'s State, scope: &Scope) -> Result<Vec<Entry<'s>>, Status> {
+        let entries = self.all_expanded(state, scope)?;
         let first = entries.first().ok_or_else(|| self.not_found(state))?;
         if entries.iter().all(|entry| entry.snapshot.id == first.snapshot.id) {
             return Ok(entries);
@@ -166,8 +173,8 @@ impl<'a> Selector<'a> {
     }
 
     /// Returns the only match.
-    pub fn one(self, state: &State) -> Result<Entry<'_>, Status> {
-        match &self.members(state)?[..] {
+    pub fn one<'s>(self, state: &'s State, scope: &Scope) -> Result<Entry<'s>, Status> {
+        match &self.members(state, scope)?[..] {
             [only] => Ok(*only),
             group => {
                 let names = list(group, Entry::qualified_name);
@@ -252,6 +259,10 @@ mod tests {
             Some(Selector { volume: Some("db"), snapshot: Some("s") })
         );
         assert_eq!(parse("volumes/-/snapshots/s"), Some(Selector::group("s")));
+        assert_eq!(
+            parse("volumes/red/snapshots/snapshots/s"),
+            Some(Selector { volume: Some("red/snapshots"), snapshot: Some("s") })
+        );
         for invalid in
             ["", "volumes/db", "volumes//snapshots/s", "volumes/-/snapshots/", "volumes/a/snapshots/s/t"]
         {

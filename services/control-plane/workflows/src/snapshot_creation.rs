@@ -21,6 +21,7 @@ use tonic::Status;
 
 use crate::client::{Client, Workflows};
 use crate::lookup::{check_adopted, resolve_in, resource_id};
+use crate::scope::Scope;
 use crate::snapshot_catalog::{Entry, Selector, to_proto};
 use crate::trash::Trial;
 
@@ -53,7 +54,7 @@ enum Proposal {
 
 /// Returns the members of a snapshot that has taken `name` for these volumes, if there is one.
 fn find<'a>(state: &'a State, name: &str, volumes: &BTreeSet<VolumeId>) -> Vec<Entry<'a>> {
-    let named = Selector::group(name).all(state);
+    let named = Selector::group(name).all(state, &Scope::Cluster);
     let mut groups = named.chunk_by(|a, b| a.snapshot.id == b.snapshot.id);
     groups
         .find(|group| group.iter().any(|entry| volumes.contains(&entry.volume_id)))
@@ -74,7 +75,7 @@ fn next_step(state: &State, name: &str, volumes: &BTreeSet<VolumeId>) -> Result<
         }
     }
     for id in volumes {
-        let id = resolve_in(state, &id.to_string())?;
+        let id = resolve_in(state, &Scope::Cluster, &id.to_string())?;
         let volume = check_adopted(state, id)?;
         let history = &volume.history;
         if let Some(pending) = history.cut.as_ref().and_then(|cut| history.snapshots.get(&cut.layer)) {
@@ -124,7 +125,7 @@ impl<C: Client> Workflows<'_, C> {
         names: &[String],
     ) -> Result<CreateSnapshotResponse, Status> {
         let before = self.0.read().await?;
-        let volumes = resolve_group(&before, names)?;
+        let volumes = resolve_group(&before, self.0.scope(), names)?;
         let state = self.take_snapshot(name, &volumes).await?;
         let entries = find(&state, name, &volumes);
         let earlier = find(&before, name, &volumes).first().map(Entry::reference);
@@ -135,7 +136,7 @@ impl<C: Client> Workflows<'_, C> {
     /// Deletes one volume's snapshot, or a whole group. Refuses those of a standby (BACKUP B6).
     pub async fn delete_selected(&self, selector: Selector<'_>) -> Result<(), Status> {
         let state = self.0.read().await?;
-        let entries = selector.members(&state)?;
+        let entries = selector.members(&state, self.0.scope())?;
         for entry in &entries {
             check_adopted(&state, entry.volume_id)?;
         }
@@ -251,11 +252,15 @@ pub(crate) fn check_space(
 }
 
 /// Returns the volumes of a new snapshot.
-pub(crate) fn resolve_group(state: &State, names: &[String]) -> Result<BTreeSet<VolumeId>, Status> {
+pub(crate) fn resolve_group(
+    state: &State,
+    scope: &Scope,
+    names: &[String],
+) -> Result<BTreeSet<VolumeId>, Status> {
     if !(1..=GROUP_VOLUMES_MAX).contains(&names.len()) {
         return Err(Reason::InvalidField.status(SnapshotError::GroupSize(names.len()).to_string()));
     }
-    names.iter().map(|name| resolve_in(state, resource_id("volumes", name)?)).collect()
+    names.iter().map(|name| resolve_in(state, scope, resource_id("volumes", name)?)).collect()
 }
 
 #[cfg(test)]

@@ -226,7 +226,7 @@ impl<C: DataClient> Workflows<'_, C> {
             async move {
                 let (cached, name) = &*source;
                 let read = async |state: &State| {
-                    let entry = Selector::parse(name)?.one(state)?;
+                    let entry = Selector::parse(name)?.one(state, self.0.scope())?;
                     let request = DataRequest::ReadSnapshot(entry.layer, ranges.clone());
                     self.0.transfer(state, entry.volume_id, request).await
                 };

@@ -19,6 +19,7 @@ use uuid::Uuid;
 use crate::client::{Client, Workflows};
 use crate::execution::{POLL_INTERVAL, SPACE_TIMEOUT, add_what_fits, extend, plan_status};
 use crate::lookup::{check_adopted, check_all_reported};
+use crate::scope::Scope;
 use crate::snapshot_creation::check_space;
 use crate::volume_spec::parse_name;
 
@@ -55,20 +56,31 @@ pub(crate) enum Trial<'a> {
     },
 }
 
-/// Returns whether `key` is the UID, the display name or the former name of a volume in the trash.
-pub fn has_key(trashed: &TrashedVolume<'_>, key: &str) -> bool {
-    trashed.volume.name == key
-        || trashed.volume.display_name(trashed.id) == key
-        || trashed.id.to_string() == key
+/// Returns the volumes in the trash that the caller may see, oldest first.
+pub fn trashed_in<'a>(state: &'a State, scope: &Scope) -> Vec<TrashedVolume<'a>> {
+    let mut trash = state.trashed();
+    trash.retain(|trashed| scope.contains(trashed.volume.project()));
+    trash
+}
+
+/// Returns the volumes in the trash whose UID, display name or former name is `key`.
+pub fn trashed_with_key<'a>(state: &'a State, scope: &Scope, key: &str) -> Vec<TrashedVolume<'a>> {
+    let name = scope.stored_name(state, key);
+    let mut matches = trashed_in(state, scope);
+    matches.retain(|trashed| {
+        trashed.volume.name == name
+            || trashed.volume.display_name(trashed.id) == name
+            || trashed.id.to_string() == key
+    });
+    matches
 }
 
 /// Returns the volume in the trash that has this UID, short ID, display name or former name.
 ///
 /// # Errors
 /// Fails if there is none, or if several have the name.
-pub fn find_trashed<'a>(state: &'a State, key: &str) -> Result<TrashedVolume<'a>, Status> {
-    let all = state.trashed();
-    let matches = Vec::from_iter(all.iter().filter(|trashed| has_key(trashed, key)).copied());
+pub fn find_trashed<'a>(state: &'a State, scope: &Scope, key: &str) -> Result<TrashedVolume<'a>, Status> {
+    let matches = trashed_with_key(state, scope, key);
     if let [only] = matches[..] {
         return Ok(only);
     }
@@ -81,7 +93,7 @@ pub fn find_trashed<'a>(state: &'a State, key: &str) -> Result<TrashedVolume<'a>
             names.join(", ")
         )));
     }
-    let whole = short_id::expand(key, all.iter().map(|trashed| trashed.id))?;
+    let whole = short_id::expand(key, trashed_in(state, scope).iter().map(|trashed| trashed.id))?;
     if let Some(trashed) = whole.and_then(|id| state.trashed_volume(id)) {
         return Ok(trashed);
     }
@@ -148,7 +160,7 @@ impl<C: Client> Workflows<'_, C> {
     /// Fails if `key` selects no single volume in the trash, or another volume has the name.
     pub async fn undelete_volume(&self, key: &str, new_name: &str) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
-        let trashed = find_trashed(&state, key)?;
+        let trashed = find_trashed(&state, self.0.scope(), key)?;
         let volume = trashed.id;
         check_adopted(&state, volume)?;
         let name = if new_name.is_empty() { trashed.volume.name.clone() } else { parse_name(new_name)? };

@@ -15,6 +15,7 @@ use ashlar_io::{Instant, World};
 use ashlar_proto::reason::Reason;
 use ashlar_volume::DataRange;
 use ashlar_workflows::backup::BackupLimits;
+use ashlar_workflows::scope::Scope;
 use ashlar_workflows::transfer::transfer_status;
 use ashlar_workflows::{Client, DataClient, Workflows};
 use tonic::Status;
@@ -64,6 +65,10 @@ impl NodeClient {
 }
 
 impl Client for NodeClient {
+    fn scope(&self) -> &Scope {
+        &Scope::Cluster
+    }
+
     async fn read(&self) -> Result<State, Status> {
         Ok(self.process.environment.read().await.map_err(no_leader)?.state)
     }

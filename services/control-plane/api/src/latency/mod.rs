@@ -77,7 +77,7 @@ impl Api {
         let key = resource_id("volumes", &request.name)?;
         let stale = |error: Status| async move {
             let state = self.plane.read_local(State::clone).await?;
-            resolve_in(&state, key).map_err(|_| error)
+            resolve_in(&state, &self.scope, key).map_err(|_| error)
         };
         let id = read_or_stale(self.resolve(key), stale).await?;
         let state = self.plane.read_local(State::clone).await?;

@@ -131,7 +131,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// # Errors
     /// Fails if there is no such volume.
     pub async fn acknowledge_unrestored(&self, name: &str) -> Result<(), Status> {
-        let volume = resolve_in(&self.0.read().await?, resource_id("volumes", name)?)?;
+        let volume = resolve_in(&self.0.read().await?, self.0.scope(), resource_id("volumes", name)?)?;
         self.change_backups(BackupChange::AcknowledgeUnrestored { volume }).await
     }
 }

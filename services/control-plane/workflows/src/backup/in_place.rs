@@ -53,7 +53,7 @@ impl<C: DataClient> Workflows<'_, C> {
             self.find_restore_source(&self.0.read().await?, &request.source, request.skip_damaged).await?;
         // The target may have taken long, and the snapshot must follow the check for hosts closely.
         let state = self.0.read().await?;
-        let id = resolve_in(&state, resource_id("volumes", &request.volume)?)?;
+        let id = resolve_in(&state, self.0.scope(), resource_id("volumes", &request.volume)?)?;
         let volume = check_adopted(&state, id)?;
         state.check_restore_in_place(id).map_err(|rejection| rejection_status(&rejection))?;
         check_fit(volume, &source)?;
@@ -75,6 +75,6 @@ impl<C: DataClient> Workflows<'_, C> {
         let name = format!("before-restore-{:08x}", self.0.new_id().as_fields().0);
         let state = self.take_snapshot(&name, &BTreeSet::from([id])).await?;
         let volume = id.to_string();
-        Ok(Selector { volume: Some(&volume), snapshot: Some(&name) }.one(&state)?.snapshot.id)
+        Ok(Selector { volume: Some(&volume), snapshot: Some(&name) }.one(&state, self.0.scope())?.snapshot.id)
     }
 }

@@ -113,7 +113,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if the volume is not a standby, or cannot get the newest backup. Fails with `StandbyBehind` if it is still
     /// applying that, in which case the request should be repeated.
     pub async fn promote_standby(&self, name: &str, force: bool) -> Result<(), Status> {
-        let volume = resolve_in(&self.0.read().await?, resource_id("volumes", name)?)?;
+        let volume = resolve_in(&self.0.read().await?, self.0.scope(), resource_id("volumes", name)?)?;
         if force {
             return self.change_backups(BackupChange::Promote { volume, must_be_idle: false }).await;
         }

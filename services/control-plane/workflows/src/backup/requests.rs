@@ -22,6 +22,7 @@ use super::targets::select_writable;
 use crate::client::{DataClient, Workflows};
 use crate::execution::rejection_status;
 use crate::lookup::{resolve_in, resource_id};
+use crate::scope::Scope;
 use crate::snapshot_catalog::{Entry, Selector};
 use crate::snapshot_creation::resolve_group;
 use crate::volume_spec::validate_create;
@@ -63,7 +64,7 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<Vec<SnapshotRef>, Status> {
         let name = format!("{BACKUP_PREFIX}{target}:{:08x}", self.0.new_id().as_fields().0);
         let state = self.take_snapshot(&name, volumes).await?;
-        let entries = Selector::group(&name).all(&state).into_iter();
+        let entries = Selector::group(&name).all(&state, &Scope::Cluster).into_iter();
         Ok(entries
             .filter(|entry| volumes.contains(&entry.volume_id))
             .map(|entry| entry.reference())
@@ -101,11 +102,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let target = select_writable(&state, &request.target)?;
         let entries = match (request.snapshot.as_str(), request.volumes.is_empty()) {
             ("", _) => Vec::new(),
-            (snapshot, true) => Selector::parse(snapshot)?.members(&state)?,
+            (snapshot, true) => Selector::parse(snapshot)?.members(&state, self.0.scope())?,
             _ => return Err(Reason::InvalidField.status("specify either volumes or a snapshot")),
         };
         let volumes = if entries.is_empty() {
-            resolve_group(&state, &request.volumes)?
+            resolve_group(&state, self.0.scope(), &request.volumes)?
         } else {
             entries.iter().map(|entry| entry.volume_id).collect()
         };
@@ -248,7 +249,7 @@ impl<C: DataClient> Workflows<'_, C> {
     ) -> Result<(), Status> {
         check_name(&name)?;
         let state = self.0.read().await?;
-        let volume = resolve_in(&state, resource_id("volumes", volume)?)?;
+        let volume = resolve_in(&state, self.0.scope(), resource_id("volumes", volume)?)?;
         let target = if policy.is_some() {
             select_writable(&state, target)?
         } else {

@@ -1,0 +1,114 @@
+//! The projects that a caller can reach, and what a name means to it (CONTROL C69).
+
+use ashlar_control::ids::VolumeId;
+use ashlar_control::state::{DEFAULT_PROJECT, QualifiedName, State, Volume};
+use ashlar_proto::reason::Reason;
+use tonic::Status;
+
+/// The part of the cluster in which a request acts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// All projects. New objects belong to the default project.
+    Cluster,
+    /// The caller has chosen this project for names, listings and new objects. UIDs and qualified names still reach
+    /// the others.
+    Selected(String),
+    /// The caller's credential is limited to this project. The others appear not to exist.
+    Limited(String),
+}
+
+impl Scope {
+    /// Returns the project that the caller has selected or is limited to.
+    pub fn project(&self) -> Option<&str> {
+        match self {
+            Self::Cluster => None,
+            Self::Selected(project) | Self::Limited(project) => Some(project),
+        }
+    }
+
+    /// Returns the project that the caller's credential is limited to.
+    pub fn limit(&self) -> Option<&str> {
+        match self {
+            Self::Cluster | Self::Selected(_) => None,
+            Self::Limited(project) => Some(project),
+        }
+    }
+
+    /// Returns the project of the objects that the caller creates.
+    pub fn home(&self) -> &str {
+        self.project().unwrap_or(DEFAULT_PROJECT)
+    }
+
+    /// Returns whether the caller may see and use the objects of `project`.
+    pub fn contains(&self, project: &str) -> bool {
+        self.limit().is_none_or(|own| own == project)
+    }
+
+    /// Returns whether listings include the objects of `project`.
+    pub fn lists(&self, project: &str) -> bool {
+        self.project().is_none_or(|own| own == project)
+    }
+
+    /// Returns the volumes that the caller may see, including hidden ones and those that await adoption.
+    pub fn volumes<'a>(&self, state: &'a State) -> impl Iterator<Item = (VolumeId, &'a Volume)> {
+        state.known_volumes().filter(|(_, volume)| self.contains(volume.project()))
+    }
+
+    /// Returns whether a volume exists, even if hidden, and the caller may see it.
+    pub fn has_volume(&self, state: &State, id: VolumeId) -> bool {
+        state.known_volume(id).is_some_and(|volume| self.contains(volume.project()))
+    }
+
+    /// Returns the stored form of `NAME` or `PROJECT/NAME` for a new object. Does not validate the characters.
+    ///
+    /// # Errors
+    /// Fails if the caller is limited to another project.
+    pub fn qualify(&self, name: &str) -> Result<String, Status> {
+        let (project, name) = name.split_once('/').unwrap_or((self.home(), name));
+        self.check_project(project)?;
+        Ok(QualifiedName::new(project, name).to_string())
+    }
+
+    /// Returns the stored name of the volume that the caller means by `NAME` or `PROJECT/NAME`. It may be out of reach.
+    ///
+    /// Without a selected project, a bare name is one of the default project, unless a single other project has all
+    /// volumes. Deleted ones count, so that a repeated deletion cannot reach a namesake in another project.
+    pub fn stored_name(&self, state: &State, name: &str) -> String {
+        let (project, name) = match (name.split_once('/'), self.project()) {
+            (Some(parts), _) => parts,
+            (None, Some(project)) => (project, name),
+            (None, None) => (only_project(state).unwrap_or(DEFAULT_PROJECT), name),
+        };
+        QualifiedName::new(project, name).to_string()
+    }
+
+    /// Checks a project that a request names. The error does not reveal whether it exists.
+    ///
+    /// # Errors
+    /// Fails if the caller is limited to another project.
+    pub fn check_project(&self, project: &str) -> Result<(), Status> {
+        match self.limit() {
+            Some(own) if own != project => Err(Reason::NotAllowed
+                .status(format!("cannot use project {project}: the credential is limited to project {own}"))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the caller may do something that affects other projects. `action` completes "cannot".
+    ///
+    /// # Errors
+    /// Fails if the caller is limited to a project.
+    pub fn check_unlimited(&self, action: &str) -> Result<(), Status> {
+        let Some(own) = self.limit() else { return Ok(()) };
+        Err(Reason::NotAllowed.status(format!(
+            "cannot {action}: the credential is limited to project {own}; ask a cluster administrator"
+        )))
+    }
+}
+
+/// Returns the project that has all volumes, if there is one.
+fn only_project(state: &State) -> Option<&str> {
+    let mut projects = state.known_volumes().map(|(_, volume)| volume.project());
+    let first = projects.next()?;
+    projects.all(|project| project == first).then_some(first)
+}
