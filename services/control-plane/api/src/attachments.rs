@@ -16,7 +16,7 @@ use ashlar_proto::v1::{
 use ashlar_workflows::lookup::{
     check_adopted, check_all_reported, find_volume, resolve_in, resource_id, volume_not_found,
 };
-use ashlar_workflows::scope::Scope;
+use ashlar_workflows::scope::{Scope, bare_name};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
@@ -79,7 +79,7 @@ impl<'a> Subject<'a> {
     /// Returns the volume if the caller may see it.
     fn find_volume(&self, state: &State) -> Option<VolumeId> {
         match self.credential {
-            Some(credential) => credential.find_volume(state, self.volume).ok(),
+            Some(credential) => credential.find_volume(state, self.scope, self.volume).ok(),
             None => resolve_in(state, self.scope, self.volume).ok(),
         }
     }
@@ -100,7 +100,7 @@ impl<'a> Subject<'a> {
             return Ok(None);
         };
         if let Some(credential) = self.credential {
-            credential.find_volume(state, self.volume)?;
+            credential.find_volume(state, self.scope, self.volume)?;
         }
         let is_revoked = !volume.hosts.contains(&attachment.to_string());
         Ok(Some(Listed { volume: id, attachment, is_revoked }))
@@ -126,6 +126,7 @@ fn visible_part(volume: Volume, nqn: &str) -> Volume {
         name: volume.name,
         uid: volume.uid,
         display_name: volume.display_name,
+        project: volume.project,
         size_bytes: volume.size_bytes,
         block_size: volume.block_size,
         health: volume.health,
@@ -192,7 +193,7 @@ impl AttachmentService for Api {
         let id = match subject.credential {
             Some(credential) => {
                 credential.check_host(&state, host_nqn)?;
-                credential.find_volume(&state, subject.volume)?
+                credential.find_volume(&state, &self.scope, subject.volume)?
             }
             None => resolve_in(&state, &self.scope, subject.volume)?,
         };
@@ -208,8 +209,8 @@ impl AttachmentService for Api {
 
         let credential = subject.credential.map(|credential| credential.0.clone());
         let sharing = if *shared { Sharing::Shared } else { Sharing::Exclusive };
-        let new =
-            HostAttachment::new(credential.as_ref().unwrap_or(host_name), host_nqn, sharing, Uuid::new_v4());
+        let label = credential.as_deref().map_or_else(|| host_name.clone(), bare_name);
+        let new = HostAttachment::new(&label, host_nqn, sharing, Uuid::new_v4());
         let needs_keys = *authenticate || !volume.required_security.is_empty();
         let attachment = NewAttachment {
             volume: id,

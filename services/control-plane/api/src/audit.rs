@@ -150,7 +150,7 @@ impl Drop for Record {
 
 /// Returns the name of the method at `path` if its calls are audited.
 fn audited_method(path: &str) -> Option<&'static str> {
-    let (name, roles) = roles::lookup(path)?;
+    let (name, _, roles) = roles::lookup(path)?;
     if roles.contains(&CredentialRole::Viewer) { None } else { Some(name) }
 }
 
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn only_methods_that_read_are_exempt() {
-        for (name, _) in roles::METHODS.iter().filter(|(name, _)| !name.starts_with('/')) {
+        for (name, ..) in roles::METHODS.iter().filter(|(name, ..)| !name.starts_with('/')) {
             let (_, method) = name.split_once('/').expect("name has a service and a method");
             let reads =
                 ["Get", "List", "Watch", "Check", "Measure"].iter().any(|verb| method.starts_with(verb));

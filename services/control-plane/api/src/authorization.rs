@@ -1,31 +1,34 @@
-//! Authorization of network requests. Clients are limited by their credential's role; cluster members can call all
-//! member services.
+//! Authorization of network requests. Clients are limited by their credential's role and project; cluster members can
+//! call all member services.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::ids::DiskId;
-use ashlar_control::state::CredentialRole;
+use ashlar_control::state::{Credential, CredentialRole};
 use ashlar_control_server::{ControlPlane, MEMBER_HEADER};
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::trace;
+use ashlar_workflows::scope::Scope;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
 use crate::audit::set_principal;
 use crate::host_scope::HostCredential;
-use crate::roles;
+use crate::project_slots::{ProjectSlots, Slot};
+use crate::roles::{self, Reach};
+use crate::scoping::ProjectLimit;
 
 /// Maximum number of concurrent watches per node. Every state change wakes all of them.
 const WATCHERS_MAX: usize = 256;
 
-static WATCHERS: Semaphore = Semaphore::const_new(WATCHERS_MAX);
+static WATCHERS: ProjectSlots = ProjectSlots::new(WATCHERS_MAX);
 
 /// A remote caller's certificate and method, kept so that long-running calls can be reauthorized.
 #[derive(Debug, Clone)]
@@ -34,27 +37,30 @@ struct RemoteCaller {
     certificate: Arc<[u8]>,
     /// The gRPC method path.
     path: Arc<str>,
+    /// The project to which the credential was limited when the call started.
+    project: Option<String>,
 }
 
 /// A slot for one watch stream, with the caller's credential if the call is remote.
 #[derive(Debug)]
 pub(crate) struct WatchPermit {
     caller: Option<RemoteCaller>,
-    _permit: SemaphorePermit<'static>,
+    _slot: Slot,
 }
 
 impl WatchPermit {
     /// Reserves a slot for a watch.
     ///
     /// # Errors
-    /// Fails if the node has reached its limit of watches.
-    pub(crate) fn acquire<T>(request: &tonic::Request<T>) -> Result<Self, Status> {
-        let permit = WATCHERS.try_acquire().map_err(|_| {
+    /// Fails if the node, or the caller's project on it, has reached its limit of watches.
+    pub(crate) fn acquire<T>(request: &tonic::Request<T>, scope: &Scope) -> Result<Self, Status> {
+        let slot = WATCHERS.try_acquire(scope).ok_or_else(|| {
             Status::resource_exhausted(format!(
-                "this node has reached its limit of {WATCHERS_MAX} concurrent watches; use another node"
+                "this node has reached its limit of concurrent watches (at most {} for this caller); use another node",
+                WATCHERS.count_for(scope)
             ))
         })?;
-        Ok(Self { caller: request.extensions().get().cloned(), _permit: permit })
+        Ok(Self { caller: request.extensions().get().cloned(), _slot: slot })
     }
 
     /// Checks that the caller is still authorized.
@@ -62,17 +68,20 @@ impl WatchPermit {
     /// # Errors
     /// Fails if the credential has expired or was deleted.
     pub(crate) async fn check(&self, plane: &ControlPlane) -> Result<(), Status> {
-        let Some(RemoteCaller { certificate, path }) = &self.caller else { return Ok(()) };
-        let (_, role) = authenticate(plane, certificate).await?;
-        authorize(role, path).map(drop)
+        let Some(RemoteCaller { certificate, path, project }) = &self.caller else { return Ok(()) };
+        let (_, credential) = authenticate(plane, certificate).await?;
+        if credential.project != *project {
+            return Err(Status::unavailable("the credential's project has changed; start the watch again"));
+        }
+        authorize(&credential, path)
     }
 }
 
-/// Returns the name and role of the credential that has a client certificate.
+/// Returns the credential that has a client certificate, with its name.
 ///
 /// # Errors
 /// Fails if the credential is unknown or has expired.
-async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(String, CredentialRole), Status> {
+async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(String, Credential), Status> {
     plane.credential(certificate).await?.ok_or_else(|| {
         Reason::BadCredential.status(
             "unknown credential: it has expired or was deleted; create a new one with `ashlar credential create`",
@@ -80,18 +89,29 @@ async fn authenticate(plane: &ControlPlane, certificate: &[u8]) -> Result<(Strin
     })
 }
 
-/// Returns `role` if it may call the method at `path`.
+/// Checks that a credential may call the method at `path`.
 ///
 /// # Errors
-/// Fails if the role does not allow the method or the method does not exist.
-fn authorize(role: CredentialRole, path: &str) -> Result<CredentialRole, Status> {
-    match roles::lookup(path) {
-        None => Err(Status::unimplemented(format!("method {path} is not implemented in this version"))),
-        Some((_, roles)) if roles.contains(&role) => Ok(role),
-        Some(_) if role == CredentialRole::Host => Err(Reason::NotAllowed.status(
-            "a host's credential can only attach and detach its volumes; run other commands on a node",
-        )),
-        Some(_) => Err(Reason::NotAllowed.status(format!("role {role} is not allowed to call this method"))),
+/// Fails if its role or project does not allow the method, or the method does not exist.
+fn authorize(credential: &Credential, path: &str) -> Result<(), Status> {
+    let Some((name, reach, roles)) = roles::lookup(path) else {
+        return Err(Status::unimplemented(format!("method {path} is not implemented in this version")));
+    };
+    let role = credential.role;
+    if !roles.contains(&role) {
+        return Err(Reason::NotAllowed.status(match role {
+            CredentialRole::Host => {
+                "a host's credential can only attach and detach its volumes; run other commands on a node"
+                    .to_owned()
+            }
+            _ => format!("role {role} is not allowed to call this method"),
+        }));
+    }
+    match (&credential.project, reach) {
+        (Some(project), Reach::Cluster) => {
+            Scope::Limited(project.clone()).check_unlimited(&format!("call {name}"))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -100,35 +120,34 @@ pub(crate) fn with_client_auth(routes: Routes, plane: Arc<ControlPlane>) -> Rout
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(plane, authorize_client)))
 }
 
-async fn authorize_client(
-    State(plane): State<Arc<ControlPlane>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+/// Adds what handlers need to know about a remote client to its request, if it may make the call.
+async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Request, Status> {
     let tls_info = request.extensions().get::<TlsConnectInfo<TcpConnectInfo>>();
     let certificates = tls_info.and_then(TlsConnectInfo::peer_certs);
-    let method = request.uri().path().to_owned();
     let certificate = certificates.as_ref().and_then(|all| all.first());
-    let permitted = match certificate {
-        Some(certificate) => authenticate(&plane, certificate).await.and_then(|(name, role)| {
-            set_principal(&request, || format!("credential:{name}"));
-            if role == CredentialRole::Host {
-                request.extensions_mut().insert(HostCredential(name));
-            }
-            authorize(role, &method)
-        }),
-        None => Err(Reason::BadCredential.status("client certificate required")),
-    };
-    match permitted {
-        Ok(role) => {
-            // Some handlers apply further role-specific restrictions.
-            request.extensions_mut().insert(role);
-            if let Some(certificate) = certificate {
-                let certificate = certificate.as_ref().into();
-                request.extensions_mut().insert(RemoteCaller { certificate, path: method.into() });
-            }
-            next.run(request).await
-        }
+    let certificate =
+        certificate.ok_or_else(|| Reason::BadCredential.status("client certificate required"))?;
+    let (name, credential) = authenticate(plane, certificate).await?;
+    set_principal(&request, || format!("credential:{name}"));
+    let path: Arc<str> = request.uri().path().into();
+    authorize(&credential, &path)?;
+    let Credential { role, project, .. } = credential;
+    let extensions = request.extensions_mut();
+    // Some handlers apply further role-specific restrictions.
+    extensions.insert(role);
+    if role == CredentialRole::Host {
+        extensions.insert(HostCredential(name));
+    }
+    if let Some(project) = &project {
+        extensions.insert(ProjectLimit(project.clone()));
+    }
+    extensions.insert(RemoteCaller { certificate: certificate.as_ref().into(), path, project });
+    Ok(request)
+}
+
+async fn authorize_client(State(plane): State<Arc<ControlPlane>>, request: Request, next: Next) -> Response {
+    match admit_client(&plane, request).await {
+        Ok(request) => next.run(request).await,
         Err(status) => status.into_http::<Body>(),
     }
 }

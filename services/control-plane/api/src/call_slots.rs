@@ -10,7 +10,7 @@ use ashlar_backup::{BackupError, Location};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Number of calls that run at a time without a target, and with each target.
-const SLOTS: usize = 64;
+pub(crate) const SLOTS: usize = 64;
 
 /// Number of calls that can wait for a slot of each target.
 const WAITING_MAX: usize = 1024;

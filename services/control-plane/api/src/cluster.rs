@@ -36,6 +36,7 @@ use ashlar_proto::v1::{
     RestoreClusterResponse, RotateCaRequest, RotateCaResponse, SetAddressesRequest, SetAddressesResponse,
 };
 use ashlar_telemetry::grpc::run_to_completion;
+use ashlar_workflows::scope::Scope;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tokio_stream::Stream;
@@ -56,6 +57,15 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Maximum lifetime of a join token: one week.
 const TOKEN_TTL_S_MAX: i64 = 7 * 24 * 3600;
+
+/// Removes what concerns the volumes of other projects. A limited caller needs the rest to refresh its credential file.
+fn visible_part(scope: &Scope, mut cluster: Cluster) -> Cluster {
+    if scope.limit().is_some() {
+        cluster.pending_volumes = 0;
+        cluster.pending_volume_problems.clear();
+    }
+    cluster
+}
 
 #[tonic::async_trait]
 impl ClusterService for Api {
@@ -116,6 +126,7 @@ impl ClusterService for Api {
             if let Ok(Ok(response)) = tokio::time::timeout(STATUS_TIMEOUT, response).await {
                 let cluster =
                     response.into_inner().cluster.map(|cluster| Cluster { contacted_id, ..cluster });
+                let cluster = cluster.map(|cluster| visible_part(&self.scope, cluster));
                 return Ok(Response::new(GetClusterResponse { cluster }));
             }
         }
@@ -133,7 +144,7 @@ impl ClusterService for Api {
                 ..Member::default()
             });
         }
-        Ok(Response::new(GetClusterResponse { cluster: Some(cluster) }))
+        Ok(Response::new(GetClusterResponse { cluster: Some(visible_part(&self.scope, cluster)) }))
     }
 
     async fn get_health(

@@ -53,19 +53,29 @@ impl Api {
         let query = |id: &NodeId| tokio::time::timeout(NODE_TIMEOUT, self.query_connections(&state, *id));
         let responses = join_all(Vec::from_iter(state.nodes.keys().map(query))).await;
         let exported = state.volumes.iter().filter(|(_, volume)| !volume.is_hidden());
-        let volumes = BTreeMap::from_iter(exported.map(|(id, volume)| (subsystem(*id), &volume.name)));
+        let volumes = BTreeMap::from_iter(exported.map(|(id, volume)| (subsystem(*id), volume)));
         let mut response = ListConnectionsResponse::default();
         for (node, found) in state.nodes.values().zip(responses) {
             let Ok(Some(found)) = found else {
                 response.unreachable_nodes.push(node.name.clone());
                 continue;
             };
-            response.connections.extend(found.into_iter().map(|connection| Connection {
-                node: node.name.clone(),
-                volume:
-                    volumes.get(&connection.subsystem_nqn).map(|name| (*name).clone()).unwrap_or_default(),
-                ..connection
-            }));
+            for connection in found {
+                let volume = volumes.get(&connection.subsystem_nqn);
+                // A discovery controller belongs to no project.
+                let is_listed = match volume {
+                    Some(volume) => self.scope.lists(volume.project()),
+                    None => self.scope.project().is_none(),
+                };
+                if is_listed {
+                    response.connections.push(Connection {
+                        node: node.name.clone(),
+                        volume: volume.map(|volume| volume.bare_name().to_owned()).unwrap_or_default(),
+                        project: volume.map(|volume| volume.project().to_owned()).unwrap_or_default(),
+                        ..connection
+                    });
+                }
+            }
         }
         Ok(response)
     }

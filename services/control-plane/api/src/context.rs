@@ -39,7 +39,7 @@ pub struct Api {
     pub(crate) target: Arc<dyn TargetView>,
     pub(crate) cores: CoresHandle,
     pub(crate) origin: RequestOrigin,
-    /// The projects of the caller. The server builds an `Api` for each management call.
+    /// The projects of the caller. Each management call gets an `Api` of its own; see `scoping`.
     pub(crate) scope: Scope,
     pub(crate) transfers: TransferThread,
     /// Leads to the node's listeners. The lock is held until a change of addresses is final or undone.

@@ -1,10 +1,13 @@
 //! Credential API handlers.
+//!
+//! A credential that a project's administrator creates is stored as `PROJECT/NAME`, so that its name can neither reveal
+//! nor take that of another project's credential (CONTROL C69).
 
 use std::collections::BTreeSet;
 
 use ashlar_control::Command;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{self, CredentialRole, HostScope, State};
+use ashlar_control::state::{self, CredentialRole, HostScope, KUBERNETES_PROJECT, State, is_project_name};
 use ashlar_control_server::clock::now_ms;
 use ashlar_control_server::pki::fingerprint;
 use ashlar_proto::reason::Reason;
@@ -15,7 +18,7 @@ use ashlar_proto::v1::{
     ListCredentialsResponse, UpdateCredentialRequest, UpdateCredentialResponse,
 };
 use ashlar_workflows::lookup::{resolve_in, resource_id};
-use ashlar_workflows::scope::Scope;
+use ashlar_workflows::scope::{Scope, bare_name};
 use ashlar_workflows::trash::trashed_with_key;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::ParsedCertificate;
@@ -36,11 +39,32 @@ const NAME_MAX: usize = 63;
 /// Maximum certificate size, enough for a 4096-bit RSA key.
 const CERTIFICATE_BYTES_MAX: usize = 4096;
 
+/// Returns the scope in which the volumes of a credential are looked up for `caller`.
+fn volume_scope(caller: &Scope, project: Option<&String>) -> Scope {
+    project.map_or_else(|| caller.clone(), |project| Scope::Limited(project.clone()))
+}
+
+/// Returns the stored name and the record of the credential that the caller means by `name`.
+fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Result<(String, &'a state::Credential), Status> {
+    let qualified = scope.project().map(|project| format!("{project}/{name}"));
+    let found = qualified.into_iter().chain([name.to_owned()]).find_map(|key| {
+        let credential = state.credentials.get(&key)?;
+        let is_visible = scope.limit().is_none_or(|own| credential.project.as_deref() == Some(own));
+        is_visible.then_some((key, credential))
+    });
+    found.ok_or_else(|| Reason::NoSuchResource.status(format!("credential {name} not found")))
+}
+
 fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Credential {
+    let scope = volume_scope(&Scope::Cluster, credential.project.as_ref());
     let describe = |id: &VolumeId| {
         // The host can attach a volume in the trash again once it is undeleted.
         let volume = state.known_volume(*id).filter(|volume| !volume.is_hidden() || volume.is_trashed())?;
-        Some(CredentialVolume { uid: id.to_string(), display_name: volume.display_name(*id) })
+        scope.contains(volume.project()).then(|| CredentialVolume {
+            uid: id.to_string(),
+            display_name: bare_name(&volume.display_name(*id)),
+            project: volume.project().to_owned(),
+        })
     };
     let mut volumes =
         Vec::from_iter(credential.host.iter().flat_map(|scope| &scope.volumes).filter_map(describe));
@@ -59,6 +83,7 @@ fn to_proto(state: &State, name: &str, credential: &state::Credential) -> Creden
         expire_time: Some(timestamp(credential.expires_at_ms / 1000)),
         host_nqn: credential.host.as_ref().map(|scope| scope.nqn.clone()).unwrap_or_default(),
         volumes,
+        project: credential.project.clone().unwrap_or_default(),
     }
 }
 
@@ -83,7 +108,7 @@ fn resolve_removals(state: &State, scope: &Scope, names: &[String]) -> Result<BT
     Ok(ids)
 }
 
-fn parse_scope(
+fn parse_host(
     state: &State,
     scope: &Scope,
     request: &CreateCredentialRequest,
@@ -100,8 +125,37 @@ fn parse_scope(
     }
 }
 
+/// Returns the project to which a new credential is limited. It is never wider than that of its creator.
+fn parse_project(
+    state: &State,
+    scope: &Scope,
+    role: CredentialRole,
+    requested: &str,
+) -> Result<Option<String>, Status> {
+    let is_csi = matches!(role, CredentialRole::CsiController | CredentialRole::CsiNode);
+    let project = match (requested, scope.project()) {
+        ("", Some(selected)) => selected,
+        ("", None) if is_csi => KUBERNETES_PROJECT,
+        ("", None) => return Ok(None),
+        (requested, _) => requested,
+    };
+    if !is_project_name(project) {
+        return Err(Reason::InvalidField.status(format!("project: invalid name {project:?}")));
+    }
+    scope.check_project(project)?;
+    // Version 0.4 has no projects. The finalization of the upgrade limits the credential (CONTROL C68).
+    if is_csi && project == KUBERNETES_PROJECT && !state.feature_level.allows_io() {
+        return Ok(None);
+    }
+    Ok(Some(project.to_owned()))
+}
+
 /// Validates a request and builds the credential to store.
-fn parse_request(state: &State, request: &CreateCredentialRequest) -> Result<state::Credential, Status> {
+fn parse_request(
+    state: &State,
+    scope: &Scope,
+    request: &CreateCredentialRequest,
+) -> Result<state::Credential, Status> {
     let invalid = |text: String| Reason::InvalidField.status(text);
     let name = &request.display_name;
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -130,14 +184,28 @@ fn parse_request(state: &State, request: &CreateCredentialRequest) -> Result<sta
         return Err(invalid(format!("ttl: must be between 1 and {TTL_S_MAX} s, got {seconds} s")));
     }
     let expires_at_ms = now_ms().saturating_add(seconds.unsigned_abs() * 1000);
-    let host = parse_scope(state, request)?;
+    let project = parse_project(state, scope, role, &request.project)?;
+    let host = parse_host(state, &volume_scope(scope, project.as_ref()), request)?;
     Ok(state::Credential {
         certificate: fingerprint(&request.certificate),
         role,
         expires_at_ms,
         host,
-        project: None,
+        project,
     })
+}
+
+/// Returns the name under which a new credential is stored.
+fn stored_name(state: &State, scope: &Scope, name: &str, new: &state::Credential) -> Result<String, Status> {
+    let Some(project) = scope.limit() else { return Ok(name.to_owned()) };
+    if find(state, scope, name).is_ok_and(|(_, existing)| existing.expires_at_ms > now_ms()) {
+        return Err(Reason::NameTaken.status(format!("credential {name} already exists")));
+    }
+    // The holder of that certificate would otherwise act in this project.
+    if state.credential(&new.certificate, now_ms()).is_some() {
+        return Err(Reason::InvalidField.status("certificate: another credential has it; generate a new key"));
+    }
+    Ok(format!("{project}/{name}"))
 }
 
 #[tonic::async_trait]
@@ -148,9 +216,11 @@ impl CredentialService for Api {
     ) -> Result<Response<ListCredentialsResponse>, Status> {
         self.check_caller(request.metadata()).await?;
         let state = self.plane.read(State::clone).await?;
-        let mut credentials = Vec::from_iter(
-            state.credentials.iter().map(|(name, credential)| to_proto(&state, name, credential)),
-        );
+        let listed = state.credentials.iter().filter(|(_, credential)| {
+            self.scope.project().is_none_or(|project| credential.project.as_deref() == Some(project))
+        });
+        let mut credentials =
+            Vec::from_iter(listed.map(|(name, credential)| to_proto(&state, name, credential)));
         redact(&request, credentials.iter_mut().map(|credential| &mut credential.host_nqn));
         Ok(Response::new(ListCredentialsResponse { credentials }))
     }
@@ -162,13 +232,13 @@ impl CredentialService for Api {
         self.check_caller(request.metadata()).await?;
         let request = request.into_inner();
         let state = self.plane.read(State::clone).await?;
-        let credential = parse_request(&state, &request)?;
-        if credential.host.is_some() {
+        let credential = parse_request(&state, &self.scope, &request)?;
+        if credential.host.is_some() || credential.project.is_some() {
             self.check_upgrade_is_finalized().await?;
         }
         self.plane.wait_for_certificate().await?;
-        let name = request.display_name.clone();
-        let created = to_proto(&state, &request.display_name, &credential);
+        let name = stored_name(&state, &self.scope, &request.display_name, &credential)?;
+        let created = to_proto(&state, &name, &credential);
         self.workflows().submit(Command::AddCredential { name, credential }).await?;
         let read = self.plane.read(|state| {
             (
@@ -189,11 +259,13 @@ impl CredentialService for Api {
         let name = resource_id("credentials", name)?;
         self.check_upgrade_is_finalized().await?;
         let state = self.plane.read(State::clone).await?;
-        let add = resolve_volumes(&state, &self.scope, add_volumes)?;
-        let remove = resolve_removals(&state, &self.scope, remove_volumes)?;
-        self.workflows().submit(Command::UpdateCredential { name: name.to_owned(), add, remove }).await?;
+        let (name, credential) = find(&state, &self.scope, name)?;
+        let scope = volume_scope(&self.scope, credential.project.as_ref());
+        let add = resolve_volumes(&state, &scope, add_volumes)?;
+        let remove = resolve_removals(&state, &scope, remove_volumes)?;
+        self.workflows().submit(Command::UpdateCredential { name: name.clone(), add, remove }).await?;
         let state = self.plane.read(State::clone).await?;
-        let credential = state.credentials.get(name).map(|credential| to_proto(&state, name, credential));
+        let credential = state.credentials.get(&name).map(|credential| to_proto(&state, &name, credential));
         Ok(Response::new(UpdateCredentialResponse { credential }))
     }
 
@@ -202,7 +274,8 @@ impl CredentialService for Api {
         request: Request<DeleteCredentialRequest>,
     ) -> Result<Response<DeleteCredentialResponse>, Status> {
         self.check_caller(request.metadata()).await?;
-        let name = resource_id("credentials", &request.get_ref().name)?.to_owned();
+        let state = self.plane.read(State::clone).await?;
+        let (name, _) = find(&state, &self.scope, resource_id("credentials", &request.get_ref().name)?)?;
         self.commit(Command::RemoveCredential { name }).await?;
         Ok(Response::new(DeleteCredentialResponse {}))
     }
@@ -288,7 +361,8 @@ mod tests {
         let listed = to_proto(&state, "web1", &credential).volumes;
         assert_eq!(Vec::from_iter(listed.iter().map(|volume| volume.display_name.as_str())), ["db~00000000"]);
 
-        let removed = |name: &str| resolve_removals(&state, &self.scope, &[format!("volumes/{name}")]).ok();
+        let removed =
+            |name: &str| resolve_removals(&state, &Scope::Cluster, &[format!("volumes/{name}")]).ok();
         assert_eq!(removed("db"), Some(BTreeSet::from([DELETED, LIVE])));
         assert_eq!(removed("db~00000000"), Some(BTreeSet::from([DELETED])));
         assert_eq!(removed("logs"), None);

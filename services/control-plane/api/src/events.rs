@@ -7,7 +7,7 @@ use ashlar_control::health::Object;
 use ashlar_control::revision::StateRevision;
 use ashlar_control::state::{
     self, ClusterChange, DeviceChange, EventKind, HostKeyChange, IntegrityEvent, NodeChange,
-    PrimaryChangeCause, PurgeCause, ReplicaChange, State, VolumeChange,
+    PrimaryChangeCause, PurgeCause, QualifiedName, ReplicaChange, State, VolumeChange, VolumeRef,
 };
 use ashlar_control_server::plane::ControlPlane;
 use ashlar_proto::reason::Reason;
@@ -15,6 +15,7 @@ use ashlar_proto::v1::event_service_server::EventService;
 use ashlar_proto::v1::{
     Event, EventType, ListEventsRequest, ListEventsResponse, WatchEventsRequest, WatchEventsResponse,
 };
+use ashlar_workflows::scope::Scope;
 use prost_types::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,6 +23,7 @@ use tonic::{Request, Response, Status};
 
 use crate::authorization::WatchPermit;
 use crate::context::Api;
+use crate::pagination::truncate_page;
 
 const PAGE_DEFAULT: u32 = 100;
 
@@ -46,13 +48,13 @@ impl EventService for Api {
             token => token.parse().map_err(|_| Reason::InvalidField.status("invalid page_token"))?,
         };
         let size = if page_size == 0 { PAGE_DEFAULT } else { page_size.min(PAGE_MAX) };
+        let scope = self.scope.clone();
         let response = self.plane.read(move |state| {
-            let page: Vec<_> = state.events.range(..before).rev().take(size as usize).collect();
-            let oldest = state.events.keys().next();
-            let next_page_token = match page.last() {
-                Some(&(number, _)) if Some(number) != oldest => number.to_string(),
-                _ => String::new(),
-            };
+            let listed =
+                state.events.range(..before).rev().filter(|(_, event)| is_listed(&scope, &event.kind));
+            let mut page = Vec::from_iter(listed.take(size as usize + 1));
+            let last = truncate_page(&mut page, size as usize);
+            let next_page_token = last.map(|(number, _)| number.to_string()).unwrap_or_default();
             ListEventsResponse {
                 next_page_token,
                 events: page.into_iter().map(|(_, event)| to_proto(event)).collect(),
@@ -76,10 +78,17 @@ impl EventService for Api {
         });
         let first = first.await?.ok_or_else(revision_gone)?;
         let revisions = self.plane.revisions()?;
-        let permit = WatchPermit::acquire(&request)?;
+        let permit = WatchPermit::acquire(&request, &self.scope)?;
         // Slow clients get backpressure. No buffer is needed, because unsent events remain in the state.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(stream_events(Arc::clone(&self.plane), first, permit, revisions, sender));
+        tokio::spawn(stream_events(
+            Arc::clone(&self.plane),
+            self.scope.clone(),
+            first,
+            permit,
+            revisions,
+            sender,
+        ));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
@@ -91,6 +100,7 @@ fn revision_gone() -> Status {
 /// Streams events from sequence number `next` until the client disconnects.
 async fn stream_events(
     plane: Arc<ControlPlane>,
+    scope: Scope,
     mut next: u64,
     permit: WatchPermit,
     mut revisions: watch::Receiver<StateRevision>,
@@ -99,7 +109,10 @@ async fn stream_events(
     loop {
         revisions.borrow_and_update();
         let batch = match permit.check(&plane).await {
-            Ok(()) => plane.read_local(move |state| read_batch(state, next)).await,
+            Ok(()) => {
+                let scope = scope.clone();
+                plane.read_local(move |state| read_batch(state, &scope, next)).await
+            }
             Err(status) => Err(status),
         };
         let result = match batch {
@@ -142,7 +155,7 @@ struct Batch {
 }
 
 /// Returns the events from sequence number `next`, or `None` if some were dropped.
-fn read_batch(state: &State, mut next: u64) -> Option<Batch> {
+fn read_batch(state: &State, scope: &Scope, mut next: u64) -> Option<Batch> {
     if state.events.keys().next().is_some_and(|oldest| *oldest > next) {
         return None;
     }
@@ -156,10 +169,40 @@ fn read_batch(state: &State, mut next: u64) -> Option<Batch> {
             let response = WatchEventsResponse { revision: last.revision, events };
             return Some(Batch { response, next: *number });
         }
-        events.push(to_proto(event));
+        if is_listed(scope, &event.kind) {
+            events.push(to_proto(event));
+        }
         next = number + 1;
     }
     Some(Batch { response: WatchEventsResponse { events, revision: state.revision.0 }, next })
+}
+
+fn volume_of(kind: &EventKind) -> Option<&VolumeRef> {
+    match kind {
+        EventKind::Volume { volume, .. }
+        | EventKind::Snapshot { volume, .. }
+        | EventKind::Integrity { volume, .. }
+        | EventKind::Primary { volume, .. }
+        | EventKind::Replica { volume, .. } => Some(volume),
+        EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.as_ref(),
+        EventKind::Device { .. }
+        | EventKind::Host { .. }
+        | EventKind::Node { .. }
+        | EventKind::Overcommit { .. }
+        | EventKind::Cluster { .. } => None,
+    }
+}
+
+/// Returns whether the caller gets an event. It belongs to the project that its volume or host had at the time.
+fn is_listed(scope: &Scope, kind: &EventKind) -> bool {
+    let stored_name = match kind {
+        EventKind::Host { host, .. } => Some(host),
+        _ => volume_of(kind).map(|volume| &volume.name),
+    };
+    match stored_name {
+        Some(name) => scope.lists(QualifiedName::parse(name).project),
+        None => scope.limit().is_none(),
+    }
 }
 
 fn to_proto(event: &state::Event) -> Event {
@@ -172,21 +215,8 @@ fn to_proto(event: &state::Event) -> Event {
         message: event.kind.to_string(),
         ..Event::default()
     };
-    let volume = match &event.kind {
-        EventKind::Volume { volume, .. }
-        | EventKind::Snapshot { volume, .. }
-        | EventKind::Integrity { volume, .. }
-        | EventKind::Primary { volume, .. }
-        | EventKind::Replica { volume, .. } => Some(volume.clone()),
-        EventKind::Reconcile { volume, .. } | EventKind::Condition { volume, .. } => volume.clone(),
-        EventKind::Device { .. }
-        | EventKind::Host { .. }
-        | EventKind::Node { .. }
-        | EventKind::Overcommit { .. }
-        | EventKind::Cluster { .. } => None,
-    };
-    if let Some(volume) = volume {
-        proto.volume = volume.name;
+    if let Some(volume) = volume_of(&event.kind) {
+        proto.volume.clone_from(&volume.name);
         proto.volume_uid = volume.id.to_string();
     }
     proto.r#type = add_details(&event.kind, &mut proto).into();
@@ -300,7 +330,7 @@ fn add_details(kind: &EventKind, proto: &mut Event) -> EventType {
             }
         }
         EventKind::Host { host, change } => {
-            proto.host_nqn.clone_from(host);
+            QualifiedName::parse(host).name.clone_into(&mut proto.host_nqn);
             match change {
                 HostKeyChange::Created => EventType::HostCreated,
                 HostKeyChange::RotationStarted => EventType::HostKeyRotationStarted,

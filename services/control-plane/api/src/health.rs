@@ -1,8 +1,9 @@
 //! Converts the results of the health model to their API form (CONTROL C16).
 
 use ashlar_control::State;
-use ashlar_control::health::{Condition, Object, Severity, VolumeHealth, listed};
+use ashlar_control::health::{Condition, Kind, Object, Severity, VolumeHealth, listed};
 use ashlar_proto::v1;
+use ashlar_workflows::scope::Scope;
 use uuid::Uuid;
 
 use crate::context::Api;
@@ -48,10 +49,32 @@ pub(crate) fn set_conditions(state: &State, volume: &mut v1::Volume, conditions:
     volume.conditions = conditions.iter().map(|condition| to_proto(state, condition)).collect();
 }
 
+/// Returns whether a caller may see a condition. What a failed node or pool means for a project shows in the conditions
+/// of its volumes.
+fn is_visible(state: &State, scope: &Scope, condition: &Condition) -> bool {
+    let Some(project) = scope.limit() else { return true };
+    match &condition.object {
+        Object::Volume(id) => scope.has_volume(state, *id),
+        Object::Credential(name) => state
+            .credentials
+            .get(name)
+            .is_some_and(|credential| credential.project.as_deref() == Some(project)),
+        // Without these, a status that is unknown would look healthy.
+        Object::Cluster => {
+            matches!(condition.kind, Kind::NoLeader | Kind::MemberFailed | Kind::RecoveryPending)
+        }
+        Object::Member(_) | Object::Node(_) | Object::Pool(_) | Object::Device(_) => false,
+    }
+}
+
 impl Api {
     pub(crate) async fn health(&self) -> v1::Health {
         let (all, state) = match self.plane.observe_confirmed().await {
-            Ok(observation) => (observation.conditions(), observation.state),
+            Ok(observation) => {
+                let mut all = observation.conditions();
+                all.retain(|condition| is_visible(&observation.state, &self.scope, condition));
+                (all, observation.state)
+            }
             Err(condition) => (vec![condition], State::new(Uuid::nil())),
         };
         let conditions: Vec<_> = listed(&all).map(|condition| to_proto(&state, condition)).collect();
@@ -85,8 +108,6 @@ impl Api {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_control::health::Kind;
-
     use super::*;
 
     #[test]

@@ -5,7 +5,8 @@ use ashlar_control::state::{HostAttachment, HostScope, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::RecordFormatRequest;
-use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::lookup::{find_volume, resource_id};
+use ashlar_workflows::scope::Scope;
 use tonic::{Request, Status};
 
 use crate::context::Api;
@@ -33,13 +34,23 @@ impl HostCredential {
     }
 
     /// Returns the ID of one of the credential's volumes. The error does not reveal whether another volume exists.
-    pub(crate) fn find_volume(&self, state: &State, name_or_id: &str) -> Result<VolumeId, Status> {
-        let scope = self.scope(state)?;
-        let found = match state.find_volume(name_or_id).filter(|id| scope.volumes.contains(id)) {
-            Some(id) => Some(id),
-            None => short_id::expand(name_or_id, scope.volumes.iter().copied())?,
+    pub(crate) fn find_volume(
+        &self,
+        state: &State,
+        caller: &Scope,
+        name_or_id: &str,
+    ) -> Result<VolumeId, Status> {
+        let mut own = self.scope(state)?.volumes.clone();
+        own.retain(|id| state.visible_volume(*id).is_some() && caller.has_volume(state, *id));
+        // A host need not know the projects of its volumes, unless two have the same name.
+        let has_name =
+            |id: &&VolumeId| state.known_volume(**id).is_some_and(|volume| volume.bare_name() == name_or_id);
+        let exact = find_volume(state, caller, name_or_id).filter(|id| own.contains(id));
+        let found = match (exact, &Vec::from_iter(own.iter().filter(has_name))[..]) {
+            (Some(id), _) | (None, &[&id]) => Some(id),
+            (None, _) => short_id::expand(name_or_id, own.iter().copied())?,
         };
-        found.filter(|id| state.visible_volume(*id).is_some()).ok_or_else(|| {
+        found.ok_or_else(|| {
             Reason::NotAllowed.status(format!(
                 "credential {0} has no volume {name_or_id}; an administrator can add it with `ashlar credential \
                  set {0} --add-volume {name_or_id}`",
@@ -58,7 +69,7 @@ impl Api {
         let Some(credential) = request.extensions().get::<HostCredential>() else { return Ok(()) };
         let RecordFormatRequest { name, host_nqn, .. } = request.get_ref();
         let state = self.plane.read(State::clone).await?;
-        let id = credential.find_volume(&state, resource_id("volumes", name)?)?;
+        let id = credential.find_volume(&state, &self.scope, resource_id("volumes", name)?)?;
         let own_nqn = &credential.scope(&state)?.nqn;
         let is_own = HostAttachment::parse(host_nqn).is_some_and(|attachment| attachment.belongs_to(own_nqn));
         let is_read_only =

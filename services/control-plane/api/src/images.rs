@@ -4,14 +4,16 @@ use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::image_service_server::ImageService;
 use ashlar_proto::v1::{ExportImageRequest, ExportImageResponse, ImportImageRequest, ImportImageResponse};
 use ashlar_volume::DataRange;
+use ashlar_workflows::scope::Scope;
 use ashlar_workflows::transfer::{Batch, ranges_from_proto, ranges_to_proto};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::Api;
+use crate::project_slots::{ProjectSlots, Slot};
 
 /// Number of imports and exports that a node runs at a time. Each takes about 30 MiB.
 const TRANSFERS_MAX: usize = 16;
@@ -19,12 +21,13 @@ const TRANSFERS_MAX: usize = 16;
 /// Number of messages of an export that wait for the client.
 const QUEUED_MAX: usize = 2;
 
-static TRANSFERS: Semaphore = Semaphore::const_new(TRANSFERS_MAX);
+static TRANSFERS: ProjectSlots = ProjectSlots::new(TRANSFERS_MAX);
 
-fn admit() -> Result<SemaphorePermit<'static>, Status> {
-    TRANSFERS.try_acquire().map_err(|_| {
+fn admit(scope: &Scope) -> Result<Slot, Status> {
+    TRANSFERS.try_acquire(scope).ok_or_else(|| {
         Status::resource_exhausted(format!(
-            "this node is running {TRANSFERS_MAX} imports and exports; wait, or use another node"
+            "this node is running too many imports and exports (at most {} for this caller); wait, or use another node",
+            TRANSFERS.count_for(scope)
         ))
     })
 }
@@ -66,7 +69,7 @@ impl ImageService for Api {
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<Self::ImportImageStream>, Status> {
         let api = self.clone();
-        let permit = admit()?;
+        let permit = admit(&self.scope)?;
         let mut messages = request.into_inner();
         let mut first = next_message(&mut messages).await?;
         let volume = first.volume.take();
@@ -90,7 +93,7 @@ impl ImageService for Api {
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         let api = self.clone();
-        let permit = admit()?;
+        let permit = admit(&self.scope)?;
         let source = request.into_inner().source;
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         let messages = sender.clone();

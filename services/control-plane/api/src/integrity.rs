@@ -9,6 +9,7 @@ use ashlar_control::state::{self, BLOCK_BYTES, LostData, State};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{AcceptLostBlocksRequest, LostRange, RequestedScrub, RequestedScrubState};
 use ashlar_workflows::lookup::{find_node, find_pool, resource_id};
+use ashlar_workflows::scope::relative_name;
 use tonic::Status;
 
 use crate::context::Api;
@@ -21,7 +22,11 @@ pub(crate) fn lost_ranges(state: &State, id: VolumeId, volume: &state::Volume) -
         length_bytes: range.bytes().end.saturating_sub(range.bytes().start),
         lost_blocks: range.lost_blocks,
         snapshot: snapshot.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
-        inherited_from: if owner == id { String::new() } else { state.volume_name(owner) },
+        inherited_from: if owner == id {
+            String::new()
+        } else {
+            relative_name(&state.volume_name(owner), volume.project())
+        },
     };
     state.lost_data(id, volume).into_iter().map(convert).collect()
 }
@@ -74,7 +79,10 @@ impl Api {
         self.workflows().submit(Command::ChangeIntegrity { change: change(volume) }).await?;
         // Operations are listed from local state, which this read brings up to date.
         let state = self.plane.read(State::clone).await?;
-        let others = state.data_holders(volume).into_iter().filter(|other| *other != volume);
+        let others = state
+            .data_holders(volume)
+            .into_iter()
+            .filter(|other| *other != volume && self.scope.has_volume(&state, *other));
         Ok(resource_names(&state, [volume].into_iter().chain(others)))
     }
 
@@ -91,7 +99,11 @@ impl Api {
             return Err(Reason::InvalidField.status("invalid length_bytes: the range is empty"));
         }
         let blocks = offset_bytes / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
-        let sources = source_pools(&self.plane.read_local(State::clone).await?, source)?;
+        let state = self.plane.read_local(State::clone).await?;
+        if !state.data_holders(volume).into_iter().all(|holder| self.scope.has_volume(&state, holder)) {
+            self.scope.check_unlimited("accept lost blocks of a clone whose source is in another project")?;
+        }
+        let sources = source_pools(&state, source)?;
         let change = IntegrityChange::AcceptLost { volume, blocks, sources };
         self.workflows().submit(Command::ChangeIntegrity { change }).await?;
         let state = self.plane.read(State::clone).await?;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `server` | listeners and the services on each |
 //! | `authorization`, [`roles`] | access control for network callers |
+//! | `scoping`, `project_slots` | the project of each call, and each project's share of long calls |
 //! | `audit` | the audit log |
 //! | `cluster`, `credentials`, `devices`, `events`, `hosts`, `nodes`, `operations`, `volumes` | management services |
 //! | `member`, `replicas`, `layers` | the services for other members |
@@ -75,12 +76,14 @@ mod operations;
 mod overwrite_policy;
 mod pagination;
 mod policies;
+mod project_slots;
 mod rebalance;
 mod replicas;
 mod request_metrics;
 mod reservations;
 mod revocation;
 pub mod roles;
+mod scoping;
 mod server;
 mod snapshots;
 mod socket;

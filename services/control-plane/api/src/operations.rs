@@ -5,19 +5,21 @@ use std::time::Duration;
 
 use ashlar_control::health::Kind;
 use ashlar_control::reconcile::copy_estimate::{CopyProgress, Resyncs};
+use ashlar_control::state::QualifiedName;
 use ashlar_control::{Command, state};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::short_id;
 use ashlar_proto::v1::operation_service_server::OperationService;
 use ashlar_proto::v1::{
-    BackgroundPriority, GetBackgroundPriorityRequest, GetBackgroundPriorityResponse, GetOperationRequest,
-    GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse, ListOperationsRequest,
-    ListOperationsResponse, Operation, OperationType, Replica, RequestedScrubState, ScrubStage,
-    SetBackgroundPriorityRequest, SetBackgroundPriorityResponse, UpdateRebalanceSettingsRequest,
+    BackgroundPriority, Backup, GetBackgroundPriorityRequest, GetBackgroundPriorityResponse,
+    GetOperationRequest, GetOperationResponse, GetRebalanceSettingsRequest, GetRebalanceSettingsResponse,
+    ListOperationsRequest, ListOperationsResponse, Operation, OperationType, Replica, RequestedScrubState,
+    ScrubStage, SetBackgroundPriorityRequest, SetBackgroundPriorityResponse, UpdateRebalanceSettingsRequest,
     UpdateRebalanceSettingsResponse, Volume, WatchOperationsRequest, WatchOperationsResponse,
 };
 use ashlar_workflows::backup::catalog::pending_backups;
 use ashlar_workflows::lookup::{page_size, resource_id};
+use ashlar_workflows::scope::Scope;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -135,21 +137,30 @@ fn restore_operation(volume: &Volume) -> Option<Operation> {
     })
 }
 
-fn backup_operations(state: &state::State) -> impl Iterator<Item = Operation> {
-    let pending = state.backups.series.iter().flat_map(|(key, series)| pending_backups(key, series));
-    pending.map(|backup| backup.to_proto()).map(|backup| Operation {
+fn backup_operations(state: &state::State, scope: &Scope) -> Vec<Operation> {
+    let mut all = Vec::new();
+    for (key, series) in state.backups.series.iter() {
+        let volume = series.display_name();
+        if scope.contains(QualifiedName::parse(volume).project) {
+            all.extend(
+                pending_backups(key, series).map(|backup| backup_operation(volume, backup.to_proto())),
+            );
+        }
+    }
+    all
+}
+
+fn backup_operation(volume: &str, backup: Backup) -> Operation {
+    Operation {
         name: format!("operations/backup-{}", backup.uid),
         r#type: OperationType::BackUpVolume.into(),
-        message: format!(
-            "uploading backup {}@{} to target {}",
-            backup.volume, backup.display_name, backup.target
-        ),
-        volume: backup.volume,
+        message: format!("uploading backup {volume}@{} to target {}", backup.display_name, backup.target),
+        volume: volume.to_owned(),
         remaining_bytes: backup.size_bytes.saturating_sub(backup.done_bytes),
         total_bytes: Some(backup.size_bytes),
         blocked_reason: backup.error,
         ..Operation::default()
-    })
+    }
 }
 
 /// Returns the operation of a volume's requested scrub. The primary knows its progress better than the last checkpoint.
@@ -265,15 +276,18 @@ fn page(mut all: Vec<Operation>, request: &ListOperationsRequest) -> ListOperati
 }
 
 impl Api {
-    /// Returns all operations, sorted by name.
+    /// Returns all operations that the caller may see, sorted by name.
     async fn current_operations(&self) -> Result<Vec<Operation>, Status> {
         if self.plane.is_unjoined() {
             return Ok(Vec::new());
         }
         let mut volumes = self.select_volumes(has_operation).await?;
         self.add_live_status(&mut volumes).await;
-        let resyncs = resyncs(&volumes);
-        let mut all = self.plane.drain_operations(&resyncs).await?;
+        // Operations have no field for the project.
+        for volume in &mut volumes {
+            volume.display_name = QualifiedName::new(&volume.project, &volume.display_name).to_string();
+        }
+        let mut all = backup_operations(&self.plane.read(state::State::clone).await?, &self.scope);
         for operation in [
             sync_operation,
             flatten_operation,
@@ -284,14 +298,31 @@ impl Api {
         ] {
             all.extend(volumes.iter().filter_map(operation));
         }
-        all.extend(backup_operations(&self.plane.read(state::State::clone).await?));
+        if self.scope.limit().is_none() {
+            all.extend(self.cluster_operations(&resyncs(&volumes)).await?);
+        }
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// Returns the operations that belong to no project.
+    async fn cluster_operations(&self, resyncs: &Resyncs) -> Result<Vec<Operation>, Status> {
+        let mut all = self.plane.drain_operations(resyncs).await?;
         let rebalance = self
             .plane
-            .query(|view| [rebalance::operation(view, &resyncs), rebalance::primary_operation(view)])
+            .query(|view| [rebalance::operation(view, resyncs), rebalance::primary_operation(view)])
             .await?;
         all.extend(rebalance.into_iter().flatten());
         all.extend(self.plane.ca_rotation_operation().await?);
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// Like [`Self::current_operations`], without those of volumes outside the selected project.
+    async fn listed_operations(&self) -> Result<Vec<Operation>, Status> {
+        let mut all = self.current_operations().await?;
+        all.retain(|item| {
+            item.volume.is_empty() || self.scope.lists(QualifiedName::parse(&item.volume).project)
+        });
         Ok(all)
     }
 
@@ -306,7 +337,7 @@ impl Api {
         while !sender.is_closed() {
             let authorized = permit.check(&self.plane).await;
             let current = match authorized {
-                Ok(()) => self.current_operations().await,
+                Ok(()) => self.listed_operations().await,
                 Err(status) => Err(status),
             };
             let current = current.map(|all| page(all, &ListOperationsRequest::default()).operations);
@@ -331,7 +362,7 @@ impl OperationService for Api {
         &self,
         request: Request<ListOperationsRequest>,
     ) -> Result<Response<ListOperationsResponse>, Status> {
-        Ok(Response::new(page(self.current_operations().await?, request.get_ref())))
+        Ok(Response::new(page(self.listed_operations().await?, request.get_ref())))
     }
 
     async fn get_operation(
@@ -404,7 +435,7 @@ impl OperationService for Api {
     ) -> Result<Response<Self::WatchOperationsStream>, Status> {
         // Capacity 1 applies backpressure, so a slow client skips intermediate states.
         let (sender, receiver) = mpsc::channel(1);
-        tokio::spawn(self.clone().stream_operations(WatchPermit::acquire(&request)?, sender));
+        tokio::spawn(self.clone().stream_operations(WatchPermit::acquire(&request, &self.scope)?, sender));
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }

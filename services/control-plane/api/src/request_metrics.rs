@@ -40,7 +40,7 @@ impl RequestMetrics {
 pub(crate) async fn record(State(metrics): State<RequestMetrics>, request: Request, next: Next) -> Response {
     // Skip methods outside `ashlar.v1`, which are named by their full path.
     let method =
-        roles::lookup(request.uri().path()).map(|(name, _)| name).filter(|name| !name.starts_with('/'));
+        roles::lookup(request.uri().path()).map(|(name, ..)| name).filter(|name| !name.starts_with('/'));
     let start = ashlar_reactor::clock::read();
     let response = trace(request, next).await;
     if let Some(method) = method {

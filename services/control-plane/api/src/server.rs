@@ -3,7 +3,7 @@
 //! | listener | callers | authorized by |
 //! |---|---|---|
 //! | Unix socket | local administrators | file permissions |
-//! | cluster port, client ALPN | remote clients | a credential's role |
+//! | cluster port, client ALPN | remote clients | a credential's role and project |
 //! | cluster port, member ALPN | other members | a registered key or a certificate from the cluster CA |
 
 use std::fs::{self, Permissions};
@@ -46,6 +46,7 @@ use crate::audit::with_audit;
 use crate::authorization::{with_client_auth, with_member_auth};
 use crate::context::{Api, RequestOrigin};
 use crate::request_metrics::{self, RequestMetrics};
+use crate::scoping::{Scoped, with_scope};
 use crate::socket::SocketConnection;
 
 /// Maximum size of a message between members, which must fit the largest command or snapshot chunk.
@@ -134,10 +135,10 @@ fn spawn(
 
 /// Returns the management services whose requests members forward to each other.
 fn forwardable_routes(api: &Api) -> Routes {
-    Routes::new(ClusterServiceServer::new(api.clone()))
-        .add_service(DeviceServiceServer::new(api.clone()))
-        .add_service(EventServiceServer::new(api.clone()))
-        .add_service(NodeServiceServer::new(api.clone()))
+    Routes::new(Scoped::new(api, ClusterServiceServer::new))
+        .add_service(Scoped::new(api, DeviceServiceServer::new))
+        .add_service(Scoped::new(api, EventServiceServer::new))
+        .add_service(Scoped::new(api, NodeServiceServer::new))
 }
 
 fn member_routes(api: &Api) -> Routes {
@@ -147,23 +148,23 @@ fn member_routes(api: &Api) -> Routes {
         .add_service(LayerServiceServer::new(api.clone()))
         .add_service(ReplicaServiceServer::new(api.clone()))
         .add_service(MemberServiceServer::new(api).max_decoding_message_size(MEMBER_MESSAGE_BYTES_MAX));
-    with_member_auth(routes, plane)
+    with_member_auth(with_scope(routes, Arc::clone(&plane)), plane)
 }
 
 fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
     let mut routes = forwardable_routes(api)
-        .add_service(AttachmentServiceServer::new(api.clone()))
-        .add_service(BackupRecoveryServiceServer::new(api.clone()))
-        .add_service(BackupServiceServer::new(api.clone()))
-        .add_service(CredentialServiceServer::new(api.clone()))
-        .add_service(HostServiceServer::new(api.clone()))
-        .add_service(ImageServiceServer::new(api.clone()))
-        .add_service(KeyServiceServer::new(api.clone()))
-        .add_service(OperationServiceServer::new(api.clone()))
-        .add_service(PolicyServiceServer::new(api.clone()))
-        .add_service(SnapshotServiceServer::new(api.clone()))
-        .add_service(TrashServiceServer::new(api.clone()))
-        .add_service(VolumeServiceServer::new(api.clone()));
+        .add_service(Scoped::new(api, AttachmentServiceServer::new))
+        .add_service(Scoped::new(api, BackupRecoveryServiceServer::new))
+        .add_service(Scoped::new(api, BackupServiceServer::new))
+        .add_service(Scoped::new(api, CredentialServiceServer::new))
+        .add_service(Scoped::new(api, HostServiceServer::new))
+        .add_service(Scoped::new(api, ImageServiceServer::new))
+        .add_service(Scoped::new(api, KeyServiceServer::new))
+        .add_service(Scoped::new(api, OperationServiceServer::new))
+        .add_service(Scoped::new(api, PolicyServiceServer::new))
+        .add_service(Scoped::new(api, SnapshotServiceServer::new))
+        .add_service(Scoped::new(api, TrashServiceServer::new))
+        .add_service(Scoped::new(api, VolumeServiceServer::new));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(ashlar_proto::DESCRIPTORS)
@@ -173,5 +174,6 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         Ok((v1, v1alpha)) => routes = routes.add_service(v1).add_service(v1alpha),
         Err(error) => tracing::error!(%error, "failed to enable gRPC reflection"),
     }
+    let routes = with_scope(routes, Arc::clone(&api.plane));
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(metrics, request_metrics::record)))
 }

@@ -74,7 +74,7 @@ impl SnapshotService for Api {
         }
         entries.retain(|entry| !entry.snapshot.is_temporary());
         let next_page_token = page(&mut entries, request.get_ref())?;
-        let mut snapshots = to_proto(&state, &entries);
+        let mut snapshots = to_proto(&state, &self.scope, &entries);
         if *include_space {
             self.add_space(&state, &entries, &mut snapshots).await;
         }
@@ -88,7 +88,7 @@ impl SnapshotService for Api {
         let selector = Selector::parse(&request.get_ref().name)?;
         let state = self.plane.read(State::clone).await?;
         let entries = [selector.one(&state, &self.scope)?];
-        let mut snapshots = to_proto(&state, &entries);
+        let mut snapshots = to_proto(&state, &self.scope, &entries);
         if request.get_ref().include_space {
             self.add_space(&state, &entries, &mut snapshots).await;
         }

@@ -34,8 +34,9 @@ use tonic::Status;
 use tracing::{Instrument as _, Span};
 use uuid::Uuid;
 
-use crate::call_slots::CallSlots;
+use crate::call_slots::{CallSlots, SLOTS};
 use crate::context::Api;
+use crate::project_slots::ProjectSlots;
 
 /// Number of requests that can be queued.
 const REQUESTS_MAX: usize = 64;
@@ -45,6 +46,9 @@ const BLOCKING_THREADS_MAX: usize = 32;
 
 /// The nice value of all these threads, and of the transfer processes.
 const NICE: i32 = 5;
+
+/// Keeps the calls of a project from occupying all general slots.
+static CALLS: ProjectSlots = ProjectSlots::new(SLOTS);
 
 type Task = Box<dyn FnOnce(TransferClient) -> LocalBoxFuture<'static, ()> + Send>;
 
@@ -104,6 +108,7 @@ impl Api {
         &self,
         work: impl AsyncFnOnce(Workflows<'_, TransferClient>) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
+        let share = CALLS.wait_for_share(&self.scope).await;
         let (reply, response) = oneshot::channel();
         let span = Span::current();
         let api = self.clone();
@@ -111,6 +116,7 @@ impl Api {
             let client = TransferClient { api, ..shared };
             let run = async move {
                 let result = work(Workflows(&client)).await;
+                drop(share);
                 // The caller may have been canceled.
                 let _ = reply.send(result);
             };

@@ -8,6 +8,7 @@ use ashlar_proto::v1::trash_service_server::TrashService;
 use ashlar_proto::{v1, volume_claim};
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::resource_id;
+use ashlar_workflows::scope::bare_name;
 use ashlar_workflows::trash::find_trashed;
 use tonic::{Request, Response, Status};
 
@@ -41,8 +42,9 @@ fn to_proto(
     v1::TrashedVolume {
         name: format!("trash/{id}"),
         uid: id.to_string(),
-        display_name: volume.display_name(id),
-        former_name: volume.name.clone(),
+        display_name: bare_name(&volume.display_name(id)),
+        former_name: volume.bare_name().to_owned(),
+        project: volume.project().to_owned(),
         size_bytes: volume.bytes,
         provisioned_bytes: volume.space_by_pool().into_values().fold(0, u64::saturating_add),
         delete_time: Some(timestamp(entry.deleted_ms / 1000)),
@@ -61,7 +63,9 @@ impl TrashService for Api {
         let conditions = observation.as_ref().map(|observation| observation.volume_checker());
         let now_s = self.now_ms() / 1000;
         let mut volumes = Vec::new();
-        for trashed in state.trashed() {
+        for trashed in
+            state.trashed().into_iter().filter(|trashed| self.scope.lists(trashed.volume.project()))
+        {
             let health = match &conditions {
                 Some(conditions) => VolumeHealth::from_conditions(&conditions(trashed.id)),
                 None => VolumeHealth::Unknown,

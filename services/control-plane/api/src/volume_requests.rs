@@ -9,8 +9,9 @@ use ashlar_control::operator::Request;
 use ashlar_control::scheduler::pending_segments;
 use ashlar_control::state::{self, ANY_HOST, Access, Mechanism, State, subsystem};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth};
-use ashlar_workflows::lookup::{check_adopted, resolve_in, volume_not_found};
+use ashlar_proto::v1::{IoLimits, Replica, RequiredSecurity, Volume, VolumeHealth, VolumeOrigin};
+use ashlar_workflows::lookup::{check_adopted, find_volume, resolve_in, volume_not_found};
+use ashlar_workflows::scope::{Scope, bare_name};
 use ashlar_workflows::snapshot_catalog;
 use ashlar_workflows::trash::check_hosts_can_change;
 use ashlar_workflows::volume_spec::validate_update;
@@ -38,10 +39,10 @@ impl Api {
     /// Lists the selected volumes from local, possibly stale state. Fails outside a cluster, where they are unknown.
     pub(crate) async fn select_volumes(
         &self,
-        is_selected: fn(&state::Volume) -> bool,
+        is_selected: impl Fn(&state::Volume) -> bool,
     ) -> Result<Vec<Volume>, Status> {
         let state = self.plane.read_local(State::clone).await?;
-        let selected = state.known_volumes().filter(|(_, volume)| is_selected(volume));
+        let selected = self.scope.volumes(&state).filter(|(_, volume)| is_selected(volume));
         Ok(selected.map(|(id, volume)| to_proto(&state, id, volume)).collect())
     }
 
@@ -51,8 +52,10 @@ impl Api {
             return Err(volume_not_found(name_or_id));
         }
         let state = self.plane.read(State::clone).await?;
-        resolve_in(&state, &self.scope, name_or_id)
-            .or_else(|error| state.find_hidden(name_or_id).ok_or(error))
+        resolve_in(&state, &self.scope, name_or_id).or_else(|error| {
+            let hidden = state.find_hidden(&self.scope.stored_name(&state, name_or_id));
+            hidden.filter(|id| self.scope.has_volume(&state, *id)).ok_or(error)
+        })
     }
 
     /// Resolves a volume name or ID, failing if the volume is pending control plane recovery.
@@ -63,6 +66,7 @@ impl Api {
 
     pub(crate) async fn get(&self, id: VolumeId) -> Result<Volume, Status> {
         let volume = self.plane.read(move |state| find(state, id)).await?;
+        let volume = volume.filter(|volume| self.scope.contains(&volume.project));
         let volume = volume.ok_or_else(|| volume_not_found(&id.to_string()))?;
         Ok(self.with_live_status(volume).await)
     }
@@ -81,8 +85,8 @@ impl Api {
             return request.await;
         }
         let stale = |error: Status| async move {
-            let key = name_or_id.to_owned();
-            let cached = self.plane.read_local(move |state| find(state, state.find_volume(&key)?)).await?;
+            let state = self.plane.read_local(State::clone).await?;
+            let cached = find_volume(&state, &self.scope, name_or_id).and_then(|id| find(&state, id));
             Ok(self.with_live_status(cached.ok_or(error)?).await)
         };
         read_or_stale(request, stale).await
@@ -128,6 +132,20 @@ pub(crate) fn find(state: &State, id: VolumeId) -> Option<Volume> {
     state.known_volume(id).map(|volume| to_proto(state, id, volume))
 }
 
+/// Removes the names of the volumes from which a clone inherits, if they are out of the caller's reach.
+pub(crate) fn hide_sources(scope: &Scope, volume: &mut Volume) {
+    if let Some(origin) = &mut volume.origin
+        && !scope.may_name(&origin.volume)
+    {
+        let VolumeOrigin { dependent, flattening, .. } = *origin;
+        *origin = VolumeOrigin { dependent, flattening, ..VolumeOrigin::default() };
+    }
+    for range in volume.lost_ranges.iter_mut().filter(|range| !scope.may_name(&range.inherited_from)) {
+        range.inherited_from.clear();
+        range.snapshot.clear();
+    }
+}
+
 /// Returns the resource name that resolves to the volume `id`.
 pub(crate) fn resource_name(id: VolumeId, volume: &state::Volume) -> String {
     let key = if volume.is_hidden() { volume.display_name(id) } else { id.to_string() };
@@ -159,7 +177,8 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
     Volume {
         name: resource_name(id, volume),
         uid: id.to_string(),
-        display_name: volume.display_name(id),
+        display_name: bare_name(&volume.display_name(id)),
+        project: volume.project().to_owned(),
         size_bytes: volume.bytes,
         health: VolumeHealth::Unknown.into(),
         primary_epoch: volume.primary_epoch.0,

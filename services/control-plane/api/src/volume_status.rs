@@ -17,7 +17,7 @@ use crate::context::Api;
 use crate::convert::to_status;
 use crate::health::set_conditions;
 use crate::volume_report::with_usage;
-use crate::volume_requests::find;
+use crate::volume_requests::{find, hide_sources};
 
 /// Timeout for querying a primary. After it, the primary's volumes are reported as unavailable.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,8 +37,15 @@ fn merge(volume: &mut Volume, reported: Volume) {
 }
 
 impl Api {
-    /// Adds health, replica status and load to volumes.
+    /// Adds health, replica status and load to volumes, and removes what the caller may not see.
     pub(crate) async fn add_live_status(&self, volumes: &mut [Volume]) {
+        self.observe_volumes(volumes).await;
+        for volume in volumes {
+            hide_sources(&self.scope, volume);
+        }
+    }
+
+    async fn observe_volumes(&self, volumes: &mut [Volume]) {
         let Ok(mut observation) = self.plane.observe().await else { return };
         let state = &observation.state.clone();
         let id_of = |uid: &str| VolumeId(Uuid::parse_str(uid).unwrap_or_default());

@@ -2,7 +2,7 @@
 
 use ashlar_control::command::IntegrityChange;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, Format, HostChange, PathPolicy, State};
+use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, HostChange, PathPolicy, State};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
@@ -46,16 +46,16 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 const CSI_FIELDS: [&str; 3] = ["size_bytes", "replica_count", "io_limits"];
 
 /// Returns the listing order key. It includes the ID because names can collide during control plane recovery.
-fn sort_key(volume: &Volume) -> (&str, &str) {
-    (&volume.display_name, &volume.uid)
+fn sort_key(volume: &Volume) -> [&str; 3] {
+    [&volume.project, &volume.display_name, &volume.uid]
 }
 
 /// Returns the requested page. The token is the sort key of the last volume returned, so concurrent creates and deletes
 /// cause no duplicates or gaps.
 fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
     if !request.page_token.is_empty() {
-        let after = request.page_token.split_once('/');
-        let after = after.ok_or_else(|| Reason::InvalidField.status("invalid page_token"))?;
+        let after = <[&str; 3]>::try_from(Vec::from_iter(request.page_token.split('/')));
+        let after = after.map_err(|_| Reason::InvalidField.status("invalid page_token"))?;
         all.retain(|volume| sort_key(volume) > after);
     }
     let size = page_size(request.page_size, PAGE_MAX);
@@ -70,7 +70,7 @@ fn page(mut all: Vec<Volume>, request: &ListVolumesRequest) -> Result<ListVolume
     }
     let size = size.min(fitting.max(1));
     let last = truncate_page(&mut all, size);
-    let next_page_token = last.map_or_else(String::new, |last| format!("{}/{}", last.display_name, last.uid));
+    let next_page_token = last.map_or_else(String::new, |last| sort_key(last).join("/"));
     Ok(ListVolumesResponse { volumes: all, next_page_token })
 }
 
@@ -99,7 +99,8 @@ impl VolumeService for Api {
         &self,
         request: Request<ListVolumesRequest>,
     ) -> Result<Response<ListVolumesResponse>, Status> {
-        let mut volumes = self.select_volumes(|volume| !volume.is_hidden()).await?;
+        let mut volumes =
+            self.select_volumes(|volume| !volume.is_hidden() && self.scope.lists(volume.project())).await?;
         volumes.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
         let mut response = page(volumes, request.get_ref())?;
         self.add_live_status(&mut response.volumes).await;
@@ -152,7 +153,7 @@ impl VolumeService for Api {
         request: Request<CreateVolumeRequest>,
     ) -> Result<Response<CreateVolumeResponse>, Status> {
         let volume = VolumeId(Uuid::new_v4());
-        let spec = validate_create(request.into_inner())?;
+        let spec = validate_create(&self.scope, request.into_inner())?;
         self.workflows().execute(operator::Request::CreateVolume { volume, spec }).await?;
         Ok(Response::new(CreateVolumeResponse { volume: Some(self.get(volume).await?) }))
     }
@@ -204,7 +205,7 @@ impl VolumeService for Api {
         &self,
         request: Request<CheckVolumeRequest>,
     ) -> Result<Response<CheckVolumeResponse>, Status> {
-        let spec = validate_create(request.into_inner().request.unwrap_or_default())?;
+        let spec = validate_create(&self.scope, request.into_inner().request.unwrap_or_default())?;
         let volume = VolumeId(Uuid::new_v4());
         let state = self.workflows().dry_run(operator::Request::CreateVolume { volume, spec }).await?;
         // The volume does not exist, so it has no identifiers.
@@ -222,19 +223,26 @@ impl VolumeService for Api {
         request: Request<GetCapacityRequest>,
     ) -> Result<Response<GetCapacityResponse>, Status> {
         let GetCapacityRequest { replica_count, failure_domain, class } = request.into_inner();
-        let spec = validate_create(CreateVolumeRequest {
-            display_name: "unused".to_owned(),
-            replica_count,
-            failure_domain,
-            class,
-            ..CreateVolumeRequest::default()
-        })?;
+        let spec = validate_create(
+            &self.scope,
+            CreateVolumeRequest {
+                display_name: "unused".to_owned(),
+                replica_count,
+                failure_domain,
+                class,
+                ..CreateVolumeRequest::default()
+            },
+        )?;
         let capacity =
             self.plane.query(|view| operator::capacity(view.without_trash().view(), &spec)).await?;
+        let project = self.scope.home().to_owned();
+        let quota_left_bytes = self.plane.read_local(move |state| state.quota_left_bytes(&project)).await?;
+        let allowed_bytes = quota_left_bytes
+            .map_or(u64::MAX, |left| left / u64::from(spec.replica_count) / EXTENT_BYTES * EXTENT_BYTES);
         Ok(Response::new(match capacity {
             Ok((capacity, domain)) => GetCapacityResponse {
-                max_volume_bytes: capacity.largest_bytes,
-                available_bytes: capacity.total_bytes,
+                max_volume_bytes: capacity.largest_bytes.min(allowed_bytes),
+                available_bytes: capacity.total_bytes.min(allowed_bytes),
                 unusable_bytes: capacity.unusable_bytes,
                 failure_domain: domain.to_string(),
                 reason: String::new(),

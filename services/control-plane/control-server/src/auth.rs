@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ashlar_control::state::CredentialRole;
+use ashlar_control::state::Credential;
 use parking_lot::Mutex;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::sync::mpsc;
@@ -40,13 +40,18 @@ pub struct TlsRoutes {
 }
 
 impl ControlPlane {
-    /// Returns the name and role of the current credential that has this certificate, if there is one.
+    /// Returns the current credential that has this certificate, with its name.
     ///
     /// # Errors
     /// Fails if the node is not in a cluster.
-    pub async fn credential(&self, certificate: &[u8]) -> Result<Option<(String, CredentialRole)>, Status> {
+    pub async fn credential(&self, certificate: &[u8]) -> Result<Option<(String, Credential)>, Status> {
         let hash = fingerprint(certificate);
-        self.read_local(move |state| state.credential(&hash, now_ms())).await
+        self.read_local(move |state| {
+            let (name, _) = state.credential(&hash, now_ms())?;
+            let credential = state.credentials.get(&name)?.clone();
+            Some((name, credential))
+        })
+        .await
     }
 }
 

@@ -10,6 +10,7 @@ use tonic::Status;
 
 use crate::client::{Client, Workflows};
 use crate::lookup::{check_adopted, resolve_in, resource_id};
+use crate::scope::{Scope, relative_name};
 use crate::snapshot_catalog::{Selector, origin};
 use crate::trash::TRIAL_SNAPSHOT;
 use crate::volume_spec::validate_create;
@@ -50,7 +51,7 @@ struct CloneSpec<'a> {
 }
 
 impl<'a> CloneSpec<'a> {
-    fn parse(request: &'a CloneVolumeRequest, policy: SourcePolicy) -> Result<Self, Status> {
+    fn parse(scope: &Scope, request: &'a CloneVolumeRequest, policy: SourcePolicy) -> Result<Self, Status> {
         let volume = request.volume.clone().unwrap_or_default();
         Ok(Self {
             source: match resource_id("volumes", &request.source)? {
@@ -61,15 +62,18 @@ impl<'a> CloneSpec<'a> {
             policy,
             replica_count: (volume.replica_count > 0).then_some(volume.replica_count),
             block_size: (volume.block_size > 0).then_some(volume.block_size),
-            volume: validate_create(volume)?,
+            volume: validate_create(scope, volume)?,
         })
     }
 
     /// Returns the clone that an earlier call has created. Fails if any other volume has the name.
-    fn existing(&self, state: &State) -> Result<Option<VolumeId>, Status> {
+    fn existing(&self, state: &State, scope: &Scope) -> Result<Option<VolumeId>, Status> {
         let Some((id, clone)) = state.volume(&self.volume.name) else { return Ok(None) };
         let has_source = origin(state, clone).is_some_and(|origin| {
-            let is_volume = |key: &str| key == origin.volume_uid || key == origin.volume;
+            let is_volume = |key: &str| {
+                key == origin.volume_uid
+                    || relative_name(&scope.stored_name(state, key), clone.project()) == origin.volume
+            };
             let is_snapshot = |key: &str| key == origin.snapshot_uid || key == origin.snapshot;
             match self.source {
                 Source::Snapshot(source) => {
@@ -162,17 +166,17 @@ impl<C: Client> Workflows<'_, C> {
         request: &CloneVolumeRequest,
         policy: SourcePolicy,
     ) -> Result<CreatedClone, Status> {
-        let spec = CloneSpec::parse(request, policy)?;
+        let spec = CloneSpec::parse(self.0.scope(), request, policy)?;
         let new = VolumeId(self.0.new_id());
         let state = self.0.read().await?;
-        let id = match spec.existing(&state)? {
+        let id = match spec.existing(&state, self.0.scope())? {
             Some(id) => id,
             None => match self.clone_source(&state, &spec, new).await {
                 Ok(()) => new,
                 // A concurrent call may have created the same clone.
                 Err(status) if Reason::from_status(&status) == Some(Reason::NameTaken) => {
                     let state = self.0.read().await?;
-                    spec.existing(&state)?.ok_or(status)?
+                    spec.existing(&state, self.0.scope())?.ok_or(status)?
                 }
                 Err(status) => return Err(status),
             },

@@ -60,6 +60,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::Incomplete(_) => Reason::VolumeIncomplete,
         Rejection::Protected(_) => Reason::VolumeProtected,
         Rejection::NoSpace { .. } => Reason::NoSpace,
+        Rejection::QuotaExceeded(_) => Reason::QuotaExceeded,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
         Rejection::Snapshot(error) => match error {
             SnapshotError::GroupSize(_) => Reason::InvalidField,

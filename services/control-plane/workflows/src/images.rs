@@ -40,7 +40,8 @@ impl<C: DataClient> Workflows<'_, C> {
         request: CreateVolumeRequest,
         batches: impl Stream<Item = Result<Vec<DataRange>, Status>>,
     ) -> Result<VolumeId, Status> {
-        let spec = NewVolume { population: Some(Population::Import), ..validate_create(request)? };
+        let spec =
+            NewVolume { population: Some(Population::Import), ..validate_create(self.0.scope(), request)? };
         let volume = VolumeId(self.0.new_id());
         let bytes = spec.bytes;
         self.execute(Request::CreateVolume { volume, spec }).await?;

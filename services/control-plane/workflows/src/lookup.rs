@@ -38,7 +38,7 @@ pub fn resolve_in(state: &State, scope: &Scope, name_or_id: &str) -> Result<Volu
         )));
     }
     let mut volumes = scope.volumes(state).map(|(_, volume)| volume).filter(|volume| !volume.is_hidden());
-    if let Some(namesake) = volumes.find(|volume| QualifiedName::parse(&volume.name).name == name_or_id) {
+    if let Some(namesake) = volumes.find(|volume| volume.bare_name() == name_or_id) {
         let project = namesake.project();
         return Err(Reason::NoSuchResource.status(format!(
             "volume {name_or_id} not found in project {}; project {project} has one: use {project}/{name_or_id}",

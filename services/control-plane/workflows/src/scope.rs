@@ -104,6 +104,24 @@ impl Scope {
             "cannot {action}: the credential is limited to project {own}; ask a cluster administrator"
         )))
     }
+
+    /// Returns whether the caller may see a volume to which an object of its own refers by [`relative_name`].
+    pub fn may_name(&self, relative_name: &str) -> bool {
+        relative_name.split_once('/').is_none_or(|(project, _)| self.contains(project))
+    }
+}
+
+/// Returns how an object of `project` refers to the volume with this stored name: with the project only if it differs.
+pub fn relative_name(stored_name: &str, project: &str) -> String {
+    match QualifiedName::parse(stored_name) {
+        other if other.project != project => format!("{}/{}", other.project, other.name),
+        own => own.name.to_owned(),
+    }
+}
+
+/// Returns the part of a stored name that follows the project.
+pub fn bare_name(stored_name: &str) -> String {
+    QualifiedName::parse(stored_name).name.to_owned()
 }
 
 /// Returns the project that has all volumes, if there is one.

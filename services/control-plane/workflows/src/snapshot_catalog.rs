@@ -12,7 +12,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::lookup::check_all_reported;
-use crate::scope::Scope;
+use crate::scope::{Scope, relative_name};
 
 /// Maximum number of clones listed per snapshot. Keeps a page below the 4 MiB gRPC message limit.
 const CLONES_MAX: usize = 32;
@@ -194,9 +194,9 @@ impl<'a> Selector<'a> {
 }
 
 /// Converts snapshots to their API form, without their space.
-pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
+pub fn to_proto(state: &State, scope: &Scope, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
     let mut clones = BTreeMap::<Ancestor, Vec<String>>::new();
-    for (id, volume) in state.known_volumes().filter(|(_, volume)| !volume.history.is_plain()) {
+    for (id, volume) in scope.volumes(state).filter(|(_, volume)| !volume.history.is_plain()) {
         for ancestor in volume.ancestors() {
             clones.entry(ancestor).or_default().push(volume.display_name(id));
         }
@@ -215,7 +215,8 @@ pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
             name: format!("volumes/{volume_id}/snapshots/{}", snapshot.id),
             uid: snapshot.id.to_string(),
             display_name: snapshot.name.clone(),
-            volume: volume.name.clone(),
+            volume: volume.bare_name().to_owned(),
+            project: volume.project().to_owned(),
             volume_uid: volume_id.to_string(),
             volume_deleted: volume.is_hidden(),
             state: state.into(),
@@ -224,7 +225,7 @@ pub fn to_proto(state: &State, entries: &[Entry<'_>]) -> Vec<v1::Snapshot> {
             group_size: snapshot.group_size,
             schedule: snapshot.schedule.clone().unwrap_or_default(),
             filesystem: snapshot.format.as_ref().map(|format| format.filesystem.clone()).unwrap_or_default(),
-            clones: clones.take(CLONES_MAX).cloned().collect(),
+            clones: clones.take(CLONES_MAX).map(|name| relative_name(name, volume.project())).collect(),
             space: None,
         }
     };
@@ -241,7 +242,7 @@ pub fn origin(state: &State, volume: &Volume) -> Option<v1::VolumeOrigin> {
         snapshot_uid: source.snapshot.to_string(),
         snapshot: snapshot.map(|snapshot| snapshot.name.clone()).unwrap_or_default(),
         volume_uid: if parent.is_some() { source.volume.to_string() } else { String::new() },
-        volume: parent.map(|parent| parent.name.clone()).unwrap_or_default(),
+        volume: parent.map(|parent| relative_name(&parent.name, volume.project())).unwrap_or_default(),
         dependent: volume.segments.iter().any(|segment| segment.parent().is_some()),
         flattening: volume.history.flatten.is_some(),
     })

@@ -130,7 +130,7 @@ impl<C: Client> Workflows<'_, C> {
         let entries = find(&state, name, &volumes);
         let earlier = find(&before, name, &volumes).first().map(Entry::reference);
         let already_existed = earlier == entries.first().map(Entry::reference);
-        Ok(CreateSnapshotResponse { snapshots: to_proto(&state, &entries), already_existed })
+        Ok(CreateSnapshotResponse { snapshots: to_proto(&state, self.0.scope(), &entries), already_existed })
     }
 
     /// Deletes one volume's snapshot, or a whole group. Refuses those of a standby (BACKUP B6).
@@ -147,8 +147,16 @@ impl<C: Client> Workflows<'_, C> {
                 first.snapshot.name, first.volume.name
             )));
         }
-        let volume = if selector.volume.is_some() { Some(first.volume_id) } else { None };
-        self.change_snapshots(SnapshotChange::Delete { snapshot: first.snapshot.id, volume }).await
+        let snapshot = first.snapshot.id;
+        let group = Selector::group(&snapshot.to_string()).all(&state, &Scope::Cluster);
+        if selector.volume.is_none() && group.len() == entries.len() {
+            return self.change_snapshots(SnapshotChange::Delete { snapshot, volume: None }).await;
+        }
+        // The other members were not selected, or are in another project.
+        for entry in &entries {
+            self.change_snapshots(SnapshotChange::Delete { snapshot, volume: Some(entry.volume_id) }).await?;
+        }
+        Ok(())
     }
 
     /// Takes a snapshot of these volumes, unless it exists. Returns a state in which it is ready.

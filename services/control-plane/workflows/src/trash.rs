@@ -163,7 +163,11 @@ impl<C: Client> Workflows<'_, C> {
         let trashed = find_trashed(&state, self.0.scope(), key)?;
         let volume = trashed.id;
         check_adopted(&state, volume)?;
-        let name = if new_name.is_empty() { trashed.volume.name.clone() } else { parse_name(new_name)? };
+        let name = if new_name.is_empty() {
+            trashed.volume.name.clone()
+        } else {
+            parse_name(trashed.volume.project(), new_name)?
+        };
         if state.find_volume(&name).is_some() {
             return Err(Reason::NameTaken
                 .status(format!("another volume is named {name}; choose a different name with --name")));

@@ -6,13 +6,15 @@ use std::num::NonZeroU64;
 use ashlar_control::apply::REPLICAS_MAX;
 use ashlar_control::operator::{NewVolume, VolumeUpdate};
 use ashlar_control::scheduler::FailureDomain;
-use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, Provisioning, WriteCache};
+use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, Provisioning, QualifiedName, WriteCache};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, RequiredSecurity, Volume};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use tonic::Status;
+
+use crate::scope::Scope;
 
 /// Lowest bandwidth limit in bytes per second. The largest command then takes 4 s, well within a host's timeout.
 const BANDWIDTH_LIMIT_MIN: u64 = 256 << 10;
@@ -25,9 +27,11 @@ pub(crate) const LABEL_KEY_BYTES_MAX: usize = 63;
 /// Replica count used when the request specifies none.
 const DEFAULT_REPLICA_COUNT: u32 = 2;
 
-/// Validates a create request and applies defaults.
-pub fn validate_create(request: CreateVolumeRequest) -> Result<NewVolume, Status> {
-    let name = parse_name(&request.display_name)?;
+/// Validates a create request and applies defaults. The name is `NAME` or `PROJECT/NAME`.
+pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<NewVolume, Status> {
+    let qualified = scope.qualify(&request.display_name)?;
+    let QualifiedName { project, name } = QualifiedName::parse(&qualified);
+    let name = parse_name(project, name)?;
     if request.replica_count > REPLICAS_MAX {
         return Err(invalid(format!(
             "invalid replica_count {}: expected 1 to {REPLICAS_MAX}",
@@ -66,7 +70,7 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
     let required = desired.required_security.unwrap_or_default();
     for path in mask {
         match path.as_str() {
-            "display_name" => changes.name = Some(parse_name(&desired.display_name)?),
+            "display_name" => changes.name = Some(parse_name(&before.project, &desired.display_name)?),
             "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
             "size_bytes" => changes.bytes = Some(round_size(desired.size_bytes)),
             "replica_count" => changes.replica_count = Some(desired.replica_count),
@@ -118,8 +122,10 @@ fn write_cache(is_write_through: bool) -> WriteCache {
     if is_write_through { WriteCache::WriteThrough } else { WriteCache::WriteBack }
 }
 
-pub(crate) fn parse_name(text: &str) -> Result<String, Status> {
-    Ok(Name::parse(text).map_err(|error| invalid(format!("display_name: {error}")))?.to_string())
+/// Validates the name of a volume, and returns the form in which it is stored.
+pub(crate) fn parse_name(project: &str, text: &str) -> Result<String, Status> {
+    Name::parse(text).map_err(|error| invalid(format!("display_name: {error}")))?;
+    Ok(QualifiedName::new(project, text).to_string())
 }
 
 /// Rounds a volume size up to whole blocks. A size that would overflow is rejected later, as too large.

@@ -91,7 +91,15 @@ pub(super) fn find(measurement: &Measurement) -> Bottleneck {
     }
     let Finding { kind, resource, remedy, nodes, path, neighbor } = slowest_resource(measurement, &delay);
     let found = match neighbor {
-        Some(Neighbor { name, share }) if delay.total_ns >= UNDISTURBED_NS => {
+        Some(Neighbor { name: None, share }) if delay.total_ns >= UNDISTURBED_NS => {
+            let message = format!(
+                "{commands}, mostly because of {resource}, where another busy volume causes {:.0}% of the load.",
+                share * 100.0
+            );
+            let remedy = "A cluster administrator can see which volume it is, and limit it.";
+            bottleneck(BottleneckKind::Neighbor, message, remedy)
+        }
+        Some(Neighbor { name: Some(name), share }) if delay.total_ns >= UNDISTURBED_NS => {
             let message = format!(
                 "{commands}, mostly because of {resource}, where the busy volume {name} causes {:.0}% of the load.",
                 share * 100.0

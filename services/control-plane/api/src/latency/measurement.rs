@@ -6,6 +6,7 @@ use std::time::Duration;
 use ashlar_control::ids::{NodeId, PoolId, VolumeId};
 use ashlar_control::state::{State, Volume};
 use ashlar_proto::control::v1::{DeviceIo, HostIo, IoKind, MeasureIoResponse, PrimaryIo};
+use ashlar_workflows::scope::Scope;
 
 /// A pool that has replicas of the volume.
 #[derive(Debug, Clone)]
@@ -33,7 +34,7 @@ pub(super) struct Measurement {
     pub(super) pools: Vec<Pool>,
     /// The nodes that have responded, by name.
     pub(super) nodes: BTreeMap<String, MeasureIoResponse>,
-    /// The names of the volumes that those nodes mention, by UUID.
+    /// The names of the volumes that those nodes mention and the caller may see, by UUID.
     pub(super) volume_names: BTreeMap<String, String>,
 }
 
@@ -73,11 +74,18 @@ impl Measurement {
         }
     }
 
-    pub(super) fn add_node(&mut self, state: &State, node: NodeId, response: MeasureIoResponse) {
+    pub(super) fn add_node(
+        &mut self,
+        state: &State,
+        scope: &Scope,
+        node: NodeId,
+        response: MeasureIoResponse,
+    ) {
         let of_hosts = response.hosts.iter().map(|io| &io.volume);
         for uid in of_hosts.chain(response.devices.iter().map(|io| &io.volume)) {
             if let Ok(id) = uid.parse().map(VolumeId)
                 && let Some(volume) = state.known_volume(id)
+                && scope.contains(volume.project())
             {
                 self.volume_names.insert(uid.clone(), volume.display_name(id));
             }

@@ -93,7 +93,7 @@ impl Api {
         let mut measurement = Measurement::new(&state, id, volume, interval);
         for (node, response) in nodes.into_iter().zip(responses) {
             if let Ok(Some(response)) = response {
-                measurement.add_node(&state, node, response);
+                measurement.add_node(&state, &self.scope, node, response);
             }
         }
         Ok(report(&measurement))

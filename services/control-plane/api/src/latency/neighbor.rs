@@ -26,7 +26,8 @@ pub(super) fn cost(count: u64, bytes: u64) -> u64 {
 /// The busy volume that causes the most load on a resource.
 #[derive(Debug, Clone)]
 pub(super) struct Neighbor {
-    pub(super) name: String,
+    /// `None` if the caller may not see the volume, or it has been deleted.
+    pub(super) name: Option<String>,
     /// Its part of the load, from 0 to 1.
     pub(super) share: f64,
 }
@@ -53,8 +54,7 @@ fn busiest(measurement: &Measurement, mut costs: BTreeMap<&str, f64>) -> Option<
         return None;
     }
     let (volume, cost) = costs.into_iter().max_by(|a, b| a.1.total_cmp(&b.1))?;
-    let name = measurement.volume_names.get(volume).map_or(volume, String::as_str);
-    Some(Neighbor { name: name.to_owned(), share: cost / total })
+    Some(Neighbor { name: measurement.volume_names.get(volume).cloned(), share: cost / total })
 }
 
 /// `device` is a UUID.

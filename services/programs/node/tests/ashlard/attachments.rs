@@ -136,7 +136,7 @@ fn host_credential_is_bound_to_its_nqn_and_to_the_ids_of_its_volumes() {
         assert_eq!(reason(detach(channel.clone(), "b").await), Some(Reason::NotAllowed));
         let attachment = attach(channel.clone(), "volumes/old", "a").await.expect("attach renamed volume");
         assert!(attachment.volume.is_some_and(|volume| volume.replicas.is_empty()), "pools are disclosed");
-        for (method, _) in METHODS.iter().filter(|(method, _)| !method.starts_with('/')) {
+        for (method, ..) in METHODS.iter().filter(|(method, ..)| !method.starts_with('/')) {
             let result = call(&channel, &format!("/ashlar.v1.{method}"), &own_nqn("b")).await;
             assert_eq!(reason(result), Some(Reason::NotAllowed), "{method}");
         }

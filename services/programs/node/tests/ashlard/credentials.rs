@@ -106,7 +106,8 @@ pub(crate) fn single_node(dir: &Path) -> Member {
 
 #[test]
 fn authorization_matches_the_role_table() {
-    let listed = METHODS.iter().map(|(method, _)| (*method).to_owned()).filter(|name| !name.starts_with('/'));
+    let listed =
+        METHODS.iter().map(|(method, ..)| (*method).to_owned()).filter(|name| !name.starts_with('/'));
     assert_eq!(listed.collect::<BTreeSet<_>>(), methods(), "a new method needs a line in the table");
     let dir = temp_dir();
     let member = single_node(dir.path());
@@ -118,7 +119,7 @@ fn authorization_matches_the_role_table() {
     ] {
         let file = create(&member, &role.to_string(), api_role);
         with_credential(&file, async |channel| {
-            for (method, roles) in METHODS {
+            for (method, _, roles) in METHODS {
                 let path = if method.starts_with('/') {
                     (*method).to_owned()
                 } else {
