@@ -1,4 +1,5 @@
-//! JSON encoding of API messages, with proto field names, 64-bit integers as numbers, and default values included.
+//! Reflection on API messages, and their JSON encoding: with proto field names, 64-bit integers as numbers, and default
+//! values included.
 
 use std::sync::LazyLock;
 
@@ -11,15 +12,18 @@ use crate::DESCRIPTORS;
 
 static POOL: LazyLock<Option<DescriptorPool>> = LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
 
-/// Converts the encoded request of `method` (`Service/Method`) to JSON, without default values. Returns `None` if the
-/// method is unknown or the request is malformed.
-pub fn request_json(method: &str, request: &[u8]) -> Option<Value> {
+/// Returns the decoded [`DESCRIPTORS`].
+pub fn descriptor_pool() -> Option<&'static DescriptorPool> {
+    POOL.as_ref()
+}
+
+/// Decodes a request of `method` (`Service/Method`). Returns `None` if the method is unknown or the request is
+/// malformed.
+pub fn decode_request(method: &str, request: &[u8]) -> Option<DynamicMessage> {
     let (service, method) = method.split_once('/')?;
-    let service = POOL.as_ref()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
+    let service = descriptor_pool()?.get_service_by_name(&format!("ashlar.v1.{service}"))?;
     let input = service.methods().find(|candidate| candidate.name() == method)?.input();
-    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
-    let request = DynamicMessage::decode(input, request).ok()?;
-    request.serialize_with_options(serde_json::value::Serializer, &options).ok()
+    DynamicMessage::decode(input, request).ok()
 }
 
 /// Converts `message` to JSON.

@@ -13,7 +13,7 @@ pub mod size;
 pub mod trace;
 
 pub use credential::{SERVER_NAME, root_cause};
-pub use json::{json, request_json};
+pub use json::{decode_request, descriptor_pool, json};
 
 /// Version 1 of the API.
 #[allow(missing_docs, unreachable_pub, clippy::all)]

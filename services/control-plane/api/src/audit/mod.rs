@@ -1,14 +1,14 @@
 //! The audit log: one record for every management call that a read-only role may not make (CONTROL C29).
 //!
 //! The middleware wraps all three listeners and takes its decision from the role table, so a new method is audited
-//! without code of its own. It records only the request fields in [`FIELDS`], and neither responses nor error messages,
-//! so a new field that carries a secret cannot reach the log.
+//! without code of its own. It records the request's [`arguments`], and neither responses nor error messages.
+
+mod arguments;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use ashlar_control::state::CredentialRole;
-use ashlar_nvme::redact_host_nqn;
 use ashlar_proto::reason::Reason;
 use ashlar_telemetry::grpc::code_name;
 use axum::body::Body;
@@ -27,47 +27,15 @@ use crate::roles;
 /// The log target of audit records. They are written at every log level.
 pub const AUDIT_TARGET: &str = "audit";
 
-/// The request fields that are recorded, at any depth. They identify what a call acts on, and are never secret.
-const FIELDS: &[&str] = &[
-    "name",
-    "display_name",
-    "member_id",
-    "node",
-    "node_name",
-    "addresses",
-    "allow_any_host",
-    "path",
-    "role",
-    "update_mask",
-    "force",
-    "purge",
-    "delete_protection",
-    "retention_seconds",
-    "max_volumes",
-    "priority",
-    "volume",
-    "volumes",
-    "add_volumes",
-    "remove_volumes",
-    "shared",
-    "snapshot",
-    "source",
-    "target",
-    "offset_bytes",
-    "length_bytes",
-    "series",
-    "backup_name",
-    "adopts_series",
-];
-
-/// Fields that are recorded in redacted form, because a full host NQN can give access to a volume.
-const HOST_FIELDS: &[&str] = &["host_nqn", "host_nqns"];
-
 /// The method that hosts poll. Its successful calls are not recorded, because they would displace all others.
 const POLLED_METHOD: &str = "AttachmentService/GetAttachment";
 
-/// Size of the largest request whose fields are recorded. Only a restore legitimately exceeds it.
-const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Size of the largest request whose arguments are recorded. The handlers accept no larger one, so a caller cannot hide
+/// its arguments by padding them.
+const REQUEST_BYTES_MAX: usize = (4 << 20) + MESSAGE_PREFIX_BYTES;
+
+/// The same for an anonymous caller, which must not cause much work.
+const ANONYMOUS_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// The compression flag and the length that precede a gRPC message.
 const MESSAGE_PREFIX_BYTES: usize = 5;
@@ -77,14 +45,25 @@ const ANONYMOUS_PER_SECOND_MAX: u32 = 10;
 
 static ANONYMOUS: Mutex<RateLimit> = Mutex::new(RateLimit { since: None, admitted: 0, suppressed: 0 });
 
-/// The authenticated caller of a request. The authorization layer sets it.
-#[derive(Debug, Clone, Default)]
-struct Principal(Arc<OnceLock<String>>);
+/// What the authorization layer has found out about the caller of a request.
+#[derive(Debug, Default)]
+struct Caller {
+    principal: OnceLock<String>,
+    /// The project that the caller is limited to or has selected.
+    project: OnceLock<String>,
+}
 
 /// Names the caller in the audit record of `request`, if it has one.
 pub(crate) fn set_principal(request: &Request, name: impl FnOnce() -> String) {
-    if let Some(Principal(principal)) = request.extensions().get() {
-        principal.get_or_init(name);
+    if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+        caller.principal.get_or_init(name);
+    }
+}
+
+/// Names the caller's project in the audit record of `request`, if it has one.
+pub(crate) fn set_project(request: &Request, project: &str) {
+    if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+        caller.project.get_or_init(|| project.to_owned());
     }
 }
 
@@ -114,9 +93,9 @@ impl RateLimit {
 /// A call in progress. It is logged when dropped, so that a call whose client disconnects is recorded too.
 struct Record {
     method: &'static str,
-    principal: Principal,
+    caller: Arc<Caller>,
     source: String,
-    /// The request body, as far as the handler has read it.
+    /// The start of the request body, as far as the handler has read it.
     body: Arc<Mutex<Vec<u8>>>,
     /// `Cancelled` until the handler has responded.
     code: Code,
@@ -128,7 +107,7 @@ impl Drop for Record {
         if self.method == POLLED_METHOD && self.code == Code::Ok {
             return;
         }
-        let principal = self.principal.0.get();
+        let principal = self.caller.principal.get();
         let mut suppressed = 0;
         if principal.is_none() && self.code != Code::Ok {
             let Some(count) = ANONYMOUS.lock().admit(Instant::now()) else { return };
@@ -138,6 +117,7 @@ impl Drop for Record {
             target: AUDIT_TARGET,
             method = self.method,
             principal = principal.map_or("anonymous", String::as_str),
+            project = self.caller.project.get().map(String::as_str),
             source = self.source,
             request = %recorded_fields(self.method, &self.body.lock()),
             outcome = code_name(self.code),
@@ -161,39 +141,10 @@ fn first_message(body: &[u8]) -> Option<&[u8]> {
     rest.get(..u32::from_be_bytes(length) as usize)
 }
 
-/// Returns the [`FIELDS`] of the first message of a body as a JSON object, which is empty if that is incomplete.
+/// Returns the arguments in the first message of a body as a JSON object, which is empty if that is incomplete.
 fn recorded_fields(method: &str, body: &[u8]) -> Value {
-    let request = first_message(body).and_then(|message| ashlar_proto::request_json(method, message));
-    Value::Object(request.map(select_fields).unwrap_or_default())
-}
-
-fn select_fields(message: Value) -> Map<String, Value> {
-    let Value::Object(fields) = message else { return Map::new() };
-    let mut selected = Map::new();
-    for (name, value) in fields {
-        if value.as_array().is_some_and(|items| items.iter().any(Value::is_object)) {
-            continue;
-        }
-        if value.is_object() {
-            let nested = select_fields(value);
-            if !nested.is_empty() {
-                selected.insert(name, Value::Object(nested));
-            }
-        } else if HOST_FIELDS.contains(&name.as_str()) {
-            selected.insert(name, redact_hosts(value));
-        } else if FIELDS.contains(&name.as_str()) {
-            selected.insert(name, value);
-        }
-    }
-    selected
-}
-
-fn redact_hosts(value: Value) -> Value {
-    match value {
-        Value::String(nqn) => Value::String(redact_host_nqn(&nqn)),
-        Value::Array(nqns) => Value::Array(nqns.into_iter().map(redact_hosts).collect()),
-        other => other,
-    }
+    let request = first_message(body).and_then(|message| ashlar_proto::decode_request(method, message));
+    request.map_or_else(|| Value::Object(Map::new()), |request| arguments::recorded(&request))
 }
 
 /// Where a request comes from.
@@ -217,17 +168,23 @@ fn origin(request: &Request) -> Origin {
 async fn audit(mut request: Request, next: Next) -> Response {
     let Some(method) = audited_method(request.uri().path()) else { return next.run(request).await };
     let Origin { source, local_user } = origin(&request);
-    let principal = Principal(Arc::new(local_user.map(OnceLock::from).unwrap_or_default()));
-    request.extensions_mut().insert(principal.clone());
+    let principal = local_user.map(OnceLock::from).unwrap_or_default();
+    let caller = Arc::new(Caller { principal, project: OnceLock::new() });
+    request.extensions_mut().insert(Arc::clone(&caller));
     let mut record =
-        Record { method, principal, source, body: Arc::default(), code: Code::Cancelled, reason: None };
+        Record { method, caller, source, body: Arc::default(), code: Code::Cancelled, reason: None };
     // Copy the body as it is read, so that a rejected caller cannot make this node buffer anything.
     let copy = Arc::clone(&record.body);
+    let caller = Arc::clone(&record.caller);
     let request = request.map(|body| {
         Body::from_stream(body.into_data_stream().inspect_ok(move |chunk| {
             let mut copy = copy.lock();
-            let space = REQUEST_BYTES_MAX - copy.len();
-            copy.extend(chunk.iter().take(space));
+            if first_message(&copy).is_none() {
+                let is_known = caller.principal.get().is_some();
+                let limit = if is_known { REQUEST_BYTES_MAX } else { ANONYMOUS_REQUEST_BYTES_MAX };
+                let space = limit - copy.len();
+                copy.extend_from_slice(&chunk[..chunk.len().min(space)]);
+            }
         }))
     });
     let response = next.run(request).await;
@@ -244,7 +201,7 @@ pub(crate) fn with_audit(routes: Routes) -> Routes {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_proto::v1::{AddMemberRequest, UpdateVolumeRequest, Volume};
+    use ashlar_proto::v1::AddMemberRequest;
     use prost::Message;
     use serde_json::json;
 
@@ -266,24 +223,13 @@ mod tests {
     }
 
     #[test]
-    fn only_listed_fields_are_recorded() {
+    fn only_a_complete_message_is_recorded() {
         let join =
             AddMemberRequest { secret: "s".to_owned(), node_name: "b".to_owned(), ..Default::default() };
-        assert_eq!(recorded_fields("ClusterService/AddMember", &body(&join)), json!({ "node_name": "b" }));
-        let update = UpdateVolumeRequest {
-            volume: Some(Volume { name: "volumes/db".to_owned(), size_bytes: 1, ..Volume::default() }),
-            update_mask: Some(prost_types::FieldMask { paths: vec!["size_bytes".to_owned()] }),
-        };
-        let expected = json!({ "volume": { "name": "volumes/db" }, "update_mask": "sizeBytes" });
-        assert_eq!(recorded_fields("VolumeService/UpdateVolume", &body(&update)), expected);
-        assert_eq!(recorded_fields("VolumeService/UpdateVolume", &[0xff; 9]), json!({}));
-    }
-
-    #[test]
-    fn host_nqns_are_redacted() {
-        let nqn = "nqn.x:47c4e13d-648a-4739-83f5-b6323569d949";
-        let selected = Value::Object(select_fields(json!({ "host_nqn": nqn, "host_nqns": [nqn] })));
-        assert_eq!(selected, json!({ "host_nqn": "nqn.x:47c4e13d…", "host_nqns": ["nqn.x:47c4e13d…"] }));
+        let body = body(&join);
+        let expected = json!({ "secret": "[redacted]", "node_name": "b" });
+        assert_eq!(recorded_fields("ClusterService/AddMember", &body), expected);
+        assert_eq!(recorded_fields("ClusterService/AddMember", &body[..body.len() - 1]), json!({}));
     }
 
     #[test]
