@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use ashlar_control::health::VolumeHealth;
+use ashlar_control::state::QualifiedName;
 use ashlar_target::target::{Metrics, NamespaceMetrics};
 use ashlar_volume::status::VolumeStatus;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -14,7 +15,7 @@ use super::encoding::{Descriptor, Labels, counters, gauge, gauges, infos};
 use super::latency;
 use crate::cluster::status::ClusterStatus;
 
-const INFO: Descriptor = Descriptor::count("volume", "ID and name of a volume.");
+const INFO: Descriptor = Descriptor::count("volume", "ID, name and project of a volume.");
 const SIZE: Descriptor = Descriptor::bytes("volume_size", "Provisioned size of a volume.");
 const USED: Descriptor =
     Descriptor::bytes("volume_used", "Space used by one replica, counting the segments stored on this node.");
@@ -63,7 +64,10 @@ pub(super) fn encode(
     volumes: &[VolumeStatus],
     target: &Metrics,
 ) -> Result<(), fmt::Error> {
-    let names = volumes.iter().map(|volume| [("volume", volume.id.clone()), ("name", volume.name.clone())]);
+    let names = volumes.iter().map(|volume| {
+        let project = QualifiedName::parse(&volume.name).project.to_owned();
+        [("volume", volume.id.clone()), ("name", volume.name.clone()), ("project", project)]
+    });
     infos(encoder, &INFO, names)?;
     gauges(encoder, &SIZE, volumes.iter().map(|volume| (volume_label(volume), volume.provisioned_bytes)))?;
     encode_replicas(encoder, volumes)?;
