@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
 
-use crate::audit::set_principal;
+use crate::audit::{set_principal, set_project};
 use crate::host_scope::HostCredential;
 use crate::project_slots::{ProjectSlots, Slot};
 use crate::roles::{self, Reach};
@@ -129,6 +129,9 @@ async fn admit_client(plane: &ControlPlane, mut request: Request) -> Result<Requ
         certificate.ok_or_else(|| Reason::BadCredential.status("client certificate required"))?;
     let (name, credential) = authenticate(plane, certificate).await?;
     set_principal(&request, || format!("credential:{name}"));
+    if let Some(project) = &credential.project {
+        set_project(&request, project);
+    }
     let path: Arc<str> = request.uri().path().into();
     authorize(&credential, &path)?;
     let Credential { role, project, .. } = credential;

@@ -15,6 +15,7 @@
 //! | `volume_status`, `volume_report` | live volume status: fetching it, and producing it on the primary |
 //! | `volume_usage` | the space that volumes use |
 //! | `snapshots`, `policies`, `keys`, `trash` | the snapshot, policy, key and trash services |
+//! | `projects` | the project service |
 //! | `images`, `backups`, `transfer_thread`, `call_slots` | the image and backup services, and their thread |
 //! | `rebalance` | the settings and progress of rebalancing |
 //! | `health` | health conditions in API form |
@@ -77,6 +78,7 @@ mod overwrite_policy;
 mod pagination;
 mod policies;
 mod project_slots;
+mod projects;
 mod rebalance;
 mod replicas;
 mod request_metrics;

@@ -23,6 +23,7 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 
+use crate::audit::set_project;
 use crate::context::Api;
 use crate::roles::{self, Reach};
 
@@ -75,6 +76,9 @@ async fn set_scope(State(plane): State<Arc<ControlPlane>>, mut request: Request,
         Ok(scope) => scope,
         Err(status) => return status.into_http(),
     };
+    if let Some(project) = scope.project() {
+        set_project(&request, project);
+    }
     let uses_selection = uses_selection(request.uri().path());
     if let Scope::Selected(project) = &scope
         && uses_selection

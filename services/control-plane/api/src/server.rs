@@ -31,6 +31,7 @@ use ashlar_proto::v1::local_cluster_service_server::LocalClusterServiceServer;
 use ashlar_proto::v1::node_service_server::NodeServiceServer;
 use ashlar_proto::v1::operation_service_server::OperationServiceServer;
 use ashlar_proto::v1::policy_service_server::PolicyServiceServer;
+use ashlar_proto::v1::project_service_server::ProjectServiceServer;
 use ashlar_proto::v1::snapshot_service_server::SnapshotServiceServer;
 use ashlar_proto::v1::trash_service_server::TrashServiceServer;
 use ashlar_proto::v1::volume_service_server::VolumeServiceServer;
@@ -162,6 +163,7 @@ fn management_routes(api: &Api, metrics: RequestMetrics) -> Routes {
         .add_service(Scoped::new(api, KeyServiceServer::new))
         .add_service(Scoped::new(api, OperationServiceServer::new))
         .add_service(Scoped::new(api, PolicyServiceServer::new))
+        .add_service(Scoped::new(api, ProjectServiceServer::new))
         .add_service(Scoped::new(api, SnapshotServiceServer::new))
         .add_service(Scoped::new(api, TrashServiceServer::new))
         .add_service(Scoped::new(api, VolumeServiceServer::new));

@@ -69,16 +69,17 @@ impl Scope {
         Ok(QualifiedName::new(project, name).to_string())
     }
 
-    /// Returns the stored name of the volume that the caller means by `NAME` or `PROJECT/NAME`. It may be out of reach.
+    /// Returns the project in which a bare volume name is looked up.
     ///
-    /// Without a selected project, a bare name is one of the default project, unless a single other project has all
-    /// volumes. Deleted ones count, so that a repeated deletion cannot reach a namesake in another project.
+    /// Without a selected project, that is the default project, unless a single other project has all volumes. Deleted
+    /// ones count, so that a repeated deletion cannot reach a namesake in another project.
+    pub fn lookup_project<'a>(&'a self, state: &'a State) -> &'a str {
+        self.project().or_else(|| only_project(state)).unwrap_or(DEFAULT_PROJECT)
+    }
+
+    /// Returns the stored name of the volume that the caller means by `NAME` or `PROJECT/NAME`. It may be out of reach.
     pub fn stored_name(&self, state: &State, name: &str) -> String {
-        let (project, name) = match (name.split_once('/'), self.project()) {
-            (Some(parts), _) => parts,
-            (None, Some(project)) => (project, name),
-            (None, None) => (only_project(state).unwrap_or(DEFAULT_PROJECT), name),
-        };
+        let (project, name) = name.split_once('/').unwrap_or_else(|| (self.lookup_project(state), name));
         QualifiedName::new(project, name).to_string()
     }
 

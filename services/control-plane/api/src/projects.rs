@@ -1,0 +1,97 @@
+//! `ProjectService` handlers (CONTROL C65, C66).
+
+use ashlar_control::Command;
+use ashlar_control::command::ProjectChange;
+use ashlar_control::state::{Project, State, is_project_name};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1;
+use ashlar_proto::v1::project_service_server::ProjectService;
+use ashlar_workflows::lookup::resource_id;
+use tonic::{Request, Response, Status};
+
+use crate::context::Api;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+fn to_proto(state: &State, name: &str, project: Project) -> v1::Project {
+    let volumes = state.volumes_in(name).filter(|(_, volume)| !volume.is_hidden());
+    v1::Project {
+        name: format!("projects/{name}"),
+        display_name: name.to_owned(),
+        quota_bytes: project.quota_bytes,
+        provisioned_bytes: state.project_usage(name).bytes,
+        volume_count: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
+    }
+}
+
+impl Api {
+    async fn describe_project(&self, name: &str) -> Result<v1::Project, Status> {
+        let state = self.plane.read(State::clone).await?;
+        match state.project(name) {
+            Some(project) if self.scope.contains(name) => Ok(to_proto(&state, name, project)),
+            _ => Err(Reason::NoSuchResource
+                .status(format!("project {name} not found; run `ashlar project list` to see all projects"))),
+        }
+    }
+
+    async fn change_project(&self, name: &str, change: ProjectChange) -> Result<(), Status> {
+        if !is_project_name(name) {
+            return Err(Reason::InvalidField.status(format!(
+                "{name:?} is not a valid project name; expected 1 to 63 lowercase letters, digits and inner hyphens"
+            )));
+        }
+        self.workflows().submit(Command::ChangeProject { name: name.to_owned(), change }).await?;
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl ProjectService for Api {
+    async fn list_projects(&self, _: Request<v1::ListProjectsRequest>) -> Reply<v1::ListProjectsResponse> {
+        // Like a list of volumes, this works without a quorum.
+        let state = self.plane.read_local(State::clone).await?;
+        let visible = state.all_projects().into_iter().filter(|(name, _)| self.scope.contains(name));
+        Ok(Response::new(v1::ListProjectsResponse {
+            projects: visible.map(|(name, project)| to_proto(&state, name, project)).collect(),
+            caller_project: self.scope.limit().unwrap_or_default().to_owned(),
+            lookup_project: self.scope.lookup_project(&state).to_owned(),
+        }))
+    }
+
+    async fn get_project(&self, request: Request<v1::GetProjectRequest>) -> Reply<v1::GetProjectResponse> {
+        let project = self.describe_project(resource_id("projects", &request.get_ref().name)?).await?;
+        Ok(Response::new(v1::GetProjectResponse { project: Some(project) }))
+    }
+
+    async fn create_project(
+        &self,
+        request: Request<v1::CreateProjectRequest>,
+    ) -> Reply<v1::CreateProjectResponse> {
+        let v1::CreateProjectRequest { display_name, quota_bytes } = request.into_inner();
+        self.change_project(&display_name, ProjectChange::Create { quota_bytes }).await?;
+        let project = self.describe_project(&display_name).await?;
+        Ok(Response::new(v1::CreateProjectResponse { project: Some(project) }))
+    }
+
+    async fn update_project(
+        &self,
+        request: Request<v1::UpdateProjectRequest>,
+    ) -> Reply<v1::UpdateProjectResponse> {
+        let v1::UpdateProjectRequest { project, update_mask } = request.into_inner();
+        let project = project.unwrap_or_default();
+        let name = resource_id("projects", &project.name)?;
+        if update_mask.unwrap_or_default().paths != ["quota_bytes"] {
+            return Err(Reason::InvalidField.status("update_mask: only quota_bytes can be changed"));
+        }
+        self.change_project(name, ProjectChange::SetQuota { quota_bytes: project.quota_bytes }).await?;
+        Ok(Response::new(v1::UpdateProjectResponse { project: Some(self.describe_project(name).await?) }))
+    }
+
+    async fn delete_project(
+        &self,
+        request: Request<v1::DeleteProjectRequest>,
+    ) -> Reply<v1::DeleteProjectResponse> {
+        self.change_project(resource_id("projects", &request.get_ref().name)?, ProjectChange::Delete).await?;
+        Ok(Response::new(v1::DeleteProjectResponse {}))
+    }
+}
