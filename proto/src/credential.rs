@@ -8,13 +8,34 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::time::error::Elapsed;
+use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
+use tonic::{Request, Status};
 
-use crate::trace::TraceInterceptor;
+use crate::names::Name;
+use crate::project::PROJECT_HEADER;
+use crate::trace;
 
 /// A connection to the API.
-pub type Channel = InterceptedService<tonic::transport::Channel, TraceInterceptor>;
+pub type Channel = InterceptedService<tonic::transport::Channel, RequestHeaders>;
+
+/// Adds the trace context and the selected project to every request.
+#[derive(Debug, Clone)]
+pub struct RequestHeaders {
+    project: Option<Name>,
+}
+
+impl Interceptor for RequestHeaders {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        trace::inject(request.metadata_mut());
+        if let Some(project) = &self.project {
+            let value = project.as_str().parse().expect("a name is a valid header value");
+            request.metadata_mut().insert(PROJECT_HEADER, value);
+        }
+        Ok(request)
+    }
+}
 
 /// TLS server name in every member's certificate, regardless of its address.
 pub const SERVER_NAME: &str = "ashlar.internal";
@@ -80,11 +101,13 @@ pub fn root_cause(error: &dyn std::error::Error) -> String {
 async fn connect_endpoint(
     endpoint: Result<Endpoint, tonic::transport::Error>,
     timeout: Duration,
+    project: Option<&Name>,
 ) -> Result<Channel, ConnectError> {
     let unreachable = |error| ConnectError::Unreachable(root_cause(&error));
     let endpoint = endpoint.map_err(unreachable)?.connect_timeout(timeout);
+    let headers = RequestHeaders { project: project.cloned() };
     match tokio::time::timeout(timeout, endpoint.connect()).await {
-        Ok(connected) => Ok(InterceptedService::new(connected.map_err(unreachable)?, TraceInterceptor)),
+        Ok(connected) => Ok(InterceptedService::new(connected.map_err(unreachable)?, headers)),
         Err(_) => Err(ConnectError::Unreachable(format!("timed out after {timeout:?}"))),
     }
 }
@@ -94,20 +117,26 @@ async fn connect_endpoint(
 /// # Errors
 /// Fails if `path` is neither, or if no member is reachable.
 pub async fn connect(path: &Path, timeout: Duration) -> Result<Channel, ConnectError> {
-    Ok(connect_from(path, timeout, 0).await?.channel)
+    Ok(connect_from(path, timeout, 0, None).await?.channel)
 }
 
-/// Like [`connect`], but starts at the credential's address with index `first`, wrapping around.
+/// Like [`connect`], but starts at the credential's address with index `first`, wrapping around. All calls select
+/// `project`.
 ///
 /// A partitioned member still accepts connections, so callers increment `first` on each reconnect to rotate through all
 /// members.
 ///
 /// # Errors
 /// See [`connect`].
-pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Result<Connection, ConnectError> {
+pub async fn connect_from(
+    path: &Path,
+    timeout: Duration,
+    first: usize,
+    project: Option<&Name>,
+) -> Result<Connection, ConnectError> {
     if fs::metadata(path)?.file_type().is_socket() {
         let endpoint = Endpoint::from_shared(format!("unix:{}", path.display()));
-        let channel = connect_endpoint(endpoint, timeout).await?;
+        let channel = connect_endpoint(endpoint, timeout, project).await?;
         return Ok(Connection { channel, address: path.display().to_string() });
     }
     let credential: Credential = serde_json::from_slice(&fs::read(path)?)?;
@@ -121,7 +150,7 @@ pub async fn connect_from(path: &Path, timeout: Duration, first: usize) -> Resul
     for address in tail.iter().chain(head) {
         let endpoint = Endpoint::from_shared(format!("https://{address}"));
         let endpoint = endpoint.and_then(|endpoint| endpoint.tls_config(tls.clone()));
-        match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT)).await {
+        match connect_endpoint(endpoint, timeout.min(MEMBER_CONNECT_TIMEOUT), project).await {
             Ok(channel) => return Ok(Connection { channel, address: address.clone() }),
             Err(error) => errors.push(format!("{address}: {error}")),
         }

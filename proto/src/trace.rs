@@ -7,8 +7,6 @@ use opentelemetry::global::get_text_map_propagator;
 use opentelemetry::propagation::{Extractor, Injector};
 use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::metadata::{MetadataKey, MetadataMap};
-use tonic::service::Interceptor;
-use tonic::{Request, Status};
 
 /// Adds the current trace context to the metadata of an outgoing request.
 pub fn inject(metadata: &mut MetadataMap) {
@@ -20,17 +18,6 @@ pub fn extract(headers: &HeaderMap) -> Context {
     get_text_map_propagator(|propagator| {
         propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers))
     })
-}
-
-/// Client interceptor that calls [`inject`] on every request.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct TraceInterceptor;
-
-impl Interceptor for TraceInterceptor {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        inject(request.metadata_mut());
-        Ok(request)
-    }
 }
 
 struct MetadataInjector<'a>(&'a mut MetadataMap);

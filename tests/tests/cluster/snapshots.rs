@@ -114,7 +114,9 @@ impl Fixture {
         self.run(&format!("volume revert db {snapshot} --yes"));
         self.run("volume grant db --allow-any-host");
         assert_eq!(self.identifiers(nqn), identifiers);
-        self.wait_for_series(&format!("ashlar_volume_info{{volume=\"{uid}\",name=\"db\",project=\"default\"}}"));
+        self.wait_for_series(&format!(
+            "ashlar_volume_info{{volume=\"{uid}\",name=\"db\",project=\"default\"}}"
+        ));
         self.wait_for_series(&format!("ashlar_volume_health{{volume=\"{uid}\",health=\"healthy\"}}"));
         self.wait_for_series(&format!("ashlar_volume_errors_total{{volume=\"{uid}\"}}"));
         self.wait_for_series(&format!("ashlar_volume_snapshots{{volume=\"{uid}\"}} 2"));

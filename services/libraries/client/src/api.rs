@@ -14,6 +14,7 @@ use tonic::{Code, Status};
 
 use crate::contexts::Contexts;
 use crate::exit::{Exit, Failure, Outcome};
+use crate::project;
 use crate::units::parse_duration;
 
 /// The calls to make on a connection.
@@ -133,7 +134,7 @@ impl EndpointArgs {
                      credential file, for example that of another node",
                 )
             };
-            let connected = connect_from(&api, timeout, 0).await;
+            let connected = connect_from(&api, timeout, 0, project::selected()).await;
             let Connection { channel, address } = connected.map_err(|error| match error {
                 ConnectError::InvalidCredential(_) | ConnectError::NoAddress => {
                     let reason = format!("{path} is not an API socket or a credential file: {error}");

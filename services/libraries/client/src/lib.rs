@@ -5,6 +5,7 @@
 //! | [`api`], [`contexts`] | selection of the API endpoint, and blocking calls with a timeout |
 //! | [`reconnecting`] | asynchronous calls for programs that keep running |
 //! | [`requests`], [`credentials`] | requests that several commands make |
+//! | [`project`], [`naming`] | the selected project, and how the names of volumes are spelled |
 //! | [`exit`] | error messages and exit codes |
 //! | [`output`], [`progress`] | tables, JSON, YAML and progress bars |
 //! | [`units`], [`stdio`] | sizes, counts, durations and file names in arguments |
@@ -16,8 +17,10 @@ pub mod credentials;
 pub mod exit;
 pub mod image_format;
 pub mod image_probe;
+pub mod naming;
 pub mod output;
 pub mod progress;
+pub mod project;
 pub mod reconnecting;
 pub mod requests;
 pub mod stdio;

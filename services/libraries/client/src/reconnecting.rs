@@ -9,6 +9,8 @@ use ashlar_proto::reason::Reason;
 use tokio::sync::Mutex;
 use tonic::{Code, Response, Status};
 
+use crate::project;
+
 /// Timeout for connecting to the cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,7 +68,8 @@ impl ReconnectingClient {
                 Some(connection) => connection.clone(),
                 None => {
                     let first = self.connect_attempts.fetch_add(1, Ordering::Relaxed);
-                    let connected = connect_from(&self.api, CONNECT_TIMEOUT, first).await;
+                    let connected =
+                        connect_from(&self.api, CONNECT_TIMEOUT, first, project::selected()).await;
                     let connection = connected.map_err(|error| {
                         Status::unavailable(format!(
                             "failed to connect to the cluster using {}: {error}",

@@ -7,12 +7,13 @@ use ashlar_proto::readiness::Readiness;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::node_service_client::NodeServiceClient;
+use ashlar_proto::v1::project_service_client::ProjectServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
     EndMaintenanceRequest, GetHealthRequest, GetHostKeysRequest, GetVolumeRequest, Health, HostKeys,
-    ListNodesRequest, ListNodesResponse, ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest,
-    StartMaintenanceRequest, Volume,
+    ListNodesRequest, ListNodesResponse, ListProjectsRequest, ListProjectsResponse, ListSnapshotsRequest,
+    ListSnapshotsResponse, ListVolumesRequest, StartMaintenanceRequest, Volume,
 };
 use tonic::Status;
 
@@ -28,6 +29,11 @@ pub fn fetch_health(node: &ApiArgs) -> Outcome<Health> {
 
 pub async fn fetch_nodes(channel: Channel) -> Result<ListNodesResponse, Status> {
     Ok(NodeServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner())
+}
+
+/// Fetches the projects that the caller may see.
+pub async fn fetch_projects(channel: Channel) -> Result<ListProjectsResponse, Status> {
+    Ok(ProjectServiceClient::new(channel).list_projects(ListProjectsRequest {}).await?.into_inner())
 }
 
 /// Takes one step toward the maintenance of a node, and returns whether the node can be stopped.

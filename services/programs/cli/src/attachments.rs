@@ -11,6 +11,7 @@ use ashlar_attach::paths::RECONCILE_INTERVAL;
 use ashlar_attach::persistent::{Attacher, Cluster, Record};
 use ashlar_client::api::status_to_failure;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::project;
 use ashlar_client::reconnecting::ReconnectingClient;
 use ashlar_host_tools::attachment::{AttachmentIdentity, discover_paths};
 use ashlar_proto::credential::Channel;
@@ -108,7 +109,8 @@ pub(crate) fn run<T>(
 ) -> Outcome<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(Exit::Failed, action, error))?;
-    let attacher = Attacher::new(Linux::default(), Remote::default(), PathBuf::from("/"));
+    let project = project::selected().map(ToString::to_string);
+    let attacher = Attacher::new(Linux::default(), Remote::default(), PathBuf::from("/")).in_project(project);
     let result = runtime.block_on(work(&attacher));
     // Do not wait for threads blocked on an unreachable volume; they may never finish.
     runtime.shutdown_background();

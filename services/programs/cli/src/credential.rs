@@ -9,8 +9,10 @@ use std::time::Duration;
 use ashlar_client::api::ApiArgs;
 use ashlar_client::credentials::{Permissions, Role, fetch_all, refreshed, register, revoke};
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::parse_duration;
+use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
@@ -26,7 +28,7 @@ use crate::watch::ListArgs;
 pub(crate) enum CredentialCommand {
     /// List credentials
     List(ListArgs),
-    /// Create a credential and write it to a file for use with `--api`
+    /// Create a credential and write it to a file for use with `--api`. `--project` limits it to a project
     Create(CreateArgs),
     /// Change the volumes that a host's credential may attach
     Set(SetArgs),
@@ -117,10 +119,13 @@ fn role_name(credential: &Credential) -> &'static str {
 }
 
 fn volume_names(credential: &Credential) -> String {
-    match (credential.role(), credential.volumes.as_slice()) {
-        (CredentialRole::Host, []) => "none".to_owned(),
-        (_, volumes) => Vec::from_iter(volumes.iter().map(|volume| volume.display_name.as_str())).join(", "),
+    if credential.role() == CredentialRole::Host && credential.volumes.is_empty() {
+        return "none".to_owned();
     }
+    let naming =
+        Naming::within(if credential.project.is_empty() { DEFAULT_PROJECT } else { &credential.project });
+    let names = credential.volumes.iter().map(|volume| naming.name(&volume.project, &volume.display_name));
+    Vec::from_iter(names).join(", ")
 }
 
 fn resource_names(volumes: &[String]) -> Vec<String> {
@@ -136,6 +141,10 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     }
     let has_hosts = credentials.iter().any(|credential| credential.role() == CredentialRole::Host);
     let mut columns = vec![Column::Id("name"), Column::Text("role"), Column::Text("expires")];
+    let has_projects = credentials.iter().any(|credential| !credential.project.is_empty());
+    if has_projects {
+        columns.push(Column::Text("project"));
+    }
     if has_hosts {
         columns.push(Column::Text("volumes"));
     }
@@ -143,6 +152,9 @@ fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     for credential in &credentials {
         let expires = credential.expire_time.as_ref().map_or_else(String::new, ToString::to_string);
         let mut cells = vec![credential.display_name.clone(), role_name(credential).to_owned(), expires];
+        if has_projects {
+            cells.push(if credential.project.is_empty() { "(all)" } else { &credential.project }.to_owned());
+        }
         if has_hosts {
             cells.push(volume_names(credential));
         }
@@ -175,6 +187,10 @@ fn create(args: &CreateArgs) -> Outcome {
     })?;
     let file = args.file.display();
     let expires = credential.expire_time.unwrap_or_default();
+    let limit = match credential.project.as_str() {
+        "" => String::new(),
+        project => format!(", project {project}"),
+    };
     let usage = match args.volumes.first() {
         Some(volume) => {
             let copy = Path::new(args.file.file_name().unwrap_or_default()).display();
@@ -183,7 +199,7 @@ fn create(args: &CreateArgs) -> Outcome {
         None => format!("use it with --api {file} or ASHLAR_API"),
     };
     output::print_success(&format!(
-        "credential {} created (role {}, expires {expires}); {usage}",
+        "credential {} created (role {}{limit}, expires {expires}); {usage}",
         args.name,
         role_name(&credential),
     ))

@@ -20,6 +20,7 @@ mod node;
 mod operation;
 mod policy;
 mod pool;
+mod project;
 mod qualified;
 mod rebalance;
 mod replica;
@@ -41,6 +42,7 @@ use std::process::ExitCode;
 use ashlar_client::exit::Outcome;
 use ashlar_client::output::{self, Format, OutputFormat};
 use ashlar_host_tools::{io, nvme, perf};
+use ashlar_proto::names::Name;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Footer of `--help` and of the man page.
@@ -55,6 +57,9 @@ struct Cli {
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value = "table", display_order = 900)]
     output: OutputFormat,
+    /// Project to work in. Defaults to $ASHLAR_PROJECT
+    #[arg(long, global = true, value_name = "PROJECT", value_parser = Name::parse, display_order = 899)]
+    project: Option<Name>,
     #[command(subcommand)]
     command: Command,
 }
@@ -103,6 +108,9 @@ enum Command {
     /// Create, join and maintain a cluster
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Manage projects, which separate tenants, and their quotas
+    #[command(subcommand)]
+    Project(project::ProjectCommand),
     /// Manage credentials for remote API access
     #[command(subcommand)]
     Credential(credential::CredentialCommand),
@@ -157,6 +165,10 @@ fn print_version(format: Format) -> Outcome {
 fn run(cli: &Cli) -> Outcome {
     let _exporter = telemetry::start();
     let format = cli.output.install();
+    // Completion takes the project from the words that it completes.
+    if !matches!(cli.command, Command::Complete(_)) {
+        ashlar_client::project::select(cli.project.as_ref())?;
+    }
     match &cli.command {
         Command::Status(args) => status::run(args, format),
         Command::Perf(args) => perf::run(args, format),
@@ -173,6 +185,7 @@ fn run(cli: &Cli) -> Outcome {
         Command::Host(command) => host::run(command, format),
         Command::Top(args) => top::run(args, format),
         Command::Cluster(command) => cluster::run(command, format),
+        Command::Project(command) => project::run(command, format),
         Command::Credential(command) => credential::run(command, format),
         Command::Context(command) => context::run(command, format),
         Command::Node(command) => node::run(command, format),

@@ -2,8 +2,9 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::requests::{all_volumes, fetch_nodes};
+use ashlar_client::requests::fetch_nodes;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
@@ -98,7 +99,7 @@ pub(crate) fn run(command: &PoolCommand, format: Format) -> Outcome {
 /// Fetches all nodes and volumes.
 pub(crate) async fn nodes_and_volumes(channel: Channel) -> Result<(Vec<Node>, Vec<Volume>), Status> {
     let nodes = fetch_nodes(channel.clone()).await?.nodes;
-    Ok((nodes, all_volumes(channel).await?))
+    Ok((nodes, named_volumes(channel).await?))
 }
 
 /// Returns `NODE/POOL`, the form used in `Replica.pool`.

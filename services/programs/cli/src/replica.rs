@@ -2,8 +2,8 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Format};
-use ashlar_client::requests::all_volumes;
 use ashlar_proto::v1::{Replica, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -44,9 +44,13 @@ pub(crate) fn run(command: &ReplicaCommand, format: Format) -> Outcome {
 
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
     let action = "listing replicas";
-    let mut volumes = args.node.call(action, all_volumes)?;
+    let mut volumes = args.node.call(action, named_volumes)?;
     if let Some(name) = &args.volume {
-        let uid = match volumes.iter().find(|volume| volume.display_name == *name) {
+        let is_named = |volume: &&Volume| {
+            let own_part = name.strip_prefix(&format!("{}/", volume.project));
+            volume.display_name == *name || own_part == Some(volume.display_name.as_str())
+        };
+        let uid = match volumes.iter().find(is_named) {
             Some(volume) => volume.uid.clone(),
             None => whole_id(action, name, volumes.iter().map(|volume| volume.uid.as_str()))?.to_owned(),
         };

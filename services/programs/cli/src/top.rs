@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::requests::all_volumes;
 use ashlar_client::units::{format_bytes, format_ns, format_rate, parse_duration};
 use ashlar_proto::v1::{Volume, VolumeLoad};
 use clap::{Args, ValueEnum};
@@ -86,7 +86,7 @@ pub(crate) struct Rate {
 /// Runs `ashlar top` until interrupted or stdout is closed, unless `--once` is set.
 pub(crate) fn run(args: &TopArgs, format: Format) -> Outcome {
     let action = "getting I/O statistics";
-    let sample = || Ok(Sample { volumes: args.node.call(action, all_volumes)?, at: Instant::now() });
+    let sample = || Ok(Sample { volumes: args.node.call(action, named_volumes)?, at: Instant::now() });
     let last = RefCell::new(sample()?);
     std::thread::sleep(args.interval);
     let watch = if args.once { WatchArgs::default() } else { WatchArgs::every(args.interval) };

@@ -5,6 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Failure, Outcome};
+use ashlar_client::naming::{Naming, argument};
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
@@ -92,9 +93,7 @@ pub(crate) struct UndeleteArgs {
 /// Runs `ashlar trash`.
 pub(crate) fn run(command: &TrashCommand, format: Format) -> Outcome {
     match command {
-        TrashCommand::List(args) => {
-            args.watch.show(|| format.render(&args.node.call("listing the trash", fetch_trash)?, render))
-        }
+        TrashCommand::List(args) => args.watch.show(|| list(&args.node, format)),
         TrashCommand::Purge(args) => purge(args),
         TrashCommand::Set(args) => set(args),
     }
@@ -122,7 +121,14 @@ fn remaining_time(volume: &TrashedVolume) -> String {
     format!("in {}", format_age(expiry_s.saturating_sub(now_s)))
 }
 
-fn render(trash: &ListTrashResponse) -> String {
+fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
+    let (trash, naming) = node.call("listing the trash", async |channel| {
+        Ok((fetch_trash(channel.clone()).await?, Naming::fetch(channel).await))
+    })?;
+    format.render(&trash, |trash| render(trash, &naming))
+}
+
+fn render(trash: &ListTrashResponse, naming: &Naming) -> String {
     let has_claims = trash.volumes.iter().any(|volume| !volume.claim.is_empty());
     let mut columns = vec![
         Column::Text("volume"),
@@ -137,7 +143,7 @@ fn render(trash: &ListTrashResponse) -> String {
     let mut rows = table(&columns);
     for volume in &trash.volumes {
         let mut cells = vec![
-            volume.display_name.clone(),
+            naming.name(&volume.project, &volume.display_name),
             format_bytes(volume.size_bytes),
             health_name(volume.health()).to_owned(),
             age(volume.delete_time),
@@ -212,7 +218,7 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
     })?;
     let volume = response.into_inner().volume.unwrap_or_default();
     let hosts = allowed_hosts(&volume);
-    let mut summary = format!("volume {} undeleted; allowed hosts: {hosts}", volume.display_name);
+    let mut summary = format!("volume {} undeleted; allowed hosts: {hosts}", argument(&volume));
     if let Some(yaml) = claim_manifests(&volume, args.storage_class.as_deref().unwrap_or_default()) {
         // The volume has been undeleted, so the manifests must not get lost.
         match args.claims.as_ref().map(|path| (path.display(), std::fs::write(path, &yaml))) {
@@ -225,7 +231,7 @@ pub(crate) fn undelete(args: &UndeleteArgs) -> Outcome {
         }
     } else if !volume.allow_any_host && volume.host_nqns.is_empty() {
         summary +=
-            &format!("\nto use it again, run `ashlar volume attach {}` on its host", volume.display_name);
+            &format!("\nto use it again, run `ashlar volume attach {}` on its host", argument(&volume));
     }
     output::print_updated(&volume, &summary)
 }

@@ -168,7 +168,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             let has_directory =
                 other.mount.as_ref().is_some_and(|mount| Some(mount.directory.as_path()) == directory);
             own.is_none_or(|own| own.volume != other.volume)
-                && (has_directory || other.name == request.volume)
+                && (has_directory || other.is_named(&request.volume, self.project.as_deref()))
         };
         for other in self.store.records()?.iter().filter(|other| conflicts(other)) {
             let _volume = self.store.lock_volume(other.volume)?;
@@ -294,6 +294,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
         let new = Record {
             volume,
             name: String::new(),
+            project: String::new(),
             has_link: false,
             api: self.store.keep_api(api)?,
             host_nqn: request.host_nqn.clone(),

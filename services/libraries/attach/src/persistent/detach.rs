@@ -68,7 +68,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
 
     async fn detach_volume(&self, request: &DetachRequest) -> Result<Detached, Status> {
         let api = self.select_api(&request.endpoint, &request.volume)?;
-        let named = self.store.find(&request.volume)?;
+        let named = self.store.find(&request.volume, self.project.as_deref())?;
         let host_nqn = named.as_ref().map_or(&request.host_nqn, |record| &record.host_nqn);
         // The cluster's name is preferred, because the record of a renamed volume lags behind.
         let current = self.query(&api, &request.volume, host_nqn).await;

@@ -82,6 +82,8 @@ pub struct Attacher<H, C> {
     store: Store,
     /// The root directory, under which units and rules are written.
     root: PathBuf,
+    /// The project that the calls of `cluster` select.
+    project: Option<String>,
 }
 
 fn resource_name(volume: impl std::fmt::Display) -> String {
@@ -101,7 +103,13 @@ fn with_hint(status: &Status, hint: &str) -> Status {
 impl<H: Host, C: Cluster> Attacher<H, C> {
     /// `root` is `/`, except in tests.
     pub fn new(host: H, cluster: C, root: PathBuf) -> Self {
-        Self { host, cluster, store: Store::new(&root), root }
+        Self { host, cluster, store: Store::new(&root), root, project: None }
+    }
+
+    /// Looks up the names of attached volumes in `project`, like the cluster does for a caller that has selected it.
+    #[must_use]
+    pub fn in_project(self, project: Option<String>) -> Self {
+        Self { project, ..self }
     }
 
     /// Returns the socket or credential file for a command that names `volume`.
@@ -110,7 +118,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             Endpoint::Chosen(path) => return Ok(path.clone()),
             Endpoint::Default(socket) => socket,
         };
-        let record = match self.store.find(volume)? {
+        let record = match self.store.find(volume, self.project.as_deref())? {
             Some(record) => Some(record),
             None => self.store.records()?.into_iter().find(|record| record.api != *socket),
         };

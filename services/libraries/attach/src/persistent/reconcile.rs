@@ -61,6 +61,7 @@ impl<H: Host, C: Cluster> Attacher<H, C> {
             attachment.keys.clone().map(|keys| Keys { host: keys.host_key, controller: keys.controller_key });
         Ok(Record {
             name: volume.display_name.clone(),
+            project: volume.project.clone(),
             has_link,
             // Nodes that knew a lost key still accept it.
             keys: keys.or_else(|| record.keys.clone()),

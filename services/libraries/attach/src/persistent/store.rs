@@ -35,6 +35,9 @@ pub struct Record {
     pub volume: Uuid,
     /// The name that the cluster has last reported.
     pub name: String,
+    /// The project that it has last reported. It is not part of the link's name.
+    #[serde(default)]
+    pub project: String,
     /// Whether the link with that name leads to this volume. Another attached volume may have had the name first.
     pub has_link: bool,
     /// A node's socket, or the stored copy of a credential file.
@@ -81,6 +84,14 @@ pub struct MountRecord {
 }
 
 impl Record {
+    /// Returns whether `NAME` or `PROJECT/NAME` can mean this volume. Without a selected project, `NAME` matches any.
+    pub(super) fn is_named(&self, name: &str, selected: Option<&str>) -> bool {
+        match name.split_once('/') {
+            Some((project, name)) => self.name == name && self.project == project,
+            None => self.name == name && selected.is_none_or(|project| self.project == project),
+        }
+    }
+
     pub(super) fn connect_params(&self) -> ConnectParams {
         // One queue per CPU, like `nvme connect`.
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -216,10 +227,12 @@ impl Store {
     }
 
     /// Finds a record by the name of its link, or by the start of its volume's ID.
-    pub(super) fn find(&self, volume: &str) -> Result<Option<Record>, Status> {
+    pub(super) fn find(&self, volume: &str, project: Option<&str>) -> Result<Option<Record>, Status> {
         let records = self.records()?;
-        let named =
-            records.iter().filter(|record| record.name == volume).max_by_key(|record| record.has_link);
+        let named = records
+            .iter()
+            .filter(|record| record.is_named(volume, project))
+            .max_by_key(|record| record.has_link);
         let has_id =
             |record: &&Record| volume.len() >= ID_PREFIX_MIN && record.volume.to_string().starts_with(volume);
         Ok(named.or_else(|| records.iter().find(has_id)).cloned())

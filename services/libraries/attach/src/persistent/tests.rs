@@ -355,6 +355,22 @@ async fn paths_and_link_follow_the_volume() {
 }
 
 #[tokio::test]
+async fn namesakes_in_two_projects_are_told_apart() {
+    let fixture = Fixture::attached().await;
+    fixture.fake.state().volume.project = "shop".to_owned();
+    fixture.reconcile().await;
+    let store = &fixture.attacher.store;
+    let own = store.load(ID).expect("load record").expect("record exists");
+    let other = Record { volume: Uuid::from_u128(1), project: "blog".to_owned(), has_link: false, ..own };
+    store.save(&other).expect("save record");
+    let find = |name, project| store.find(name, project).expect("read records").map(|record| record.volume);
+    assert_eq!(find("db", None), Some(ID));
+    assert_eq!(find("db", Some("blog")), Some(other.volume));
+    assert_eq!(find("blog/db", Some("shop")), Some(other.volume));
+    assert_eq!(find("db", Some("wiki")), None);
+}
+
+#[tokio::test]
 async fn name_of_another_attached_volume_is_not_taken_until_that_gives_it_up() {
     let fixture = Fixture::attached().await;
     let store = &fixture.attacher.store;

@@ -9,7 +9,8 @@ use std::ffi::{OsStr, OsString};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
-use ashlar_client::output;
+use ashlar_client::{output, project};
+use ashlar_proto::names::Name;
 use clap::{Arg, Args, Command, Parser, ValueHint};
 use clap_complete::Shell;
 use clap_complete::engine::{self, ArgValueCompleter, CompletionCandidate};
@@ -35,11 +36,13 @@ pub(crate) struct CompleteArgs {
     words: Vec<OsString>,
 }
 
-/// The options of a command line that select the cluster.
+/// The options of a command line that select the cluster and the project.
 #[derive(Debug, Parser)]
 struct Endpoint {
     #[command(flatten)]
     api: ApiArgs,
+    #[arg(long, value_parser = Name::parse)]
+    project: Option<Name>,
 }
 
 /// Prints a completion script.
@@ -59,7 +62,10 @@ pub(crate) fn print_script(args: &ScriptArgs, mut root: Command) -> Outcome {
 /// Prints one candidate per line, with any description after a tab. Errors only make the list empty.
 pub(crate) fn complete(args: &CompleteArgs, root: Command) -> Outcome {
     let (current, before) = args.words.split_last().expect("clap requires a word");
-    let Some(api) = endpoint(before) else { return Ok(()) };
+    let Some(Endpoint { api, project }) = endpoint(before) else { return Ok(()) };
+    if project::select(project.as_ref()).is_err() {
+        return Ok(());
+    }
     let mut root = add_completers(root, &api);
     let directory = env::current_dir().ok();
     let candidates = engine::complete(&mut root, args.words.clone(), before.len(), directory.as_deref());
@@ -80,20 +86,21 @@ pub(crate) fn complete(args: &CompleteArgs, root: Command) -> Outcome {
     output::print(&text)
 }
 
-/// Returns the endpoint that `--api` or `--context` selects among `words`, or the default. `None` if they conflict.
-fn endpoint(words: &[OsString]) -> Option<ApiArgs> {
+/// Returns what `--api`, `--context` and `--project` select among `words`. `None` if they are invalid.
+fn endpoint(words: &[OsString]) -> Option<Endpoint> {
+    const OPTIONS: [&str; 3] = ["--api", "--context", "--project"];
     let mut selected = vec![OsStr::new("ashlar")];
     for (index, word) in words.iter().enumerate() {
         let text = word.to_string_lossy();
-        if text.starts_with("--api=") || text.starts_with("--context=") {
+        if text.split_once('=').is_some_and(|(option, _)| OPTIONS.contains(&option)) {
             selected.push(word);
-        } else if (text == "--api" || text == "--context")
+        } else if OPTIONS.contains(&text.as_ref())
             && let Some(value) = words.get(index + 1)
         {
             selected.extend([word.as_os_str(), value.as_os_str()]);
         }
     }
-    Endpoint::try_parse_from(selected).ok().map(|endpoint| endpoint.api)
+    Endpoint::try_parse_from(selected).ok()
 }
 
 fn add_completers(command: Command, api: &ApiArgs) -> Command {

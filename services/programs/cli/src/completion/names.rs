@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::contexts::Contexts;
-use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes};
+use ashlar_client::naming::{Naming, named_volumes};
+use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes, fetch_projects};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::credential_service_client::CredentialServiceClient;
@@ -47,6 +48,7 @@ pub(super) enum Kind {
     Policy,
     Target,
     Operation,
+    Project,
     Credential,
     Context,
 }
@@ -68,6 +70,7 @@ impl Kind {
             "POLICY" => Self::Policy,
             "TARGET" => Self::Target,
             "OPERATION" => Self::Operation,
+            "PROJECT" => Self::Project,
             "CREDENTIAL" => Self::Credential,
             "CONTEXT" => Self::Context,
             _ => return None,
@@ -104,9 +107,15 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
         Kind::VolumePrefix => volumes(channel).await?.into_iter().map(|name| name + "@").collect(),
         Kind::VolumeOrSnapshot | Kind::VolumeOrBackup if volume.is_none() => volumes(channel).await?,
         Kind::Snapshot | Kind::VolumeOrSnapshot => {
-            let volume = volume.map(|name| format!("volumes/{name}")).unwrap_or_default();
-            let all = all_snapshots(channel, ListSnapshotsRequest { volume, ..Default::default() }).await?;
-            all.snapshots.iter().map(|item| format!("{}@{}", item.volume, item.display_name)).collect()
+            let naming = Naming::fetch(channel.clone()).await;
+            let filter = volume.map(|name| format!("volumes/{name}")).unwrap_or_default();
+            let request = ListSnapshotsRequest { volume: filter, ..Default::default() };
+            let mut names = Vec::new();
+            for snapshot in all_snapshots(channel, request).await?.snapshots {
+                let own = naming.name(&snapshot.project, &snapshot.volume);
+                names.push(format!("{}@{}", volume.unwrap_or(&own), snapshot.display_name));
+            }
+            names
         }
         Kind::Backup | Kind::VolumeOrBackup => {
             let volume = volume.unwrap_or_default().to_owned();
@@ -114,7 +123,9 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
             all.backups.iter().map(|item| format!("{}@{}", item.volume, item.display_name)).collect()
         }
         Kind::Trashed => {
-            fetch_trash(channel).await?.volumes.into_iter().map(|item| item.display_name).collect()
+            let naming = Naming::fetch(channel.clone()).await;
+            let trash = fetch_trash(channel).await?;
+            trash.volumes.iter().map(|item| naming.name(&item.project, &item.display_name)).collect()
         }
         Kind::Node => fetch_nodes(channel).await?.nodes.into_iter().map(|node| node.display_name).collect(),
         Kind::Pool => {
@@ -150,6 +161,9 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
             let operations = all.get_ref().operations.iter();
             operations.map(|operation| operation.name.trim_start_matches("operations/").to_owned()).collect()
         }
+        Kind::Project => {
+            fetch_projects(channel).await?.projects.into_iter().map(|project| project.display_name).collect()
+        }
         Kind::Credential => {
             let all =
                 CredentialServiceClient::new(channel).list_credentials(ListCredentialsRequest {}).await?;
@@ -160,5 +174,5 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
 }
 
 async fn volumes(channel: Channel) -> Result<Vec<String>, Status> {
-    Ok(all_volumes(channel).await?.into_iter().map(|volume| volume.display_name).collect())
+    Ok(named_volumes(channel).await?.into_iter().map(|volume| volume.display_name).collect())
 }

@@ -31,7 +31,7 @@ const SECTIONS: [Section; 5] = [
     },
     Section {
         heading: "Policy and access commands",
-        commands: &["policy", "host", "key", "credential", "context"],
+        commands: &["policy", "host", "key", "project", "credential", "context"],
     },
     Section {
         heading: "Diagnostic commands",

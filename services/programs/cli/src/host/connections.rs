@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
 use ashlar_proto::CONNECTIONS_BYTES_MAX;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
@@ -10,14 +11,16 @@ use ashlar_proto::v1::{ListConnectionsRequest, ListConnectionsResponse};
 use crate::display::host_name;
 
 pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
-    let response = node.call("listing connections", async |channel| {
-        let mut client = HostServiceClient::new(channel).max_decoding_message_size(CONNECTIONS_BYTES_MAX);
-        Ok(client.list_connections(ListConnectionsRequest {}).await?.into_inner())
+    let (response, naming) = node.call("listing connections", async |channel| {
+        let mut client =
+            HostServiceClient::new(channel.clone()).max_decoding_message_size(CONNECTIONS_BYTES_MAX);
+        let response = client.list_connections(ListConnectionsRequest {}).await?.into_inner();
+        Ok((response, Naming::fetch(channel).await))
     })?;
-    format.render(&response, render)
+    format.render(&response, |response| render(response, &naming))
 }
 
-fn render(response: &ListConnectionsResponse) -> String {
+fn render(response: &ListConnectionsResponse, naming: &Naming) -> String {
     let mut rows = table(&[
         Column::Id("host"),
         Column::Text("volume"),
@@ -27,9 +30,10 @@ fn render(response: &ListConnectionsResponse) -> String {
         Column::Text("previous key"),
     ]);
     for connection in &response.connections {
+        let volume = naming.name(&connection.project, &connection.volume);
         rows.add_row([
             host_name(&connection.host_nqn),
-            if connection.volume.is_empty() { &connection.subsystem_nqn } else { &connection.volume },
+            if connection.volume.is_empty() { &connection.subsystem_nqn } else { &volume },
             &connection.node,
             yes_or_no(connection.authenticated),
             yes_or_no(connection.encrypted),

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table, yes_or_no};
-use ashlar_client::requests::all_volumes;
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::{KeyState, ListHostsRequest, Volume};
@@ -97,7 +97,7 @@ async fn key_states(channel: Channel) -> Result<KeyStates, Status> {
 pub(super) fn list(node: &ApiArgs, format: Format) -> Outcome<String> {
     let action = "listing hosts";
     let (volumes, mut states) = node.call(action, async |channel| {
-        Ok((all_volumes(channel.clone()).await?, key_states(channel).await?))
+        Ok((named_volumes(channel.clone()).await?, key_states(channel).await?))
     })?;
     let mut attachments = BTreeSet::from_iter(volumes.iter().flat_map(|volume| attachments(volume, &states)));
     for attachment in &attachments {

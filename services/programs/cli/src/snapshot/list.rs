@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table};
 use ashlar_client::requests::{all_snapshots, fetch_volume};
 use ashlar_client::units::format_bytes;
@@ -51,17 +52,17 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
         ..ListSnapshotsRequest::default()
     };
     args.watch.show(|| {
-        let all = args.node.call("listing snapshots", async |channel| {
+        let (all, naming) = args.node.call("listing snapshots", async |channel| {
             let all = all_snapshots(channel.clone(), request.clone()).await?;
             // A misspelled name must not look like a volume without snapshots.
             if all.snapshots.is_empty()
                 && let Some(selection) = selection
             {
-                fetch_volume(channel, selection.volume).await?;
+                fetch_volume(channel.clone(), selection.volume).await?;
             }
-            Ok(all)
+            Ok((all, Naming::fetch(channel).await))
         })?;
-        format.render(&all, |all| render_list(&all.snapshots))
+        format.render(&all, |all| render_list(&all.snapshots, &naming))
     })
 }
 
@@ -81,7 +82,7 @@ pub(super) fn created(snapshot: &Snapshot) -> String {
     format_time(snapshot.create_time)
 }
 
-fn cells(snapshot: &Snapshot) -> [String; 6] {
+fn cells(snapshot: &Snapshot, naming: &Naming) -> [String; 6] {
     let state = match snapshot.state() {
         SnapshotState::Unspecified => "unknown",
         SnapshotState::Pending => "pending",
@@ -90,11 +91,12 @@ fn cells(snapshot: &Snapshot) -> [String; 6] {
     let size = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_bytes);
     let exclusive = size(snapshot.space.map(|space| space.exclusive_bytes));
     let shared = size(snapshot.space.map(|space| space.shared_bytes));
-    let volume = format!("{}{}", snapshot.volume, if snapshot.volume_deleted { " (deleted)" } else { "" });
+    let deleted = if snapshot.volume_deleted { " (deleted)" } else { "" };
+    let volume = naming.name(&snapshot.project, &snapshot.volume) + deleted;
     [snapshot.display_name.clone(), volume, state.to_owned(), created(snapshot), exclusive, shared]
 }
 
-fn render_list(snapshots: &[Snapshot]) -> String {
+fn render_list(snapshots: &[Snapshot], naming: &Naming) -> String {
     let mut rows = table(&[
         Column::Id("snapshot"),
         Column::Text("volume"),
@@ -103,11 +105,11 @@ fn render_list(snapshots: &[Snapshot]) -> String {
         Column::Number("exclusive"),
         Column::Number("shared"),
     ]);
-    render_table(rows.add_rows(snapshots.iter().map(cells)))
+    render_table(rows.add_rows(snapshots.iter().map(|snapshot| cells(snapshot, naming))))
 }
 
 fn render_details(snapshot: &Snapshot) -> String {
-    let [name, volume, state, created, exclusive, shared] = cells(snapshot);
+    let [name, volume, state, created, exclusive, shared] = cells(snapshot, &Naming::default());
     let group =
         if snapshot.group_size > 1 { format!("{} volumes", snapshot.group_size) } else { String::new() };
     let fields = [
@@ -137,15 +139,18 @@ mod tests {
 
     #[test]
     fn unknown_space_is_not_shown_as_zero() {
-        assert_eq!(cells(&Snapshot::default())[4..], ["unknown", "unknown"]);
+        assert_eq!(cells(&Snapshot::default(), &Naming::default())[4..], ["unknown", "unknown"]);
         let space = Some(SnapshotSpace { exclusive_bytes: 0, shared_bytes: 4096 });
-        assert_eq!(cells(&Snapshot { space, ..Snapshot::default() })[4..], ["0 B", "4 KiB"]);
+        assert_eq!(
+            cells(&Snapshot { space, ..Snapshot::default() }, &Naming::default())[4..],
+            ["0 B", "4 KiB"]
+        );
     }
 
     #[test]
     fn long_names_fit_a_terminal() {
         let [name, volume] = ["hourly", "db"].map(long_name);
         let snapshot = Snapshot { display_name: name.clone(), volume: volume.clone(), ..Snapshot::default() };
-        assert_fits_with_names(&render_list(&[snapshot]), &[&name, &volume]);
+        assert_fits_with_names(&render_list(&[snapshot], &Naming::default()), &[&name, &volume]);
     }
 }

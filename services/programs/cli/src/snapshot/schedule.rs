@@ -2,8 +2,9 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
-use ashlar_client::requests::{all_volumes, fetch_volume};
+use ashlar_client::requests::fetch_volume;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::{DeleteSnapshotScheduleRequest, SetSnapshotScheduleRequest, SnapshotSchedule};
 use clap::{Args, Subcommand};
@@ -79,7 +80,7 @@ pub(super) fn run(command: &ScheduleCommand, format: Format) -> Outcome {
 fn list(args: &ListArgs, format: Format) -> Outcome<String> {
     let volumes = args.node.call("listing snapshot schedules", async |channel| match &args.volume {
         Some(name) => Ok(vec![fetch_volume(channel, name).await?]),
-        None => all_volumes(channel).await,
+        None => named_volumes(channel).await,
     })?;
     let all =
         volumes.iter().flat_map(|volume| volume.snapshot_schedules.iter().map(move |item| (volume, item)));

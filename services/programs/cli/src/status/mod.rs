@@ -14,13 +14,14 @@ use std::time::{Duration, Instant};
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output::{self, Format};
-use ashlar_client::requests::{all_volumes, fetch_nodes};
+use ashlar_client::requests::{all_volumes, fetch_nodes, fetch_projects};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::trash_service_client::TrashServiceClient;
 use ashlar_proto::v1::{
-    Cluster, GetClusterRequest, GetHealthRequest, Health, ListTrashRequest, Node, Operation, TrashedVolume,
+    Cluster, GetClusterRequest, GetHealthRequest, Health, ListTrashRequest, Node, Operation, Project,
+    TrashedVolume,
 };
 use serde_json::json;
 use tonic::{Code, Status};
@@ -46,6 +47,8 @@ struct Responses {
     volumes: Fetched<Samples>,
     operations: Fetched<Vec<Operation>>,
     trash: Fetched<Vec<TrashedVolume>>,
+    /// The project to which the credential is limited, if that is known.
+    own_project: Option<Project>,
 }
 
 /// The volumes at two times.
@@ -137,9 +140,13 @@ async fn fetch_sections(channel: Channel, timeout: Duration) -> Responses {
             .into_inner()
             .volumes)
     });
-    let (health, (cluster, nodes, operations), volumes, trash) =
-        tokio::join!(health, control_plane, volumes, trash);
-    Responses { health, cluster, nodes, volumes, operations, trash }
+    let projects = within(timeout, fetch_projects(channel.clone()));
+    let (health, (cluster, nodes, operations), volumes, trash, projects) =
+        tokio::join!(health, control_plane, volumes, trash, projects);
+    let own_project = projects
+        .ok()
+        .and_then(|all| all.projects.into_iter().find(|project| project.display_name == all.caller_project));
+    Responses { health, cluster, nodes, volumes, operations, trash, own_project }
 }
 
 async fn sample_volumes(channel: &Channel, timeout: Duration) -> Fetched<Samples> {

@@ -7,6 +7,7 @@ use ashlar_proto::v1::{Health, Operation};
 use super::summary::{Capacity, ControlPlane, Nodes, Section, Summary, Trash, Volumes};
 use crate::display::percent;
 use crate::health::severity;
+use crate::project::describe_usage;
 use crate::top::IoRates;
 
 const LABEL_COLUMNS: usize = 12;
@@ -53,9 +54,14 @@ fn sections(summary: &Summary, detail: Detail) -> String {
     if let Section::Known(health) = &summary.health {
         text += &conditions(health, detail.kinds);
     }
-    text += &section("cluster", &summary.control_plane, control_plane);
-    text += &section("nodes", &summary.nodes, nodes);
-    text += &section("capacity", &summary.capacity, capacity);
+    if let Some(project) = &summary.own_project {
+        text += &labeled("project", &project.display_name);
+        text += &labeled("capacity", &describe_usage(project));
+    } else {
+        text += &section("cluster", &summary.control_plane, control_plane);
+        text += &section("nodes", &summary.nodes, nodes);
+        text += &section("capacity", &summary.capacity, capacity);
+    }
     text += &section("volumes", &summary.volumes, volumes);
     text += &section("trash", &summary.trash, trash);
     text += &section("I/O", &summary.io, io);

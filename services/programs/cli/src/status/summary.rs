@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use ashlar_client::exit::Outcome;
 use ashlar_client::output;
-use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, TrashedVolume, Volume};
+use ashlar_proto::v1::{Cluster, Health, MemberRole, Node, Operation, Project, TrashedVolume, Volume};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -94,11 +94,13 @@ pub(super) struct Summary {
     pub(super) trash: Section<Trash>,
     pub(super) io: Section<IoRates>,
     pub(super) operations: Section<Vec<Operation>>,
+    /// For a credential that is limited to it, this replaces the sections on the control plane, nodes and capacity.
+    pub(super) own_project: Option<Project>,
 }
 
 impl Summary {
     pub(super) fn new(responses: Responses) -> Self {
-        let Responses { health, cluster, nodes, volumes, operations, trash } = responses;
+        let Responses { health, cluster, nodes, volumes, operations, trash, own_project } = responses;
         Self {
             health: Section::new(&health, Health::clone),
             control_plane: Section::new(&cluster, summarize_control_plane),
@@ -111,20 +113,22 @@ impl Summary {
             trash: Section::new(&trash, |volumes| summarize_trash(volumes)),
             io: Section::new(&volumes, |Samples { earlier, later }| total_rates(earlier, later)),
             operations: Section::new(&operations, Vec::clone),
+            own_project,
         }
     }
 
     /// Returns what a new cluster needs next.
     pub(super) fn next_step(&self) -> Option<&'static str> {
-        match (&self.capacity, &self.volumes) {
-            (Section::Known(Capacity { pools: 0, .. }), _) => {
-                Some("list the blank disks with `ashlar device scan`, and add them with `ashlar device add`")
+        if self.own_project.is_none() {
+            let Section::Known(capacity) = &self.capacity else { return None };
+            if capacity.pools == 0 {
+                return Some(
+                    "list the blank disks with `ashlar device scan`, and add them with `ashlar device add`",
+                );
             }
-            (Section::Known(_), Section::Known(Volumes { total: 0, .. })) => {
-                Some("create a volume with `ashlar volume create NAME --size SIZE`")
-            }
-            _ => None,
         }
+        let is_empty = matches!(self.volumes, Section::Known(Volumes { total: 0, .. }));
+        is_empty.then_some("create a volume with `ashlar volume create NAME --size SIZE`")
     }
 
     pub(super) fn to_json(&self) -> Outcome<Value> {
@@ -133,18 +137,23 @@ impl Summary {
             Ok(json!({ "running": running }))
         })?;
         let health = self.health.to_json(output::message)?;
-        Ok(json!({
+        let mut document = json!({
             "in_cluster": true,
             "health": health,
-            "control_plane": self.control_plane,
-            "nodes": self.nodes,
-            "capacity": self.capacity,
             "volumes": self.volumes,
             "trash": self.trash,
             "io": self.io,
             "operations": operations,
             "next_steps": Vec::from_iter(self.next_step()),
-        }))
+        });
+        if let Some(project) = &self.own_project {
+            document["project"] = output::message(project)?;
+        } else {
+            document["control_plane"] = json!(self.control_plane);
+            document["nodes"] = json!(self.nodes);
+            document["capacity"] = json!(self.capacity);
+        }
+        Ok(document)
     }
 }
 

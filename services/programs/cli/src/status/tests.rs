@@ -22,6 +22,7 @@ fn responses() -> Responses {
         volumes: samples(0, |_| Volume::default()),
         operations: Ok(Vec::new()),
         trash: Ok(Vec::new()),
+        own_project: None,
     }
 }
 
@@ -110,6 +111,7 @@ fn what_is_unknown_does_not_look_healthy_or_idle() {
         volumes: samples(2, |_| Volume::default()),
         operations: Err(Status::unavailable("no answer")),
         trash: Err(Status::unavailable("no answer")),
+        own_project: None,
     });
     let text = render::screen(&summary);
     for expected in

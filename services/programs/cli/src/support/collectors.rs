@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::output::message;
-use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes};
+use ashlar_client::requests::{all_snapshots, all_volumes, fetch_nodes, fetch_projects};
 use ashlar_proto::credential::Channel;
 use ashlar_proto::v1::cluster_service_client::ClusterServiceClient;
 use ashlar_proto::v1::device_service_client::DeviceServiceClient;
@@ -90,6 +90,7 @@ fn api_collectors(args: &SupportArgs) -> Vec<(String, Collector)> {
             Ok(ClusterServiceClient::new(channel).check_members(CheckMembersRequest {}).await?.into_inner())
         }),
         api_collector(node, "nodes", fetch_nodes),
+        api_collector(node, "projects", fetch_projects),
         api_collector(node, "volumes", async |channel| {
             Ok(ListVolumesResponse { volumes: all_volumes(channel).await?, ..Default::default() })
         }),

@@ -18,7 +18,7 @@ const PATTERNS: &[&str] = &[
     r#"(?i)(?P<before>\b(?:bearer|basic)\s+)[\w.~+/=-]{8,}"#,
     // Host NQNs are the only access control for volumes. Keep a prefix so that hosts can still be told apart.
     concat!(
-        r"(?i)(?P<before>\bnqn\.[\w.:-]*?(?::uuid:|:csi\.[\w.-]*?)[0-9a-f]{8})",
+        r"(?i)(?P<before>\bnqn\.[\w.:-]*?(?::uuid:|:(?:csi|host)\.[\w.-]*?)[0-9a-f]{8})",
         r"(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
     ),
     // The ID of a registered host is usually the end of its NQN.
@@ -95,6 +95,10 @@ mod tests {
             (
                 "nqn.2026-01.io.ashlar:csi.node-1.example.47c4e13d-648a-4739-83f5-b6323569d949 left",
                 "nqn.2026-01.io.ashlar:csi.node-1.example.47c4e13d[redacted] left",
+            ),
+            (
+                "nqn.2026-01.io.ashlar:host.web1.0123456789abcdef.47c4e13d-648a-4739-83f5-b6323569d949",
+                "nqn.2026-01.io.ashlar:host.web1.0123456789abcdef.47c4e13d[redacted]",
             ),
             ("nqn.2026-01.io.ashlar:volume.47c4e13d-648a-4739-83f5-b6323569d949", ""),
             ("volume db is on 47c4e13d-648a-4739-83f5-b6323569d949", ""),

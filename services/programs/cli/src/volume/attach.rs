@@ -104,6 +104,7 @@ pub(super) fn attach(args: &AttachArgs, format: Format) -> Outcome {
     let record = &attached.record;
     output::print_document(&json!({
         "volume": record.name,
+        "project": record.project,
         "uid": record.volume.to_string(),
         "device": record.device(),
         "mount": record.mount.as_ref().map(|mount| mount.directory.to_string_lossy()),

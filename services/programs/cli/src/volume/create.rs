@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Format};
 use ashlar_client::requests::{fetch_keys, fetch_with_paths};
 use ashlar_client::units::{InvalidValue, format_bytes, parse_volume_size};
@@ -205,7 +206,7 @@ fn placement(volume: &Volume) -> String {
 
 /// Prints a new volume with its connect commands, or with the command that lets a host connect.
 pub(crate) fn print_created(volume: &Volume, outcome: &str) -> Outcome {
-    let name = &volume.display_name;
+    let name = argument(volume);
     let next_step = if volume.allow_any_host || !volume.host_nqns.is_empty() {
         format!("{ATTACH_COMMENT}\n{}", connect_commands(volume))
     } else {
@@ -267,7 +268,7 @@ fn path_commands(volume: &Volume, options: &str) -> String {
 fn connect_commands(volume: &Volume) -> String {
     let advice = format!(
         "# `ashlar volume connect {} --host NQN` prints the commands for a host that has keys.\n",
-        volume.display_name
+        argument(volume)
     );
     match (volume.required_security, volume.keyed_host_nqns.len()) {
         (None, 0) => path_commands(volume, ""),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::Naming;
 use ashlar_client::requests::all_snapshots;
 use ashlar_client::units::format_bytes;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -50,7 +51,9 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &
         ("hosts", hosts(volume).join(&format!("\n{:13}", ""))),
     ];
     let mut text = "\n".to_owned();
-    for (name, value) in lines {
+    let project =
+        (!Naming::default().is_implied(&volume.project)).then(|| ("project", volume.project.clone()));
+    for (name, value) in project.into_iter().chain(lines) {
         text += &format!(" {name:11} {value}\n");
     }
     text

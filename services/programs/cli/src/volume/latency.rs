@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{format_ns, format_rate, parse_duration};
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
@@ -82,7 +83,7 @@ pub(super) fn summary(api: &ApiArgs, volume: &Volume) -> String {
         _ if response.backlogged => format!("at least {}", means.join(", ")),
         _ => means.join(", "),
     };
-    format!("{text}; see `ashlar volume latency {}`", volume.display_name)
+    format!("{text}; see `ashlar volume latency {}`", argument(volume))
 }
 
 /// Names those of reads, writes and flushes that have occurred.

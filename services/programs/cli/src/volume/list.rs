@@ -1,6 +1,7 @@
 //! `ashlar volume list`: one row per volume.
 
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::Naming;
 use ashlar_client::output::{Column, Format, render_table, table, yes_or_no};
 use ashlar_client::requests::all_volumes_with_usage;
 use ashlar_client::units::format_bytes;
@@ -14,8 +15,11 @@ use crate::watch::ListArgs;
 pub(super) fn run(args: &ListArgs, format: Format) -> Outcome {
     let action = "listing volumes";
     args.watch.show(|| {
-        let volumes = args.node.call(action, all_volumes_with_usage)?;
-        format.render(&ListVolumesResponse { volumes, ..Default::default() }, |all| render(&all.volumes))
+        let (volumes, naming) = args.node.call(action, async |channel| {
+            Ok((all_volumes_with_usage(channel.clone()).await?, Naming::fetch(channel).await))
+        })?;
+        let response = ListVolumesResponse { volumes, ..Default::default() };
+        format.render(&response, |all| render(&all.volumes, &naming))
     })
 }
 
@@ -38,7 +42,8 @@ fn activity(volume: &Volume) -> Option<&'static str> {
     })
 }
 
-fn render(volumes: &[Volume]) -> String {
+fn render(volumes: &[Volume], naming: &Naming) -> String {
+    let has_projects = volumes.iter().any(|volume| !naming.is_implied(&volume.project));
     let has_claims = volumes.iter().any(|volume| claim(volume).is_some());
     let has_encryption = volumes.iter().any(|volume| volume.encrypted);
     let mut columns = vec![
@@ -54,6 +59,9 @@ fn render(volumes: &[Volume]) -> String {
     }
     if has_claims {
         columns.push(Column::Text("claim"));
+    }
+    if has_projects {
+        columns.insert(0, Column::Text("project"));
     }
     let mut rows = table(&columns);
     for volume in volumes {
@@ -74,6 +82,9 @@ fn render(volumes: &[Volume]) -> String {
         if has_claims {
             cells.push(claim(volume).unwrap_or_default());
         }
+        if has_projects {
+            cells.insert(0, volume.project.clone());
+        }
         rows.add_row(cells);
     }
     render_table(&rows)
@@ -86,6 +97,10 @@ mod tests {
 
     use super::*;
     use crate::width_checks::{assert_fits_with_names, long_name};
+
+    fn render(volumes: &[Volume]) -> String {
+        super::render(volumes, &Naming::default())
+    }
 
     #[test]
     fn long_names_fit_a_terminal() {

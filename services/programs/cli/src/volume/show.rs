@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::Outcome;
+use ashlar_client::naming::named_volumes;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::requests::all_volumes;
 use ashlar_client::units::format_bytes;
@@ -37,6 +38,7 @@ fn show(args: &ShowArgs, format: Format) -> Outcome<String> {
             let (volume, snapshots) = details::fetch(&args.node, name)?;
             (vec![volume], snapshots)
         }
+        None if format == Format::Table => (args.node.call("listing volumes", named_volumes)?, None),
         None => (args.node.call("listing volumes", all_volumes)?, None),
     };
     if format == Format::Structured {

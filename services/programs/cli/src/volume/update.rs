@@ -23,7 +23,7 @@ pub(crate) struct RenameArgs {
     /// Volume name or ID
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// New name
+    /// New name. PROJECT/NAME moves the volume to that project, with its snapshots
     new_name: String,
     #[command(flatten)]
     node: ApiArgs,
@@ -181,9 +181,15 @@ fn update(node: &ApiArgs, action: &str, desired: Volume, fields: &[&str]) -> Out
 
 /// Runs `ashlar volume rename`.
 pub(super) fn rename(RenameArgs { name, new_name, node }: &RenameArgs) -> Outcome {
-    let desired =
+    let mut desired =
         Volume { name: format!("volumes/{name}"), display_name: new_name.clone(), ..Volume::default() };
-    let volume = update(node, &format!("renaming volume {name}"), desired, &["display_name"])?;
+    let mut fields = vec!["display_name"];
+    if let Some((project, bare_name)) = new_name.split_once('/') {
+        project.clone_into(&mut desired.project);
+        bare_name.clone_into(&mut desired.display_name);
+        fields.push("project");
+    }
+    let volume = update(node, &format!("renaming volume {name}"), desired, &fields)?;
     output::print_updated(&volume, &format!("volume {name} renamed to {new_name}"))
 }
 
