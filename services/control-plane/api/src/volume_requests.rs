@@ -102,6 +102,9 @@ impl Api {
         let before = self.get(id).await?;
         let changes = validate_update(&before, desired, mask)?;
         let is_updated = |field: &str| mask.iter().any(|path| path == field);
+        if is_updated("project") {
+            self.scope.check_project(&desired.project)?;
+        }
         let updates_hosts = is_updated("host_nqns") || is_updated("allow_any_host");
         if updates_hosts {
             self.plane.read_local(move |state| check_hosts_can_change(state, id)).await??;

@@ -6,7 +6,9 @@ use std::num::NonZeroU64;
 use ashlar_control::apply::REPLICAS_MAX;
 use ashlar_control::operator::{NewVolume, VolumeUpdate};
 use ashlar_control::scheduler::FailureDomain;
-use ashlar_control::state::{self, ANY_HOST, BlockSize, Mechanism, Provisioning, QualifiedName, WriteCache};
+use ashlar_control::state::{
+    self, ANY_HOST, BlockSize, Mechanism, Provisioning, QualifiedName, WriteCache, is_project_name,
+};
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
@@ -70,7 +72,7 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
     let required = desired.required_security.unwrap_or_default();
     for path in mask {
         match path.as_str() {
-            "display_name" => changes.name = Some(parse_name(&before.project, &desired.display_name)?),
+            "display_name" | "project" => changes.name = Some(parse_new_name(before, desired, mask)?),
             "size_bytes" if round_size(desired.size_bytes) == before.size_bytes => {}
             "size_bytes" => changes.bytes = Some(round_size(desired.size_bytes)),
             "replica_count" => changes.replica_count = Some(desired.replica_count),
@@ -116,6 +118,16 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
         changes.hosts = Some(parse_hosts(nqns, any)?);
     }
     Ok(changes)
+}
+
+/// Returns the stored name after a rename, a move to another project, or both.
+fn parse_new_name(before: &Volume, desired: &Volume, mask: &[String]) -> Result<String, Status> {
+    let source_of = |field: &str| if mask.iter().any(|path| path == field) { desired } else { before };
+    let project = &source_of("project").project;
+    if !is_project_name(project) {
+        return Err(invalid(format!("project: {project:?} is not a valid project name")));
+    }
+    parse_name(project, &source_of("display_name").display_name)
 }
 
 fn write_cache(is_write_through: bool) -> WriteCache {
