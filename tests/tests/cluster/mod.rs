@@ -25,6 +25,7 @@ mod maintenance;
 mod metrics;
 mod multipath;
 mod overload;
+mod projects;
 mod quorum_loss;
 mod readiness;
 mod recovery;
