@@ -125,6 +125,16 @@ fn policy_guide_runs_on_the_tutorial_cluster() {
 }
 
 #[test]
+#[ignore = "make test-long: make test runs these commands on one node"]
+fn project_guide_runs_on_the_tutorial_cluster() {
+    let (stdout, _) =
+        run_script(&Vec::from_iter(tutorial_setup().chain(shell_blocks("how-to/projects.md"))).join("\n"));
+    for expected in ["of its quota of 256 MiB", "renamed to shop/orders", "project shop deleted"] {
+        assert!(stdout.contains(expected), "{expected}:\n{stdout}");
+    }
+}
+
+#[test]
 fn encryption_guide_runs_on_the_tutorial_cluster() {
     let setup = tutorial_setup();
     let (stdout, _) =
