@@ -12,6 +12,8 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
+  # Each volume is a file system of its own, so a mount option can label it, instead of a walk over all of its files.
+  seLinuxMount: true
   # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
   storageCapacity: {{ not (empty .Values.topology) }}
   volumeLifecycleModes: [Persistent]

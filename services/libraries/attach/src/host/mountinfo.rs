@@ -45,4 +45,12 @@ mod tests {
         assert_eq!(second.root, "/nvme1n1");
         assert!(second.is_read_only && !second.is_filesystem_read_only);
     }
+
+    #[test]
+    fn parses_a_mount_with_commas_in_its_selinux_context() {
+        let text =
+            r#"36 35 259:3 / /mnt rw - xfs /dev/nvme0n1 ro,context="u:r:container_file_t:s0:c1,c2",nouuid"#;
+        let [mount] = &parse(text)[..] else { panic!("expected one mount") };
+        assert!(mount.is_filesystem_read_only);
+    }
 }
