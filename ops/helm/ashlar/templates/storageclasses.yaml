@@ -14,10 +14,18 @@ volumeBindingMode: {{ .volumeBindingMode | default "WaitForFirstConsumer" }}
 {{- with .mountOptions }}
 mountOptions: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- with .parameters }}
-parameters:
-  {{- range $key, $value := . }}
-  {{ $key }}: {{ kindIs "string" $value | ternary $value (int64 $value) | quote }}
-  {{- end }}
+{{- $parameters := dict }}
+{{- range $key, $value := .parameters }}
+{{- /* Helm reads numbers as floats, and would print large ones with an exponent. */}}
+{{- $_ := set $parameters $key (kindIs "float64" $value | ternary (int64 $value) $value | toString) }}
+{{- end }}
+{{- with $parameters }}
+parameters: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- /* Kubernetes would refuse the change only after Helm has applied the rest of the upgrade. */}}
+{{- $existing := lookup "storage.k8s.io/v1" "StorageClass" "" .name }}
+{{- if and $existing (ne (toJson ($existing.parameters | default dict)) (toJson $parameters)) }}
+{{- fail (print "the parameters of StorageClass " .name " cannot be changed from " (toJson $existing.parameters) " to "
+  (toJson $parameters) "; use another name, or first run `kubectl delete storageclass " .name "`, which keeps its volumes") }}
 {{- end }}
 {{- end }}

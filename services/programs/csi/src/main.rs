@@ -7,6 +7,8 @@
 mod access;
 mod attachment;
 mod capacity;
+#[cfg(test)]
+mod chart_tests;
 mod cluster;
 mod condition;
 mod controller;
