@@ -10,8 +10,9 @@ storage:
   # Replaces `devices` on the named nodes, such as { node-1: [/dev/disk/by-id/nvme-EXAMPLE] }. If `devices` is empty,
   # every storage node must be named, with [] if it has no devices.
   nodeDevices: {}
-  # Labels of the storage nodes. Taints are ignored.
-  nodeSelector: { ashlar.io/storage: 'true' }
+  # Labels of the storage nodes. Taints are ignored. One label must have the prefix node-restriction.kubernetes.io/,
+  # which a kubelet cannot set, because a storage node gets the master keys and an administrator's credential.
+  nodeSelector: { node-restriction.kubernetes.io/ashlar-storage: 'true' }
   # Subnet for NVMe/TCP, replication and the API, such as 192.0.2.0/24. Each storage node uses its first address in it,
   # which all plugin pods must be able to reach. By default, a node uses its primary address.
   network: ''
@@ -63,6 +64,8 @@ controller:
   user: 65532
   # Resources for each container.
   resources: { requests: { cpu: 10m, memory: 32Mi } }
+  # A node that runs a controller pod can reach the volumes of all claims, so select trusted nodes by a label with the
+  # prefix node-restriction.kubernetes.io/. The default is the chart's storage nodes, or any node if there are none.
   nodeSelector: {}
   tolerations: []
 

@@ -1,20 +1,20 @@
 // Checks the rendered chart against golden files and the Kubernetes schemas.
 
 import assert from 'node:assert/strict';
-import { readFileSync, readdirSync, writeFileSync } from 'node:fs';
+import { readFileSync, readdirSync } from 'node:fs';
 import { test } from 'node:test';
 
 import { parse } from 'yaml';
 
 import { tempDir, run } from '../../grafana/test/programs.js';
-import { CHART, objects, repoPath, render } from './chart.js';
+import { CHART, assertGolden, objects, repoPath, render } from './chart.js';
 import { brokenReferences } from './references.js';
 import { schemaErrors } from './schemas.js';
 
 const read = (path) => readFileSync(repoPath(path), 'utf8');
 
 // These objects embed files from ops, and are compared with those instead of the golden files.
-const isEmbeddedFile = (document) => /^kind: (ConfigMap|PrometheusRule)$/m.test(document);
+const isEmbeddedFile = (document) => /^(kind: PrometheusRule$|  \S+\.json: )/m.test(document);
 
 const SNAPSHOT_CRDS = ['--api-versions', 'snapshot.storage.k8s.io/v1'];
 const GROUP_CRDS = ['--api-versions', 'groupsnapshot.storage.k8s.io/v1'];
@@ -27,10 +27,7 @@ for (const file of readdirSync(repoPath('ops/helm/test/values'))) {
     assert.deepEqual(schemaErrors(all), []);
     assert.deepEqual(brokenReferences(all), []);
 
-    const rendered = text.split(/^---\n/m).filter((document) => !isEmbeddedFile(document)).join('---\n');
-    const golden = repoPath(`ops/helm/test/golden/${file}`);
-    if (process.env.GOLDEN === 'write') writeFileSync(golden, rendered);
-    assert.equal(rendered, readFileSync(golden, 'utf8'), 'if intended, run ops/scripts/check-helm --write');
+    assertGolden(file, text.split(/^---\n/m).filter((document) => !isEmbeddedFile(document)).join('---\n'));
   });
 }
 
@@ -45,7 +42,7 @@ test('packaged chart contains the rules, alerts and dashboards from ops', () => 
 
   const boards = readdirSync(repoPath('ops/grafana/dashboards'));
   const expected = boards.map((name) => [name, read(`ops/grafana/dashboards/${name}`)]);
-  const maps = rendered.filter(({ kind }) => kind === 'ConfigMap');
+  const maps = rendered.filter(({ kind, data }) => kind === 'ConfigMap' && data);
   assert.deepEqual(Object.fromEntries(maps.flatMap(({ data }) => Object.entries(data))), Object.fromEntries(expected));
 });
 
@@ -82,6 +79,28 @@ test('storage values that would break the pods are rejected', () => {
   refused('storage.network=eth1', /does not match pattern/);
   refused('storage.seeds={$(reboot):1}', /does not match pattern/);
   refused('storage.devices={/dev/a},node.secret=ashlar-admin', /must differ/);
+});
+
+test('storage nodes are selected by a label that kubelets cannot set', () => {
+  const select = (label) => {
+    const selector = JSON.stringify({ 'node-restriction.kubernetes.io/ashlar-storage': null, [label]: 'true' });
+    render('--set', 'image=x,storage.devices={/dev/a}', '--set-json', `storage.nodeSelector=${selector}`);
+  };
+  select('example.node-restriction.kubernetes.io/disks');
+  for (const label of ['ashlar.io/storage', 'no-node-restriction.kubernetes.io/a', 'node-restriction.kubernetes.io']) {
+    assert.throws(() => select(label), /could label itself/);
+  }
+});
+
+test('the controller and fencing pods run on the storage nodes by default', () => {
+  const labels = (values) =>
+    objects(render('--set', `image=x,fencing.enabled=true${values}`))
+      .filter(({ kind }) => kind === 'Deployment')
+      .flatMap(({ spec }) => Object.keys(spec.template.spec.nodeSelector ?? {}));
+  const storage = 'node-restriction.kubernetes.io/ashlar-storage';
+  assert.deepEqual(labels(''), []);
+  assert.deepEqual(labels(',storage.devices={/dev/a}'), [storage, storage]);
+  assert.deepEqual(labels(',storage.devices={/dev/a},controller.nodeSelector.own=a'), ['own', 'own']);
 });
 
 test('topology is rejected before Kubernetes 1.35', () => {

@@ -61,6 +61,10 @@ function* classProblems({ provisioner, driver = provisioner }, find) {
   if (!find('CSIDriver', driver)) yield `no CSIDriver ${driver}`;
 }
 
+function* policyProblems({ spec }, find) {
+  if (!find('ValidatingAdmissionPolicy', spec.policyName)) yield `no ValidatingAdmissionPolicy ${spec.policyName}`;
+}
+
 const PROBLEMS = {
   ClusterRoleBinding: bindingProblems,
   DaemonSet: podProblems,
@@ -68,6 +72,7 @@ const PROBLEMS = {
   PodMonitor: monitorProblems,
   RoleBinding: bindingProblems,
   StorageClass: classProblems,
+  ValidatingAdmissionPolicyBinding: policyProblems,
   VolumeGroupSnapshotClass: classProblems,
   VolumeSnapshotClass: classProblems,
 };

@@ -53,19 +53,19 @@ set_up() {
 }
 
 silent_node_prevents_the_bootstrap() {
-    add_absent_node silent "ashlar.io/storage: 'true'" '[]'
-    kubectl label node node-1 ashlar.io/storage=true > /dev/null
+    add_absent_node silent "$STORAGE_LABEL: 'true'" '[]'
+    kubectl label node node-1 "$STORAGE_LABEL=true" > /dev/null
     chart install
     wait_until "node-1 waits for the silent node" has_status node-1 'no new one is created yet: silent;'
     is_unjoined node-1 || fail "node-1 created a cluster"
-    kubectl label node node-1 ashlar.io/storage- > /dev/null
+    kubectl label node node-1 "$STORAGE_LABEL-" > /dev/null
     kubectl delete node silent > /dev/null
     uninstall
     k delete configmap ashlar-cluster > /dev/null
 }
 
 install_forms_a_cluster() {
-    kubectl label nodes "${NODES[@]}" ashlar.io/storage=true > /dev/null
+    kubectl label nodes "${NODES[@]}" "$STORAGE_LABEL=true" > /dev/null
     chart install --wait
     wait_for_storage_pods
     cluster=$(cluster_id node-1)
@@ -209,12 +209,12 @@ node_without_state_rejoins_and_spares_a_used_device() {
     find "$state" -mindepth 1 ! -name disk -delete
     mkfs.ext4 -q "$state/used" 1G > /dev/null
     sum=$(cksum < "$state/used")
-    kubectl label nodes node-1 node-2 ashlar.io/storage- > /dev/null
+    kubectl label nodes node-1 node-2 "$STORAGE_LABEL-" > /dev/null
     chart install --set 'storage.nodeDevices.node-3={/var/lib/ashlar/disk,/var/lib/ashlar/used}'
     wait_until "node-3 waits for a member" has_status node-3 'has Ashlar devices but no cluster'
     is_unjoined node-3 || fail "node-3 created a cluster"
 
-    kubectl label nodes node-1 node-2 ashlar.io/storage=true > /dev/null
+    kubectl label nodes node-1 node-2 "$STORAGE_LABEL=true" > /dev/null
     wait_until "node-3 refuses the used device" has_status node-3 'adding device /var/lib/ashlar/used: .*ext'
     expect "checksum of the used device" "$sum" "$(cksum < "$state/used")"
     truncate --size 1G "$state/blank"

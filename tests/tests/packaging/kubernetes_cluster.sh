@@ -50,7 +50,8 @@ END
     etcd --data-dir "$work/etcd" &> "$work/etcd.log" &
     kube-apiserver --etcd-servers http://localhost:2379 --cert-dir "$work/certificates" --secure-port 443 \
         --advertise-address 10.96.0.254 --service-cluster-ip-range 10.96.0.0/25 --allow-privileged \
-        --authorization-mode RBAC --token-auth-file "$work/tokens.csv" --kubelet-preferred-address-types InternalIP \
+        --authorization-mode Node,RBAC --enable-admission-plugins NodeRestriction \
+        --token-auth-file "$work/tokens.csv" --kubelet-preferred-address-types InternalIP \
         --service-account-issuer test --service-account-key-file "$work/account.key" \
         --service-account-signing-key-file "$work/account.key" &> "$work/kube-apiserver.log" &
     wait_until "the API server is ready" kubectl get --raw /readyz

@@ -8,6 +8,7 @@ work=$(mktemp -d "$release/cluster.XXXX")
 # Generous, to tolerate a loaded machine.
 TIMEOUT_S=600
 NODES=(node-1 node-2 node-3)
+STORAGE_LABEL=node-restriction.kubernetes.io/ashlar-storage
 pause_image=localhost/stub:test
 
 tools=$("$repository/ops/scripts/kubernetes-tools")
@@ -52,8 +53,8 @@ has_no_pods() { [ -z "$(k get pods --output name)" ]; }
 
 # chart install|upgrade OPTIONS...
 chart() {
-    helm "$1" ashlar "$release"/dist/ashlar-*.tgz --namespace ashlar --create-namespace --values "$work/values.yaml" \
-        --timeout "${TIMEOUT_S}s" "${@:2}" > /dev/null
+    helm "$1" ashlar "${chart_path:-$(echo "$release"/dist/ashlar-*.tgz)}" --namespace ashlar --create-namespace \
+        --values "$work/values.yaml" --timeout "${TIMEOUT_S}s" "${@:2}" > /dev/null
 }
 
 # Calls the controller plugin in its pod, or in $controller_directory, as a sidecar would. csi METHOD REQUEST
@@ -92,7 +93,7 @@ start_cluster() {
     cat > "$work/values.yaml" << END
 image: localhost/ashlar:test
 storage: { devices: [/var/lib/ashlar/disk], cores: 1, resources: { requests: { cpu: 500m } } }
-controller: { replicas: 1, nodeSelector: { ashlar.io/storage: 'true' } }
+controller: { replicas: 1 }
 # The node plugin would load a module into this machine's kernel, so these nodes are not eligible for it.
 node: { nodeSelector: { plugin: here } }
 sidecars:

@@ -83,7 +83,7 @@ check_data() {
 set_up() {
     local socket
     start_cluster
-    kubectl label nodes "${NODES[@]}" ashlar.io/storage=true > /dev/null
+    kubectl label nodes "${NODES[@]}" "$STORAGE_LABEL=true" > /dev/null
     chart install --wait --set fencing.enabled=true,fencing.after=10s
     wait_for_storage_pods
     socket=$(k get daemonset ashlar-csi-node --output yaml | sed -n 's/.*--kubelet-registration-path=//p')

@@ -51,15 +51,26 @@ fn pod_keeps_its_data_and_is_fenced_on_kubernetes() {
     run_on_kubernetes("kubernetes_worker.sh");
 }
 
-#[test]
-#[ignore = "make test-long: starts a Kubernetes control plane"]
-fn claims_of_recovered_volumes_bind_on_kubernetes() {
+/// Runs a script that starts a Kubernetes control plane without nodes.
+fn run_on_control_plane(script: &str) {
     // Download while the network is reachable.
     for tools in ["kubernetes-tools", "helm-tools"] {
         succeed(&mut Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/scripts").join(tools)));
     }
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("create temp directory");
-    run_isolated("kubernetes_claims.sh", &["--net"], directory.path());
+    run_isolated(script, &["--net"], directory.path());
+}
+
+#[test]
+#[ignore = "make test-long: starts a Kubernetes control plane"]
+fn claims_of_recovered_volumes_bind_on_kubernetes() {
+    run_on_control_plane("kubernetes_claims.sh");
+}
+
+#[test]
+#[ignore = "make test-long: starts a Kubernetes control plane"]
+fn chart_limits_its_accounts_and_refuses_unsafe_changes() {
+    run_on_control_plane("kubernetes_permissions.sh");
 }
 
 #[test]

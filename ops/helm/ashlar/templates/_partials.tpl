@@ -26,6 +26,26 @@ app.kubernetes.io/component: {{ . }}
 {{ if .Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1" }}true{{ end }}
 {{- end }}
 
+{{- /* Not empty if the chart runs the storage nodes. Argument: the root context */}}
+{{- define "ashlar.hasStorage" -}}
+{{ if or .Values.storage.devices .Values.storage.nodeDevices }}true{{ end }}
+{{- end }}
+
+{{- /* Labels as arguments of `kubectl label`. Argument: a map */}}
+{{- define "ashlar.labelArguments" -}}
+{{ range $key, $value := . }} {{ $key }}={{ $value }}{{ end }}
+{{- end }}
+
+{{- /* Not empty if a node has all labels of a selector. Argument: (list $node $selector) */}}
+{{- define "ashlar.isSelected" -}}
+{{- $labels := (first .).metadata.labels | default dict }}
+{{- $isSelected := true }}
+{{- range $key, $value := last . }}
+{{- $isSelected = and $isSelected (hasKey $labels $key) (eq (get $labels $key) $value) }}
+{{- end }}
+{{- if $isSelected }}true{{ end }}
+{{- end }}
+
 {{- /* Shell code that sets the array `devices` for the node $NODE_NAME. Argument: .Values.storage */}}
 {{- define "ashlar.selectDevices" -}}
 case $NODE_NAME in
@@ -59,7 +79,8 @@ securityContext:
   fsGroup: {{ int64 . }}
   {{- end }}
   seccompProfile: { type: RuntimeDefault }
-{{- with $values.controller.nodeSelector }}
+{{- $storageNodes := empty (include "ashlar.hasStorage" (first .)) | ternary dict $values.storage.nodeSelector }}
+{{- with $values.controller.nodeSelector | default $storageNodes }}
 nodeSelector: {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with $values.controller.tolerations }}

@@ -1,5 +1,5 @@
 {{- /* See docs/design/decisions/0058-drain-guard.md. */}}
-{{- if and (or .Values.storage.devices .Values.storage.nodeDevices) .Values.storage.drainGuard }}
+{{- if and (include "ashlar.hasStorage" .) .Values.storage.drainGuard }}
 # The storage pods create two idle pods per storage node from this template. They make an unsafe `kubectl drain` wait.
 apiVersion: v1
 kind: PodTemplate
@@ -13,6 +13,8 @@ template:
     annotations: { ashlar.io/image: {{ include "ashlar.image" . | quote }} }
   spec:
     automountServiceAccountToken: false
+    # A kubelet refuses a pod whose selector does not match, even if the pod names its node.
+    nodeSelector: {{- toYaml .Values.storage.nodeSelector | nindent 6 }}
     # Nothing but a drain may evict these pods.
     priorityClassName: system-node-critical
     tolerations: [{ operator: Exists }]

@@ -1,13 +1,6 @@
 {{- /* The storage nodes. See docs/design/decisions/0041-kubernetes-bootstrap.md. */}}
-{{- if or .Values.storage.devices .Values.storage.nodeDevices }}
+{{- if include "ashlar.hasStorage" . }}
 {{- $secrets := list "ashlar-admin" .Values.controller.secret .Values.node.secret }}
-{{- /* The chart of version 0.4 did not set the annotation. */}}
-{{- $running := lookup "apps/v1" "DaemonSet" .Release.Namespace "ashlar-storage" }}
-{{- if and $running (not (dig "metadata" "annotations" "ashlar.io/feature-level" "" $running)) }}
-{{- fail (print "the storage nodes run version 0.4, and a rolling upgrade from it is not supported; stop the pods that "
-  "use volumes, run `kubectl --namespace " .Release.Namespace " delete daemonset ashlar-storage --cascade=foreground`, "
-  "repeat this upgrade without --wait, and finalize it as described in docs/how-to/kubernetes.md") }}
-{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -255,7 +248,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "ashlar.labels" (list . "storage-node") | nindent 4 }}
 rules:
-  # Kubernetes cannot restrict `create` by name.
+  # RBAC cannot restrict `create` by name, so the admission policy of the same name does.
   - apiGroups: ['']
     resources: [configmaps, secrets]
     verbs: [create]
@@ -267,7 +260,7 @@ rules:
     resources: [secrets]
     resourceNames: {{ toJson $secrets }}
     verbs: [get, update]
-  # The drain guards.
+  # The drain guards. The admission policy allows no other pods.
   - apiGroups: ['']
     resources: [podtemplates]
     resourceNames: [ashlar-drain-guard]
@@ -288,10 +281,4 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: ashlar-storage }
 subjects:
   - { kind: ServiceAccount, name: ashlar-storage, namespace: {{ .Release.Namespace }} }
-{{- if ne (len (uniq $secrets)) 3 }}
-{{- fail "controller.secret and node.secret must differ from each other and from ashlar-admin" }}
-{{- end }}
-{{- else if and .Release.IsUpgrade (lookup "apps/v1" "DaemonSet" .Release.Namespace "ashlar-storage") }}
-{{- fail (print "this upgrade would stop all storage nodes, because neither storage.devices nor storage.nodeDevices "
-  "is set; pass the release's values with --values or, to stop the nodes, first delete DaemonSet ashlar-storage") }}
 {{- end }}

@@ -81,7 +81,7 @@ mountOptions:
   - discard
 parameters:
   blockSize: "512"
-  csi.storage.k8s.io/fstype: "xfs"
+  csi.storage.k8s.io/fstype: xfs
   nr-io-queues: "8"
   read_ahead_kb: "1048576"
   replicas: "1"
@@ -105,7 +105,7 @@ allowVolumeExpansion: true
 reclaimPolicy: Retain
 volumeBindingMode: WaitForFirstConsumer
 parameters:
-  failureDomain: "zone"
+  failureDomain: zone
   replicas: "3"
 ---
 # Source: ashlar/templates/storageclasses.yaml
@@ -338,7 +338,7 @@ metadata:
     app.kubernetes.io/version: "0.4.0"
     helm.sh/chart: ashlar-0.4.0
 rules:
-  # Kubernetes cannot restrict `create` by name.
+  # RBAC cannot restrict `create` by name, so the admission policy of the same name does.
   - apiGroups: ['']
     resources: [configmaps, secrets]
     verbs: [create]
@@ -350,7 +350,7 @@ rules:
     resources: [secrets]
     resourceNames: ["ashlar-admin","controller-credential","node-credential"]
     verbs: [get, update]
-  # The drain guards.
+  # The drain guards. The admission policy allows no other pods.
   - apiGroups: ['']
     resources: [podtemplates]
     resourceNames: [ashlar-drain-guard]
@@ -622,8 +622,8 @@ spec:
       imagePullSecrets:
         - name: registry
       nodeSelector:
-        ashlar.io/storage: "true"
         disks: nvme
+        node-restriction.kubernetes.io/ashlar-storage: "true"
       # The labels alone select the nodes: the bootstrap waits for every labeled node, and eviction would lose replicas.
       tolerations: [{ operator: Exists }]
       containers:
@@ -723,8 +723,8 @@ spec:
             - bootstrap
           args:
             - --node=$(NODE_NAME)
-            - --label=ashlar.io/storage=true
             - --label=disks=nvme
+            - --label=node-restriction.kubernetes.io/ashlar-storage=true
             - --pool=default
             - --non-atomic-writes
             - --namespace=ashlar
@@ -1094,6 +1094,8 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
+  # Each volume is a file system of its own, so a mount option can label it, instead of a walk over all of its files.
+  seLinuxMount: true
   # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
   storageCapacity: true
   volumeLifecycleModes: [Persistent]
@@ -1173,6 +1175,10 @@ template:
     annotations: { ashlar.io/image: "registry.example/ashlar:0.4.0@sha256:0000000000000000000000000000000000000000000000000000000000000000" }
   spec:
     automountServiceAccountToken: false
+    # A kubelet refuses a pod whose selector does not match, even if the pod names its node.
+    nodeSelector:
+      disks: nvme
+      node-restriction.kubernetes.io/ashlar-storage: "true"
     # Nothing but a drain may evict these pods.
     priorityClassName: system-node-critical
     tolerations: [{ operator: Exists }]
@@ -1232,6 +1238,237 @@ spec:
   address: ashlar-snapshot-metadata.ashlar.svc:443
   audience: ashlar-snapshot-metadata.ashlar.svc
   caCert: UEVN
+
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  matchConditions:
+    - name: account
+      expression: request.userInfo.username == 'system:serviceaccount:ashlar:ashlar-csi-controller'
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE, UPDATE, DELETE], resources: [persistentvolumes] }
+      - apiGroups: [storage.k8s.io]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [volumeattachments, volumeattachments/status]
+  variables:
+    - { name: spec, expression: "dyn(request.operation == 'DELETE' ? oldObject : object).spec" }
+  validations:
+    # A hostPath volume would give access to a node.
+    - expression: variables.spec.?csi.?driver.orValue(variables.spec.?attacher.orValue('')) == 'csi.ashlar.io'
+      message: the Ashlar controller may only change the volumes and attachments of csi.ashlar.io
+    # A kubelet may read the Secrets that its volumes name, in any namespace.
+    - expression: >-
+        request.operation != 'CREATE' || variables.spec.?csi.orValue({}).all(field, !field.endsWith('SecretRef'))
+      message: Ashlar volumes use no Secrets; remove the secret parameters from the StorageClass
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-fencing
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: fencing
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  matchConditions:
+    - name: account
+      expression: request.userInfo.username == 'system:serviceaccount:ashlar:ashlar-fencing'
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [UPDATE], resources: [nodes] }
+  variables:
+    # Each check compares in both directions, to find added and removed entries.
+    - { name: pairs, expression: '[[dyn(object), dyn(oldObject)], [dyn(oldObject), dyn(object)]]' }
+  validations:
+    # A label could make any node a storage node.
+    - expression: >-
+        variables.pairs.all(pair,
+          pair[0].metadata.all(key, key in ['annotations', 'managedFields'] ||
+            key in pair[1].metadata && pair[0].metadata[key] == pair[1].metadata[key]) &&
+          pair[0].metadata.?annotations.orValue({}).all(key, key == 'ashlar.io/fenced' ||
+            pair[0].metadata.annotations[?key] == pair[1].metadata.?annotations[?key]) &&
+          pair[0].spec.all(key, key == 'taints' || key in pair[1].spec && pair[0].spec[key] == pair[1].spec[key]) &&
+          pair[0].spec.?taints.orValue([]).all(taint, taint in pair[1].spec.?taints.orValue([]) ||
+            taint.key == 'node.kubernetes.io/out-of-service' && taint.?value.orValue('') == 'ashlar'))
+      message: Ashlar's fencing may only change its own annotation and taint
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-storage
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  matchConditions:
+    - name: account
+      expression: request.userInfo.username == 'system:serviceaccount:ashlar:ashlar-storage'
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: { kubernetes.io/metadata.name: "ashlar" }
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE], resources: [configmaps, secrets] }
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE, DELETE], resources: [pods] }
+      - { apiGroups: [policy], apiVersions: [v1], operations: [CREATE, DELETE], resources: [poddisruptionbudgets] }
+  variables:
+    - { name: kind, expression: request.kind.kind }
+    - { name: object, expression: "dyn(request.operation == 'DELETE' ? oldObject : object)" }
+    - { name: isNewPod, expression: "variables.kind == 'Pod' && request.operation == 'CREATE'" }
+    - { name: pod, expression: variables.object.spec }
+  validations:
+    - expression: variables.kind != 'ConfigMap' || variables.object.metadata.name == 'ashlar-cluster'
+      message: Ashlar's storage pods may only create the ConfigMap ashlar-cluster
+    # Other Secrets could request the token of a service account, or forge a revision of the Helm release.
+    - expression: >-
+        variables.kind != 'Secret' || variables.object.type == 'Opaque' &&
+        variables.object.metadata.name in ["ashlar-admin","controller-credential","node-credential"]
+      message: Ashlar's storage pods may only create the Secrets with Ashlar's credentials
+    - expression: >-
+        variables.kind in ['ConfigMap', 'Secret'] ||
+        variables.object.metadata.?labels[?'app.kubernetes.io/component'].orValue('') == 'drain-guard'
+      message: Ashlar's storage pods may only create and delete drain guards
+    - expression: >-
+        !variables.isNewPod || [{"disks":"nvme","node-restriction.kubernetes.io/ashlar-storage":"true"}].all(labels,
+          labels.all(key, variables.pod.?nodeSelector[?key] == labels[?key]))
+      message: a drain guard must select the storage nodes
+    # The image is not checked, because admission webhooks may redirect it to a mirror.
+    - expression: >-
+        !variables.isNewPod ||
+        variables.pod.serviceAccountName == 'default' &&
+        !variables.pod.exists(field, field in ['hostIPC', 'hostNetwork', 'hostPID', 'initContainers', 'resourceClaims', 'volumes']) &&
+        variables.pod.securityContext.?runAsNonRoot.orValue(false) &&
+        variables.pod.securityContext.?seccompProfile.?type.orValue('') == 'RuntimeDefault' &&
+        !variables.pod.securityContext.exists(field, field in ['appArmorProfile', 'sysctls']) &&
+        !variables.pod.securityContext.?seLinuxOptions.?type.hasValue() &&
+        variables.pod.containers.all(container,
+          !container.exists(field, field in ['lifecycle', 'ports'] || field.endsWith('Probe')) &&
+          container.?securityContext.?allowPrivilegeEscalation == optional.of(false) &&
+          container.securityContext.?runAsNonRoot.orValue(true) &&
+          container.securityContext.?capabilities.?drop == optional.of(['ALL']) &&
+          !has(container.securityContext.capabilities.add) &&
+          container.securityContext.all(field, field in [
+            'allowPrivilegeEscalation', 'capabilities', 'readOnlyRootFilesystem', 'runAsGroup', 'runAsNonRoot', 'runAsUser']))
+      message: >-
+        a drain guard must have no privileges, volumes or service account; exclude its pods from admission webhooks that
+        add those, or set storage.drainGuard to false
+
+---
+# Source: ashlar/templates/uninstall.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-uninstall
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  paramKind: { apiVersion: storage.k8s.io/v1, kind: VolumeAttachment }
+  matchConstraints:
+    objectSelector:
+      matchLabels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: uninstall
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE], resources: [configmaps] }
+  validations:
+    - expression: params.spec.attacher != 'csi.ashlar.io'
+      # Helm marks the release as uninstalling even if a hook fails.
+      messageExpression: >-
+        'cannot uninstall Ashlar while volume ' + params.spec.source.?persistentVolumeName.orValue(params.metadata.name) +
+        ' is attached to node ' + params.spec.nodeName + '; stop the pods that use volumes and try again, or keep the ' +
+        'release with `helm rollback ashlar 1 --namespace ashlar`'
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-csi-controller
+  validationActions: [Deny]
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-fencing
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: fencing
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-fencing
+  validationActions: [Deny]
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-storage
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: storage-node
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-storage
+  validationActions: [Deny]
+---
+# Source: ashlar/templates/uninstall.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-uninstall
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-uninstall
+  # The policy is evaluated for each attachment.
+  paramRef: { selector: {}, parameterNotFoundAction: Allow }
+  validationActions: [Deny]
 
 ---
 # Source: ashlar/templates/snapshotclasses.yaml
@@ -1303,3 +1540,21 @@ metadata:
     snapshot.storage.kubernetes.io/is-default-class: "false"
 driver: csi.ashlar.io
 deletionPolicy: Retain
+---
+# Source: ashlar/templates/uninstall.yaml
+# Helm creates this before an uninstall, and stops if the policy below refuses it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: ashlar-uninstall
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded

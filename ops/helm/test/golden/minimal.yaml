@@ -47,7 +47,7 @@ allowVolumeExpansion: true
 reclaimPolicy: Delete
 volumeBindingMode: WaitForFirstConsumer
 parameters:
-  csi.storage.k8s.io/fstype: "ext4"
+  csi.storage.k8s.io/fstype: ext4
   replicas: "2"
 
 ---
@@ -462,6 +462,125 @@ spec:
   attachRequired: true
   podInfoOnMount: false
   fsGroupPolicy: File
+  # Each volume is a file system of its own, so a mount option can label it, instead of a walk over all of its files.
+  seLinuxMount: true
   # Without topology keys, the provisioner deletes its own CSIStorageCapacity objects, which delays scheduling.
   storageCapacity: false
   volumeLifecycleModes: [Persistent]
+
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  matchConditions:
+    - name: account
+      expression: request.userInfo.username == 'system:serviceaccount:ashlar:ashlar-csi-controller'
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE, UPDATE, DELETE], resources: [persistentvolumes] }
+      - apiGroups: [storage.k8s.io]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [volumeattachments, volumeattachments/status]
+  variables:
+    - { name: spec, expression: "dyn(request.operation == 'DELETE' ? oldObject : object).spec" }
+  validations:
+    # A hostPath volume would give access to a node.
+    - expression: variables.spec.?csi.?driver.orValue(variables.spec.?attacher.orValue('')) == 'csi.ashlar.io'
+      message: the Ashlar controller may only change the volumes and attachments of csi.ashlar.io
+    # A kubelet may read the Secrets that its volumes name, in any namespace.
+    - expression: >-
+        request.operation != 'CREATE' || variables.spec.?csi.orValue({}).all(field, !field.endsWith('SecretRef'))
+      message: Ashlar volumes use no Secrets; remove the secret parameters from the StorageClass
+
+---
+# Source: ashlar/templates/uninstall.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: ashlar-uninstall
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  paramKind: { apiVersion: storage.k8s.io/v1, kind: VolumeAttachment }
+  matchConstraints:
+    objectSelector:
+      matchLabels:
+        app.kubernetes.io/name: ashlar
+        app.kubernetes.io/component: uninstall
+    resourceRules:
+      - { apiGroups: [''], apiVersions: [v1], operations: [CREATE], resources: [configmaps] }
+  validations:
+    - expression: params.spec.attacher != 'csi.ashlar.io'
+      # Helm marks the release as uninstalling even if a hook fails.
+      messageExpression: >-
+        'cannot uninstall Ashlar while volume ' + params.spec.source.?persistentVolumeName.orValue(params.metadata.name) +
+        ' is attached to node ' + params.spec.nodeName + '; stop the pods that use volumes and try again, or keep the ' +
+        'release with `helm rollback ashlar 1 --namespace ashlar`'
+---
+# Source: ashlar/templates/admission.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-csi-controller
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: controller
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-csi-controller
+  validationActions: [Deny]
+---
+# Source: ashlar/templates/uninstall.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: ashlar-uninstall
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+spec:
+  policyName: ashlar-uninstall
+  # The policy is evaluated for each attachment.
+  paramRef: { selector: {}, parameterNotFoundAction: Allow }
+  validationActions: [Deny]
+---
+# Source: ashlar/templates/uninstall.yaml
+# Helm creates this before an uninstall, and stops if the policy below refuses it.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: ashlar-uninstall
+  namespace: ashlar
+  labels:
+    app.kubernetes.io/name: ashlar
+    app.kubernetes.io/component: uninstall
+    app.kubernetes.io/instance: ashlar
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/version: "0.4.0"
+    helm.sh/chart: ashlar-0.4.0
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
