@@ -1,6 +1,7 @@
 //! The keys that a subsystem accepts, and what it requires of hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_nvme::Nqn;
@@ -44,6 +45,8 @@ pub struct SecurityPolicy {
     pub tls: Requirement,
     /// Keys by host NQN. A key does not grant access; the host must also be allowed to connect.
     pub hosts: BTreeMap<Nqn, Arc<HostKeys>>,
+    /// The only addresses from which these hosts may connect, in canonical form. Other hosts may use any (NVME N29).
+    pub addresses: BTreeMap<Nqn, BTreeSet<IpAddr>>,
 }
 
 /// A key from which a TLS PSK is derived.
@@ -88,6 +91,9 @@ impl Credentials {
 /// The reason why a connection does not satisfy a policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
+    /// The connection comes from an address to which the host is not bound.
+    #[error("the host may not connect from this address")]
+    WrongAddress,
     /// The connection must use TLS.
     #[error("TLS is required")]
     TlsRequired,
@@ -136,11 +142,23 @@ impl SecurityPolicy {
         is_tls_previous || is_dhchap_previous
     }
 
-    /// Checks whether a connection of `host` may run commands.
+    /// Checks whether `host` may connect from `peer`, which says nothing about its keys.
+    ///
+    /// # Errors
+    /// Fails with [`Violation::WrongAddress`].
+    pub fn check_address(&self, host: &Nqn, peer: IpAddr) -> Result<(), Violation> {
+        match self.addresses.get(host) {
+            Some(allowed) if !allowed.contains(&peer.to_canonical()) => Err(Violation::WrongAddress),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Checks whether a connection of `host` from `peer` may run commands.
     ///
     /// # Errors
     /// Returns [`Violation::NotAuthenticated`] only if a DH-HMAC-CHAP transaction can satisfy the policy.
-    pub fn check(&self, host: &Nqn, credentials: &Credentials) -> Result<(), Violation> {
+    pub fn check(&self, host: &Nqn, peer: IpAddr, credentials: &Credentials) -> Result<(), Violation> {
+        self.check_address(host, peer)?;
         match &credentials.tls {
             Some(TlsCredential::Configured(key)) if !self.tls_keys(host).contains(key) => {
                 return Err(Violation::TlsKeyRemoved);
@@ -183,13 +201,23 @@ mod tests {
     }
 
     #[test]
+    fn bound_host_is_recognized_on_a_dual_stack_portal() {
+        let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
+        let addresses = [(host.clone(), [IpAddr::from([10, 0, 0, 1])].into())].into();
+        let policy = SecurityPolicy { addresses, ..SecurityPolicy::default() };
+        let check = |peer: &str| policy.check(&host, peer.parse().expect("parse"), &Credentials::default());
+        assert_eq!(check("::ffff:10.0.0.1"), Ok(()));
+        assert_eq!(check("::ffff:10.0.0.2"), Err(Violation::WrongAddress));
+    }
+
+    #[test]
     fn policy_admits_only_connections_that_meet_every_requirement() {
         let host = Nqn::parse("nqn.2014-08.org.example:host").expect("parse NQN");
         let current = DhchapKey::generate().expect("generate key");
         let previous = DhchapKey::generate().expect("generate key");
         let other = DhchapKey::generate().expect("generate key");
         let check = |policy: &SecurityPolicy, key: Option<&DhchapKey>| {
-            policy.check(&host, &Credentials { dhchap: key.cloned(), tls: None })
+            policy.check(&host, IpAddr::from([10, 0, 0, 1]), &Credentials { dhchap: key.cloned(), tls: None })
         };
         let mut policy = SecurityPolicy::default();
         assert_eq!(check(&policy, None), Ok(()));

@@ -1,7 +1,7 @@
 //! Immutable description of the exported subsystems and portals, shared by all cores and replaced as a whole.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ashlar_auth::dhchap::Algorithms;
@@ -197,9 +197,15 @@ impl Inventory {
         self.subsystems.get(subsystem).map(|subsystem| &subsystem.security)
     }
 
-    /// Returns whether `subsystem` exists and a connection of `host` satisfies its security policy.
-    pub(crate) fn accepts(&self, subsystem: &Nqn, host: &Nqn, credentials: &Credentials) -> bool {
-        self.security(subsystem).is_some_and(|policy| policy.check(host, credentials).is_ok())
+    /// Returns whether `subsystem` exists and a connection of `host` from `peer` satisfies its security policy.
+    pub(crate) fn accepts(
+        &self,
+        subsystem: &Nqn,
+        host: &Nqn,
+        peer: IpAddr,
+        credentials: &Credentials,
+    ) -> bool {
+        self.security(subsystem).is_some_and(|policy| policy.check(host, peer, credentials).is_ok())
     }
 
     /// Returns the subsystems that were added, updated or removed (`None`) in `next`. Unchanged entries cost almost

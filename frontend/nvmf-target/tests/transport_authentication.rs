@@ -1,5 +1,6 @@
 //! DH-HMAC-CHAP on the wire: what a host can do before, during and after authentication (NVME N19 to N21).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -208,6 +209,27 @@ fn wrong_replayed_and_missing_credentials_are_refused_and_counted() {
     expect_failures(&fixture, &[(Failure::WrongKey, 2), (Failure::NoKey, 1), (Failure::Abandoned, 2)]);
     assert_eq!(controllers(&fixture), []);
     drop((wrong, replay, missing));
+    fixture.stop();
+}
+
+#[test]
+fn valid_key_is_useless_from_another_address() {
+    let (fixture, keys) = secure(Fixture::limited(limits()));
+    let bind = |address: [u8; 4]| {
+        let addresses = [(parties().host, [IpAddr::from(address)].into())].into();
+        set_policy(&fixture, nqn(), SecurityPolicy { addresses, ..policy(&[&keys]) });
+    };
+    bind([127, 0, 0, 1]);
+    let (mut admin, cntlid) = enabled_controller(&fixture, &keys);
+    let mut io = io_queue(&fixture, cntlid, &keys);
+
+    bind([192, 0, 2, 1]);
+    io.expect_closed();
+    admin.expect_closed();
+    let (refused, response) = connect(&fixture, SUBSYSTEM, 0, DYNAMIC_CNTLID);
+    assert_eq!(response.status(), status::CONNECT_CONTROLLER_BUSY, "the host must be able to retry");
+    expect_failures(&fixture, &[(Failure::Revoked, 1), (Failure::WrongAddress, 1)]);
+    drop((admin, io, refused));
     fixture.stop();
 }
 

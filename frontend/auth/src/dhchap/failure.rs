@@ -54,11 +54,14 @@ pub enum Failure {
     /// OpenSSL failed.
     #[error("a cryptographic operation failed")]
     Internal,
+    /// See [`Violation::WrongAddress`].
+    #[error("the host's attachment is not bound to this address")]
+    WrongAddress,
 }
 
 impl Failure {
     /// All reasons, in the order of their discriminants.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::WrongKey,
         Self::NoKey,
         Self::NoControllerKey,
@@ -74,6 +77,7 @@ impl Failure {
         Self::TlsRecord,
         Self::Revoked,
         Self::Internal,
+        Self::WrongAddress,
     ];
 
     /// Returns the metric label value.
@@ -94,6 +98,7 @@ impl Failure {
             Self::TlsRecord => "tls_record",
             Self::Revoked => "revoked",
             Self::Internal => "internal",
+            Self::WrongAddress => "wrong_address",
         }
     }
 }
@@ -103,6 +108,7 @@ impl From<Violation> for Failure {
         match violation {
             Violation::TlsRequired => Self::TlsRequired,
             Violation::NoKey => Self::NoKey,
+            Violation::WrongAddress => Self::WrongAddress,
             Violation::NotAuthenticated | Violation::TlsKeyRemoved => Self::Revoked,
         }
     }

@@ -159,7 +159,8 @@ fn open_admin<F: OpenBackend>(
         return busy(socket);
     }
     // The policy may have changed since the accepting core checked it. The host's next attempt meets the new one.
-    if !state.context.inventory().accepts(&admission.subsystem, &admission.host_nqn, &credentials) {
+    if !state.context.inventory().accepts(&admission.subsystem, &admission.host_nqn, peer.ip(), &credentials)
+    {
         return busy(socket);
     }
     let proposed = answered.map(|answered| answered.cntlid);
@@ -316,7 +317,12 @@ fn open_io<F: OpenBackend>(
         return unknown(socket);
     }
     let Some(namespaces) = state.subsystem(&controller.subsystem) else { return unknown(socket) };
-    if !state.context.inventory().accepts(&controller.subsystem, &controller.host_nqn, &credentials) {
+    if !state.context.inventory().accepts(
+        &controller.subsystem,
+        &controller.host_nqn,
+        peer.ip(),
+        &credentials,
+    ) {
         // The controller is about to end for the same reason. The host may retry with a new one.
         return unknown(socket);
     }

@@ -238,7 +238,7 @@ impl<F: OpenBackend> Queue<F> {
         let subsystem = &self.controller.subsystem;
         let inventory = self.core.inventory();
         let Some(policy) = inventory.security(subsystem) else { return };
-        if self.is_closed() || policy.check(host, &self.credentials.borrow()).is_ok() {
+        if self.is_closed() || policy.check(host, self.peer.ip(), &self.credentials.borrow()).is_ok() {
             return;
         }
         // Count controllers, not queues.

@@ -66,17 +66,23 @@ pub(super) async fn screen<F: OpenBackend>(
         }
         Verdict::Refused(parties, violation) => {
             state.context.record_authentication_failure(&parties, pending.peer, violation.into());
-            // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
-            let invalid_host = ConnectRejection::status(Status::CONNECT_INVALID_HOST);
-            Err(if is_admin { invalid_host } else { ConnectRejection::UNKNOWN_CONTROLLER })
+            Err(match violation {
+                // An I/O queue's controller has ended for the same reason. The host learns why when it reconnects.
+                _ if !is_admin => ConnectRejection::UNKNOWN_CONTROLLER,
+                // A host whose address has changed must keep its controller until it is bound again (NVME N29).
+                Violation::WrongAddress => ConnectRejection::BUSY,
+                _ => ConnectRejection::status(Status::CONNECT_INVALID_HOST),
+            })
         }
     }
 }
 
-/// Returns whether the Connect may have failed only because the host's access or key has not reached this node yet.
+/// Returns whether the Connect may have failed only because the host's access, address or key has not arrived yet.
 fn may_precede_grant(checked: &Result<Checked, ConnectRejection>) -> bool {
     match checked {
-        Ok(checked) => matches!(checked.verdict, Verdict::Refused(_, Violation::NoKey)),
+        Ok(checked) => {
+            matches!(checked.verdict, Verdict::Refused(_, Violation::NoKey | Violation::WrongAddress))
+        }
         Err(rejection) => {
             [Status::CONNECT_INVALID_HOST, Status::CONNECT_INVALID_PARAMETERS].contains(&rejection.status)
         }
@@ -100,10 +106,11 @@ fn check_policy<F: OpenBackend>(inventory: &Inventory, pending: &PendingConnecti
     // Placement rejects an I/O Connect with invalid or unknown names.
     let Some(parties) = pending.connect.parties() else { return Verdict::Accepted };
     let policy = inventory.security(&parties.subsystem).cloned().unwrap_or_default();
+    let peer = pending.peer.ip();
     let result = if pending.portal.tls == Requirement::Required && pending.credentials.tls.is_none() {
-        Err(Violation::TlsRequired)
+        policy.check_address(&parties.host, peer).and(Err(Violation::TlsRequired))
     } else {
-        policy.check(&parties.host, &pending.credentials)
+        policy.check(&parties.host, peer, &pending.credentials)
     };
     let may_concatenate = pending.connect.qid().is_admin() && policy.allows_concatenation(&parties.host);
     match result {
