@@ -55,7 +55,7 @@ pub(crate) fn generate_keys(types: impl IntoIterator<Item = KeyType>) -> Result<
 }
 
 /// Validates the imported keys of a request and generates the others. The result is empty if it names no key.
-fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet, Status> {
+pub(crate) fn requested_keys(imported: Option<HostKeys>, generate: &[i32]) -> Result<KeySet, Status> {
     let parse_type = |number: &i32| {
         let known = KEY_TYPES.into_iter().find(|(_, name)| i32::from(*name) == *number);
         let unknown = || Reason::InvalidField.status(format!("generate: unknown key type {number}"));

@@ -60,6 +60,7 @@ mod disk_inventory;
 mod disk_scan;
 mod events;
 mod health;
+mod host_bindings;
 mod host_paths;
 mod host_registry;
 mod host_scope;

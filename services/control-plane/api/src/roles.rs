@@ -136,6 +136,7 @@ pub const METHODS: &[Method] = &[
     ("TrashService/UndeleteVolume", Project, &[Admin]),
     ("TrashService/UpdateTrashSettings", Cluster, &[Admin]),
     ("VolumeService/AcceptLostBlocks", Project, &[Admin]),
+    ("VolumeService/BindHost", Project, &[Admin, CsiNode]),
     ("VolumeService/CancelScrub", Project, &[Admin]),
     ("VolumeService/CheckHost", Project, &[Admin, Viewer, CsiController]),
     ("VolumeService/CheckVolume", Project, &[Admin, Viewer]),

@@ -194,6 +194,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         read_only_host_nqns: volume.read_only_hosts.iter().cloned().collect(),
         revoking_host_nqns: volume.revoking_hosts.iter().cloned().collect(),
         keyed_host_nqns: volume.keyed_hosts.keys().cloned().collect(),
+        host_bindings: crate::host_bindings::to_proto(state, volume),
         required_security: describe_security(&volume.required_security),
         allow_any_host: volume.hosts.contains(ANY_HOST),
         replica_count: placement.replica_count,

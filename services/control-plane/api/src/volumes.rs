@@ -1,24 +1,25 @@
 //! `VolumeService` handlers and pagination.
 
-use ashlar_control::command::IntegrityChange;
+use ashlar_control::command::{IntegrityChange, UnboundGrant};
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, HostChange, PathPolicy, State};
+use ashlar_control::state::{CredentialRole, EXTENT_BYTES, Format, HostChange, KeySet, PathPolicy, State};
 use ashlar_control::{Command, operator};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::volume_service_server::VolumeService;
 use ashlar_proto::v1::{
-    AcceptLostBlocksRequest, AcceptLostBlocksResponse, CancelScrubRequest, CancelScrubResponse,
-    CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse, ClearReservationRequest,
-    ClearReservationResponse, CloneVolumeRequest, CloneVolumeResponse, CreateVolumeRequest,
-    CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse, FlattenVolumeRequest,
-    FlattenVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest, GetVolumeResponse,
-    GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse, MeasureLatencyRequest,
-    MeasureLatencyResponse, MoveVolumeRequest, MoveVolumeResponse, RecordFormatRequest, RecordFormatResponse,
-    RecoverVolumeRequest, RecoverVolumeResponse, RegisterHostRequest, RegisterHostResponse,
-    RevertVolumeRequest, RevertVolumeResponse, RevokeHostRequest, RevokeHostResponse, ScrubVolumeRequest,
-    ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse, Volume,
+    AcceptLostBlocksRequest, AcceptLostBlocksResponse, BindHostRequest, BindHostResponse, CancelScrubRequest,
+    CancelScrubResponse, CheckHostRequest, CheckHostResponse, CheckVolumeRequest, CheckVolumeResponse,
+    ClearReservationRequest, ClearReservationResponse, CloneVolumeRequest, CloneVolumeResponse,
+    CreateVolumeRequest, CreateVolumeResponse, DeleteVolumeRequest, DeleteVolumeResponse,
+    FlattenVolumeRequest, FlattenVolumeResponse, GetCapacityRequest, GetCapacityResponse, GetVolumeRequest,
+    GetVolumeResponse, GrantHostRequest, GrantHostResponse, ListVolumesRequest, ListVolumesResponse,
+    MeasureLatencyRequest, MeasureLatencyResponse, MoveVolumeRequest, MoveVolumeResponse,
+    RecordFormatRequest, RecordFormatResponse, RecoverVolumeRequest, RecoverVolumeResponse,
+    RegisterHostRequest, RegisterHostResponse, RevertVolumeRequest, RevertVolumeResponse, RevokeHostRequest,
+    RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse,
+    Volume,
 };
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
 use ashlar_workflows::trash::{Deletion, check_hosts_can_change};
@@ -126,6 +127,7 @@ impl VolumeService for Api {
             volume.host_nqns.retain(|host| host == host_nqn);
             volume.read_only_host_nqns.retain(|host| host == host_nqn);
             volume.keyed_host_nqns.retain(|host| host == host_nqn);
+            volume.host_bindings.retain(|binding| binding.host_nqn == *host_nqn);
             volume.connected_host_nqns.retain(|host| host == host_nqn);
             if volume.host_nqns.is_empty() {
                 // A restored control plane may have lost the grant, so report "not ready" until recovery completes.
@@ -273,12 +275,15 @@ impl VolumeService for Api {
         &self,
         request: Request<GrantHostRequest>,
     ) -> Result<Response<GrantHostResponse>, Status> {
-        let GrantHostRequest { name, host_nqn: host, exclusive, read_only, generate_keys: is_keyed } =
+        let GrantHostRequest { name, host_nqn: host, exclusive, read_only, generate_keys: is_keyed, unbound } =
             request.into_inner();
         check_nqn(&host)?;
         let volume = self.resolve_for_host(&name).await?;
-        let command = if is_keyed {
-            let keys = generate_keys(DEFAULT_KEY_TYPES)?;
+        let keys = if is_keyed { generate_keys(DEFAULT_KEY_TYPES)? } else { KeySet::new() };
+        let command = if unbound {
+            self.check_upgrade_is_finalized().await?;
+            Command::GrantUnboundHost { grant: UnboundGrant { volume, host, exclusive, read_only, keys } }
+        } else if is_keyed {
             Command::ChangeHost {
                 nqn: host,
                 change: HostChange::Attach { volume, exclusive, read_only, keys },
@@ -290,6 +295,25 @@ impl VolumeService for Api {
         };
         self.workflows().submit(command).await?;
         Ok(Response::new(GrantHostResponse { volume: Some(self.get(volume).await?) }))
+    }
+
+    async fn bind_host(
+        &self,
+        request: Request<BindHostRequest>,
+    ) -> Result<Response<BindHostResponse>, Status> {
+        let caller = request.remote_addr();
+        let request = request.into_inner();
+        check_nqn(&request.host_nqn)?;
+        self.check_upgrade_is_finalized().await?;
+        let name = resource_id("volumes", &request.name)?;
+        let volume = self.resolve_mutable(name).await?;
+        let state = self.plane.read_local(State::clone).await?;
+        // Do not reveal the volume's existence to hosts without access.
+        if !state.visible_volume(volume).is_some_and(|volume| volume.hosts.contains(&request.host_nqn)) {
+            return Err(volume_not_found(name));
+        }
+        self.bind_attachment(volume, request, caller).await?;
+        Ok(Response::new(BindHostResponse {}))
     }
 
     async fn revoke_host(
@@ -462,7 +486,8 @@ fn redact_host_nqns<T>(request: &Request<T>, volume: &mut Volume) {
         &mut volume.connected_host_nqns,
         &mut volume.keyed_host_nqns,
     ];
-    for nqn in lists.into_iter().flatten() {
+    let bound = volume.host_bindings.iter_mut().map(|binding| &mut binding.host_nqn);
+    for nqn in lists.into_iter().flatten().chain(bound) {
         *nqn = redact_host_nqn(nqn);
     }
 }

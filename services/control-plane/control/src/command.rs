@@ -25,12 +25,12 @@ use crate::ids::{
 use crate::pki::PkiChange;
 use crate::state::{
     BackgroundPriority, BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
-    Format, HostChange, Impairment, IoLimitsUpdate, Mechanism, PathPolicy, PathState, Primary,
-    PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState, VolumeRecord,
-    WriteCache,
+    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Mechanism, PathPolicy, PathState,
+    Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
+    VolumeRecord, WriteCache,
 };
 
-pub use self::attachments::NewAttachment;
+pub use self::attachments::{NewAttachment, UnboundGrant};
 pub use self::backups::{AdoptedSeries, BackupChange, SeriesChange};
 pub use self::encryption::EncryptionChange;
 pub use self::integrity::IntegrityChange;
@@ -431,6 +431,17 @@ pub enum Command {
     },
     /// Attaches a volume to a host. Needs feature level 14.
     AttachVolume { attachment: NewAttachment },
+    /// Grants access to a CSI attachment that cannot connect until [`Self::BindHost`]. Needs feature level 14.
+    GrantUnboundHost { grant: UnboundGrant },
+    /// Sets from where a CSI attachment may connect (CONTROL C71). Needs feature level 14.
+    BindHost {
+        volume: VolumeId,
+        /// The attachment's NQN.
+        host: String,
+        binding: HostBinding,
+        /// Keys for an attachment that has none or has lost them. Ignored otherwise, and if empty.
+        keys: KeySet,
+    },
     /// Adds or renews a host's registration, and removes those that have expired.
     RegisterHost {
         /// The host's CSI node ID.
@@ -617,6 +628,8 @@ impl Command {
             | Self::GrantHost { .. }
             | Self::GrantReadOnlyHost { .. }
             | Self::AttachVolume { .. }
+            | Self::GrantUnboundHost { .. }
+            | Self::BindHost { .. }
             | Self::RegisterHost { .. }
             | Self::RequireSecurity { .. }
             | Self::SetLabels { .. }

@@ -99,6 +99,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "blocks",
             "conditions",
             "connected_host_nqns",
+            "host_bindings",
             "keyed_host_nqns",
             "load",
             "lost_ranges",

@@ -89,6 +89,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         read_only_hosts: BTreeSet::new(),
         revoking_hosts: BTreeSet::new(),
         keyed_hosts: BTreeMap::new(),
+        host_bindings: BTreeMap::new(),
         required_security: BTreeSet::new(),
         primary_epoch: PrimaryEpoch::ZERO,
         primary: None,

@@ -139,6 +139,16 @@ pub(super) fn create(
     Ok(())
 }
 
+/// Gives an ephemeral host whose keys were lost these keys.
+pub(super) fn replace_lost(state: &mut State, nqn: &str, keys: &KeySet) -> Result<(), Rejection> {
+    let lost = state.host(nqn).filter(|host| host.version.is_ephemeral && host.keys == Keys::Lost);
+    let Some(version) = lost.map(|host| host.version) else { return Ok(()) };
+    check(keys)?;
+    check_not_revoked(state, keys)?;
+    replace_keys(state, nqn, version, Keys::Active(keys.clone()));
+    Ok(())
+}
+
 /// Returns a host whose `uses_tls` matches its keys. Without valid keys, it keeps the value in `version`.
 fn host_with(version: KeyVersion, keys: Keys) -> Host {
     let uses_tls = keys.current().map_or(version.uses_tls, |keys| keys.contains_key(&KeyType::Tls));

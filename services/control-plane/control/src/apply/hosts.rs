@@ -40,6 +40,7 @@ fn change(
     }
     if volume.hosts != hosts {
         volume.read_only_hosts.retain(|host| hosts.contains(host) && !hosts.contains(ANY_HOST));
+        volume.host_bindings.retain(|host, _| hosts.contains(host));
         volume.hosts = hosts;
         state.record_volume_event(id, VolumeChange::HostsChanged);
         update_volume(state, id);
@@ -145,6 +146,7 @@ pub(super) fn remove_all(state: &mut State, id: VolumeId) {
     volume.hosts.clear();
     volume.read_only_hosts.clear();
     volume.revoking_hosts.clear();
+    volume.host_bindings.clear();
     let keyed_hosts = std::mem::take(&mut volume.keyed_hosts);
     release(state, keyed_hosts.keys());
 }

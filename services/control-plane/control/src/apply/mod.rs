@@ -22,6 +22,7 @@ mod family;
 mod family_limits;
 mod feature_level;
 mod filesystems;
+mod host_bindings;
 mod host_keys;
 mod host_registry;
 mod hosts;
@@ -191,6 +192,10 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         }
         Command::AttachVolume { attachment } => {
             atomically(state, |next| attachments::attach(next, attachment))?
+        }
+        Command::GrantUnboundHost { grant } => atomically(state, |next| host_bindings::grant(next, grant))?,
+        Command::BindHost { volume, host, binding, keys } => {
+            atomically(state, |next| host_bindings::bind(next, *volume, host, binding, keys))?
         }
         Command::RegisterHost { name } => host_registry::register(state, name)?,
         Command::ChangeHost { nqn, change } => host_keys::change(state, nqn, change)?,

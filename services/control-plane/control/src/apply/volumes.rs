@@ -60,6 +60,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         read_only_hosts: BTreeSet::new(),
         revoking_hosts: BTreeSet::new(),
         keyed_hosts: BTreeMap::new(),
+        host_bindings: BTreeMap::new(),
         required_security: BTreeSet::new(),
         labels: BTreeMap::new(),
         is_protected: false,

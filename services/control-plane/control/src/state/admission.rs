@@ -1,19 +1,37 @@
 //! The hosts that a volume admits, and their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use super::host::{Host, KeyVersion, Keys, Mechanism, Registration};
-use super::{State, Volume, VolumeKey};
+use super::{ANY_HOST, HostBinding, State, Volume, VolumeKey};
 
 /// Who may connect to a volume, and with which keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Admission {
-    /// The volume's allow list, without the hosts whose keys are revoked or lost.
+    /// The volume's allow list, without the hosts whose keys are revoked, or lost for good.
     pub hosts: BTreeSet<String>,
     /// The entries of `hosts` that have keys.
     pub keys: BTreeMap<String, Host>,
+    /// The entries of `hosts` that may connect only from these addresses, which may be none.
+    pub addresses: BTreeMap<String, BTreeSet<IpAddr>>,
     /// The mechanisms that every host must use.
     pub required: BTreeSet<Mechanism>,
+}
+
+impl Volume {
+    /// Returns the hosts that may connect only from certain addresses, with those addresses (CONTROL C71).
+    pub fn bound_addresses(&self) -> BTreeMap<String, BTreeSet<IpAddr>> {
+        if self.hosts.contains(ANY_HOST) {
+            return BTreeMap::new();
+        }
+        let entry = |(nqn, binding): (&String, &HostBinding)| match binding {
+            HostBinding::Unbound => Some((nqn.clone(), BTreeSet::new())),
+            HostBinding::Addresses(addresses) => Some((nqn.clone(), addresses.clone())),
+            HostBinding::AnyAddress => None,
+        };
+        self.host_bindings.iter().filter_map(entry).collect()
+    }
 }
 
 impl State {
@@ -45,16 +63,22 @@ impl State {
         let is_complete = volume.history.population.is_none();
         let mut hosts = if is_complete { volume.hosts.clone() } else { BTreeSet::new() };
         let mut keys = BTreeMap::new();
+        let mut addresses = volume.bound_addresses();
         for (nqn, version) in &volume.keyed_hosts {
-            if let Some(host) = self.host_as_of(nqn, *version, applied)
-                && host.keys.current().is_some()
-            {
-                keys.insert(nqn.clone(), host.clone());
-            } else {
-                hosts.remove(nqn);
+            match self.host_as_of(nqn, *version, applied) {
+                Some(host) if host.keys.current().is_some() => {
+                    keys.insert(nqn.clone(), host.clone());
+                }
+                // The node plugin will bring the keys back. Until then, the host is refused in a way that it retries.
+                None if volume.host_bindings.contains_key(nqn) => {
+                    addresses.insert(nqn.clone(), BTreeSet::new());
+                }
+                Some(_) | None => {
+                    hosts.remove(nqn);
+                }
             }
         }
-        Admission { hosts, keys, required: volume.required_security.clone() }
+        Admission { hosts, keys, addresses, required: volume.required_security.clone() }
     }
 
     /// Looks up a host in the state if its keys are at least as new as `version`, or else that version in `applied`.

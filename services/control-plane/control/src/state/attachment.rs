@@ -4,8 +4,11 @@
 //! `nqn.2026-01.io.ashlar:csi.NODE.UUID`. A volume's list of hosts thus records where it is attached, and needs no
 //! second table that a restore would have to reconcile. The UUID is random, except for one byte with the access mode.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::Volume;
@@ -26,7 +29,23 @@ const MODE_SHARED: u8 = 0x82;
 
 /// Returns whether `nqn` belongs to an attachment of a host or of Kubernetes. Such a grant is never restored.
 pub fn is_attachment(nqn: &str) -> bool {
-    nqn.starts_with(CSI_PREFIX) || nqn.starts_with(HOST_PREFIX)
+    is_csi_attachment(nqn) || nqn.starts_with(HOST_PREFIX)
+}
+
+pub(crate) fn is_csi_attachment(nqn: &str) -> bool {
+    nqn.starts_with(CSI_PREFIX)
+}
+
+/// From where an attachment of the CSI plugin may connect (CONTROL C71).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum HostBinding {
+    /// From nowhere, until the node plugin binds it.
+    Unbound,
+    /// From the addresses of its worker, in canonical form.
+    Addresses(BTreeSet<IpAddr>),
+    /// From anywhere, because the worker's addresses are not predictable.
+    AnyAddress,
 }
 
 /// Whether an attachment tolerates other hosts.

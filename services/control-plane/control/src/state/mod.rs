@@ -61,7 +61,8 @@ use crate::revision::StateRevision;
 
 pub use admission::Admission;
 pub use adoption::{Adoption, Fence, ReportStatus, Revision, VolumeRecord};
-pub use attachment::{HostAttachment, Sharing, is_attachment};
+pub(crate) use attachment::is_csi_attachment;
+pub use attachment::{HostAttachment, HostBinding, Sharing, is_attachment};
 pub use background::BackgroundPriority;
 pub use backup_damage::{DamagedPart, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Verification, VerificationPass};
 pub use backup_job::{JobFailure, RunLink};

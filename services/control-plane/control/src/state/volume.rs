@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
-    BlockSize, FailureDomain, History, Integrity, IoLimits, KeyVersion, List, Mechanism, PlacementSettings,
-    ReservationRecord, SegmentHistory, Snapshot, SnapshotState, VolumeEncryption, WriteCache,
+    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Mechanism,
+    PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState, VolumeEncryption,
+    WriteCache,
 };
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};
 
@@ -80,6 +81,9 @@ pub struct Volume {
     /// a restored control plane learns which hosts must not connect without a key (CONTROL C25).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keyed_hosts: BTreeMap<String, KeyVersion>,
+    /// From where entries of `hosts` may connect. The others may use any address (CONTROL C71).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_bindings: BTreeMap<String, HostBinding>,
     /// The mechanisms that every host must use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub required_security: BTreeSet<Mechanism>,
@@ -175,6 +179,7 @@ impl Volume {
             read_only_hosts: self.read_only_hosts.clone(),
             revoking_hosts: self.revoking_hosts.clone(),
             keyed_hosts: self.keyed_hosts.clone(),
+            host_bindings: self.host_bindings.clone(),
             required_security: self.required_security.clone(),
             primary_epoch: self.primary_epoch,
             primary: self.primary,

@@ -1,12 +1,13 @@
-//! Converts the cluster's host keys to the security policies of the NVMe-oF target (CONTROL C24).
+//! Converts the cluster's host keys and bindings to the security policies of the NVMe-oF target (CONTROL C24, C71).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ashlar_agent::Export;
 use ashlar_auth::{DhchapKey, DhchapKeys, HostKeys, KeyError, Requirement, SecurityPolicy, TlsKey};
 use ashlar_control::state::{
-    ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Registration, Revision, State, Table,
+    ANY_HOST, Admission, Host, KeySet, KeyType, KeyVersion, Mechanism, Revision, State, Volume,
 };
 use ashlar_data_path::volume_opener::VolumeOpener;
 use ashlar_nvme::ids::Nqn;
@@ -76,24 +77,39 @@ pub(super) fn volume_access(export: &Export) -> (HostAccess, Arc<SecurityPolicy>
             Permission::ReadWrite
         }
     };
-    (host_access(&allowed, permission), Arc::new(SecurityPolicy { authentication, tls, hosts }))
+    let addresses = parse_addresses(&admission.addresses);
+    (host_access(&allowed, permission), Arc::new(SecurityPolicy { authentication, tls, hosts, addresses }))
 }
 
-/// Gives the discovery controller the keys of all hosts. Call [`Self::update`] before adding discovery log
-/// entries, so that none is visible before the keys that protect it apply.
+/// A host whose NQN is invalid cannot connect at all.
+fn parse_addresses(bound: &BTreeMap<String, BTreeSet<IpAddr>>) -> BTreeMap<Nqn, BTreeSet<IpAddr>> {
+    bound.iter().filter_map(|(nqn, addresses)| Some((Nqn::parse(nqn).ok()?, addresses.clone()))).collect()
+}
+
+/// Gives the discovery controller the keys and addresses of all hosts. Call [`Self::update`] before adding discovery
+/// log entries, so that none is visible before the keys that protect it apply.
 pub(super) struct DiscoveryKeys {
     target: Target<VolumeOpener>,
     /// Off by default, because nvme-cli passes no DH-HMAC-CHAP secret for the well-known discovery NQN.
     authenticates: bool,
-    applied: Mutex<Applied>,
+    applied: Mutex<Option<Applied>>,
 }
 
-#[derive(Default)]
+/// The state from which the current policy was derived.
 struct Applied {
-    cluster: uuid::Uuid,
     revision: Revision,
-    registry: Table<String, Registration>,
-    pending: Vec<(String, KeyVersion)>,
+    state: State,
+}
+
+/// Returns whether the discovery policies of two states can differ.
+fn affects_discovery(before: &State, after: &State) -> bool {
+    let is_rebound = |id| {
+        before.known_volume(id).map(Volume::bound_addresses).unwrap_or_default()
+            != after.known_volume(id).map(Volume::bound_addresses).unwrap_or_default()
+    };
+    before.registered_hosts != after.registered_hosts
+        || pending_versions(before) != pending_versions(after)
+        || after.changed_volumes(before).into_iter().any(is_rebound)
 }
 
 impl DiscoveryKeys {
@@ -104,12 +120,12 @@ impl DiscoveryKeys {
     /// Applies the keys of `state`, unless those of a later revision have been.
     pub(super) async fn update(&self, revision: Revision, state: &State) {
         let mut applied = self.applied.lock().await;
-        if applied.cluster == state.cluster && applied.revision >= revision {
+        let before = applied.as_ref().filter(|applied| applied.state.cluster == state.cluster);
+        if before.is_some_and(|before| before.revision >= revision) {
             return;
         }
-        let pending = pending_versions(state);
-        if applied.registry != state.registered_hosts || applied.pending != pending {
-            let policy = discovery_policy(state, &pending, self.authenticates);
+        if before.is_none_or(|before| affects_discovery(&before.state, state)) {
+            let policy = discovery_policy(state, &pending_versions(state), self.authenticates);
             let is_failed = policy.is_err();
             let policy = policy.unwrap_or_else(|error| {
                 tracing::error!(%error, "failed to apply host keys to discovery; refusing all hosts");
@@ -118,12 +134,11 @@ impl DiscoveryKeys {
             // This fails only if the target is shutting down.
             let _ = self.target.set_security(&Nqn::discovery(), policy).await;
             if is_failed {
-                *applied = Applied::default();
+                *applied = None;
                 return;
             }
         }
-        *applied =
-            Applied { cluster: state.cluster, revision, registry: state.registered_hosts.clone(), pending };
+        *applied = Some(Applied { revision, state: state.clone() });
     }
 }
 
@@ -165,7 +180,8 @@ fn discovery_policy(
             Arc::make_mut(keys).dhchap.clear();
         }
     }
-    Ok(SecurityPolicy { hosts, ..Default::default() })
+    let bound = state.known_volumes().flat_map(|(_, volume)| volume.bound_addresses()).collect();
+    Ok(SecurityPolicy { hosts, addresses: parse_addresses(&bound), ..Default::default() })
 }
 
 #[cfg(test)]
@@ -184,7 +200,7 @@ mod tests {
         {
             let admits = |state: &State, pending: &[(String, KeyVersion)]| {
                 let policy = discovery_policy(state, pending, authenticates).expect("generate keys");
-                policy.check(&nqn, &Credentials::default()).is_ok()
+                policy.check(&nqn, IpAddr::from([10, 0, 0, 1]), &Credentials::default()).is_ok()
             };
             let version = KeyVersion { uses_tls, ..KeyVersion::default() };
             let mut state = State::new(uuid::Uuid::nil());

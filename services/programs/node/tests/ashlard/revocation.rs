@@ -19,6 +19,7 @@ fn grant_exclusive(member: &Member, host: &str) -> Result<(), Status> {
         exclusive: true,
         read_only: false,
         generate_keys: false,
+        unbound: false,
     };
     api(&member.dir, async |channel| VolumeServiceClient::new(channel).grant_host(request).await.map(drop))
 }

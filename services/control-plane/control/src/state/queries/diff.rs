@@ -55,6 +55,7 @@ mod tests {
             read_only_hosts: BTreeSet::new(),
             revoking_hosts: BTreeSet::new(),
             keyed_hosts: BTreeMap::new(),
+            host_bindings: BTreeMap::new(),
             required_security: BTreeSet::new(),
             labels: BTreeMap::new(),
             is_protected: false,

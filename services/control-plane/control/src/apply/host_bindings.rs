@@ -1,0 +1,166 @@
+//! Binds the attachments of the CSI plugin to the addresses of their workers (CONTROL C71).
+//!
+//! Neither command records an event of its own, so a worker in a loop cannot displace any. A rejected command may leave
+//! partial effects, so the caller passes a copy of the state.
+
+use ashlar_nvme::redact_host_nqn;
+
+use super::{Rejection, host_keys, hosts, records};
+use crate::command::UnboundGrant;
+use crate::ids::VolumeId;
+use crate::state::{ANY_HOST, HostBinding, HostChange, KeySet, State, is_csi_attachment};
+
+/// Maximum number of addresses per attachment: one for each network of a worker, with room for changes.
+const ADDRESSES_MAX: usize = 16;
+
+fn check_can_bind(state: &State, nqn: &str) -> Result<(), Rejection> {
+    if !state.feature_level.allows_io() {
+        let text = "cannot bind an attachment before `ashlar cluster finalize-upgrade`";
+        return Err(Rejection::Invalid(text.to_owned()));
+    }
+    if !is_csi_attachment(nqn) {
+        let host = redact_host_nqn(nqn);
+        return Err(Rejection::Invalid(format!("cannot bind host {host}: it is not a CSI attachment")));
+    }
+    Ok(())
+}
+
+pub(super) fn grant(state: &mut State, grant: &UnboundGrant) -> Result<(), Rejection> {
+    let UnboundGrant { volume, host, exclusive, read_only, keys } = grant.clone();
+    check_can_bind(state, &host)?;
+    let is_new = !records::visible(state, volume)?.hosts.contains(&host);
+    if !keys.is_empty() {
+        host_keys::change(state, &host, &HostChange::Attach { volume, exclusive, read_only, keys })?;
+    } else if read_only {
+        hosts::grant_read_only(state, volume, &host, exclusive)?;
+    } else {
+        hosts::grant(state, volume, &host, exclusive)?;
+    }
+    // A repeated grant must not undo a binding.
+    if is_new {
+        records::find(state, volume)?.host_bindings.insert(host, HostBinding::Unbound);
+    }
+    Ok(())
+}
+
+pub(super) fn bind(
+    state: &mut State,
+    id: VolumeId,
+    nqn: &str,
+    binding: &HostBinding,
+    keys: &KeySet,
+) -> Result<(), Rejection> {
+    check_can_bind(state, nqn)?;
+    if let HostBinding::Addresses(addresses) = binding
+        && !(1..=ADDRESSES_MAX).contains(&addresses.len())
+    {
+        return Err(Rejection::Invalid(format!(
+            "cannot bind an attachment to {} addresses; it needs 1 to {ADDRESSES_MAX}",
+            addresses.len()
+        )));
+    }
+    let volume = records::visible(state, id)?;
+    if !volume.hosts.contains(nqn) {
+        return Err(Rejection::NotFound(format!("attachment of volume {id}")));
+    }
+    // The host would not learn of keys that the volume does not check.
+    if !keys.is_empty() && !volume.hosts.contains(ANY_HOST) {
+        if state.host(nqn).is_none() {
+            host_keys::create(state, nqn, keys, true)?;
+        } else {
+            host_keys::replace_lost(state, nqn, keys)?;
+        }
+    }
+    records::find(state, id)?.host_bindings.insert(nqn.to_owned(), binding.clone());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::backup::Backup;
+    use crate::feature_level::FeatureLevel;
+    use crate::fixture::{cluster, id};
+    use crate::state::{Admission, KeyType, Keys, Secret};
+
+    const NQN: &str = "nqn.2026-01.io.ashlar:csi.worker.00000000-0000-8000-0000-000000000007";
+
+    fn volume() -> VolumeId {
+        VolumeId(id(1))
+    }
+
+    fn keys(text: &str) -> KeySet {
+        [(KeyType::Host, Secret(text.to_owned()))].into()
+    }
+
+    fn addresses(count: u8) -> BTreeSet<IpAddr> {
+        (0..count).map(|number| IpAddr::from([10, 0, 0, number])).collect()
+    }
+
+    fn publish(state: &mut State) -> Result<(), Rejection> {
+        let host = NQN.to_owned();
+        let keys = KeySet::new();
+        grant(state, &UnboundGrant { volume: volume(), host, exclusive: true, read_only: false, keys })
+    }
+
+    fn stage(state: &mut State, count: u8, secret: &str) -> Result<(), Rejection> {
+        bind(state, volume(), NQN, &HostBinding::Addresses(addresses(count)), &keys(secret))
+    }
+
+    fn admission(state: &State) -> Admission {
+        state.admission(&state.volumes[&volume()], None)
+    }
+
+    #[test]
+    fn attachment_is_closed_until_it_is_bound() {
+        let mut state = cluster(1);
+        assert!(stage(&mut state, 1, "early").is_err(), "a binding grants no access");
+        publish(&mut state).expect("grant access");
+        assert_eq!(admission(&state).addresses[NQN], addresses(0));
+        stage(&mut state, 1, "first").expect("bind");
+        stage(&mut state, 2, "second").expect("bind again");
+        publish(&mut state).expect("repeat the grant");
+        assert_eq!(admission(&state).addresses[NQN], addresses(2));
+        assert_eq!(admission(&state).keys[NQN].keys, Keys::Active(keys("first")));
+
+        hosts::revoke(&mut state, volume(), NQN).expect("revoke access");
+        assert_eq!(admission(&state), Admission::default());
+        assert_eq!(state.host(NQN), None);
+    }
+
+    #[test]
+    fn invalid_bindings_are_rejected() {
+        const MANUAL: &str = "nqn.2014-08.org.example:host";
+        let mut state = cluster(1);
+        assert!(publish(&mut State { feature_level: FeatureLevel::OLDEST, ..state.clone() }).is_err());
+        publish(&mut state).expect("grant access");
+        for count in [0, ADDRESSES_MAX as u8 + 1] {
+            assert!(stage(&mut state, count, "secret").is_err(), "{count}");
+        }
+        hosts::grant(&mut state, volume(), MANUAL, false).expect("grant access");
+        assert!(bind(&mut state, volume(), MANUAL, &HostBinding::AnyAddress, &keys("secret")).is_err());
+    }
+
+    #[test]
+    fn binding_brings_back_lost_keys_but_not_revoked_ones() {
+        let mut live = cluster(1);
+        publish(&mut live).expect("grant access");
+        stage(&mut live, 1, "secret").expect("bind");
+        let bytes = Backup { incarnation: 1, state: live.clone() }.encode().expect("encode backup");
+        let mut restored = Backup::decode(&bytes).expect("decode backup").state;
+        restored.volumes.insert(volume(), live.volumes[&volume()].clone());
+        host_keys::adopt(&mut restored, volume());
+        assert!(admission(&restored).hosts.contains(NQN), "Linux would remove a controller that is denied");
+        assert_eq!(admission(&restored).addresses[NQN], addresses(0));
+        stage(&mut restored, 1, "secret").expect("bind");
+        assert_eq!(admission(&restored).addresses[NQN], addresses(1));
+        assert_eq!(admission(&restored).keys[NQN].keys, Keys::Active(keys("secret")));
+
+        host_keys::change(&mut live, NQN, &HostChange::Revoke).expect("revoke keys");
+        stage(&mut live, 1, "other").expect("bind");
+        assert!(!admission(&live).hosts.contains(NQN));
+    }
+}
