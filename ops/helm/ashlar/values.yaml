@@ -79,6 +79,16 @@ node:
   healthPort: 9822
   # Allow replicated volumes on nodes without native NVMe multipath. Such nodes cannot fail over.
   allowSinglePath: false
+  # The measures that keep pods from using the volumes of their neighbors. See docs/how-to/isolate-pods.md.
+  isolation:
+    # Admit an attachment only from its node's addresses.
+    addresses: true
+    # Use DH-HMAC-CHAP on nodes whose kernel supports it.
+    authentication: true
+    # Reject traffic that a node forwards to port 4420, or to another port of a portal.
+    firewall: true
+    # Let only root read the attributes of NVMe-oF controllers.
+    sysfs: true
   resources: { requests: { cpu: 10m, memory: 32Mi } }
   nodeSelector: {}
   # Never evict the plugin, because it must unmount the volumes of evicted pods. It does not start on nodes with a

@@ -45,6 +45,7 @@ const PROGRAMS: &[&str] = &[
     "losetup",
     "dmsetup",
     "sqlite3",
+    "nft",
 ];
 
 /// Modules available in the guest. Their dependencies are included automatically.
@@ -65,6 +66,11 @@ const MODULES: &[&str] = &[
     "tls",
     "gcm",
     "ctr",
+    "veth",
+    "nft_reject_inet",
+    "nft_fib_inet",
+    "nft_chain_nat",
+    "nft_masq",
 ];
 
 /// Modules that only some kernels have.

@@ -34,6 +34,7 @@ fn keys_of_an_attachment_stay_out_of_its_contexts_and_end_with_it() {
     assert!(!format!("{context:?} {:?}", claim.context).contains("DHHC-1"));
     assert_eq!(attach(&plugin, &claim), context);
     assert_eq!(cluster.run(&["host", "keys", host]), keys, "a retry keeps the keys");
+    plugin.bind(&claim.volume, host, "127.0.0.1");
     let read = ["io", "read", "--volume", &claim.volume, "--length", "4k", "--host-nqn", host];
     wait_until("the host can read", || {
         cluster.command(&read).output().is_ok_and(|read| read.status.success())

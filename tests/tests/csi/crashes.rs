@@ -51,7 +51,9 @@ fn run_lifecycle(plugin: &Plugin, worker: &mut Worker, name: &str) -> (Vec<Strin
 fn plugin_killed_at_every_step_converges_to_the_same_state() {
     let cluster = cluster(2, IPV6);
     let plugin = Plugin::start(&api(&cluster));
-    let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_1, "csi-kills"));
+    // QEMU translates the guest's address to another one for the portals than for the API, which uses IPv4.
+    let guest = Guest::builder(Kernel::V6_1, "csi-kills");
+    let mut worker = Worker::start_with(&cluster, guest, "--without-isolation addresses");
     let (baseline, kills) = run_lifecycle(&plugin, &mut worker, "calm");
     assert_eq!(kills, [0; 5]);
     worker.run("arm_killers");

@@ -18,8 +18,8 @@ use ashlar_csi::v1::{
 };
 use ashlar_proto::credential::Channel;
 use ashlar_proto::credential::connect;
-use ashlar_proto::v1::RegisterHostRequest;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
+use ashlar_proto::v1::{BindHostRequest, RegisterHostRequest};
 use ashlar_tests::built;
 use ashlar_tests::cluster::Cluster;
 use ashlar_tests::command::wait_until;
@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use crate::csi::worker::{retry, settle};
 
 /// Longer than the plugin's own timeout for cluster calls.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A plugin process, killed on drop.
 pub(crate) struct Plugin {
@@ -99,6 +99,22 @@ impl Plugin {
                 })
             });
         }
+    }
+
+    /// Binds an attachment to one address as a node plugin would. The plugin must use an API socket.
+    pub(crate) fn bind(&self, volume: &str, host_nqn: &str, address: &str) {
+        let request = BindHostRequest {
+            name: format!("volumes/{volume}"),
+            host_nqn: host_nqn.to_owned(),
+            addresses: vec![address.to_owned()],
+            ..BindHostRequest::default()
+        };
+        retry("the attachment is bound", || {
+            self.runtime.block_on(async {
+                let channel = connect(&self.api, REQUEST_TIMEOUT).await.expect("connect");
+                VolumeServiceClient::new(channel).bind_host(request.clone()).await
+            })
+        });
     }
 
     /// Runs `work` with a connection to the plugin.

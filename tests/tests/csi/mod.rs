@@ -5,6 +5,7 @@ mod authentication;
 mod clones;
 mod crashes;
 mod fixture;
+mod isolation;
 mod pods;
 mod snapshots;
 mod status_codes;
@@ -88,6 +89,7 @@ fn volume_uses_the_storage_class_block_size() {
     let request = publish_request(&id, "one", mounted());
     let host = plugin.call(async |mut client| client.controller_publish_volume(request).await);
     let host = host.expect("publish volume").publish_context["hostNqn"].clone();
+    plugin.bind(&id, &host, "127.0.0.1");
     let volume = cluster.volume(&id);
     let address = volume["addresses"][0].as_str().expect("field is set");
     let subsystem = volume["subsystem_nqn"].as_str().expect("field is set");

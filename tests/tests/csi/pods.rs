@@ -228,6 +228,7 @@ fn check_partitioned_worker_is_fenced(cluster: &Cluster, plugin: &Plugin, worker
     let elsewhere = publish_request(&claim.volume, "worker-2", claim.capability.clone());
     let published = plugin.call(async |mut client| client.controller_publish_volume(elsewhere).await);
     let host = published.expect("publish volume").publish_context["hostNqn"].clone();
+    plugin.bind(&claim.volume, &host, "127.0.0.1");
     let response = cluster.volume("fenced");
     let addresses =
         response["addresses"].as_array().into_iter().flatten().filter_map(|address| address.as_str());

@@ -78,6 +78,8 @@ pub(crate) struct Worker {
     guest: Guest,
     runtime: Runtime,
     channel: Channel,
+    /// The plugin's extra command-line options.
+    options: &'static str,
 }
 
 /// A provisioned volume, analogous to a bound PersistentVolumeClaim.
@@ -129,6 +131,11 @@ pub(crate) fn retry<T>(description: &str, mut attempt: impl FnMut() -> Result<T,
 impl Worker {
     /// Boots a guest and starts the plugin in it.
     pub(crate) fn start(cluster: &Cluster, guest: Builder) -> Self {
+        Self::start_with(cluster, guest, "")
+    }
+
+    /// Like `start`, with extra command-line options.
+    pub(crate) fn start_with(cluster: &Cluster, guest: Builder, options: &'static str) -> Self {
         let directory = tempfile::tempdir().expect("create temp directory");
         let file = directory.path().join("csi-node.json");
         let path = file.to_str().expect("valid UTF-8");
@@ -151,7 +158,7 @@ impl Worker {
         let address = guest.address_of(PORT).expect("port is forwarded");
         let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("valid endpoint");
         let channel = runtime.block_on(async { endpoint.connect_lazy() });
-        let mut worker = Self { guest, runtime, channel };
+        let mut worker = Self { guest, runtime, channel, options };
         worker.start_plugin();
         let mut identity = IdentityClient::new(worker.channel.clone());
         // In an emulated guest, the first TLS handshake can take longer than one probe allows.
@@ -173,7 +180,8 @@ impl Worker {
         let command = format!(
             "PATH=/killers:$PATH ashlar-csi --endpoint unix:///csi.sock --api /{CREDENTIAL} --node {NAME}"
         );
-        self.run(&format!("{command} > /csi.log 2>&1 & echo $! > /csi.pid"));
+        let options = self.options;
+        self.run(&format!("{command} {options} > /csi.log 2>&1 & echo $! > /csi.pid"));
         let ready = wait_for("[ -S /csi.sock ] && grep ready /csi.log");
         self.run(&ready);
     }

@@ -52,7 +52,7 @@ spec:
         - name: ashlar-csi
           image: {{ include "ashlar.image" . }}
           command: [ashlar-csi]
-          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME){{ if .Values.node.allowSinglePath }}, --allow-single-path{{ end }}{{ range .Values.topology }}, '--topology=topology.kubernetes.io/{{ . }}=$({{ upper . }})'{{ end }}]
+          args: ['--endpoint=unix:///csi/csi.sock', --api=/etc/ashlar/csi.json, --node=$(NODE_NAME){{ if .Values.node.allowSinglePath }}, --allow-single-path{{ end }}{{ range $measure, $isUsed := .Values.node.isolation }}{{ if not $isUsed }}, --without-isolation={{ $measure }}{{ end }}{{ end }}{{ range .Values.topology }}, '--topology=topology.kubernetes.io/{{ . }}=$({{ upper . }})'{{ end }}]
           env:
             - name: NODE_NAME
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }

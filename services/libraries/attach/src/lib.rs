@@ -8,11 +8,13 @@
 //! | [`host`] | the interface to the operating system, its Linux implementation and a fake |
 //! | [`paths`] | connecting to the nodes of a volume, and following changes |
 //! | [`filesystem`] | detecting, creating, checking and growing file systems |
+//! | [`firewall`] | keeping containers from reaching portals through the host |
 //! | [`mounts`] | mounting and unmounting |
 //! | [`persistent`] | `ashlar volume attach` and `detach`: attachments that survive a reboot |
 //! | [`locks`] | exclusion of concurrent operations within a process |
 
 pub mod filesystem;
+pub mod firewall;
 pub mod host;
 pub mod locks;
 pub mod mounts;

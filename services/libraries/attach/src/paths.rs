@@ -48,7 +48,8 @@ pub fn requires_tls(volume: &Volume) -> bool {
     volume.required_security.is_some_and(|required| required.tls)
 }
 
-pub(crate) fn can_authenticate(host: &impl Host) -> Result<bool, Status> {
+/// Returns whether the kernel supports DH-HMAC-CHAP.
+pub fn can_authenticate(host: &impl Host) -> Result<bool, Status> {
     host.can_authenticate().map_err(io_error("list NVMe connect options"))
 }
 

@@ -12,12 +12,13 @@ use ashlar_proto::v1::host_service_client::HostServiceClient;
 use ashlar_proto::v1::snapshot_service_client::SnapshotServiceClient;
 use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{
-    Backup, CheckHostRequest, CloneVolumeRequest, CreateBackupRequest, CreateSnapshotRequest,
-    CreateVolumeRequest, DeleteBackupRequest, DeleteSnapshotRequest, DeleteVolumeRequest, GetBackupRequest,
-    GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest, GetSnapshotRequest, GetVolumeRequest,
-    GrantHostRequest, HostKeys, ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest,
-    ListSnapshotsResponse, ListVolumesRequest, ListVolumesResponse, RecordFormatRequest, RegisterHostRequest,
-    RestoreBackupRequest, RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
+    Backup, BindHostRequest, CheckHostRequest, CloneVolumeRequest, CreateBackupRequest,
+    CreateSnapshotRequest, CreateVolumeRequest, DeleteBackupRequest, DeleteSnapshotRequest,
+    DeleteVolumeRequest, GetBackupRequest, GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest,
+    GetSnapshotRequest, GetVolumeRequest, GrantHostRequest, HostKeys, ListChangedRangesRequest,
+    ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest,
+    ListVolumesResponse, RecordFormatRequest, RegisterHostRequest, RestoreBackupRequest, RevokeHostRequest,
+    Snapshot, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tonic::{Code, Response, Status};
@@ -249,6 +250,10 @@ impl Cluster {
 impl node::Cluster for Arc<Cluster> {
     async fn attached_volume(&self, id: Uuid, host: &str) -> Result<Volume, Status> {
         self.get(&id.to_string(), host.to_owned()).await
+    }
+
+    async fn bind(&self, request: BindHostRequest) -> Result<(), Status> {
+        self.volumes(async |mut client| client.bind_host(request).await).await.map(drop)
     }
 
     async fn host_keys(&self, host: &str) -> Result<HostKeys, Status> {

@@ -46,7 +46,7 @@ use tracing_subscriber::prelude::*;
 use self::cluster::Cluster;
 use self::controller::Controller;
 use self::identity::Plugin;
-use self::node::{MultipathPolicy, Node};
+use self::node::{Isolation, Measure, MultipathPolicy, Node};
 
 /// Container Storage Interface (CSI) plugin for Ashlar. Runs as the controller plugin, or as a node plugin with
 /// `--node`
@@ -65,6 +65,9 @@ struct Arguments {
     /// Allow replicated volumes without native NVMe multipath; I/O then cannot fail over to another node
     #[arg(long, requires = "node")]
     allow_single_path: bool,
+    /// Turn off a measure that keeps pods from using the volumes of their neighbors (repeatable)
+    #[arg(long, value_name = "MEASURE", requires = "node")]
+    without_isolation: Vec<Measure>,
     /// Topology label of this host, such as topology.kubernetes.io/zone=a (repeatable)
     #[arg(long, value_name = "KEY=VALUE", requires = "node", value_parser = topology::parse)]
     topology: Vec<(String, String)>,
@@ -113,7 +116,8 @@ async fn serve(arguments: Arguments) -> io::Result<()> {
             let has_topology = !arguments.topology.is_empty();
             let topology = arguments.topology.into_iter().collect();
             let identity = IdentityServer::new(Plugin::new(Arc::clone(&cluster), has_topology));
-            let node = Arc::new(Node::new(name, topology, Linux::new()?, cluster, multipath_policy));
+            let node = Node::new(name, topology, Linux::new()?, cluster, multipath_policy);
+            let node = Arc::new(node.with_isolation(Isolation::without(arguments.without_isolation)));
             tokio::spawn(Arc::clone(&node).run_path_reconciler());
             tokio::spawn(Arc::clone(&node).run_registration());
             let mut services = Routes::builder();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +46,12 @@ pub struct FakeState {
     pub multipath_disabled: bool,
     /// A connect option that the kernel does not know.
     pub missing_option: Option<&'static str>,
+    /// The host's only IP address.
+    pub address: IpAddr,
+    pub has_nft: bool,
+    /// The commands that have created the nftables table, if it exists.
+    pub firewall: Option<String>,
+    pub are_controllers_hidden: bool,
     /// Number of upcoming flushes that will time out.
     pub flush_timeouts: usize,
     /// Total simulated time spent in operations that timed out.
@@ -114,6 +120,10 @@ impl FakeHost {
             is_unreachable: false,
             multipath_disabled: false,
             missing_option: None,
+            address: IpAddr::from([10, 0, 0, 100]),
+            has_nft: true,
+            firewall: None,
+            are_controllers_hidden: false,
             flush_timeouts: 0,
             waited: Duration::ZERO,
             effects_left: None,
@@ -232,6 +242,25 @@ impl Host for FakeHost {
         self.has_connect_option("dhchap_secret")
     }
 
+    fn controller_keys(&self, controller: &str) -> Option<HostKeys> {
+        let state = self.state();
+        let host_nqn = &state.controllers.iter().find(|path| path.name == controller)?.host_nqn;
+        state.volume.keyed_host_nqns.contains(host_nqn).then(|| keys_of(host_nqn))
+    }
+
+    fn hide_controllers(&self) -> io::Result<()> {
+        self.state().are_controllers_hidden = true;
+        Ok(())
+    }
+
+    fn source_address(&self, _: SocketAddr) -> Option<IpAddr> {
+        Some(self.state().address)
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        self.state().address == address
+    }
+
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {
         let is_connected = {
             let state = self.state();
@@ -340,6 +369,12 @@ impl Host for FakeHost {
                 _ => output.code = 2,
             },
             "wipefs" => {}
+            "nft" if !self.state().has_nft => return Err(io::ErrorKind::NotFound.into()),
+            "nft" if arguments[0] == "list" => match self.state().firewall.clone() {
+                Some(table) => output.stdout = table,
+                None => output.code = 1,
+            },
+            "nft" => self.state().firewall = Some(arguments.concat()),
             "mkfs.ext4" | "mkfs.xfs" if arguments == ["-V"] => {}
             "mkfs.ext4" => self.format("ext4")?,
             "mkfs.xfs" => self.format("xfs")?,

@@ -1,15 +1,16 @@
 //! The Linux implementation of [`Host`]. Uses sysfs and `/dev/nvme-fabrics` directly, without udev or nvme-cli.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use ashlar_proto::names::SUBSYSTEM_NQN_PREFIX;
+use ashlar_proto::v1::HostKeys;
 use rustix::fs::{OFlags, statvfs, syncfs};
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -22,6 +23,9 @@ use crate::locks::OperationLocks;
 
 /// The control device for creating NVMe-oF connections.
 const FABRICS: &str = "/dev/nvme-fabrics";
+
+/// The parent of all NVMe-oF controllers in sysfs.
+const FABRICS_CONTROLLERS: &str = "/sys/devices/virtual/nvme-fabrics/ctl";
 
 /// Module parameters of the NVMe driver, including `multipath`.
 const PARAMETERS: &str = "/sys/module/nvme_core/parameters";
@@ -218,6 +222,35 @@ impl Host for Linux {
                 || may_have_authentication(&fs::read_to_string("/proc/kallsyms").unwrap_or_default())
         };
         Ok(self.has_connect_option("dhchap_secret")? && *self.has_authentication_code.get_or_init(has_code))
+    }
+
+    fn controller_keys(&self, controller: &str) -> Option<HostKeys> {
+        let directory = Path::new("/sys/class/nvme").join(controller);
+        let secret = |name| attribute(&directory, name).filter(|text| text.starts_with("DHHC-1:"));
+        Some(HostKeys {
+            host_key: secret("dhchap_secret")?,
+            controller_key: secret("dhchap_ctrl_secret").unwrap_or_default(),
+            ..HostKeys::default()
+        })
+    }
+
+    fn hide_controllers(&self) -> io::Result<()> {
+        // A controller's own files are readable from their creation, and stay so through a descriptor that was opened
+        // before a chmod. The mode applies to every mount of sysfs.
+        fs::set_permissions(FABRICS_CONTROLLERS, Permissions::from_mode(0o700))
+    }
+
+    fn source_address(&self, portal: SocketAddr) -> Option<IpAddr> {
+        let any: IpAddr =
+            if portal.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        // This only looks up the route, and sends nothing.
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect(portal).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_canonical())
+    }
+
+    fn has_address(&self, address: IpAddr) -> bool {
+        UdpSocket::bind((address, 0)).is_ok()
     }
 
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>> {

@@ -9,7 +9,7 @@ mod users;
 use std::fmt::Debug;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -36,6 +36,18 @@ pub trait Host: Debug + Send + Sync + 'static {
 
     /// Returns whether the kernel supports DH-HMAC-CHAP.
     fn can_authenticate(&self) -> io::Result<bool>;
+
+    /// Returns the DH-HMAC-CHAP secrets with which a controller connects, if it has any.
+    fn controller_keys(&self, controller: &str) -> Option<HostKeys>;
+
+    /// Makes the attributes of all present and future NVMe-oF controllers unreadable for users other than root.
+    fn hide_controllers(&self) -> io::Result<()>;
+
+    /// Returns the address from which this host would connect to `portal`, or `None` if there is no route.
+    fn source_address(&self, portal: SocketAddr) -> Option<IpAddr>;
+
+    /// Returns whether an address is assigned to this host.
+    fn has_address(&self, address: IpAddr) -> bool;
 
     /// Finds a connected volume's block device by namespace UUID, or its overlay if it has one.
     fn disk(&self, volume: Uuid) -> io::Result<Option<Disk>>;

@@ -136,6 +136,7 @@ impl Controller {
             exclusive,
             read_only: requested.is_read_only,
             generate_keys: volume.required_security.is_some(),
+            unbound: true,
         });
         let updated = match granted.await {
             // Drop the cluster's message: it contains a host NQN, which is enough to gain access.

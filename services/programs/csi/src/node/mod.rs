@@ -5,6 +5,9 @@
 
 mod capacity;
 mod filesystem;
+mod isolation;
+#[cfg(test)]
+mod isolation_tests;
 mod multipath;
 mod publish;
 mod registration;
@@ -20,10 +23,11 @@ use std::sync::Arc;
 use ashlar_attach::filesystem::FormatProgress;
 use ashlar_attach::host::Host;
 use ashlar_attach::locks::OperationLocks;
-use ashlar_proto::v1::{HostKeys, Volume};
+use ashlar_proto::v1::{BindHostRequest, HostKeys, Volume};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
+pub(crate) use self::isolation::{Isolation, Measure};
 use crate::fields::required;
 use ashlar_csi::v1::node_server;
 use ashlar_csi::v1::node_service_capability::rpc::Type as RpcType;
@@ -57,6 +61,9 @@ pub(crate) trait Cluster: std::fmt::Debug + Send + Sync + 'static {
         host_nqn: &str,
     ) -> impl Future<Output = Result<Volume, Status>> + Send;
 
+    /// Sets the addresses from which an attachment may connect, and its keys.
+    fn bind(&self, request: BindHostRequest) -> impl Future<Output = Result<(), Status>> + Send;
+
     /// Returns the keys that were generated for an attachment.
     fn host_keys(&self, host_nqn: &str) -> impl Future<Output = Result<HostKeys, Status>> + Send;
 
@@ -83,6 +90,7 @@ pub(crate) struct Node<M, C> {
     host: M,
     cluster: C,
     multipath_policy: MultipathPolicy,
+    isolation: Isolation,
     locks: OperationLocks,
 }
 
@@ -117,7 +125,19 @@ impl<M: Host, C: Cluster> Node<M, C> {
         cluster: C,
         multipath_policy: MultipathPolicy,
     ) -> Self {
-        Self { name, topology, host, cluster, multipath_policy, locks: OperationLocks::default() }
+        Self {
+            name,
+            topology,
+            host,
+            cluster,
+            multipath_policy,
+            isolation: Isolation::default(),
+            locks: OperationLocks::default(),
+        }
+    }
+
+    pub(crate) fn with_isolation(self, isolation: Isolation) -> Self {
+        Self { isolation, ..self }
     }
 
     fn resolve_path(&self, field: &str, path: &str) -> Result<PathBuf, Status> {

@@ -30,6 +30,13 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 ))),
             };
         }
+        if volume.required_security.is_none() && !paths::can_authenticate(&self.host)? {
+            return Err(Status::failed_precondition(format!(
+                "volume {id} was attached with keys, but the kernel of node {} no longer supports DH-HMAC-CHAP; \
+                 detach and attach it, for example by stopping and starting its pods",
+                self.name
+            )));
+        }
         paths::check_key_support(&self.host, &format!("node {}", self.name), volume)?;
         self.cluster.host_keys(&host_nqn).await.map(Some)
     }
@@ -55,26 +62,33 @@ impl<M: Host, C: Cluster> Node<M, C> {
 
     /// Periodically reconciles the paths of all connected volumes. Never returns.
     pub(crate) async fn run_path_reconciler(self: Arc<Self>) {
+        let mut last_error = None;
         loop {
-            tokio::time::sleep(RECONCILE_INTERVAL).await;
-            if let Err(status) = self.reconcile_all().await {
-                tracing::warn!("{}", status.message());
+            let error = self.reconcile_all().await.err().map(|status| status.message().to_owned());
+            if error != last_error
+                && let Some(error) = &error
+            {
+                tracing::warn!("{error}");
             }
+            last_error = error;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
     }
 
     pub(super) async fn reconcile_all(self: &Arc<Self>) -> Result<(), Status> {
+        let attachments = self.attachments()?;
+        let portals = attachments.values().flatten().filter_map(|controller| controller.address).collect();
+        let protected = self.protect_host(&portals).await;
         // An error on one volume must not affect the others.
         let reconcile = |(id, attachment)| async move { self.reconcile_volume(id, &attachment).await.err() };
-        let all = stream::iter(self.attachments()?.into_keys())
-            .map(reconcile)
-            .buffer_unordered(RECONCILE_CONCURRENCY);
+        let all =
+            stream::iter(attachments.into_keys()).map(reconcile).buffer_unordered(RECONCILE_CONCURRENCY);
         let errors: Vec<Status> = all.filter_map(std::future::ready).collect().await;
         // Deduplicate: an unreachable cluster produces the same error for every volume.
         for error in errors.iter().map(Status::message).collect::<BTreeSet<_>>() {
             tracing::warn!("{error}");
         }
-        Ok(())
+        protected
     }
 
     async fn reconcile_volume(self: &Arc<Self>, id: Uuid, attachment: &Attachment) -> Result<(), Status> {
@@ -117,6 +131,10 @@ impl<M: Host, C: Cluster> Node<M, C> {
             }
             Err(status) => return Err(status),
         };
+        // Paths that are still admitted must be maintained even if this fails.
+        if let Err(status) = self.bind(&volume, &attachment.host_nqn(), &controllers).await {
+            tracing::warn!(%id, error = status.message(), "failed to bind attachment; will retry");
+        }
         if !self.host.has_multipath() {
             return Ok(());
         }
@@ -127,7 +145,10 @@ impl<M: Host, C: Cluster> Node<M, C> {
             // Connect in the background, because an unreachable node takes seconds to time out.
             let node = Arc::clone(self);
             let attachment = attachment.clone();
+            let portals = desired.clone();
             tokio::spawn(async move {
+                // A volume that is in use needs its paths regardless, and the next round reports the error.
+                let _ = node.close_ports(&portals).await;
                 let keys = match node.keys(&attachment, &volume).await {
                     Ok(keys) => keys,
                     Err(status) => {

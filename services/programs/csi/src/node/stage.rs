@@ -57,6 +57,7 @@ impl<M: Host, C: Cluster> Node<M, C> {
                 volume.replica_count
             )));
         }
+        let volume = self.isolate(id, &attachment, volume).await?;
         let mut disk = self.connect_volume(id, &attachment, &volume, connection).await?;
         if let Some(kib) = connection.read_ahead_kib {
             // Sectors of 512 bytes.

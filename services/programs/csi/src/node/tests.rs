@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_attach::filesystem::FormatProgress;
 use ashlar_attach::host::fake::{FakeHost, FakeState, HOST_NQN, STUCK, UNKNOWN, addresses, keys_of};
 use ashlar_attach::host::{Controller, Mount};
-use ashlar_proto::v1::{HostKeys, RequiredSecurity, Volume};
+use ashlar_proto::v1::{BindHostRequest, HostBinding, HostKeys, RequiredSecurity, Volume};
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
@@ -22,9 +22,9 @@ use ashlar_csi::v1::{
     VolumeCapability,
 };
 
-const ID: Uuid = Uuid::from_u128(9);
+pub(super) const ID: Uuid = Uuid::from_u128(9);
 const STAGED: &str = "/kubelet/staging";
-const TARGET: &str = "/kubelet/pod/volume";
+pub(super) const TARGET: &str = "/kubelet/pod/volume";
 
 impl Cluster for FakeHost {
     async fn attached_volume(&self, id: Uuid, host_nqn: &str) -> Result<Volume, Status> {
@@ -33,6 +33,20 @@ impl Cluster for FakeHost {
             return Ok(volume);
         }
         Err(Status::not_found("volume not found or not published to this host"))
+    }
+
+    async fn bind(&self, request: BindHostRequest) -> Result<(), Status> {
+        let BindHostRequest { host_nqn, addresses, any_address, generate_keys, keys, .. } = request;
+        let bound = self.apply_effect(|state| {
+            let volume = &mut state.volume;
+            let has_keys = generate_keys || keys == Some(keys_of(&host_nqn));
+            if has_keys {
+                volume.keyed_host_nqns = vec![host_nqn.clone()];
+            }
+            let keys_lost = !has_keys && volume.host_bindings.iter().any(|binding| binding.keys_lost);
+            volume.host_bindings = vec![HostBinding { host_nqn, addresses, any_address, keys_lost }];
+        });
+        bound.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     async fn host_keys(&self, host_nqn: &str) -> Result<HostKeys, Status> {
@@ -63,13 +77,13 @@ impl Cluster for FakeHost {
 
 /// The requested way of accessing a volume.
 #[derive(Debug, Clone, Copy)]
-struct Access {
+pub(super) struct Access {
     /// The file system type, or `None` for raw block access.
     filesystem: Option<&'static str>,
     is_read_only: bool,
 }
 
-const EXT4: Access = Access { filesystem: Some("ext4"), is_read_only: false };
+pub(super) const EXT4: Access = Access { filesystem: Some("ext4"), is_read_only: false };
 
 fn capability(access: Access) -> Option<VolumeCapability> {
     let mount = |name: &str| MountVolume { fs_type: name.to_owned(), ..MountVolume::default() };
@@ -84,7 +98,7 @@ async fn call(fake: &FakeHost, method: &str, id: Uuid, access: Access) -> Result
     call_on(&node(fake), method, id, access, TARGET).await
 }
 
-fn node(fake: &FakeHost) -> Arc<Node<FakeHost, FakeHost>> {
+pub(super) fn node(fake: &FakeHost) -> Arc<Node<FakeHost, FakeHost>> {
     Arc::new(Node::new(
         "here".to_owned(),
         HashMap::new(),
@@ -94,7 +108,7 @@ fn node(fake: &FakeHost) -> Arc<Node<FakeHost, FakeHost>> {
     ))
 }
 
-async fn call_on(
+pub(super) async fn call_on(
     node: &Node<FakeHost, FakeHost>,
     method: &str,
     id: Uuid,
@@ -601,14 +615,14 @@ async fn read_only_attachment_is_mounted_without_writing() {
 
 #[tokio::test]
 async fn journal_of_a_read_only_attachment_is_replayed_in_an_overlay_that_no_crash_leaks() {
-    for (effects, is_retried) in (0..8).flat_map(|effects| [(effects, false), (effects, true)]) {
+    for (effects, is_retried) in (0..9).flat_map(|effects| [(effects, false), (effects, true)]) {
         let fake = FakeHost::new(ID);
         fake.state().volume.read_only_host_nqns = vec![HOST_NQN.to_owned()];
         fake.state().content = Some(("ext4".to_owned(), FormatProgress::Finished));
         fake.state().needs_recovery = true;
         fake.state().effects_left = Some(effects);
         let staged = call(&fake, "NodeStageVolume", ID, EXT4).await;
-        assert!(staged.is_ok() || effects < 7, "staging has more side effects than are tested");
+        assert!(staged.is_ok() || effects < 8, "staging has more side effects than are tested");
         fake.state().effects_left = None;
         if is_retried {
             call(&fake, "NodeStageVolume", ID, EXT4).await.expect("stage volume");
