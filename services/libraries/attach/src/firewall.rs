@@ -37,11 +37,11 @@ fn commands(ports: &BTreeSet<u16>) -> String {
         "add chain inet ashlar output { type filter hook output priority -10; }".to_owned(),
     ];
     for port in ports {
-        lines.push(format!("add rule inet ashlar forward tcp dport {port} reject with tcp reset"));
+        // Only new connections match, because any client may have this port as its source, and must get its replies.
+        let connect = format!("tcp dport {port} tcp flags & (syn | ack) == syn");
+        lines.push(format!("add rule inet ashlar forward {connect} reject with tcp reset"));
         // IPVS passes the packets of a Service through the output hook instead.
-        lines.push(format!(
-            "add rule inet ashlar output tcp dport {port} tcp flags & syn == syn fib saddr type != local drop"
-        ));
+        lines.push(format!("add rule inet ashlar output {connect} fib saddr type != local drop"));
     }
     lines.join("; ")
 }
