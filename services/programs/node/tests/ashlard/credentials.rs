@@ -31,12 +31,14 @@ const NODES: &str = "/ashlar.v1.NodeService/ListNodes";
 /// A host NQN without access to any volume.
 const UNKNOWN_HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-4000-8000-000000000001";
 
-/// Creates a credential and returns the path of its file.
+/// Creates a credential that reaches the default project, and returns the path of its file.
 fn create(member: &Member, name: &str, role: CredentialRole) -> std::path::PathBuf {
-    register(
-        member,
-        CreateCredentialRequest { display_name: name.to_owned(), role: role.into(), ..Default::default() },
-    )
+    let mut request = CreateCredentialRequest { display_name: name.to_owned(), ..Default::default() };
+    request.set_role(role);
+    if matches!(role, CredentialRole::CsiController | CredentialRole::CsiNode) {
+        request.project = "default".to_owned();
+    }
+    register(member, request)
 }
 
 /// Like [`create`], for a request that lacks only the certificate.
@@ -84,7 +86,7 @@ pub(crate) async fn call(channel: &Channel, path: &str, host_nqn: &str) -> Resul
 }
 
 /// Returns the names of all API methods.
-fn methods() -> BTreeSet<String> {
+pub(crate) fn methods() -> BTreeSet<String> {
     let files = FileDescriptorSet::decode(ashlar_proto::DESCRIPTORS).expect("decode descriptors");
     let files = files.file.into_iter().filter(|file| file.package() == "ashlar.v1");
     let methods_of = |service: prost_types::ServiceDescriptorProto| {

@@ -16,6 +16,7 @@ mod logs;
 mod metrics;
 mod operations;
 mod process;
+mod project_scope;
 mod reconciliation;
 mod replication;
 mod revocation;

@@ -1,0 +1,236 @@
+//! Every method with every role, inside and outside the project of the credential (CONTROL C69).
+
+mod requests;
+mod tenant;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use ashlar_api::roles::{self, METHODS, Reach};
+use ashlar_control::state::CredentialRole as Role;
+use ashlar_proto::credential::connect;
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::{CreateCredentialRequest, CredentialRole};
+use prost_reflect::DescriptorPool;
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use self::requests::{CLIENT_NQN, Caller, REQUESTS};
+use self::tenant::{Names, Naming, Tenant};
+use crate::cluster::{Member, TIMEOUT};
+use crate::credentials::{create_db, methods, register, single_node};
+use crate::volumes::temp_dir;
+
+/// A node with a backup target, and an administrator who is not limited.
+struct Fixture {
+    runtime: tokio::runtime::Runtime,
+    administrator: Caller,
+    member: Member,
+    _directory: tempfile::TempDir,
+}
+
+fn caller(runtime: &tokio::runtime::Runtime, api: PathBuf) -> Caller {
+    Caller {
+        channel: runtime.block_on(connect(&api, TIMEOUT)).expect("connect to member"),
+        descriptors: DescriptorPool::decode(ashlar_proto::DESCRIPTORS).expect("decode descriptors"),
+        project: "",
+    }
+}
+
+impl Fixture {
+    fn start(projects: &[&str]) -> Self {
+        let directory = temp_dir();
+        let member = single_node(directory.path());
+        create_db(&member, Vec::new());
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("create runtime");
+        let administrator = caller(&runtime, member.dir.join("state").join(ashlar_proto::SOCKET));
+        let url = directory.path().join("target");
+        std::fs::create_dir(&url).expect("create directory");
+        let fixture = Self { runtime, administrator, member, _directory: directory };
+        for project in projects {
+            fixture.run("ProjectService/CreateProject", json!({ "display_name": project }));
+        }
+        fixture
+            .run("BackupService/SetBackupTarget", json!({ "target": { "display_name": "t", "url": url } }));
+        fixture
+    }
+
+    fn call(&self, caller: &Caller, method: &str, request: Value) -> Result<Value, Status> {
+        self.runtime.block_on(caller.call(method, &request.to_string()))
+    }
+
+    fn run(&self, method: &str, request: Value) -> Value {
+        self.call(&self.administrator, method, request).expect(method)
+    }
+
+    /// Creates a credential that is limited to `project`. That of a host is for the volume `host_volume`.
+    fn limited(&self, project: &str, role: Role, host_volume: &str) -> Caller {
+        let mut request = CreateCredentialRequest {
+            display_name: format!("{project}-{role}"),
+            project: project.to_owned(),
+            ..Default::default()
+        };
+        request.set_role(match role {
+            Role::Admin => CredentialRole::Admin,
+            Role::Viewer => CredentialRole::Viewer,
+            Role::CsiController => CredentialRole::CsiController,
+            Role::CsiNode => CredentialRole::CsiNode,
+            Role::Host => CredentialRole::Host,
+        });
+        if role == Role::Host {
+            request.host_nqn = CLIENT_NQN.to_owned();
+            request.volumes = vec![format!("volumes/{host_volume}")];
+        }
+        caller(&self.runtime, register(&self.member, request))
+    }
+}
+
+fn may_call(role: Role, method: &str) -> bool {
+    let (_, reach, roles) = roles::lookup(method).expect(method);
+    reach == Reach::Project && roles.contains(&role)
+}
+
+fn is_refused(result: &Result<Value, Status>) -> bool {
+    result.as_ref().is_err_and(|status| Reason::from_status(status) == Some(Reason::NotAllowed))
+}
+
+/// Sends a request with `names`, and returns the response or the error without what the caller already knew.
+async fn outcome(caller: &Caller, method: &str, request: &str, names: &Names) -> String {
+    match caller.call(method, &names.fill(request)).await {
+        Ok(response) => response.to_string(),
+        Err(status) => format!("{:?}: {}", status.code(), names.mask(status.message())),
+    }
+}
+
+/// Checks that the objects of `other` give the same results as objects that do not exist.
+async fn check_outside(caller: &Caller, role: Role, other: &Tenant) {
+    let missing = Tenant::missing("ghost", "ghost");
+    for (method, request) in REQUESTS.iter().filter(|(method, _)| may_call(role, method)) {
+        for naming in [Naming::Bare, Naming::Qualified, Naming::Uid, Naming::ShortId] {
+            let names = other.names(naming);
+            if names.fill(request) == *request {
+                break;
+            }
+            let found = outcome(caller, method, request, &names).await;
+            let expected = outcome(caller, method, request, &missing.names(naming)).await;
+            assert_eq!(found, expected, "{role} calls {method} with {}", names.fill(request));
+        }
+    }
+    let selecting = Caller { project: other.project, ..caller.clone() };
+    for (method, _) in REQUESTS {
+        assert!(is_refused(&selecting.call(method, "{}").await), "{role} selects a project for {method}");
+    }
+}
+
+/// Checks that exactly the methods of the role are allowed, find the caller's objects, and mention no others.
+async fn check_inside(caller: &Caller, role: Role, own: &Tenant, others: &[Tenant]) {
+    for method in methods().iter().filter(|method| !may_call(role, method)) {
+        let result = caller.call(method, "{}").await;
+        assert!(is_refused(&result), "{role} calls {method}: {result:?}");
+    }
+    let names = own.names(Naming::Bare);
+    for (method, request) in REQUESTS.iter().filter(|(method, _)| may_call(role, method)) {
+        let result = caller.call(method, &names.fill(request)).await;
+        let text = format!("{result:?}");
+        assert!(!others.iter().any(|other| other.is_mentioned_in(&text)), "{role} calls {method}: {text}");
+        // A host formats only through its own attachment.
+        let is_foreign_grant = role == Role::Host && *method == "VolumeService/RecordFormat";
+        assert_eq!(is_refused(&result), is_foreign_grant, "{role} calls {method}: {text}");
+        // No operation lasts long enough to be found reliably.
+        let is_missing = result.is_err_and(|status| status.code() == Code::NotFound);
+        assert!(!is_missing || *method == "OperationService/GetOperation", "{role} calls {method}: {text}");
+    }
+}
+
+#[test]
+fn every_method_with_every_role_stays_within_its_project() {
+    let limited =
+        METHODS.iter().filter(|(name, reach, _)| *reach == Reach::Project && !name.starts_with('/'));
+    assert_eq!(
+        BTreeSet::from_iter(REQUESTS.iter().map(|(method, _)| *method)),
+        BTreeSet::from_iter(limited.map(|(method, ..)| *method)),
+        "a method that limited credentials may call needs a request"
+    );
+    let fixture = Fixture::start(&["red", "green", "violet"]);
+    let Fixture { runtime, administrator, .. } = &fixture;
+    let create = |project, word| Tenant::create(administrator, project, word);
+    let (red, green, violet, default) = runtime.block_on(async {
+        tokio::join!(
+            create("red", "red"),
+            create("green", "green"),
+            create("violet", "violet"),
+            create("default", "amber")
+        )
+    });
+    let others = [violet, default];
+    let inventories = || others.each_ref().map(|other| runtime.block_on(other.inventory(administrator)));
+    let before = inventories();
+    // The last two roles delete their objects.
+    for (role, own) in [
+        (Role::Viewer, &red),
+        (Role::CsiNode, &red),
+        (Role::Host, &red),
+        (Role::Admin, &red),
+        (Role::CsiController, &green),
+    ] {
+        let caller = fixture.limited(own.project, role, "red-disk");
+        runtime.block_on(check_inside(&caller, role, own, &others));
+        for other in &others {
+            runtime.block_on(check_outside(&caller, role, other));
+        }
+        assert_eq!(inventories(), before, "{role} has changed another project");
+    }
+}
+
+#[test]
+fn names_capacity_and_groups_are_per_project() {
+    let fixture = Fixture::start(&["red"]);
+    let quota = json!({ "project": { "name": "projects/red", "quota_bytes": 32 << 20 }, "update_mask": "quotaBytes" });
+    fixture.run("ProjectService/UpdateProject", quota);
+    let red = fixture.limited("red", Role::Admin, "");
+    let as_red = |method, request| fixture.call(&red, method, request);
+    let reason = |result: Result<Value, Status>| Reason::from_status(&result.err()?);
+    let volume =
+        |name: &str, mib: u64| json!({ "display_name": name, "size_bytes": mib << 20, "replica_count": 1 });
+
+    let created =
+        as_red("VolumeService/CreateVolume", volume("db", 8)).expect("reuse a name of another project");
+    assert_eq!(created["volume"]["displayName"], "db");
+    assert_eq!(created["volume"]["project"], "red");
+    let capacity = as_red("VolumeService/GetCapacity", json!({ "replica_count": 1 })).expect("get capacity");
+    assert_eq!(capacity["maxVolumeBytes"], (24 << 20).to_string());
+    assert_eq!(reason(as_red("VolumeService/CreateVolume", volume("big", 28))), Some(Reason::QuotaExceeded));
+    as_red("VolumeService/CreateVolume", volume("logs", 4)).expect("create volume");
+
+    let get = |caller: &Caller, name: &str| {
+        fixture.call(caller, "VolumeService/GetVolume", json!({ "name": format!("volumes/{name}") }))
+    };
+    let selecting = |project| Caller { project, ..fixture.administrator.clone() };
+    for (project, name, expected) in
+        [("", "db", "default"), ("", "red/db", "red"), ("red", "db", "red"), ("red", "default/db", "default")]
+    {
+        assert_eq!(get(&selecting(project), name).expect(name)["volume"]["project"], expected);
+    }
+    let hint = get(&selecting(""), "logs").expect_err("two projects have volumes");
+    assert!(hint.message().contains("use red/logs"), "{hint}");
+    let misspelled = fixture.call(&selecting("rde"), "VolumeService/ListVolumes", json!({}));
+    assert_eq!(reason(misspelled), Some(Reason::NoSuchResource));
+
+    let credential = json!({ "display_name": "ci", "role": "CREDENTIAL_ROLE_ADMIN" });
+    fixture.run("CredentialService/CreateCredential", credential.clone());
+    let created =
+        as_red("CredentialService/CreateCredential", credential).expect("reuse a name of the cluster");
+    assert_eq!(created["credential"]["project"], "red");
+    as_red("CredentialService/DeleteCredential", json!({ "name": "credentials/ci" }))
+        .expect("delete its own");
+    fixture.run("CredentialService/DeleteCredential", json!({ "name": "credentials/ci" }));
+
+    let group = json!({ "display_name": "both", "volumes": ["volumes/db", "volumes/red/logs"] });
+    fixture.run("SnapshotService/CreateSnapshot", group);
+    as_red("SnapshotService/DeleteSnapshot", json!({ "name": "volumes/-/snapshots/both" }))
+        .expect("delete group");
+    let left = fixture.run("SnapshotService/ListSnapshots", json!({}));
+    assert_eq!(left["snapshots"].as_array().map(Vec::len), Some(1), "{left}");
+    assert_eq!(left["snapshots"][0]["project"], "default");
+}
