@@ -157,7 +157,7 @@ fn larger_clone_mounts_beside_its_source_and_is_grown() {
     for pool in ["a/fast", "b/fast"] {
         cluster.run(&["pool", "set", pool, "--overcommit", "200"]);
     }
-    let plugin = Plugin::with_credential(&cluster);
+    let plugin = Plugin::with_credential_for(&cluster, "default");
     let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_12, "csi-clones"));
     for (filesystem, bytes) in [("xfs", 320 * MIB), ("ext4", 64 * MIB)] {
         let source = claim(&plugin, filesystem, bytes, mount_capability(filesystem));
@@ -194,7 +194,7 @@ fn larger_clone_mounts_beside_its_source_and_is_grown() {
 #[ignore = "make test-long: formats file systems in an emulated guest"]
 fn snapshot_of_a_mounted_file_system_is_readable_on_many_nodes() {
     let cluster = cluster(2, IPV4);
-    let plugin = Plugin::with_credential(&cluster);
+    let plugin = Plugin::with_credential_for(&cluster, "default");
     let mut worker = Worker::start(&cluster, Guest::builder(Kernel::V6_12, "csi-read-only-many"));
     worker.run("modprobe -a loop dm-snapshot");
     Plugin::start(&crate::csi::api(&cluster)).register(&["other"]);

@@ -56,9 +56,14 @@ impl Plugin {
 
     /// Starts a plugin that has only the permissions of the `csi-controller` role.
     pub(crate) fn with_credential(cluster: &Cluster) -> Self {
+        Self::with_credential_for(cluster, "kubernetes")
+    }
+
+    /// Like `with_credential`, for another project.
+    pub(crate) fn with_credential_for(cluster: &Cluster, project: &str) -> Self {
         let file = cluster.nodes[0].directory().join("csi.json");
         let path = file.to_str().expect("valid UTF-8");
-        cluster.run(&["credential", "create", "csi", path, "--role", "csi-controller"]);
+        cluster.run(&["credential", "create", "csi", path, "--role", "csi-controller", "--project", project]);
         Self::start(&file)
     }
 

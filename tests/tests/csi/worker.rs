@@ -129,7 +129,7 @@ pub(crate) fn retry<T>(description: &str, mut attempt: impl FnMut() -> Result<T,
 }
 
 impl Worker {
-    /// Boots a guest and starts the plugin in it.
+    /// Boots a guest and starts the plugin in it, for the default project, which a controller on the socket uses too.
     pub(crate) fn start(cluster: &Cluster, guest: Builder) -> Self {
         Self::start_with(cluster, guest, "")
     }
@@ -139,7 +139,16 @@ impl Worker {
         let directory = tempfile::tempdir().expect("create temp directory");
         let file = directory.path().join("csi-node.json");
         let path = file.to_str().expect("valid UTF-8");
-        cluster.run(&["credential", "create", "csi-node", path, "--role", "csi-node"]);
+        cluster.run(&[
+            "credential",
+            "create",
+            "csi-node",
+            path,
+            "--role",
+            "csi-node",
+            "--project",
+            "default",
+        ]);
         let credential = std::fs::read_to_string(&file).expect("read credential");
         let credential = credential.replace("127.0.0.1", HOST_ADDRESS);
         let guest = guest

@@ -11,7 +11,6 @@ use ashlar_control::state::CredentialRole as Role;
 use ashlar_proto::credential::connect;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{CreateCredentialRequest, CredentialRole};
-use prost_reflect::DescriptorPool;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -30,11 +29,7 @@ struct Fixture {
 }
 
 fn caller(runtime: &tokio::runtime::Runtime, api: PathBuf) -> Caller {
-    Caller {
-        channel: runtime.block_on(connect(&api, TIMEOUT)).expect("connect to member"),
-        descriptors: DescriptorPool::decode(ashlar_proto::DESCRIPTORS).expect("decode descriptors"),
-        project: "",
-    }
+    Caller { channel: runtime.block_on(connect(&api, TIMEOUT)).expect("connect to member"), project: "" }
 }
 
 impl Fixture {

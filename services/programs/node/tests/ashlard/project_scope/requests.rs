@@ -4,7 +4,7 @@ use ashlar_proto::credential::Channel;
 use ashlar_proto::project::PROJECT_HEADER;
 use prost::Message as _;
 use prost::bytes::{Buf as _, BufMut as _};
-use prost_reflect::{DescriptorPool, DynamicMessage, Value as FieldValue};
+use prost_reflect::{DynamicMessage, Value as FieldValue};
 use serde_json::Value;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -162,7 +162,6 @@ impl Decoder for RawCodec {
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) channel: Channel,
-    pub(super) descriptors: DescriptorPool,
     /// The value of the project header. Empty selects none.
     pub(super) project: &'static str,
 }
@@ -171,7 +170,8 @@ impl Caller {
     /// Returns the first response, or null if a stream has none. A request for a credential gets a new certificate.
     pub(super) async fn call(&self, method: &str, json: &str) -> Result<Value, Status> {
         let (service, name) = method.split_once('/').expect("name has a service and a method");
-        let service = self.descriptors.get_service_by_name(&format!("ashlar.v1.{service}")).expect(method);
+        let descriptors = ashlar_proto::descriptor_pool().expect("decode descriptors");
+        let service = descriptors.get_service_by_name(&format!("ashlar.v1.{service}")).expect(method);
         let descriptor = service.methods().find(|candidate| candidate.name() == name).expect(method);
         let json = FRAGMENTS.iter().fold(json.to_owned(), |json, (name, text)| json.replace(name, text));
         let fields: Value = serde_json::from_str(&json).expect(&json);
