@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn pagination_lists_each_host_once() {
         let mut state = State::new(Uuid::nil());
-        let host = state::Host { version: KeyVersion::default(), keys: Keys::Lost };
+        let host = state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
         for name in ["a", "b", "c", "d"] {
             state.registered_hosts.insert(name.to_owned(), Registration::Keyed(host.clone()));
         }

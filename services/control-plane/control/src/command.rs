@@ -444,12 +444,12 @@ pub enum Command {
     },
     /// Adds or renews a host's registration, and removes those that have expired.
     RegisterHost {
-        /// The host's CSI node ID.
+        /// The host's CSI node ID, qualified with its project.
         name: String,
     },
     /// Creates or deletes a host with keys, or changes its keys (CONTROL C24).
     ChangeHost {
-        /// The host's NQN.
+        /// The host's NQN, qualified with its project. [`HostChange::Attach`] takes that of the volume instead.
         nqn: String,
         change: HostChange,
     },

@@ -100,11 +100,11 @@ impl State {
     /// Removes all host keys, for a backup. Adoption recreates the ephemeral hosts that are still attached.
     pub(crate) fn omit_host_keys(&mut self) {
         let hosts = Vec::from_iter(self.hosts().map(|(nqn, host)| (nqn.clone(), host.clone())));
-        for (nqn, Host { version, keys }) in hosts {
-            if version.is_ephemeral {
+        for (nqn, host) in hosts {
+            if host.version.is_ephemeral {
                 self.registered_hosts.remove(&nqn);
-            } else if keys != Keys::Revoked {
-                self.registered_hosts.insert(nqn, Registration::Keyed(Host { version, keys: Keys::Lost }));
+            } else if host.keys != Keys::Revoked {
+                self.registered_hosts.insert(nqn, Registration::Keyed(Host { keys: Keys::Lost, ..host }));
             }
         }
     }

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Secret;
+use super::{DEFAULT_PROJECT, Secret};
 use crate::ids::VolumeId;
 
 /// An entry of the host registry. The two kinds of names cannot collide, because only NQNs contain a colon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Registration {
-    /// When a CSI node plugin last renewed its registration. The name is its CSI node ID.
+    /// When a CSI node plugin last renewed its registration. The name is its CSI node ID, qualified with its project.
     CsiNode(u64),
-    /// A host with keys. The name is its NQN.
+    /// A host with keys. The name is its NQN, which is unique in the cluster because the target knows no projects.
     Keyed(Host),
 }
 
@@ -89,6 +89,17 @@ pub struct Host {
     /// Identifies `keys` without revealing them.
     pub version: KeyVersion,
     pub keys: Keys,
+    /// The owner. Needs feature level 14, unless it is the default project.
+    #[serde(default = "default_project", skip_serializing_if = "is_default_project")]
+    pub project: String,
+}
+
+fn default_project() -> String {
+    DEFAULT_PROJECT.to_owned()
+}
+
+fn is_default_project(project: &str) -> bool {
+    project == DEFAULT_PROJECT
 }
 
 /// A change to a [`Host`].
@@ -113,7 +124,7 @@ pub enum HostChange {
     FinishRotation,
     /// Invalidates all keys.
     Revoke,
-    /// Removes a host that no volume lists.
+    /// Removes a host that no volume lists, or the registration of a CSI node plugin.
     Delete,
 }
 
