@@ -156,7 +156,7 @@ struct Batch {
 
 /// Returns the events from sequence number `next`, or `None` if some were dropped.
 fn read_batch(state: &State, scope: &Scope, mut next: u64) -> Option<Batch> {
-    if state.events.keys().next().is_some_and(|oldest| *oldest > next) {
+    if !state.has_events_from(next) {
         return None;
     }
     let mut events: Vec<Event> = Vec::new();

@@ -55,6 +55,7 @@ fn is_visible(state: &State, scope: &Scope, condition: &Condition) -> bool {
     let Some(project) = scope.limit() else { return true };
     match &condition.object {
         Object::Volume(id) => scope.has_volume(state, *id),
+        Object::Project(name) => name == project,
         Object::Credential(name) => state
             .credentials
             .get(name)

@@ -1,8 +1,7 @@
-//! Registers and looks up the hosts that run a CSI node plugin.
+//! Registers, looks up and deletes the hosts that run a CSI node plugin. Each project has its own node IDs.
 
-use ashlar_control::Command;
-use ashlar_control::apply::HOST_RENEWAL_MS;
-use ashlar_control::state::Registration;
+use ashlar_control::state::{HostChange, QualifiedName};
+use ashlar_control::{Command, State};
 use ashlar_control_server::clock::now_ms;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, check_label};
 use ashlar_proto::reason::Reason;
@@ -15,27 +14,41 @@ impl Api {
     pub(crate) async fn renew_host(&self, name: String) -> Result<(), Status> {
         check_label(&name, LABEL_VALUE_BYTES_MAX)
             .map_err(|reason| Reason::InvalidField.status(format!("host: {reason}")))?;
-        let key = name.clone();
-        let age_ms = self.plane.read_local(move |state| {
-            let Registration::CsiNode(renewed_ms) = state.registered_hosts.get(&key)? else { return None };
-            Some(now_ms().max(state.now_ms).saturating_sub(*renewed_ms))
-        });
-        if age_ms.await?.is_some_and(|age_ms| age_ms < HOST_RENEWAL_MS) {
+        let node = QualifiedName::new(self.scope.home(), &name);
+        if !self.plane.read_local(State::clone).await?.needs_registration(node, now_ms()) {
             return Ok(());
         }
-        self.workflows().submit(Command::RegisterHost { name }).await
+        self.workflows().submit(Command::RegisterHost { name: node.to_string() }).await
     }
 
     pub(crate) async fn check_host_is_registered(&self, name: String) -> Result<(), Status> {
-        let key = name.clone();
-        let is_registered = self
-            .plane
-            .read(move |state| matches!(state.registered_hosts.get(&key), Some(Registration::CsiNode(_))));
-        if is_registered.await? {
+        let state = self.plane.read(State::clone).await?;
+        let mut projects = state.all_projects().into_keys().filter(|project| self.scope.lists(project));
+        if projects.any(|project| state.knows_csi_node(QualifiedName::new(project, &name))) {
             return Ok(());
         }
         Err(Reason::NoSuchResource.status(format!(
             "host {name} is not registered; check that the CSI node plugin runs there and can reach the cluster"
         )))
+    }
+
+    /// Deletes the registration of a CSI node ID. A node plugin that is running registers again within a minute.
+    pub(crate) async fn delete_registration(&self, name: &str) -> Result<(), Status> {
+        let state = self.plane.read(State::clone).await?;
+        let projects = state.all_projects().into_keys().filter(|project| self.scope.lists(project));
+        let nodes = projects.map(|project| QualifiedName::new(project, name));
+        let registered = Vec::from_iter(nodes.filter(|node| state.csi_node_renewed_ms(*node).is_some()));
+        let nqn = match registered.as_slice() {
+            [node] => node.to_string(),
+            [] => {
+                let text = format!("host {name:?} not found; expected an NQN or a registered CSI node ID");
+                return Err(Reason::NoSuchResource.status(text));
+            }
+            _ => {
+                let text = format!("several projects have CSI node {name}; select one with --project");
+                return Err(Reason::InvalidField.status(text));
+            }
+        };
+        self.workflows().submit(Command::ChangeHost { nqn, change: HostChange::Delete }).await
     }
 }

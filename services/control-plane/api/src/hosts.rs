@@ -275,7 +275,13 @@ impl HostService for Api {
         &self,
         request: Request<DeleteHostRequest>,
     ) -> Result<Response<DeleteHostResponse>, Status> {
-        self.commit_host_change(&request.get_ref().host_nqn, HostChange::Delete).await?;
+        let name = &request.get_ref().host_nqn;
+        // Only NQNs contain a colon.
+        if name.contains(':') {
+            self.commit_host_change(name, HostChange::Delete).await?;
+        } else {
+            self.delete_registration(name).await?;
+        }
         Ok(Response::new(DeleteHostResponse {}))
     }
 
@@ -298,7 +304,8 @@ mod tests {
     #[test]
     fn pagination_lists_each_host_once() {
         let mut state = State::new(Uuid::nil());
-        let host = state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
+        let host =
+            state::Host { version: KeyVersion::default(), keys: Keys::Lost, project: "default".to_owned() };
         for name in ["a", "b", "c", "d"] {
             state.registered_hosts.insert(name.to_owned(), Registration::Keyed(host.clone()));
         }

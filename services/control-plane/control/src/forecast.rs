@@ -210,9 +210,12 @@ impl<'a> ClusterView<'a> {
         })
     }
 
-    /// Returns the volumes that may be purged early, oldest first.
-    fn purgeable(&self) -> Vec<TrashRef> {
-        self.state.trashed().iter().map(|trashed| trashed.reference()).collect()
+    /// Returns the volumes that may be purged early, in order of preference. Those of the `requester` come first.
+    fn purgeable(&self, requester: Option<&str>) -> Vec<TrashRef> {
+        let mut all =
+            self.state.purge_order(|volume| volume.bytes.saturating_mul(volume.replica_count.into()));
+        all.sort_by_key(|trashed| Some(trashed.volume.project()) != requester);
+        all.iter().map(|trashed| trashed.reference()).collect()
     }
 
     /// Returns whether nodes have yet to report after a recovery. They free no deleted volume until then.
@@ -225,15 +228,24 @@ impl<'a> ClusterView<'a> {
         if self.is_recovering() {
             return Forecast { present: self, state: self.state.clone(), reports: self.reports.clone() };
         }
-        Forecast::new(self).without(&self.purgeable())
+        Forecast::new(self).without(&self.purgeable(None))
     }
 
     /// Finds out how to get a `shortage` as low as an empty trash would. It measures what is blocked, in any unit.
     pub fn relief(self, cause: PurgeCause, shortage: impl Fn(ClusterView<'_>) -> u64) -> Relief {
+        self.find_relief(cause, None, shortage)
+    }
+
+    fn find_relief(
+        self,
+        cause: PurgeCause,
+        requester: Option<&str>,
+        shortage: impl Fn(ClusterView<'_>) -> u64,
+    ) -> Relief {
         if self.is_recovering() || !self.state.has_deleted_data() {
             return Relief::Impossible;
         }
-        let candidates = self.purgeable();
+        let candidates = self.purgeable(requester);
         let certain = Forecast::new(self);
         let hopeful = certain.with_pending_frees();
         let lowest = shortage(certain.without(&candidates).view());
@@ -255,6 +267,15 @@ impl<'a> ClusterView<'a> {
 
     /// Like [`Self::relief`], for a request that either succeeds or is refused.
     pub fn relief_for_request(self, succeeds: impl Fn(ClusterView<'_>) -> bool) -> Relief {
-        self.relief(PurgeCause::BlockedRequest, |view| u64::from(!succeeds(view)))
+        self.relief_for_project(None, succeeds)
+    }
+
+    /// Like [`Self::relief_for_request`], but purges other projects' volumes only if those of `project` are not enough.
+    pub fn relief_for_project(
+        self,
+        project: Option<&str>,
+        succeeds: impl Fn(ClusterView<'_>) -> bool,
+    ) -> Relief {
+        self.find_relief(PurgeCause::BlockedRequest, project, |view| u64::from(!succeeds(view)))
     }
 }

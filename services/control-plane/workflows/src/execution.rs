@@ -61,6 +61,7 @@ pub(crate) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::Protected(_) => Reason::VolumeProtected,
         Rejection::NoSpace { .. } => Reason::NoSpace,
         Rejection::QuotaExceeded(_) => Reason::QuotaExceeded,
+        Rejection::ProjectInUse(_) => Reason::ProjectInUse,
         Rejection::AlreadyFormatted(..) => Reason::HasFilesystem,
         Rejection::Snapshot(error) => match error {
             SnapshotError::GroupSize(_) => Reason::InvalidField,

@@ -226,7 +226,8 @@ impl<C: Client> Workflows<'_, C> {
         let view = observation.view(state);
         let now = self.0.now();
         let waited = now.since(*waiting_since.get_or_insert(now));
-        let relief = view.relief_for_request(|view| self.try_out(view, trial).is_ok());
+        let relief =
+            view.relief_for_project(self.0.scope().project(), |view| self.try_out(view, trial).is_ok());
         match relief {
             // A report may have arrived since the refusal.
             Relief::Impossible if waited < SPACE_TIMEOUT && self.try_out(view, trial).is_ok() => {}

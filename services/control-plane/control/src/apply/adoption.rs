@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::PrimaryEpoch;
 
 use super::records::add_tombstone;
-use super::{Rejection, encryption, host_keys, old_schedules, policies, population, snapshot_adoption};
+use super::{
+    Rejection, encryption, host_keys, old_claims, old_schedules, policies, population, snapshot_adoption,
+};
 use crate::command::VolumeReport;
 use crate::ids::{NodeId, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::state::{
@@ -115,7 +117,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         encryption::adopt_rotation(state, reported);
     }
     let known = state.adoptions.get(volume).cloned();
-    let adoption = match (known, record) {
+    let mut adoption = match (known, record) {
         (None, None) => return,
         (None, Some(record)) => {
             // Keep the report even if the node has no replica left: it may be the only record of where the replica
@@ -132,6 +134,7 @@ fn merge_report(state: &mut State, report: &VolumeReport) {
         }
         (Some(known), _) => known,
     };
+    old_claims::convert_volume(state, *volume, &mut adoption.newest.volume);
     let epoch = adoption.epoch.max(*epoch).max(adoption.newest.volume.primary_epoch);
     let stored_replicas = adoption.stored_replicas.into_iter().chain(stored_replicas.clone()).collect();
     let fence = adoption.fence.max(*fence);

@@ -8,7 +8,7 @@ use ashlar_io::Bug;
 
 use super::{Rejection, host_keys, hosts, records};
 use crate::command::NewAttachment;
-use crate::state::{ANY_HOST, HostAttachment, Sharing, State, Volume, is_attachment};
+use crate::state::{ANY_HOST, HostAttachment, QualifiedName, Sharing, State, Volume, is_attachment};
 
 /// Time in which a host's credential regains one attachment. A host in a loop would otherwise displace all events.
 const ALLOWANCE_INTERVAL_MS: u64 = 60_000;
@@ -32,11 +32,12 @@ pub(super) fn attach(state: &mut State, new: &NewAttachment) -> Result<(), Rejec
     if !state.has_bug(Bug::AttachDespiteOtherHost) {
         check_other_hosts(volume, &new.host_nqn, sharing)?;
     }
+    let project = volume.project().to_owned();
     if let Some(credential) = &new.credential {
         charge_credential(state, credential, new)?;
     }
     if !new.keys.is_empty() {
-        host_keys::create(state, &new.nqn, &new.keys, true)?;
+        host_keys::create(state, QualifiedName::new(&project, &new.nqn), &new.keys, true)?;
     }
     let grant = if new.read_only { hosts::grant_read_only } else { hosts::grant };
     grant(state, new.volume, &new.nqn, false)

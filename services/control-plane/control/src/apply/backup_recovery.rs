@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use ashlar_io::{Bug, PrimaryEpoch};
 
 use super::records::invalid;
-use super::{Rejection, backups, host_registry, hosts, records, snapshots};
+use super::{Rejection, backups, host_keys, host_registry, hosts, records, snapshots};
 use crate::command::AdoptedSeries;
 use crate::ids::{SnapshotId, VolumeId};
 use crate::revision::GarbageRevision;
 use crate::state::{
-    Grant, Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, Registration, Series,
-    SeriesKey, SnapshotRef, State, VolumeBackup,
+    Grant, Host, HostProtection, KeyVersion, Keys, Parent, RecordedDescription, Series, SeriesKey,
+    SnapshotRef, State, VolumeBackup,
 };
 
 /// Records the description of the volume if it has changed, and makes the next collection store it.
@@ -36,6 +36,7 @@ pub(super) fn grant(
         return invalid(format!("volume {} is not new", volume.name));
     }
     hosts::check_count(grants.len())?;
+    let project = volume.project().to_owned();
     for (nqn, grant) in grants {
         if let Err(reason) = state.check_recovered_grant(nqn, *grant) {
             return invalid(format!("a grant of volume {} is refused: {reason}", state.volume_name(id)));
@@ -44,7 +45,14 @@ pub(super) fn grant(
         if lacks_keys && !state.has_bug(Bug::RecoverGrantWithoutKeys) {
             let uses_tls = grant.keys == HostProtection::Tls;
             let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral: false, uses_tls };
-            host_registry::insert(state, nqn, Registration::Keyed(Host { version, keys: Keys::Lost }))?;
+            host_registry::add_host(
+                state,
+                nqn,
+                Host { version, keys: Keys::Lost, project: project.clone() },
+            )?;
+        }
+        if state.host(nqn).is_some_and(|host| host.keys == Keys::Lost) {
+            host_keys::share_if_foreign(state, nqn, &project);
         }
         let volume = records::find(state, id)?;
         volume.hosts.insert(nqn.clone());

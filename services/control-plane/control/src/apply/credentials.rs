@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::Rejection;
+use super::{Rejection, projects};
 use crate::ids::VolumeId;
-use crate::state::{Credential, State};
+use crate::state::{Credential, SharedTable, State};
 
 /// Maximum number of credentials.
-const CREDENTIALS_MAX: usize = 1000;
+const CREDENTIALS_MAX: u64 = SharedTable::Credentials.rows_max();
 
 /// Maximum number of volumes of a host's credential. Each can take one entry of the host registry.
 const HOST_VOLUMES_MAX: usize = 1024;
@@ -19,6 +19,10 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
     if let Some(scope) = &credential.host {
         check_volume_count(&scope.volumes)?;
     }
+    let mut credential = credential.clone();
+    if credential.project.is_none() && state.feature_level.allows_io() {
+        credential.project = credential.role.default_project().map(str::to_owned);
+    }
     let now_ms = state.now_ms;
     state
         .credentials
@@ -26,11 +30,16 @@ pub(super) fn add(state: &mut State, name: &str, credential: &Credential) -> Res
     if state.credentials.get(name).is_some_and(|existing| existing.expires_at_ms > now_ms) {
         return Err(Rejection::AlreadyExists(format!("credential {name}")));
     }
-    if state.credentials.len() >= CREDENTIALS_MAX {
+    if state.credentials.len() as u64 >= CREDENTIALS_MAX {
         let text = format!("limit of {CREDENTIALS_MAX} credentials reached; delete unused ones");
         return Err(Rejection::Invalid(text));
     }
-    state.credentials.insert(name.to_owned(), credential.clone());
+    if let Some(project) = &credential.project {
+        projects::check_level(state)?;
+        projects::check_room(state, SharedTable::Credentials, project)?;
+        projects::require(state, project)?;
+    }
+    state.credentials.insert(name.to_owned(), credential);
     Ok(())
 }
 

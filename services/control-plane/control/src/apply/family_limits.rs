@@ -20,6 +20,37 @@ pub(super) fn check_shard_count(state: &State, clone: &Volume) -> Result<(), Rej
             return Err(SnapshotError::TooManyClones { volume, pool, shards, max }.into());
         }
     }
+    check_project_share(state, clone, &existing)
+}
+
+/// Checks that a clone's project leaves the others an eighth of the shards that they have not taken (CONTROL C67). The
+/// usual half would make a cluster that only Kubernetes uses much smaller.
+fn check_project_share(
+    state: &State,
+    clone: &Volume,
+    existing: &BTreeMap<PoolId, u64>,
+) -> Result<(), Rejection> {
+    if state.all_projects().len() == 1 {
+        return Ok(());
+    }
+    let mut own = BTreeMap::<PoolId, u64>::new();
+    for (_, other) in state.clones().filter(|(_, other)| other.project() == clone.project()) {
+        for (pool, shards) in other.inheriting_shards() {
+            *own.entry(pool).or_default() += shards;
+        }
+    }
+    for (pool, added) in clone.inheriting_shards().into_iter().filter(|(_, added)| *added > 0) {
+        let own_shards = own.get(&pool).copied().unwrap_or(0);
+        let other_shards = existing.get(&pool).copied().unwrap_or(0).saturating_sub(own_shards);
+        let pool_max = clone_shards_max(state.pools.get(&pool).map_or(0, |pool| pool.capacity_bytes));
+        let max = pool_max.saturating_sub(other_shards) / 8 * 7;
+        let shards = own_shards.saturating_add(added);
+        if shards > max {
+            let volume = clone.name.clone();
+            let pool = state.pool_name(pool);
+            return Err(SnapshotError::TooManyClones { volume, pool, shards, max }.into());
+        }
+    }
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use ashlar_nvme::redact_host_nqn;
 use super::{Rejection, host_keys, hosts, records};
 use crate::command::UnboundGrant;
 use crate::ids::VolumeId;
-use crate::state::{ANY_HOST, HostBinding, HostChange, KeySet, State, is_csi_attachment};
+use crate::state::{ANY_HOST, HostBinding, HostChange, KeySet, QualifiedName, State, is_csi_attachment};
 
 /// Maximum number of addresses per attachment: one for each network of a worker, with room for changes.
 const ADDRESSES_MAX: usize = 16;
@@ -65,10 +65,12 @@ pub(super) fn bind(
     }
     // The host would not learn of keys that the volume does not check.
     if !keys.is_empty() && !volume.hosts.contains(ANY_HOST) {
+        let project = volume.project().to_owned();
+        let name = QualifiedName::new(&project, nqn);
         if state.host(nqn).is_none() {
-            host_keys::create(state, nqn, keys, true)?;
+            host_keys::create(state, name, keys, true)?;
         } else {
-            host_keys::replace_lost(state, nqn, keys)?;
+            host_keys::replace_lost(state, name, keys)?;
         }
     }
     records::find(state, id)?.host_bindings.insert(nqn.to_owned(), binding.clone());

@@ -1,23 +1,33 @@
 //! The lifecycle of host keys, and the copies of their versions in volumes (CONTROL C24, C25).
 
+use std::collections::BTreeMap;
+
 use ashlar_nvme::redact_host_nqn;
 
 use super::hosts::{self, update_volume};
 use super::{Rejection, host_registry};
 use crate::ids::VolumeId;
 use crate::state::{
-    EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys, Registration, Secret,
-    State,
+    DEFAULT_PROJECT, EventKind, Host, HostChange, HostKeyChange, KeySet, KeyType, KeyVersion, Keys,
+    QualifiedName, Registration, Secret, State, Volume,
 };
 
-/// Number of revoked keys that are remembered (about 400 kB). The oldest are forgotten first.
+/// Number of revoked keys that are remembered (about 400 kB). The project with the most loses its oldest.
 const REVOKED_KEYS_MAX: usize = 4096;
 
-pub(super) fn change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
-    let event = event_for(change, state.host(nqn).map(|host| &host.keys));
-    apply_change(state, nqn, change)?;
+/// Applies a change to the host with the qualified name `name`.
+pub(super) fn change(state: &mut State, name: &str, change: &HostChange) -> Result<(), Rejection> {
+    let name = QualifiedName::parse(name);
+    let is_csi_node = state.feature_level.allows_io() && state.csi_node_renewed_ms(name).is_some();
+    if is_csi_node && *change == HostChange::Delete {
+        state.registered_hosts.remove(&name.to_string());
+        return Ok(());
+    }
+    let event = event_for(change, state.host(name.name).map(|host| &host.keys));
+    apply_change(state, name, change)?;
     if let Some(change) = event {
-        state.record_event(EventKind::Host { host: redact_host_nqn(nqn), change });
+        let host = QualifiedName::new(name.project, &redact_host_nqn(name.name)).to_string();
+        state.record_event(EventKind::Host { host, change });
     }
     Ok(())
 }
@@ -36,17 +46,24 @@ fn event_for(change: &HostChange, keys: Option<&Keys>) -> Option<HostKeyChange> 
     }
 }
 
-fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(), Rejection> {
+fn apply_change(
+    state: &mut State,
+    qualified: QualifiedName<'_>,
+    change: &HostChange,
+) -> Result<(), Rejection> {
+    let QualifiedName { project, name: nqn } = qualified;
     // Rejections are stored and audited, and the NQN of a host without keys is enough to gain access.
     let name = format!("host {}", redact_host_nqn(nqn));
-    let existing = state.host(nqn).cloned().ok_or_else(|| Rejection::NotFound(name.clone()));
+    let existing = state.host(nqn).filter(|host| host.project == project).cloned();
+    let existing = existing.ok_or_else(|| Rejection::NotFound(name.clone()));
     match change {
         HostChange::Create(_) if existing.is_ok() => Err(Rejection::AlreadyExists(name)),
-        HostChange::Create(keys) => create(state, nqn, keys, false),
+        HostChange::Create(keys) => create(state, qualified, keys, false),
         HostChange::Attach { volume, exclusive, read_only, keys } => {
             let mut next = state.clone();
-            if existing.is_err() {
-                create(&mut next, nqn, keys, true)?;
+            if state.host(nqn).is_none() {
+                let project = state.volumes.get(volume).map_or(project, Volume::project);
+                create(&mut next, QualifiedName::new(project, nqn), keys, true)?;
             }
             let grant = if *read_only { hosts::grant_read_only } else { hosts::grant };
             grant(&mut next, *volume, nqn, *exclusive)?;
@@ -56,19 +73,21 @@ fn apply_change(state: &mut State, nqn: &str, change: &HostChange) -> Result<(),
         HostChange::Rotate(new) => {
             let host = existing?;
             check_not_revoked(state, new)?;
-            replace_keys(state, nqn, host.version, rotated(&name, host, new)?);
+            let keys = rotated(&name, host.clone(), new)?;
+            replace_keys(state, nqn, &host, keys);
             Ok(())
         }
         HostChange::FinishRotation => {
-            if let Host { version, keys: Keys::Rotating { current, .. } } = existing? {
-                replace_keys(state, nqn, version, Keys::Active(current));
+            let host = existing?;
+            if let Keys::Rotating { current, .. } = &host.keys {
+                replace_keys(state, nqn, &host, Keys::Active(current.clone()));
             }
             Ok(())
         }
         HostChange::Revoke => {
             let host = existing?;
-            record_revoked(state, &host.keys);
-            replace_keys(state, nqn, host.version, Keys::Revoked);
+            record_revoked(state, &host);
+            replace_keys(state, nqn, &host, Keys::Revoked);
             Ok(())
         }
         HostChange::Delete => {
@@ -101,19 +120,25 @@ fn fingerprint(Secret(text): &Secret) -> String {
     blake3::hash(text.split(':').nth(2).unwrap_or(text).as_bytes()).to_hex().to_string()
 }
 
-fn record_revoked(state: &mut State, keys: &Keys) {
-    for secret in keys.valid().flat_map(KeySet::values) {
-        state.revoked_host_keys.insert(fingerprint(secret), state.now_ms);
+fn record_revoked(state: &mut State, host: &Host) {
+    for secret in host.keys.valid().flat_map(KeySet::values) {
+        let key = QualifiedName::new(&host.project, &fingerprint(secret)).to_string();
+        state.revoked_host_keys.insert(key, state.now_ms);
     }
     while state.revoked_host_keys.len() > REVOKED_KEYS_MAX {
-        let oldest = state.revoked_host_keys.iter().min_by_key(|(_, revoked_ms)| **revoked_ms);
-        let Some(oldest) = oldest.map(|(hash, _)| hash.clone()) else { break };
+        let mut by_project = BTreeMap::<&str, Vec<(u64, &String)>>::new();
+        for (key, revoked_ms) in &state.revoked_host_keys {
+            by_project.entry(QualifiedName::parse(key).project).or_default().push((*revoked_ms, key));
+        }
+        let oldest = by_project.into_values().max_by_key(Vec::len).and_then(|keys| keys.into_iter().min());
+        let Some(oldest) = oldest.map(|(_, key)| key.clone()) else { break };
         state.revoked_host_keys.remove(&oldest);
     }
 }
 
 fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
-    let revoked = keys.iter().find(|(_, secret)| state.revoked_host_keys.contains_key(&fingerprint(secret)));
+    let is_revoked = |hash: &str| state.revoked_host_keys.keys().any(|key| key.ends_with(hash));
+    let revoked = keys.iter().find(|(_, secret)| is_revoked(&fingerprint(secret)));
     let name = match revoked {
         None => return Ok(()),
         Some((KeyType::Host, _)) => "host",
@@ -125,34 +150,54 @@ fn check_not_revoked(state: &State, keys: &KeySet) -> Result<(), Rejection> {
     )))
 }
 
+/// Returns the rejection of an NQN that belongs to another project.
+pub(super) fn foreign_host(nqn: &str) -> Rejection {
+    Rejection::InUse(format!(
+        "host {} is in use in another project; use a different NQN. Only the hosts of the default project can serve \
+         several projects, if they get their keys before their grants",
+        redact_host_nqn(nqn)
+    ))
+}
+
+/// Registers a host that its project does not have yet.
 pub(super) fn create(
     state: &mut State,
-    nqn: &str,
+    name: QualifiedName<'_>,
     keys: &KeySet,
     is_ephemeral: bool,
 ) -> Result<(), Rejection> {
+    let QualifiedName { project, name: nqn } = name;
     check(keys)?;
     check_not_revoked(state, keys)?;
+    // The keys would apply to the other project's volumes, and lock its host out.
+    if state.host(nqn).is_some_and(|host| host.project != project) || state.is_listed_outside(nqn, project) {
+        return Err(foreign_host(nqn));
+    }
     let version = KeyVersion { changed_ms: state.now_ms, is_ephemeral, uses_tls: false };
-    host_registry::insert(state, nqn, Registration::Keyed(host_with(version, Keys::Active(keys.clone()))))?;
+    host_registry::add_host(state, nqn, host_with(project, version, Keys::Active(keys.clone())))?;
     update_volumes_of(state, nqn);
     Ok(())
 }
 
 /// Gives an ephemeral host whose keys were lost these keys.
-pub(super) fn replace_lost(state: &mut State, nqn: &str, keys: &KeySet) -> Result<(), Rejection> {
-    let lost = state.host(nqn).filter(|host| host.version.is_ephemeral && host.keys == Keys::Lost);
-    let Some(version) = lost.map(|host| host.version) else { return Ok(()) };
+pub(super) fn replace_lost(
+    state: &mut State,
+    name: QualifiedName<'_>,
+    keys: &KeySet,
+) -> Result<(), Rejection> {
+    let own = state.host(name.name).filter(|host| host.project == name.project);
+    let lost = own.filter(|host| host.version.is_ephemeral && host.keys == Keys::Lost);
+    let Some(host) = lost.cloned() else { return Ok(()) };
     check(keys)?;
     check_not_revoked(state, keys)?;
-    replace_keys(state, nqn, version, Keys::Active(keys.clone()));
+    replace_keys(state, name.name, &host, Keys::Active(keys.clone()));
     Ok(())
 }
 
 /// Returns a host whose `uses_tls` matches its keys. Without valid keys, it keeps the value in `version`.
-fn host_with(version: KeyVersion, keys: Keys) -> Host {
+fn host_with(project: &str, version: KeyVersion, keys: Keys) -> Host {
     let uses_tls = keys.current().map_or(version.uses_tls, |keys| keys.contains_key(&KeyType::Tls));
-    Host { version: KeyVersion { uses_tls, ..version }, keys }
+    Host { version: KeyVersion { uses_tls, ..version }, keys, project: project.to_owned() }
 }
 
 fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
@@ -177,9 +222,9 @@ fn rotated(name: &str, host: Host, new: &KeySet) -> Result<Keys, Rejection> {
     }
 }
 
-fn replace_keys(state: &mut State, nqn: &str, old: KeyVersion, keys: Keys) {
-    let changed_ms = state.now_ms.max(old.changed_ms.saturating_add(1));
-    store(state, nqn, host_with(KeyVersion { changed_ms, ..old }, keys));
+fn replace_keys(state: &mut State, nqn: &str, old: &Host, keys: Keys) {
+    let changed_ms = state.now_ms.max(old.version.changed_ms.saturating_add(1));
+    store(state, nqn, host_with(&old.project, KeyVersion { changed_ms, ..old.version }, keys));
 }
 
 fn store(state: &mut State, nqn: &str, host: Host) {
@@ -196,13 +241,27 @@ fn update_volumes_of(state: &mut State, nqn: &str) {
 
 /// Marks keys as lost if a newly adopted volume shows that they have changed since this state was current.
 pub(super) fn adopt(state: &mut State, id: VolumeId) {
-    let keyed = state.volumes.get(&id).map(|volume| volume.keyed_hosts.clone()).unwrap_or_default();
-    for (nqn, version) in keyed {
-        if state.host(&nqn).is_none_or(|host| host.version.changed_ms < version.changed_ms) {
-            store(state, &nqn, Host { version, keys: Keys::Lost });
+    let Some(volume) = state.volumes.get(&id) else { return };
+    let project = volume.project().to_owned();
+    for (nqn, version) in volume.keyed_hosts.clone() {
+        share_if_foreign(state, &nqn, &project);
+        let known = state.host(&nqn);
+        if known.is_none_or(|host| host.version.changed_ms < version.changed_ms) {
+            let project = known.map_or(&project, |host| &host.project).clone();
+            store(state, &nqn, Host { version, keys: Keys::Lost, project });
         }
     }
     update_volume(state, id);
+}
+
+/// Moves a host to the default project, without its keys, if a recovered volume shows that it is not its owner's alone.
+/// The records of volumes do not say who owned a host, so the first that is recovered has been assumed to.
+pub(super) fn share_if_foreign(state: &mut State, nqn: &str, project: &str) {
+    let Some(host) = state.host(nqn) else { return };
+    if host.project != project && host.project != DEFAULT_PROJECT {
+        let shared = Host { version: host.version, keys: Keys::Lost, project: DEFAULT_PROJECT.to_owned() };
+        store(state, nqn, shared);
+    }
 }
 
 #[cfg(test)]

@@ -1,41 +1,62 @@
 //! The host registry. It holds the hosts with keys, and lets the CSI controller plugin reject unknown node IDs.
 
-use super::Rejection;
-use crate::state::{Registration, State};
+use super::{Rejection, projects};
+use crate::state::{Host, QualifiedName, REGISTRATION_EXPIRY_MS, Registration, SharedTable, State};
 
-/// Age at which a registration is worth a commit to renew it.
-pub const HOST_RENEWAL_MS: u64 = 24 * 3600 * 1000;
+/// The limit of version 0.4 for both kinds of registrations together, which applies until the upgrade is finalized.
+const OLD_REGISTRATIONS_MAX: usize = 16_384;
 
-/// Age at which a CSI node plugin's registration expires. Nothing reports that a host has been removed.
-const HOST_EXPIRY_MS: u64 = 7 * HOST_RENEWAL_MS;
-
-/// Maximum number of registrations: several times the size of the largest Kubernetes cluster.
-const REGISTERED_HOSTS_MAX: usize = 16_384;
-
-/// Adds or replaces a registration, and removes those of CSI node plugins that have expired.
-pub(super) fn insert(state: &mut State, name: &str, registration: Registration) -> Result<(), Rejection> {
+/// Removes the registrations of CSI node plugins that have expired.
+fn expire(state: &mut State) {
     let now_ms = state.now_ms;
-    let is_current = |registration: &Registration| match registration {
-        Registration::CsiNode(renewed_ms) => now_ms.saturating_sub(*renewed_ms) < HOST_EXPIRY_MS,
+    state.registered_hosts.retain(|_, registration| match registration {
+        Registration::CsiNode(renewed_ms) => now_ms.saturating_sub(*renewed_ms) < REGISTRATION_EXPIRY_MS,
         Registration::Keyed(_) => true,
-    };
-    let others = state.registered_hosts.iter().filter(|(other, entry)| *other != name && is_current(entry));
-    if others.count() >= REGISTERED_HOSTS_MAX {
-        return Err(Rejection::Invalid(format!(
-            "cannot register host {name}: the limit of {REGISTERED_HOSTS_MAX} hosts is reached; the \
+    });
+}
+
+/// Adds or replaces a registration as version 0.4 does (CONTROL C8).
+fn insert_before_upgrade(state: &mut State, name: &str, registration: Registration) -> Result<(), Rejection> {
+    super::atomically(state, |next| {
+        expire(next);
+        next.registered_hosts.insert(name.to_owned(), registration);
+        if next.registered_hosts.len() <= OLD_REGISTRATIONS_MAX {
+            return Ok(());
+        }
+        Err(Rejection::Invalid(format!(
+            "cannot register host {name}: the limit of {OLD_REGISTRATIONS_MAX} hosts is reached; the \
              registrations of removed hosts expire after 7 days"
-        )));
+        )))
+    })
+}
+
+/// Adds a host with keys.
+pub(super) fn add_host(state: &mut State, nqn: &str, host: Host) -> Result<(), Rejection> {
+    if !state.feature_level.allows_io() {
+        return insert_before_upgrade(state, nqn, Registration::Keyed(host));
     }
-    state.registered_hosts.retain(|_, entry| is_current(entry));
-    state.registered_hosts.insert(name.to_owned(), registration);
+    projects::check_room(state, SharedTable::Hosts, &host.project)?;
+    projects::require(state, &host.project)?;
+    state.registered_hosts.insert(nqn.to_owned(), Registration::Keyed(host));
     Ok(())
 }
 
+/// Adds or renews the registration of a CSI node plugin. A project whose share is full needs none (CONTROL C67).
 pub(super) fn register(state: &mut State, name: &str) -> Result<(), Rejection> {
     if state.host(name).is_some() {
         return Err(Rejection::AlreadyExists(format!("host {name}")));
     }
-    insert(state, name, Registration::CsiNode(state.now_ms))
+    let registration = Registration::CsiNode(state.now_ms);
+    if !state.feature_level.allows_io() {
+        return insert_before_upgrade(state, name, registration);
+    }
+    let node = QualifiedName::parse(name);
+    projects::require(state, node.project)?;
+    expire(state);
+    if state.csi_node_renewed_ms(node).is_some() || !state.knows_csi_node(node) {
+        state.registered_hosts.insert(node.to_string(), registration);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -43,18 +64,51 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+    use crate::apply::host_keys;
+    use crate::state::{HostChange, KUBERNETES_PROJECT, KeySet, KeyType, Secret};
+
+    fn worker(name: &str) -> QualifiedName<'_> {
+        QualifiedName::new(KUBERNETES_PROJECT, name)
+    }
+
+    fn flooded() -> State {
+        let mut state = State::new(Uuid::nil());
+        register(&mut state, "kubernetes/good").expect("register");
+        for number in 2..SharedTable::CsiNodes.rows_max() / 2 {
+            state.registered_hosts.insert(format!("kubernetes/x{number}"), Registration::CsiNode(0));
+        }
+        assert!(!state.knows_csi_node(worker("new")));
+        register(&mut state, "kubernetes/x1").expect("fill the share");
+        state
+    }
 
     #[test]
-    fn registrations_are_limited_and_expire_unless_renewed() {
-        let mut state = State::new(Uuid::nil());
-        for number in 0..REGISTERED_HOSTS_MAX {
-            state.registered_hosts.insert(number.to_string(), Registration::CsiNode(0));
-        }
-        state.now_ms = HOST_EXPIRY_MS - 1;
-        assert!(register(&mut state, "new").is_err());
-        register(&mut state, "7").expect("renew at the limit");
+    fn flood_of_registrations_blocks_nothing() {
+        let mut state = flooded();
+        let rows = state.registered_hosts.len();
+        assert!(!state.needs_registration(worker("new"), 0));
+        register(&mut state, "kubernetes/new").expect("register beyond the share");
+        assert_eq!(state.registered_hosts.len(), rows);
+        assert!(state.knows_csi_node(worker("new")) && state.knows_csi_node(worker("good")));
+        assert!(!state.knows_csi_node(QualifiedName::parse("good")), "other projects keep their check");
+        register(&mut state, "good").expect("register in another project");
+        assert_eq!(state.registered_hosts.len(), rows + 1);
+        let keys = KeySet::from([(KeyType::Host, Secret("secret".to_owned()))]);
+        host_keys::create(&mut state, worker("nqn.2014-08.org.example:a"), &keys, true).expect("create host");
+    }
+
+    #[test]
+    fn registrations_end_when_they_expire_or_are_deleted() {
+        let mut state = flooded();
+        host_keys::change(&mut state, "kubernetes/x1", &HostChange::Delete).expect("delete registration");
+        assert!(!state.knows_csi_node(worker("x1")));
+        state = flooded();
+        state.now_ms = REGISTRATION_EXPIRY_MS - 1;
+        assert!(state.needs_registration(worker("good"), 0) && !state.needs_registration(worker("new"), 0));
+        register(&mut state, "kubernetes/good").expect("renew at the limit");
         state.now_ms += 1;
-        register(&mut state, "new").expect("register after the others have expired");
-        assert_eq!(Vec::from_iter(state.registered_hosts.keys()), ["7", "new"]);
+        assert!(state.needs_registration(worker("new"), 0));
+        register(&mut state, "kubernetes/new").expect("register after the others have expired");
+        assert_eq!(Vec::from_iter(state.registered_hosts.keys()), ["kubernetes/good", "kubernetes/new"]);
     }
 }

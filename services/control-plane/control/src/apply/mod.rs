@@ -29,12 +29,14 @@ mod hosts;
 mod integrity;
 mod join_tokens;
 mod nodes;
+mod old_claims;
 mod old_schedules;
 mod paths;
 mod pki;
 mod policies;
 mod pool_move;
 mod population;
+mod project_limits;
 mod projects;
 mod rebalance;
 mod records;
@@ -58,7 +60,6 @@ use crate::invariants::{self, Violation};
 use crate::state::State;
 
 pub(crate) use self::backups::BACKUPS_MAX;
-pub use self::host_registry::HOST_RENEWAL_MS;
 pub use self::snapshots::assume_sealed;
 pub use crate::state::{Outcome, Rejection, SnapshotError};
 pub use records::REPLICAS_MAX;
@@ -110,7 +111,15 @@ fn apply_unchecked(before: &State, state: &mut State, entry: &Entry) -> Result<O
             state.requests.evict_oldest();
         }
     }
-    let result = execute(state, &entry.command);
+    let mut result = execute(state, &entry.command);
+    if result.is_ok()
+        && let Err(rejection) = project_limits::check(before, state, &entry.command)
+    {
+        // Only the time and the request cache outlast a rejection.
+        *state =
+            State { now_ms: state.now_ms, requests: std::mem::take(&mut state.requests), ..before.clone() };
+        result = Err(rejection);
+    }
     let changed = match &result {
         Ok(Outcome::Done) => true,
         Ok(Outcome::Items(items)) => items.iter().any(Result::is_ok),

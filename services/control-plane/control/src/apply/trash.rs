@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_io::Bug;
 
 use super::records::{self, invalid};
-use super::{Rejection, adoption, backups, clones, hosts, policies, snapshots, volumes};
+use super::{Rejection, adoption, backups, clones, hosts, policies, projects, snapshots, volumes};
 use crate::command::TrashChange;
 use crate::ids::VolumeId;
 use crate::state::{
-    ANY_HOST, AbortCause, Grant, HostProtection, PurgeCause, State, TRASH_VOLUMES_MAX, TrashEntry, TrashRef,
-    VolumeChange,
+    ANY_HOST, AbortCause, Grant, HostProtection, PurgeCause, QualifiedName, State, TRASH_VOLUMES_MAX,
+    TrashEntry, TrashRef, VolumeChange,
 };
 
 /// Applies a change. A rejected one may leave partial effects, so the caller passes a copy of the state.
@@ -95,6 +95,12 @@ fn undelete(state: &mut State, id: VolumeId, name: &str) -> Result<(), Rejection
     // A host that has been deleted meanwhile would otherwise get in by its NQN alone.
     let mut grants: BTreeMap<String, Grant> = entry.grants;
     grants.retain(|nqn, grant| HostProtection::of(state.host(nqn)) >= grant.keys);
+    // Another project may have registered the NQN since.
+    let project = QualifiedName::parse(name).project;
+    grants.retain(|nqn, _| state.host(nqn).is_none_or(|host| host.serves(project)));
+    if state.volumes.get(&id).is_some_and(|volume| volume.project() != project) {
+        projects::on_move(state, id, name);
+    }
     let read_only = grants.iter().filter(|(_, grant)| grant.is_read_only).map(|(nqn, _)| nqn.clone());
     let read_only_hosts = BTreeSet::from_iter(read_only);
 
@@ -124,7 +130,7 @@ pub(crate) fn purge(state: &mut State, id: VolumeId, cause: PurgeCause) {
 }
 
 fn enforce_limit(state: &mut State) {
-    let trashed = Vec::from_iter(state.trashed().iter().map(|trashed| trashed.id));
+    let trashed = Vec::from_iter(state.purge_order(|_| 1).iter().map(|trashed| trashed.id));
     let excess = trashed.len().saturating_sub(state.trash.volumes_max as usize);
     for id in trashed.into_iter().take(excess) {
         purge(state, id, PurgeCause::TrashFull);

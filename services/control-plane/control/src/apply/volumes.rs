@@ -8,12 +8,12 @@ use super::records::{
     CapacityDemand, check_name, check_new, check_replica_count, check_unprotected, find, invalid, visible,
     writable,
 };
-use super::{Rejection, adoption, backups, clones, family, family_limits, hosts, policies};
+use super::{Rejection, adoption, backups, clones, family, family_limits, hosts, policies, projects};
 use crate::command::{Command, Placement};
 use crate::ids::{PoolId, ReplicaId, VolumeId};
 use crate::state::{
-    BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, Replica, SEGMENTS_MAX, Segment,
-    SnapshotRef, State, Volume, VolumeChange,
+    BLOCK_BYTES, EXTENT_BYTES, FailureDomain, IoLimitsUpdate, List, QualifiedName, Replica, SEGMENTS_MAX,
+    Segment, SnapshotRef, State, Volume, VolumeChange,
 };
 
 pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Result<(), Rejection> {
@@ -44,6 +44,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
     hosts::check_count(allowed_hosts.len())?;
     let mut volume = Volume {
         name: name.clone(),
+        feature_level: state.feature_level,
         bytes: *bytes,
         segment_bytes: *segment_bytes,
         shards: *shards,
@@ -106,6 +107,10 @@ pub(super) fn rename(state: &mut State, id: VolumeId, name: &str) -> Result<(), 
         return Ok(());
     }
     check_name(state, name)?;
+    if state.feature_level.allows_io() && volume.project() != QualifiedName::parse(name).project {
+        projects::check_move(volume)?;
+        projects::on_move(state, id, name);
+    }
     state.backups.rename(id, name);
     let old = std::mem::replace(&mut find(state, id)?.name, name.to_owned());
     policies::on_rename(state, &old, name);

@@ -164,6 +164,11 @@ kinds! {
     SnapshotIndexLarge: Warning,
     /// The clones in a pool have at least 80% of the shards at which new clones are refused.
     CloneCountHigh: Warning,
+    /// A project uses at least 90% of its quota.
+    ProjectQuotaLow: Warning,
+    /// A project has at least 90% of the volumes, snapshots, hosts, CSI node registrations or other objects that it may
+    /// have.
+    ProjectLimitNear: Warning,
     /// A backup cannot be started or uploaded, or has failed. Or deleted ones cannot be removed.
     BackupFailing: Warning,
     /// An object that a backup needs is missing or altered. Clears when all such backups are deleted or verify again.
@@ -256,6 +261,8 @@ impl Kind {
             | Self::RestoreFailing
             | Self::StandbyLagging
             | Self::TransferUnconfined
+            | Self::ProjectQuotaLow
+            | Self::ProjectLimitNear
             | Self::CloneCountHigh => false,
         }
     }

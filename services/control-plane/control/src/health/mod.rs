@@ -18,6 +18,7 @@ mod nodes;
 mod observation;
 pub(crate) mod pki;
 mod policies;
+pub(crate) mod projects;
 mod rebuilds;
 pub(crate) mod snapshots;
 mod stop_check;
@@ -52,6 +53,7 @@ const RULES: &[Rule] = &[
     encryption::check,
     impairments::check,
     policies::check,
+    projects::check,
     rebuilds::check,
     rebuilds::check_spare_capacity,
     rebuilds::check_withheld,

@@ -57,6 +57,12 @@ impl State {
         candidates.find(|volume| volume.hosts.contains(nqn))
     }
 
+    /// Returns whether a volume outside `project` lists the host.
+    pub(crate) fn is_listed_outside(&self, nqn: &str, project: &str) -> bool {
+        let mut candidates = self.known_volumes_with([VolumeKey::Host(nqn)]);
+        candidates.any(|(_, volume)| volume.project() != project && volume.hosts.contains(nqn))
+    }
+
     /// Returns who may connect to `volume`, which may be from another revision. A host whose keys this state lacks is
     /// excluded, unless `applied` has the right version of them: a restore does not interrupt running exports.
     pub fn admission(&self, volume: &Volume, applied: Option<&Admission>) -> Admission {

@@ -18,6 +18,8 @@ pub enum Object {
     Volume(VolumeId),
     /// An API credential, by name.
     Credential(String),
+    /// A project, by name. Needs feature level 14.
+    Project(String),
 }
 
 impl Object {
@@ -31,6 +33,7 @@ impl Object {
             Self::Device(_) => "device",
             Self::Volume(_) => "volume",
             Self::Credential(_) => "credential",
+            Self::Project(_) => "project",
         }
     }
 
@@ -43,7 +46,7 @@ impl Object {
             | Self::Pool(PoolId(id))
             | Self::Device(DeviceId(id))
             | Self::Volume(VolumeId(id)) => id.to_string(),
-            Self::Credential(name) => name.clone(),
+            Self::Credential(name) | Self::Project(name) => name.clone(),
         }
     }
 }

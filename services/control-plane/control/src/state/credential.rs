@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::KUBERNETES_PROJECT;
 use crate::ids::VolumeId;
 
 /// A string that is redacted in debug output.
@@ -32,6 +33,16 @@ pub enum CredentialRole {
     CsiNode,
     /// For `ashlar volume attach`: attaches the volumes in its [`HostScope`]. Needs feature level 14.
     Host,
+}
+
+impl CredentialRole {
+    /// Returns the project to which a credential with this role is limited unless it names another (CONTROL C65).
+    pub fn default_project(self) -> Option<&'static str> {
+        match self {
+            Self::CsiController | Self::CsiNode => Some(KUBERNETES_PROJECT),
+            Self::Admin | Self::Viewer | Self::Host => None,
+        }
+    }
 }
 
 impl fmt::Display for CredentialRole {

@@ -9,7 +9,7 @@ use super::{ConditionKey, IntegrityEvent, PurgeCause, SchedulingState, Volume};
 use crate::ids::{DeviceId, VolumeId};
 use crate::revision::StateRevision;
 
-/// Number of events retained (about 2 MB). The oldest are dropped first.
+/// Number of events retained (about 2 MB).
 pub const EVENTS_MAX: usize = 10_000;
 
 /// An entry in the event log.
@@ -135,7 +135,7 @@ pub enum EventKind {
     },
     /// The keys of a host changed.
     Host {
-        /// The host's NQN, redacted because every role can read events.
+        /// The host's NQN, qualified with its project, and redacted because every role can read events.
         host: String,
         /// The type of change.
         change: HostKeyChange,

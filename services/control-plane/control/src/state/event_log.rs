@@ -1,11 +1,49 @@
 //! Records events in the bounded event log, and finds the position from which a watch resumes.
 
+use std::collections::{BTreeMap, VecDeque};
+
 use super::{
-    Device, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, ReplicaChange, State, VolumeChange,
-    VolumeRef,
+    ConditionKey, Device, DeviceChange, EVENTS_MAX, Event, EventKind, NodeChange, Object, QualifiedName,
+    ReplicaChange, State, VolumeChange, VolumeRef,
 };
 use crate::ids::{DeviceId, NodeId, PoolId, VolumeId};
 use crate::revision::StateRevision;
+
+/// Number of newest events that are never dropped, whoever has caused them. Watches read these.
+const RECENT_EVENTS: usize = EVENTS_MAX / 2;
+
+/// Number of events that are dropped together, because choosing them takes a scan of the log.
+const DROPPED_AT_ONCE: usize = 256;
+
+/// The events of one project, or those of no project.
+#[derive(Debug, Default)]
+struct ProjectLog {
+    len: usize,
+    /// The sequence numbers of those that may be dropped, oldest first.
+    old: VecDeque<u64>,
+}
+
+impl EventKind {
+    /// Returns the project of the object that the event is about, or `None` for a part of the cluster.
+    pub fn owner(&self) -> Option<&str> {
+        let name = match self {
+            Self::Volume { volume, .. }
+            | Self::Snapshot { volume, .. }
+            | Self::Integrity { volume, .. }
+            | Self::Primary { volume, .. }
+            | Self::Replica { volume, .. } => &volume.name,
+            Self::Condition { key: ConditionKey { object: Object::Project(project), .. }, .. } => {
+                return Some(project);
+            }
+            Self::Reconcile { volume, .. } | Self::Condition { volume, .. } => &volume.as_ref()?.name,
+            Self::Host { host, .. } => host,
+            Self::Cluster { .. } | Self::Overcommit { .. } | Self::Device { .. } | Self::Node { .. } => {
+                return None;
+            }
+        };
+        Some(QualifiedName::parse(name).project)
+    }
+}
 
 impl State {
     /// Records an event for the command being applied.
@@ -24,20 +62,55 @@ impl State {
         let number = last.map_or(1, |(number, _)| number + 1);
         self.events.insert(number, Event { revision, timestamp_ms, kind });
         while self.events.len() > EVENTS_MAX {
-            let Some(oldest) = self.events.get_min().map(|(number, _)| *number) else { return };
-            self.events.remove(&oldest);
+            self.drop_events();
         }
+    }
+
+    /// Makes room in the log. With several projects, the one with the most events loses its oldest, so that it cannot
+    /// erase the history of the others or of the nodes (CONTROL C67).
+    fn drop_events(&mut self) {
+        if self.projects.is_empty() {
+            if let Some(oldest) = self.events.get_min().map(|(number, _)| *number) {
+                self.events.remove(&oldest);
+            }
+            return;
+        }
+        let mut logs = BTreeMap::<Option<&str>, ProjectLog>::new();
+        for (position, (number, event)) in self.events.iter().enumerate() {
+            let log = logs.entry(event.kind.owner()).or_default();
+            log.len += 1;
+            if position + RECENT_EVENTS < EVENTS_MAX {
+                log.old.push_back(*number);
+            }
+        }
+        let mut dropped = Vec::new();
+        for _ in 0..DROPPED_AT_ONCE {
+            let longest = logs.values_mut().filter(|log| !log.old.is_empty()).max_by_key(|log| log.len);
+            let Some(log) = longest else { break };
+            log.len -= 1;
+            dropped.extend(log.old.pop_front());
+        }
+        for number in dropped {
+            self.events.remove(&number);
+        }
+    }
+
+    /// Returns whether the log still has every event from sequence number `first` on.
+    pub fn has_events_from(&self, first: u64) -> bool {
+        self.events.range(first..).zip(first..).all(|((number, _), expected)| *number == expected)
     }
 
     /// Returns the sequence number of the first event after `revision`, or `None` if such events may have been dropped.
     pub fn event_after(&self, revision: StateRevision) -> Option<u64> {
-        let Some((first, oldest)) = self.events.get_min() else { return Some(1) };
-        if *first > 1 && revision < oldest.revision {
-            return None;
+        let mut first = self.events.get_max().map_or(1, |(last, _)| last + 1);
+        while first > 1 {
+            let previous = self.events.get(&(first - 1))?;
+            if previous.revision <= revision {
+                break;
+            }
+            first -= 1;
         }
-        let newer = self.events.iter().rev().take_while(|(_, event)| event.revision > revision);
-        let end = self.events.get_max().map_or(1, |(last, _)| last + 1);
-        Some(newer.last().map_or(end, |(number, _)| *number))
+        Some(first)
     }
 
     /// Returns a node's name, or its ID if the node is unknown.

@@ -94,6 +94,14 @@ pub struct Host {
     pub project: String,
 }
 
+impl Host {
+    /// Returns whether the volumes of `project` may list the host. The permanent hosts of the default project are
+    /// shared, for machines such as hypervisors that serve several projects.
+    pub fn serves(&self, project: &str) -> bool {
+        self.project == project || (self.project == DEFAULT_PROJECT && !self.version.is_ephemeral)
+    }
+}
+
 fn default_project() -> String {
     DEFAULT_PROJECT.to_owned()
 }

@@ -37,6 +37,7 @@ mod request_cache;
 mod reservations;
 mod rows;
 mod series_index;
+mod shares;
 mod snapshot;
 mod snapshot_error;
 mod table;
@@ -98,8 +99,10 @@ pub use policy::{
 };
 pub use population::{Population, Restore, RestoreGoal};
 pub use project::{
-    DEFAULT_PROJECT, KUBERNETES_PROJECT, Project, ProjectUsage, QualifiedName, is_project_name,
+    DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_claim_name,
+    is_csi_snapshot_name, is_project_name,
 };
+pub(crate) use queries::REGISTRATION_EXPIRY_MS;
 pub use queries::TrashedVolume;
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
@@ -107,6 +110,7 @@ pub use rebalance::{
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;
 pub use rows::{Changes, HEADER_KEY, Row, RowError, feature_level_in};
+pub use shares::{Share, SharedTable, Shares};
 pub(crate) use snapshot::is_default;
 pub use snapshot::{
     ANCESTORS_MAX, AbortCause, Access, Ancestor, CopyStage, Cut, GROUP_VOLUMES_MAX, History, Provisioning,
@@ -160,7 +164,7 @@ pub struct State {
     pub credentials: Table<String, Credential>,
     /// Hosts with keys by NQN, and hosts with a CSI node plugin by CSI node ID.
     pub registered_hosts: Table<String, Registration>,
-    /// The time of revocation of host keys, by the hash of the secret (CONTROL C24).
+    /// The time of revocation of host keys, by the hash of the secret, qualified with the project (CONTROL C24).
     pub revoked_host_keys: Table<String, u64>,
     /// Registered nodes.
     pub nodes: Table<NodeId, Node>,

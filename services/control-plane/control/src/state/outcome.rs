@@ -55,6 +55,9 @@ pub enum Rejection {
     /// The project has reached its quota, or its share of a table (CONTROL C66, C67).
     #[error("{0}")]
     QuotaExceeded(String),
+    /// The project cannot be deleted, because it is not empty.
+    #[error("{0}")]
+    ProjectInUse(String),
     /// The resource is still in use.
     #[error("{0}")]
     InUse(String),

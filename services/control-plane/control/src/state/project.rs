@@ -6,6 +6,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::Volume;
 
@@ -14,6 +15,9 @@ pub const DEFAULT_PROJECT: &str = "default";
 
 /// The project of CSI credentials, unless they name another. It is created when it is first needed.
 pub const KUBERNETES_PROJECT: &str = "kubernetes";
+
+/// Maximum number of projects besides the default one. Each has its own metrics.
+pub const PROJECTS_MAX: usize = 256;
 
 /// Maximum length of a project's name, as for a DNS label.
 const NAME_BYTES_MAX: usize = 63;
@@ -27,6 +31,20 @@ pub fn is_project_name(name: &str) -> bool {
         && !name.ends_with('-')
 }
 
+/// Returns whether Kubernetes or the CSI plugin has generated this name for the volume of a claim.
+pub fn is_claim_name(name: &str) -> bool {
+    is_generated(name, &["pvc-", "csi-"])
+}
+
+/// Returns whether Kubernetes or the CSI plugin has generated this name for a snapshot or a backup.
+pub fn is_csi_snapshot_name(name: &str) -> bool {
+    is_generated(name, &["snapshot-", "groupsnapshot-", "csi-"])
+}
+
+fn is_generated(name: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().filter_map(|prefix| name.strip_prefix(prefix)).any(|id| Uuid::try_parse(id).is_ok())
+}
+
 /// The settings of a project. The table key is its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -36,14 +54,31 @@ pub struct Project {
     pub quota_bytes: Option<u64>,
 }
 
-/// What a project has, apart from its volumes in the trash.
+/// What a project has. Volumes in the trash count only with their snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProjectUsage {
     /// The pool capacity that the volumes and snapshots take, with all their replicas. The quota limits this.
     pub bytes: u64,
     /// The number of volumes, including deleted ones that remain for their snapshots.
     pub volumes: u64,
+    pub segments: u64,
+    /// The number of snapshots, including deleted ones that remain for their clones.
     pub snapshots: u64,
+    /// The number of entries in the volumes' lists of hosts.
+    pub grants: u64,
+}
+
+impl ProjectUsage {
+    /// Applies `operation` to each pair of fields.
+    pub(super) fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+        Self {
+            bytes: operation(self.bytes, other.bytes),
+            volumes: operation(self.volumes, other.volumes),
+            segments: operation(self.segments, other.segments),
+            snapshots: operation(self.snapshots, other.snapshots),
+            grants: operation(self.grants, other.grants),
+        }
+    }
 }
 
 /// The name of a volume or host together with its project. It is displayed in the form in which it is stored.
@@ -87,5 +122,25 @@ impl Volume {
     /// Returns the volume's name within its project.
     pub fn bare_name(&self) -> &str {
         QualifiedName::parse(&self.name).name
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_name_determines_the_project_and_the_name() {
+        for (project, name, stored) in [
+            ("default", "db", "db"),
+            ("shop", "db", "shop/db"),
+            ("shop", "rack/7", "shop/rack/7"),
+            ("default", "shop/db", "default/shop/db"),
+            ("default", "nqn.2014-08.org.example:a/b", "nqn.2014-08.org.example:a/b"),
+        ] {
+            let qualified = QualifiedName::new(project, name);
+            assert_eq!(qualified.to_string(), stored);
+            assert_eq!(QualifiedName::parse(stored), qualified);
+        }
     }
 }

@@ -1,4 +1,5 @@
 //! Finds volumes by what they contain, so that the cost of a command does not depend on all the others (CONTROL C10).
+//! For the same reason, it keeps the sums of what the volumes of each project use.
 //!
 //! The index is derived from the volumes and never stored. It remembers the version of the table that it describes, and
 //! a lookup also considers whatever has changed since. It is therefore correct however the table is modified.
@@ -10,10 +11,13 @@ use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use uuid::Uuid;
 
-use super::{BACKUP_PREFIX, Snapshot, Volume};
+use super::{BACKUP_PREFIX, ProjectUsage, Snapshot, Volume};
 use crate::ids::{ReplicaId, SeriesId, SnapshotId, VolumeId};
 
 type Volumes = OrdMap<VolumeId, Volume>;
+
+/// The usage of each project that has any.
+type Usages = OrdMap<String, ProjectUsage>;
 
 /// What a snapshot is looked up by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -125,6 +129,30 @@ impl Change<'_> {
         differences.retain(|_, difference| *difference != 0);
         differences
     }
+
+    /// The arithmetic wraps, so that a subtraction always undoes an addition.
+    fn update_usages(&self, usages: &mut Usages) {
+        let old = self.old.map(|volume| (volume.project(), volume.usage()));
+        let new = self.new.map(|volume| (volume.project(), volume.usage()));
+        if old == new {
+            return;
+        }
+        if let Some((project, usage)) = old {
+            update_usage(usages, project, usage, u64::wrapping_sub);
+        }
+        if let Some((project, usage)) = new {
+            update_usage(usages, project, usage, u64::wrapping_add);
+        }
+    }
+}
+
+fn update_usage(usages: &mut Usages, project: &str, operand: ProjectUsage, operation: fn(u64, u64) -> u64) {
+    let usage = usages.get(project).copied().unwrap_or_default().combine(operand, operation);
+    if usage == ProjectUsage::default() {
+        usages.remove(project);
+    } else {
+        usages.insert(project.to_owned(), usage);
+    }
 }
 
 fn changes<'a>(old: &'a Volumes, new: &'a Volumes) -> impl Iterator<Item = Change<'a>> {
@@ -143,6 +171,7 @@ pub struct VolumeIndex {
     volumes: Volumes,
     /// The number of keys with each hash in each volume.
     counts: OrdMap<(u32, VolumeId), i32>,
+    usages: Usages,
 }
 
 /// Derived data does not distinguish states.
@@ -157,8 +186,9 @@ impl Eq for VolumeIndex {}
 impl VolumeIndex {
     /// Catches up with the `current` volumes.
     pub(super) fn update(&mut self, current: &Volumes) {
-        let Self { volumes, counts } = self;
+        let Self { volumes, counts, usages } = self;
         for change in changes(volumes, current) {
+            change.update_usages(usages);
             for (hash, difference) in change.count_differences() {
                 let key = (hash, change.id);
                 let count = counts.get(&key).copied().unwrap_or(0) + difference;
@@ -187,13 +217,29 @@ impl VolumeIndex {
         ids
     }
 
+    /// Returns the usage of the `current` volumes and those that are `pending` adoption.
+    pub(super) fn usage_by_project<'a>(
+        &self,
+        current: &Volumes,
+        pending: impl Iterator<Item = &'a Volume>,
+    ) -> BTreeMap<String, ProjectUsage> {
+        let mut usages = self.usages.clone();
+        for change in changes(&self.volumes, current) {
+            change.update_usages(&mut usages);
+        }
+        for volume in pending {
+            update_usage(&mut usages, volume.project(), volume.usage(), u64::wrapping_add);
+        }
+        usages.into_iter().collect()
+    }
+
     /// Returns whether the index has what a new one for the `current` volumes would.
     pub(super) fn is_accurate(&self, current: &Volumes) -> bool {
         let mut updated = self.clone();
         updated.update(current);
         let mut rebuilt = Self::default();
         rebuilt.update(current);
-        updated.counts == rebuilt.counts
+        updated.counts == rebuilt.counts && updated.usages == rebuilt.usages
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) enum HostCommand {
     Rotate(keys::RotateArgs),
     /// Invalidate all keys of a host and disconnect it
     Revoke(keys::NqnArgs),
-    /// Delete a host that no volume lists, and its keys
+    /// Delete a host that no volume lists, and its keys, or the registration of a CSI node ID
     Delete(keys::NqnArgs),
     /// Print the NQN of this machine, for `ashlar credential create --host`
     Nqn,

@@ -207,8 +207,8 @@ mod tests {
             assert!(admits(&state, &[]));
             assert_eq!(admits(&state, &[(NQN.to_owned(), version)]), is_open);
             for keys in [Keys::Lost, Keys::Revoked] {
-let host = Host { version, keys, project: "default".to_owned() };
- state.registered_hosts.insert(NQN.to_owned(), Registration::Keyed(host));
+                let host = Host { version, keys, project: "default".to_owned() };
+                state.registered_hosts.insert(NQN.to_owned(), Registration::Keyed(host));
                 assert_eq!(admits(&state, &[]), is_open, "{version:?}, {authenticates}");
             }
         }

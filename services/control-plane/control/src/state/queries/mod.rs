@@ -18,7 +18,9 @@ mod policies;
 mod population;
 mod projects;
 mod rebalance;
+mod registrations;
 mod snapshots;
 mod trash;
 
+pub(crate) use registrations::REGISTRATION_EXPIRY_MS;
 pub use trash::TrashedVolume;

@@ -14,7 +14,7 @@ impl Object {
                 _ => self.id(),
             },
             Self::Volume(id) => state.volume_name(*id),
-            Self::Cluster | Self::Member(_) | Self::Credential(_) => self.id(),
+            Self::Cluster | Self::Member(_) | Self::Credential(_) | Self::Project(_) => self.id(),
         }
     }
 
@@ -30,7 +30,9 @@ impl Object {
             Self::Node(id) => Some(*id),
             Self::Pool(id) => state.node_of(*id),
             Self::Device(id) => state.node_of(state.devices.get(id)?.pool),
-            Self::Cluster | Self::Member(_) | Self::Volume(_) | Self::Credential(_) => None,
+            Self::Cluster | Self::Member(_) | Self::Volume(_) | Self::Credential(_) | Self::Project(_) => {
+                None
+            }
         }
     }
 }

@@ -3,17 +3,38 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::VolumeId;
-use crate::state::{DEFAULT_PROJECT, Project, ProjectUsage, State, Volume};
+use crate::state::{DEFAULT_PROJECT, Project, ProjectUsage, State, Volume, round_up_to_extents};
 
 impl Volume {
     /// Returns the bytes that count against the quota of the volume's project. They follow the requested replica count,
     /// so that neither a move nor a rebuild changes them.
     pub fn quota_bytes(&self) -> u64 {
-        if self.is_trashed() {
-            return 0;
+        let mut bytes = 0_u64;
+        for (index, segment) in (0..).zip(&self.segments) {
+            let space = if self.is_trashed() {
+                round_up_to_extents(segment.history.usage.held_bytes)
+            } else {
+                self.segment_space(index)
+            };
+            bytes = bytes.saturating_add(space);
         }
-        let spaces = (0..self.segments.len() as u64).map(|index| self.segment_space(index));
-        spaces.fold(0, u64::saturating_add).saturating_mul(self.requested_placement().replica_count.into())
+        bytes.saturating_mul(self.requested_placement().replica_count.into())
+    }
+
+    /// Returns what the volume adds to the usage of its project.
+    pub(crate) fn usage(&self) -> ProjectUsage {
+        // The cluster decides whether to copy a snapshot, as it does whether to move a replica (CONTROL C50).
+        if self.history.snapshot_copy.is_some() {
+            return ProjectUsage::default();
+        }
+        let bytes = self.quota_bytes();
+        let snapshots = self.history.snapshots.len() as u64;
+        if self.is_trashed() {
+            return ProjectUsage { bytes, snapshots, ..ProjectUsage::default() };
+        }
+        let segments = self.segments.len() as u64;
+        let grants = (self.hosts.len() + self.revoking_hosts.len()) as u64;
+        ProjectUsage { bytes, volumes: 1, segments, snapshots, grants }
     }
 }
 
@@ -43,15 +64,15 @@ impl State {
         self.known_volumes().filter(move |(_, volume)| volume.project() == project)
     }
 
+    /// Returns the usage of each project that has any. The cost does not depend on the number of volumes.
+    pub fn usage_by_project(&self) -> BTreeMap<String, ProjectUsage> {
+        let pending = self.adoptions.values().map(|adoption| &adoption.newest.volume);
+        self.volume_index.usage_by_project(&self.volumes, pending)
+    }
+
     /// Returns what a project uses.
     pub fn project_usage(&self, project: &str) -> ProjectUsage {
-        let mut usage = ProjectUsage::default();
-        for (_, volume) in self.volumes_in(project).filter(|(_, volume)| !volume.is_trashed()) {
-            usage.bytes = usage.bytes.saturating_add(volume.quota_bytes());
-            usage.volumes += 1;
-            usage.snapshots += volume.history.snapshots.len() as u64;
-        }
-        usage
+        self.usage_by_project().get(project).copied().unwrap_or_default()
     }
 
     /// Returns the bytes that are left of a project's quota, or `None` if it has none.

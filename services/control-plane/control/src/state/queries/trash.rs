@@ -1,5 +1,8 @@
 //! Queries about the volumes in the trash (CONTROL C62).
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use crate::ids::VolumeId;
 use crate::state::{State, TrashEntry, TrashRef, Volume, VolumeKey};
 
@@ -38,6 +41,22 @@ impl State {
         let mut all = Vec::from_iter(candidates.filter_map(|(id, _)| self.trashed_volume(id)));
         all.sort_by_key(|trashed| (trashed.entry.position, trashed.id));
         all
+    }
+
+    /// Returns the volumes in the trash in the order in which they are purged early. The next is always the oldest of
+    /// the project whose volumes have the most `weight`, so a project that fills the trash displaces its own volumes
+    /// (CONTROL C67).
+    pub(crate) fn purge_order(&self, weight: impl Fn(&Volume) -> u64) -> Vec<TrashedVolume<'_>> {
+        // The weight of a volume's project at the time when the volume is its oldest.
+        let mut sums = BTreeMap::<&str, u64>::new();
+        let mut weighted = Vec::new();
+        for trashed in self.trashed().into_iter().rev() {
+            let sum = sums.entry(trashed.volume.project()).or_default();
+            *sum = sum.saturating_add(weight(trashed.volume));
+            weighted.push((*sum, trashed));
+        }
+        weighted.sort_by_key(|(sum, trashed)| (Reverse(*sum), trashed.entry.position, trashed.id));
+        weighted.into_iter().map(|(_, trashed)| trashed).collect()
     }
 
     /// Looks up a volume in the trash.

@@ -1,0 +1,129 @@
+//! Keeps requests within their project, its quota and its shares of tables (CONTROL C65–C67).
+//!
+//! The checks compare the state before and after a command, so they cover every way in which a volume can be created,
+//! grow, change its project or get a host.
+
+use std::collections::BTreeSet;
+
+use super::{Rejection, host_keys, projects};
+use crate::command::{BackupChange, Command, SnapshotChange, TrashChange};
+use crate::size::Size;
+use crate::state::{BACKUP_PREFIX, SharedTable, State, TEMPORARY_PREFIX, Volume, is_attachment};
+
+/// The tables whose rows are parts of volumes. The commands that add to the others check them.
+const VOLUME_TABLES: [SharedTable; 4] =
+    [SharedTable::Volumes, SharedTable::Segments, SharedTable::Snapshots, SharedTable::Grants];
+
+/// What a command can be refused for. Each includes the previous ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Demand {
+    /// Nothing: repairs, deletions and the reports of nodes must succeed in a project that is over its limits.
+    None,
+    /// Rows of shared tables.
+    Rows,
+    /// Capacity.
+    Space,
+    /// Capacity that a snapshot takes later, when hosts overwrite its blocks.
+    FutureSpace,
+}
+
+fn demand(command: &Command) -> Demand {
+    match command {
+        Command::Batch { commands } => commands.iter().map(demand).max().unwrap_or(Demand::None),
+        Command::CreateVolume { .. }
+        | Command::GrowVolume { .. }
+        | Command::RenameVolume { .. }
+        | Command::SetReplicaCount { .. }
+        | Command::ChangeTrash { change: TrashChange::Undelete { .. } } => Demand::Space,
+        Command::ChangeSnapshots { change } => match change {
+            // A project that is over its quota can still back up and export its volumes.
+            SnapshotChange::Create { name, .. }
+                if name.starts_with(BACKUP_PREFIX) || name.starts_with(TEMPORARY_PREFIX) =>
+            {
+                Demand::Rows
+            }
+            SnapshotChange::Create { .. } => Demand::FutureSpace,
+            SnapshotChange::Clone { .. } | SnapshotChange::SetProvisioning { .. } => Demand::Space,
+            _ => Demand::None,
+        },
+        Command::ChangeBackups { change } if matches!(**change, BackupChange::RecoverGrants { .. }) => {
+            Demand::Rows
+        }
+        Command::SetHosts { .. }
+        | Command::GrantHost { .. }
+        | Command::GrantReadOnlyHost { .. }
+        | Command::GrantUnboundHost { .. }
+        | Command::AttachVolume { .. }
+        | Command::ChangeHost { .. } => Demand::Rows,
+        _ => Demand::None,
+    }
+}
+
+/// Checks what `command` has made of `before`. After a rejection, the caller discards `state`.
+pub(super) fn check(before: &State, state: &mut State, command: &Command) -> Result<(), Rejection> {
+    let demand = demand(command);
+    if demand == Demand::None || !state.feature_level.allows_io() {
+        return Ok(());
+    }
+    let mut changed_projects = BTreeSet::new();
+    for id in state.changed_volumes(before) {
+        if let Some(volume) = state.volumes.get(&id) {
+            check_hosts(state, before.volumes.get(&id), volume)?;
+            changed_projects.insert(volume.project().to_owned());
+        }
+    }
+    // Each lookup below would otherwise repeat this work.
+    state.update_index();
+    for project in &changed_projects {
+        projects::require(state, project)?;
+        check_quota(before, state, project, demand)?;
+        for table in VOLUME_TABLES {
+            let share = state.shares(table).of(project);
+            if share.used > share.limit && share.used > before.shares(table).of(project).used {
+                return Err(share.rejection(project, table.noun()));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a volume has gained no host of another project, which would know its keys.
+fn check_hosts(state: &State, old: Option<&Volume>, volume: &Volume) -> Result<(), Rejection> {
+    let project = volume.project();
+    let is_new = |nqn: &&String| old.is_none_or(|old| old.project() != project || !old.hosts.contains(*nqn));
+    for nqn in volume.hosts.iter().filter(is_new) {
+        let is_foreign = match state.host(nqn) {
+            Some(host) => !host.serves(project),
+            // The grant would keep the attachment from getting keys later.
+            None => is_attachment(nqn) && state.is_listed_outside(nqn, project),
+        };
+        if is_foreign {
+            return Err(host_keys::foreign_host(nqn));
+        }
+    }
+    Ok(())
+}
+
+fn check_quota(before: &State, after: &State, project: &str, demand: Demand) -> Result<(), Rejection> {
+    let Some(quota_bytes) = after.project(project).and_then(|project| project.quota_bytes) else {
+        return Ok(());
+    };
+    let old_bytes = before.project_usage(project).bytes;
+    let new_bytes = after.project_usage(project).bytes;
+    if new_bytes <= quota_bytes {
+        return Ok(());
+    }
+    let need = match demand {
+        Demand::Space | Demand::FutureSpace if new_bytes > old_bytes => {
+            format!("the request needs {}, counting all replicas", Size(new_bytes - old_bytes))
+        }
+        Demand::FutureSpace => "a snapshot would take more".to_owned(),
+        Demand::None | Demand::Rows | Demand::Space => return Ok(()),
+    };
+    Err(Rejection::QuotaExceeded(format!(
+        "quota exceeded: project {project} uses {} of {}, and {need}; delete volumes or snapshots, or have an \
+         administrator raise the quota with `ashlar project set {project} --quota`",
+        Size(old_bytes),
+        Size(quota_bytes)
+    )))
+}
