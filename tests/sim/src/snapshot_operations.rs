@@ -9,16 +9,16 @@ use ashlar_control::ids::{IdGenerator, SnapshotId, VolumeId};
 use ashlar_control::operator::{Request, layout_copy};
 use ashlar_control::report::Reports;
 use ashlar_control::state::{
-    ANY_HOST, Access, EXTENT_BYTES, SchedulePolicy, SnapshotRef, SnapshotState, State,
+    ANY_HOST, Access, Authority, EXTENT_BYTES, SchedulePolicy, SnapshotRef, SnapshotState, State,
 };
 use ashlar_control::{ClusterView, Command};
 use ashlar_io::World;
 use ashlar_proto::v1::{CloneVolumeRequest, CreateVolumeRequest, ListChangedRangesRequest};
 use ashlar_sim::Random;
 use ashlar_volume::task::until;
+use ashlar_workflows::Workflows;
 use ashlar_workflows::scope::Scope;
 use ashlar_workflows::snapshot_catalog::Selector;
-use ashlar_workflows::{SourcePolicy, Workflows};
 use futures_util::future::{join, join_all};
 
 use crate::host;
@@ -119,7 +119,7 @@ impl Operator {
             request.source = format!("volumes/{}", source.volume);
         }
         self.spawn(format!("clone {}", request.source), async move |operator| {
-            operator.outcome(Workflows(operator).create_clone(&request, SourcePolicy::Replace).await);
+            operator.outcome(Workflows(operator).create_clone(&request, Authority::Cluster).await);
         });
     }
 
@@ -247,7 +247,7 @@ impl Operator {
     pub(crate) async fn clone_snapshot(&self, source: SnapshotRef, access: Access) -> Option<VolumeId> {
         let request =
             CloneVolumeRequest { read_only: access == Access::ReadOnly, ..self.clone_request(source) };
-        Some(self.outcome(Workflows(self).create_clone(&request, SourcePolicy::Replace).await)?.id)
+        Some(self.outcome(Workflows(self).create_clone(&request, Authority::Cluster).await)?.id)
     }
 
     /// Starts a copy of a snapshot, as the leader does when it has many clones. `leaving` replicas of each segment are

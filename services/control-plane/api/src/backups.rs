@@ -1,10 +1,11 @@
 //! `BackupService` handlers.
 
 use ashlar_control::command::BackupChange;
+use ashlar_control::ids::VolumeId;
 use ashlar_control::state::{SchedulePolicy, State};
 use ashlar_proto::v1;
 use ashlar_proto::v1::backup_service_server::BackupService;
-use ashlar_workflows::backup::catalog::target_to_proto;
+use ashlar_workflows::backup::list_targets;
 use ashlar_workflows::lookup::{resolve_in, resource_id};
 use tonic::{Request, Response, Status};
 
@@ -12,6 +13,17 @@ use crate::context::Api;
 use crate::policies::backup_schedules;
 
 type Reply<T> = Result<Response<T>, Status>;
+
+/// Returns the volumes of a project that were backed up, or have a policy, for a target that no longer exists.
+fn with_lost_targets(state: &State, project: &str) -> impl Iterator<Item = VolumeId> {
+    let visible =
+        state.volumes.iter().filter(move |(_, volume)| volume.project() == project && !volume.is_hidden());
+    visible.filter_map(move |(id, volume)| {
+        let of_policies = volume.history.policies.iter().filter_map(|item| item.policy.target.as_ref());
+        let mut targets = volume.history.backup_targets.iter().chain(of_policies);
+        targets.any(|target| !state.backups.targets.contains_key(target)).then_some(*id)
+    })
+}
 
 #[tonic::async_trait]
 impl BackupService for Api {
@@ -38,8 +50,7 @@ impl BackupService for Api {
         _: Request<v1::ListBackupTargetsRequest>,
     ) -> Reply<v1::ListBackupTargetsResponse> {
         let state = self.plane.read(State::clone).await?;
-        let targets =
-            state.backups.targets.iter().map(|(name, target)| target_to_proto(name, target)).collect();
+        let targets = list_targets(&state, &self.scope);
         Ok(Response::new(v1::ListBackupTargetsResponse { targets }))
     }
 
@@ -108,8 +119,11 @@ impl BackupService for Api {
         &self,
         request: Request<v1::RestoreBackupRequest>,
     ) -> Reply<v1::RestoreBackupResponse> {
+        let authority = self.authority(&request);
         let request = request.into_inner();
-        let id = self.run_transfer(async |workflows| workflows.restore_backup(request).await).await?;
+        let id = self
+            .run_transfer(async move |workflows| workflows.restore_backup(request, authority).await)
+            .await?;
         Ok(Response::new(v1::RestoreBackupResponse { volume: Some(self.get(id).await?) }))
     }
 
@@ -129,11 +143,14 @@ impl BackupService for Api {
         request: Request<v1::DismissStoppedBackupsRequest>,
     ) -> Reply<v1::DismissStoppedBackupsResponse> {
         let state = self.plane.read(State::clone).await?;
-        let volume = match resource_id("volumes", &request.get_ref().volume)? {
-            "-" => None,
-            name => Some(resolve_in(&state, &self.scope, name)?),
+        let selected = match (resource_id("volumes", &request.get_ref().volume)?, self.scope.project()) {
+            ("-", None) => vec![None],
+            ("-", Some(project)) => with_lost_targets(&state, project).map(Some).collect(),
+            (name, _) => vec![Some(resolve_in(&state, &self.scope, name)?)],
         };
-        self.workflows().change_backups(BackupChange::DismissStopped { volume }).await?;
+        for volume in selected {
+            self.workflows().change_backups(BackupChange::DismissStopped { volume }).await?;
+        }
         Ok(Response::new(v1::DismissStoppedBackupsResponse {}))
     }
 
@@ -174,7 +191,7 @@ impl BackupService for Api {
         &self,
         _: Request<v1::ListBackupSchedulesRequest>,
     ) -> Reply<v1::ListBackupSchedulesResponse> {
-        let schedules = backup_schedules(&self.plane.read(State::clone).await?);
+        let schedules = backup_schedules(&self.plane.read(State::clone).await?, &self.scope);
         Ok(Response::new(v1::ListBackupSchedulesResponse { schedules }))
     }
 

@@ -94,6 +94,7 @@ impl ImageService for Api {
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         let api = self.clone();
         let permit = admit(&self.scope)?;
+        let authority = self.authority(&request);
         let source = request.into_inner().source;
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);
         let messages = sender.clone();
@@ -104,8 +105,9 @@ impl ImageService for Api {
         };
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(status) =
-                api.run_transfer(async move |workflows| workflows.export(&source, send).await).await
+            if let Err(status) = api
+                .run_transfer(async move |workflows| workflows.export(&source, authority, send).await)
+                .await
             {
                 // The client may be gone.
                 let _ = sender.send(Err(status)).await;

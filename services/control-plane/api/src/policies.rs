@@ -7,13 +7,14 @@ use ashlar_control::calendar::Calendar;
 use ashlar_control::command::PolicyChange;
 use ashlar_control::health::policy_condition;
 use ashlar_control::ids::VolumeId;
-use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, State, Timing, Volume};
+use ashlar_control::state::{Access, Assignment, Policy, PolicyScope, QualifiedName, State, Timing, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use ashlar_proto::v1::policy_service_server::PolicyService;
 use ashlar_workflows::Client as _;
 use ashlar_workflows::lookup::resource_id;
 use ashlar_workflows::policies::policy_to_proto;
+use ashlar_workflows::scope::{Scope, relative_name};
 use prost_types::Timestamp;
 use tonic::{Request, Response, Status};
 
@@ -48,13 +49,14 @@ pub(crate) fn snapshot_schedules(state: &State, id: VolumeId, volume: &Volume) -
         .collect()
 }
 
-pub(crate) fn backup_schedules(state: &State) -> Vec<v1::BackupSchedule> {
+pub(crate) fn backup_schedules(state: &State, scope: &Scope) -> Vec<v1::BackupSchedule> {
+    let implied = scope.lookup_project(state);
     let mut all = Vec::new();
-    for (id, volume) in state.known_volumes() {
+    for (id, volume) in state.known_volumes().filter(|(_, volume)| scope.lists(volume.project())) {
         for Assignment { policy, last_ms, .. } in state.schedules_of(id, volume) {
             let Some(target) = &policy.target else { continue };
             all.push(v1::BackupSchedule {
-                volume: format!("volumes/{}", volume.name),
+                volume: format!("volumes/{}", relative_name(&volume.name, implied)),
                 target: format!("backupTargets/{target}"),
                 policy: Some(schedule_to_proto(&policy)),
                 next_time: Calendar::new(last_ms).next_ms(&policy).ok().and_then(time),
@@ -64,13 +66,20 @@ pub(crate) fn backup_schedules(state: &State) -> Vec<v1::BackupSchedule> {
     all
 }
 
-/// Converts policies as of one state and time.
+/// Converts policies as of one state and time, for one caller.
 struct Converter<'a> {
     state: &'a State,
+    scope: &'a Scope,
+    /// The project of the volume names that have none.
+    implied: &'a str,
     calendar: Calendar<'a>,
 }
 
 impl<'a> Converter<'a> {
+    fn new(state: &'a State, scope: &'a Scope, now_ms: u64) -> Self {
+        Self { state, scope, implied: scope.lookup_project(state), calendar: Calendar::new(now_ms) }
+    }
+
     fn volume(&mut self, id: VolumeId, volume: &Volume, assignment: &'a Assignment) -> v1::PolicyVolume {
         let policy = assignment.policy.as_ref();
         let skipped = volume.history.population.is_some();
@@ -81,7 +90,7 @@ impl<'a> Converter<'a> {
         };
         let condition = policy_condition(self.state, &mut self.calendar, id, volume, assignment);
         v1::PolicyVolume {
-            volume: volume.name.clone(),
+            volume: relative_name(&volume.name, self.implied),
             group: policy.group_of(&volume.labels).unwrap_or_default().to_owned(),
             newest_time: self.state.protected_ms(id, assignment, self.calendar.now_ms()).and_then(time),
             next_time: next_ms.and_then(time),
@@ -97,6 +106,10 @@ impl<'a> Converter<'a> {
             next_time: self.calendar.next_ms(policy).ok().and_then(time),
             ..policy_to_proto(policy)
         };
+        converted.volumes.retain(|name| self.scope.contains(QualifiedName::parse(name).project));
+        for name in &mut converted.volumes {
+            *name = relative_name(name, self.implied);
+        }
         if converted.schedule {
             converted.volumes.extend(covered.iter().map(|covered| covered.volume.clone()));
         }
@@ -104,12 +117,12 @@ impl<'a> Converter<'a> {
     }
 }
 
-fn list(state: &State, now_ms: u64) -> v1::ListPoliciesResponse {
-    let mut converter = Converter { state, calendar: Calendar::new(now_ms) };
+fn list(state: &State, scope: &Scope, now_ms: u64) -> v1::ListPoliciesResponse {
+    let mut converter = Converter::new(state, scope, now_ms);
     let mut response = v1::ListPoliciesResponse::default();
-    let mut covered = BTreeMap::<&str, Vec<_>>::new();
+    let mut covered = BTreeMap::<String, Vec<_>>::new();
     let mut schedules = Vec::new();
-    for (&id, volume) in &state.volumes {
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| scope.lists(volume.project())) {
         let policies = &volume.history.policies;
         if volume.history.access == Access::ReadWrite
             && !volume.is_trashed()
@@ -122,29 +135,53 @@ fn list(state: &State, now_ms: u64) -> v1::ListPoliciesResponse {
             if assignment.policy.scope == PolicyScope::Own {
                 schedules.push(converter.policy(&assignment.policy, &[converted]));
             } else {
-                covered.entry(&assignment.policy.name).or_default().push(converted);
+                covered.entry(assignment.policy.key()).or_default().push(converted);
             }
         }
     }
-    for (name, policy) in &state.policies {
-        response.policies.push(converter.policy(policy, &covered.remove(name.as_str()).unwrap_or_default()));
+    for (key, policy) in &state.policies {
+        let volumes = covered.remove(key).unwrap_or_default();
+        if !volumes.is_empty() || scope.project().is_none() || policy.project.as_deref() == scope.project() {
+            response.policies.push(converter.policy(policy, &volumes));
+        }
     }
     schedules.sort_by(|a, b| a.volumes.cmp(&b.volumes));
     response.policies.extend(schedules);
     response
 }
 
-fn get(state: &State, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, Status> {
-    let policy = state.policies.get(name).ok_or_else(|| {
-        Reason::NoSuchResource.status(format!(
-            "policy {name} not found; see `ashlar policy list`, or for a schedule `ashlar backup schedule list` or \
-             `ashlar snapshot schedule list`"
-        ))
-    })?;
-    let mut converter = Converter { state, calendar: Calendar::new(now_ms) };
+/// Returns the key of the policy that the caller means by `NAME` or `PROJECT/NAME`, unless it is out of reach.
+fn key_of(scope: &Scope, name: &str) -> Option<String> {
+    match (name.split_once('/'), scope.project()) {
+        (Some((project, _)), _) => scope.contains(project).then(|| name.to_owned()),
+        (None, Some(project)) => Some(format!("{project}/{name}")),
+        (None, None) => Some(name.to_owned()),
+    }
+}
+
+fn not_found(name: &str) -> Status {
+    Reason::NoSuchResource.status(format!(
+        "policy {name} not found; see `ashlar policy list`, or for a schedule `ashlar backup schedule list` or \
+         `ashlar snapshot schedule list`"
+    ))
+}
+
+/// Looks up a policy. A project sees one of the cluster only if that covers any of its volumes.
+fn find<'a>(state: &'a State, scope: &Scope, name: &str) -> Option<&'a Policy> {
+    if let Some(policy) = state.policies.get(&key_of(scope, name)?) {
+        return Some(policy.as_ref());
+    }
+    let policy = state.policies.get(name)?;
+    let mut assignments = scope.volumes(state).flat_map(|(_, volume)| &volume.history.policies);
+    assignments.any(|assignment| assignment.policy == *policy).then_some(policy.as_ref())
+}
+
+fn get(state: &State, scope: &Scope, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, Status> {
+    let policy = find(state, scope, name).ok_or_else(|| not_found(name))?;
+    let mut converter = Converter::new(state, scope, now_ms);
     let mut volumes = Vec::new();
-    for (&id, volume) in &state.volumes {
-        let assignment = volume.history.policies.iter().find(|assignment| assignment.policy == *policy);
+    for (&id, volume) in state.volumes.iter().filter(|(_, volume)| scope.contains(volume.project())) {
+        let assignment = volume.history.policies.iter().find(|assignment| *assignment.policy == *policy);
         volumes.extend(assignment.map(|assignment| converter.volume(id, volume, assignment)));
     }
     volumes.sort_by(|a, b| a.volume.cmp(&b.volume));
@@ -155,28 +192,38 @@ fn get(state: &State, name: &str, now_ms: u64) -> Result<v1::GetPolicyResponse, 
 impl PolicyService for Api {
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Reply<v1::SetPolicyResponse> {
         let policy = request.into_inner().policy.unwrap_or_default();
-        let name = policy.display_name.clone();
-        self.workflows().set_policy(policy).await?;
+        let key = self.workflows().set_policy(policy).await?;
         let state = self.plane.read(State::clone).await?;
-        let v1::GetPolicyResponse { policy, volumes } = get(&state, &name, self.now_ms())?;
+        let v1::GetPolicyResponse { policy, volumes } = get(&state, &self.scope, &key, self.now_ms())?;
         Ok(Response::new(v1::SetPolicyResponse { policy, volumes }))
     }
 
     async fn list_policies(&self, _: Request<v1::ListPoliciesRequest>) -> Reply<v1::ListPoliciesResponse> {
         let state = self.plane.read(State::clone).await?;
-        Ok(Response::new(list(&state, self.now_ms())))
+        Ok(Response::new(list(&state, &self.scope, self.now_ms())))
     }
 
     async fn get_policy(&self, request: Request<v1::GetPolicyRequest>) -> Reply<v1::GetPolicyResponse> {
         let state = self.plane.read(State::clone).await?;
-        get(&state, resource_id("policies", &request.get_ref().name)?, self.now_ms()).map(Response::new)
+        get(&state, &self.scope, resource_id("policies", &request.get_ref().name)?, self.now_ms())
+            .map(Response::new)
     }
 
     async fn delete_policy(
         &self,
         request: Request<v1::DeletePolicyRequest>,
     ) -> Reply<v1::DeletePolicyResponse> {
-        let name = resource_id("policies", &request.get_ref().name)?.to_owned();
+        let requested = resource_id("policies", &request.get_ref().name)?;
+        let state = self.plane.read(State::clone).await?;
+        let name = find(&state, &self.scope, requested).ok_or_else(|| not_found(requested))?.key();
+        if let Some(project) = self.scope.project()
+            && !name.contains('/')
+        {
+            return Err(Reason::NotAllowed.status(format!(
+                "policy {name} belongs to the cluster, not to project {project}; a cluster administrator can delete \
+                 it without selecting a project"
+            )));
+        }
         self.workflows().change_policies(PolicyChange::Delete { name }).await?;
         Ok(Response::new(v1::DeletePolicyResponse {}))
     }

@@ -23,7 +23,7 @@ pub type Method = (&'static str, Reach, &'static [CredentialRole]);
 /// Every API method. Calls of methods that `Viewer` may not call are audited.
 ///
 /// The handlers add restrictions: `CsiController` may update only a volume's size, replica count and I/O limits, may
-/// not purge one, and its clones keep their source's host policy. `CsiNode` must name a host that the volume is
+/// not purge one, and its copies keep their source's protection. `CsiNode` must name a host that the volume is
 /// attached to. `Host` is limited to the NQN and the volumes of its credential.
 pub const METHODS: &[Method] = &[
     ("AttachmentService/AttachVolume", Project, &[Admin, Host]),
@@ -42,7 +42,7 @@ pub const METHODS: &[Method] = &[
     ("BackupService/GetBackup", Project, &[Admin, Viewer, CsiController]),
     ("BackupService/ListBackupSchedules", Project, &[Admin, Viewer]),
     ("BackupService/ListBackupTargets", Project, &[Admin, Viewer]),
-    ("BackupService/ListBackups", Project, &[Admin, Viewer]),
+    ("BackupService/ListBackups", Project, &[Admin, Viewer, CsiController]),
     ("BackupService/PromoteStandby", Project, &[Admin]),
     ("BackupService/RestoreBackup", Project, &[Admin, CsiController]),
     ("BackupService/RestoreBackupInPlace", Project, &[Admin]),

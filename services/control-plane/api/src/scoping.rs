@@ -8,7 +8,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use ashlar_control::state::{KUBERNETES_PROJECT, State as ClusterState, is_project_name};
+use ashlar_control::state::{
+    Authority, CredentialRole, KUBERNETES_PROJECT, State as ClusterState, is_project_name,
+};
 use ashlar_control_server::ControlPlane;
 use ashlar_proto::project::PROJECT_HEADER;
 use ashlar_proto::reason::Reason;
@@ -93,6 +95,18 @@ async fn set_scope(State(plane): State<Arc<ControlPlane>>, mut request: Request,
 /// Determines the scope of the calls of `routes`. Authorization must be applied after this, so that it runs first.
 pub(crate) fn with_scope(routes: Routes, plane: Arc<ControlPlane>) -> Routes {
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(plane, set_scope)))
+}
+
+impl Api {
+    /// Returns the protection that the caller can waive for a copy (CONTROL C70).
+    pub(crate) fn authority<T>(&self, request: &tonic::Request<T>) -> Authority {
+        // Callers on the local socket have no role.
+        match request.extensions().get::<CredentialRole>() {
+            None | Some(CredentialRole::Admin) if self.scope.limit().is_some() => Authority::Project,
+            None | Some(CredentialRole::Admin) => Authority::Cluster,
+            Some(_) => Authority::None,
+        }
+    }
 }
 
 /// A gRPC service whose handlers run in the scope that [`with_scope`] has determined.

@@ -21,10 +21,10 @@ use ashlar_proto::v1::{
     RevokeHostResponse, ScrubVolumeRequest, ScrubVolumeResponse, UpdateVolumeRequest, UpdateVolumeResponse,
     Volume,
 };
+use ashlar_workflows::CreatedClone;
 use ashlar_workflows::lookup::{page_size, resource_id, volume_not_found};
 use ashlar_workflows::trash::{Deletion, check_hosts_can_change};
 use ashlar_workflows::volume_spec::validate_create;
-use ashlar_workflows::{CreatedClone, SourcePolicy};
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -164,16 +164,12 @@ impl VolumeService for Api {
         &self,
         request: Request<CloneVolumeRequest>,
     ) -> Result<Response<CloneVolumeResponse>, Status> {
-        // Callers on the local socket have no role.
-        let policy = match request.extensions().get::<CredentialRole>() {
-            None | Some(CredentialRole::Admin) => SourcePolicy::Replace,
-            Some(_) => SourcePolicy::Keep,
-        };
+        let authority = self.authority(&request);
         let api = self.clone();
         let request = request.into_inner();
         // Continue if the client times out, so that its retry finds the clone even if snapshots are slow.
         let created = ashlar_telemetry::grpc::run_to_completion(async move {
-            api.workflows().create_clone(&request, policy).await
+            api.workflows().create_clone(&request, authority).await
         });
         let CreatedClone { id, already_existed } = created.await??;
         Ok(Response::new(CloneVolumeResponse { volume: Some(self.get(id).await?), already_existed }))

@@ -3,32 +3,23 @@
 use ashlar_control::command::SnapshotChange;
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewClone, NewVolume, Request};
-use ashlar_control::state::{ANY_HOST, Access, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
+use ashlar_control::state::{Access, Authority, Protection, SnapshotRef, State, TEMPORARY_PREFIX, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CloneVolumeRequest;
 use tonic::Status;
 
 use crate::client::{Client, Workflows};
+use crate::copies::CopyRequest;
 use crate::lookup::{check_adopted, resolve_in, resource_id};
 use crate::scope::{Scope, relative_name};
 use crate::snapshot_catalog::{Selector, origin};
 use crate::trash::TRIAL_SNAPSHOT;
-use crate::volume_spec::validate_create;
 
 /// What a clone is created from.
 #[derive(Debug, Clone, Copy)]
 enum Source<'a> {
     Snapshot(Selector<'a>),
     Volume(&'a str),
-}
-
-/// Whether a clone may admit hosts more freely than its source.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SourcePolicy {
-    /// The clone requires all mechanisms that the source does, and admits any host only if the source does.
-    Keep,
-    /// The request alone decides. Only for administrators.
-    Replace,
 }
 
 /// The result of a request for a clone.
@@ -44,14 +35,13 @@ pub struct CreatedClone {
 struct CloneSpec<'a> {
     source: Source<'a>,
     access: Access,
-    policy: SourcePolicy,
-    volume: NewVolume,
+    copy: CopyRequest,
     replica_count: Option<u32>,
     block_size: Option<u32>,
 }
 
 impl<'a> CloneSpec<'a> {
-    fn parse(scope: &Scope, request: &'a CloneVolumeRequest, policy: SourcePolicy) -> Result<Self, Status> {
+    fn parse(scope: &Scope, request: &'a CloneVolumeRequest, authority: Authority) -> Result<Self, Status> {
         let volume = request.volume.clone().unwrap_or_default();
         Ok(Self {
             source: match resource_id("volumes", &request.source)? {
@@ -59,16 +49,25 @@ impl<'a> CloneSpec<'a> {
                 name => Source::Volume(name),
             },
             access: if request.read_only { Access::ReadOnly } else { Access::ReadWrite },
-            policy,
             replica_count: (volume.replica_count > 0).then_some(volume.replica_count),
             block_size: (volume.block_size > 0).then_some(volume.block_size),
-            volume: validate_create(scope, volume)?,
+            copy: CopyRequest::parse(scope, volume, authority)?,
         })
+    }
+
+    /// Returns the project of the source. If that is gone, a repeated call must still find its clone.
+    fn source_project<'s>(&self, state: &'s State, scope: &'s Scope) -> &'s str {
+        let id = match self.source {
+            Source::Snapshot(selector) => selector.one(state, scope).map(|entry| entry.volume_id),
+            Source::Volume(name) => resolve_in(state, scope, name),
+        };
+        let source = id.ok().and_then(|id| state.known_volume(id));
+        source.map_or_else(|| scope.lookup_project(state), Volume::project)
     }
 
     /// Returns the clone that an earlier call has created. Fails if any other volume has the name.
     fn existing(&self, state: &State, scope: &Scope) -> Result<Option<VolumeId>, Status> {
-        let Some((id, clone)) = state.volume(&self.volume.name) else { return Ok(None) };
+        let Some((id, clone)) = state.volume(&self.copy.volume.name) else { return Ok(None) };
         let has_source = origin(state, clone).is_some_and(|origin| {
             let is_volume = |key: &str| {
                 key == origin.volume_uid
@@ -101,7 +100,7 @@ impl<'a> CloneSpec<'a> {
                 format!("invalid block_size {bytes}: a clone of volume {} must use {expected}", source.name);
             return Err(Reason::InvalidField.status(text));
         }
-        if self.volume.is_encrypted.is_some_and(|wanted| wanted != source.encryption.is_some()) {
+        if self.copy.volume.is_encrypted.is_some_and(|wanted| wanted != source.encryption.is_some()) {
             let setting = if source.encryption.is_some() { "encrypted" } else { "not encrypted" };
             return Err(Reason::InvalidField.status(format!(
                 "volume {} is {setting}, and its clones share its blocks; to change that, export and import it, or \
@@ -110,15 +109,7 @@ impl<'a> CloneSpec<'a> {
             )));
         }
         let mut spec = self.clone();
-        if self.policy == SourcePolicy::Keep {
-            if self.volume.hosts.contains(ANY_HOST) && !source.hosts.contains(ANY_HOST) {
-                return Err(Reason::NotAllowed.status(format!(
-                    "only an administrator may admit any host to a clone of volume {}, which does not",
-                    source.name
-                )));
-            }
-            spec.volume.required_security.extend(source.required_security.iter().copied());
-        }
+        spec.copy.volume = self.copy.inherit(&Protection::of(source))?;
         Ok(spec)
     }
 
@@ -137,7 +128,7 @@ impl<'a> CloneSpec<'a> {
             has_thick_snapshots,
             write_cache,
             ..
-        } = self.volume.clone();
+        } = self.copy.volume.clone();
         let spec = NewClone {
             name,
             source,
@@ -164,11 +155,13 @@ impl<C: Client> Workflows<'_, C> {
     pub async fn create_clone(
         &self,
         request: &CloneVolumeRequest,
-        policy: SourcePolicy,
+        authority: Authority,
     ) -> Result<CreatedClone, Status> {
-        let spec = CloneSpec::parse(self.0.scope(), request, policy)?;
+        let mut spec = CloneSpec::parse(self.0.scope(), request, authority)?;
         let new = VolumeId(self.0.new_id());
         let state = self.0.read().await?;
+        let project = spec.source_project(&state, self.0.scope());
+        spec.copy.inherit_project(&state, project);
         let id = match spec.existing(&state, self.0.scope())? {
             Some(id) => id,
             None => match self.clone_source(&state, &spec, new).await {

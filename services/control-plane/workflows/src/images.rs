@@ -10,7 +10,7 @@ use ashlar_control::State;
 use ashlar_control::command::{BackupChange, SnapshotChange};
 use ashlar_control::ids::VolumeId;
 use ashlar_control::operator::{NewVolume, Request};
-use ashlar_control::state::Population;
+use ashlar_control::state::{Authority, CopyDestination, Population, Protection};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::CreateVolumeRequest;
 use ashlar_volume::DataRange;
@@ -18,6 +18,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use crate::client::{DataClient, Workflows};
+use crate::copies::weakening_status;
 use crate::lookup::{resolve_in, resource_id, volume_not_found};
 use crate::snapshot_catalog::Selector;
 use crate::transfer::{Batch, REQUESTS_MAX, blocks, offsets};
@@ -131,22 +132,23 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Passes the size and each batch of a snapshot to `send`. `source` is its resource name, or that of a volume.
     ///
     /// # Errors
-    /// Fails with the first error of `send` or of the cluster.
+    /// Fails with the first error of `send` or of the cluster, or if `authority` is none.
     pub async fn export(
         &self,
         source: &str,
+        authority: Authority,
         send: impl AsyncFnMut(u64, Batch) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let state = self.0.read().await?;
         if source.contains("/snapshots/") {
-            return self.send_snapshot(&state, Selector::parse(source)?, send).await;
+            return self.send_snapshot(&state, Selector::parse(source)?, authority, send).await;
         }
         let id = resolve_in(&state, self.0.scope(), resource_id("volumes", source)?)?;
         let name = format!("export-{:08x}", self.0.new_id().as_fields().0);
         let state = self.take_snapshot(&name, &BTreeSet::from([id])).await?;
         let volume = id.to_string();
         let selector = Selector { volume: Some(&volume), snapshot: Some(&name) };
-        let result = self.send_snapshot(&state, selector, send).await;
+        let result = self.send_snapshot(&state, selector, authority, send).await;
         let deletion = SnapshotChange::Delete {
             snapshot: selector.one(&state, self.0.scope())?.snapshot.id,
             volume: None,
@@ -166,9 +168,12 @@ impl<C: DataClient> Workflows<'_, C> {
         &self,
         state: &State,
         selector: Selector<'_>,
+        authority: Authority,
         mut send: impl AsyncFnMut(u64, Batch) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let entry = selector.one(state, self.0.scope())?;
+        let checked = Protection::of(entry.volume).check_copy(CopyDestination::Caller, authority);
+        checked.map_err(|weakening| weakening_status("the image", &weakening))?;
         let mut batches = pin!(self.read_ranges(state, entry.reference(), None, 0));
         while let Some(mut batch) = batches.try_next().await? {
             batch.ranges.retain(|part| !part.data.is_empty());

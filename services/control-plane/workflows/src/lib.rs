@@ -9,6 +9,7 @@
 //! | `execution` | planning and committing one operator request |
 //! | `snapshot_creation` | taking and deleting snapshots |
 //! | `clones` | clones and reverts |
+//! | `copies` | the protection that a clone or a restored volume inherits |
 //! | [`trash`] | deleting and undeleting volumes, and purging the trash for other requests |
 //! | [`changed_ranges`] | the difference between two snapshots |
 //! | [`transfer`] | reading and writing the data of volumes |
@@ -25,6 +26,7 @@ pub mod backup;
 pub mod changed_ranges;
 mod client;
 mod clones;
+mod copies;
 mod encryption;
 mod execution;
 mod images;
@@ -39,4 +41,4 @@ pub mod trash;
 pub mod volume_spec;
 
 pub use client::{Client, DataClient, Workflows};
-pub use clones::{CreatedClone, SourcePolicy};
+pub use clones::CreatedClone;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use ashlar_control::command::PolicyChange;
-use ashlar_control::state::{Policy, PolicyScope, Retention, State, Timing};
+use ashlar_control::state::{Policy, PolicyScope, QualifiedName, Retention, State, Timing, is_project_name};
 use ashlar_control::{Command, calendar};
-use ashlar_proto::names::{Name, check_label, check_snapshot_name};
+use ashlar_proto::names::{check_label, check_snapshot_name};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1;
 use tonic::Status;
@@ -14,7 +14,7 @@ use crate::backup::select_writable;
 use crate::client::{Client, Workflows};
 use crate::lookup::resolve_in;
 use crate::scope::Scope;
-use crate::volume_spec::{LABEL_KEY_BYTES_MAX, parse_labels};
+use crate::volume_spec::{LABEL_KEY_BYTES_MAX, parse_labels, parse_name};
 
 /// Long enough for the leader to request the snapshots of several thousand volumes without a queue.
 const DEFAULT_WINDOW_S: u32 = 600;
@@ -44,11 +44,25 @@ fn parse_scope(
     }
 }
 
-fn parse_policy(state: &State, caller: &Scope, policy: v1::Policy, now_ms: u64) -> Result<Policy, Status> {
-    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, caller, name)?)))?;
+fn parse_policy(
+    state: &State,
+    caller: &Scope,
+    mut policy: v1::Policy,
+    now_ms: u64,
+) -> Result<Policy, Status> {
+    if policy.project.is_empty() {
+        policy.project = caller.project().unwrap_or_default().to_owned();
+    }
+    // A project's policy reaches no further than its credentials would.
+    let mut owner = Scope::Cluster;
+    if !policy.project.is_empty() {
+        caller.check_project(&policy.project)?;
+        owner = Scope::Limited(policy.project.clone());
+    }
+    let scope = parse_scope(&policy, |name| Ok(state.volume_name(resolve_in(state, &owner, name)?)))?;
     let target = match policy.target.as_str() {
         "" => None,
-        name => Some(select_writable(state, name)?),
+        name => Some(select_writable(state, &owner, name)?),
     };
     parse_settings(policy, scope, target, now_ms)
 }
@@ -58,7 +72,10 @@ pub(crate) fn parse_recovered(policy: v1::Policy, target: &str, now_ms: u64) -> 
     let scope = if policy.schedule {
         PolicyScope::Own
     } else {
-        parse_scope(&policy, |name| Ok(Name::parse(name).map_err(invalid)?.to_string()))?
+        parse_scope(&policy, |name| {
+            let QualifiedName { project, name } = QualifiedName::parse(name);
+            parse_name(project, name)
+        })?
     };
     let target = match policy.target.strip_prefix("backupTargets/") {
         None if policy.target.is_empty() => None,
@@ -85,9 +102,14 @@ fn parse_settings(
     if let Some(key) = &group_by {
         check_label(key, LABEL_KEY_BYTES_MAX).map_err(|error| invalid(format!("group_by: {error}")))?;
     }
+    let project = Some(policy.project).filter(|project| !project.is_empty());
+    if project.as_ref().is_some_and(|project| !is_project_name(project) || scope == PolicyScope::Own) {
+        return Err(invalid("project: must be the name of a project, and empty for a schedule"));
+    }
     let v1::Retention { last, daily, weekly, monthly } = policy.keep.unwrap_or_default();
     let parsed = Policy {
         name: policy.display_name,
+        project,
         scope,
         target,
         timing,
@@ -101,11 +123,12 @@ fn parse_settings(
     Ok(parsed)
 }
 
-/// Converts the settings of a policy. A schedule does not name its volume.
+/// Converts the settings of a policy. Volumes have their stored names. A schedule does not name its volume.
 pub fn policy_to_proto(policy: &Policy) -> v1::Policy {
     let Retention { last, daily, weekly, monthly } = policy.retention;
     let mut converted = v1::Policy {
         display_name: policy.name.clone(),
+        project: policy.project.clone().unwrap_or_default(),
         target: policy.target.as_ref().map(|name| format!("backupTargets/{name}")).unwrap_or_default(),
         time_zone: policy.time_zone.clone(),
         window_seconds: Some(policy.window_s),
@@ -135,12 +158,14 @@ impl<C: Client> Workflows<'_, C> {
         self.submit(Command::ChangePolicies { change: Box::new(change) }).await
     }
 
-    /// Creates or replaces a shared policy.
+    /// Creates or replaces a shared policy, and returns its key.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or the target or a named volume does not exist.
-    pub async fn set_policy(&self, policy: v1::Policy) -> Result<(), Status> {
+    pub async fn set_policy(&self, policy: v1::Policy) -> Result<String, Status> {
         let policy = parse_policy(&self.0.read().await?, self.0.scope(), policy, self.0.now_ms())?;
-        self.change_policies(PolicyChange::Set { policy }).await
+        let key = policy.key();
+        self.change_policies(PolicyChange::Set { policy }).await?;
+        Ok(key)
     }
 }

@@ -9,6 +9,7 @@
 //! volumes/db.6f1c…/runs/3-0-3/index
 //! volumes/db.6f1c…/runs/3-0-3/0
 //! volumes/db.6f1c…/runs/3-1-4/changes
+//! volumes/_shop_db.83d0…/…
 //! ```
 
 use std::fmt;
@@ -36,10 +37,26 @@ fn is_plain(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
+/// Returns a volume name as part of an object name. `PROJECT/NAME` becomes `_PROJECT_NAME`, which is unambiguous
+/// because no name starts with an underscore, and no project has one.
+fn encode_volume(volume: &str) -> String {
+    match volume.split_once('/') {
+        Some((project, name)) => format!("_{project}_{name}"),
+        None => volume.to_owned(),
+    }
+}
+
+fn decode_volume(text: &str) -> Option<String> {
+    let Some(qualified) = text.strip_prefix('_') else { return is_plain(text).then(|| text.to_owned()) };
+    let (project, name) = qualified.split_once('_')?;
+    (is_plain(project) && is_plain(name)).then(|| format!("{project}/{name}"))
+}
+
 /// The backups of one volume, to which one control plane at a time adds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesName {
-    /// The volume's name when the series began, under which it is stored.
+    /// The volume's name when the series began, under which it is stored. Outside the default project, names
+    /// have the form `PROJECT/NAME`.
     pub volume: String,
     /// A random ID.
     pub id: Uuid,
@@ -51,10 +68,12 @@ impl SeriesName {
     /// Parses `VOLUME.ID`, the name of the directory of a series.
     pub fn parse(entry: &str) -> Option<Self> {
         let (volume, id) = entry.rsplit_once('.')?;
-        if !is_plain(volume) {
-            return None;
-        }
-        Some(Self { volume: volume.to_owned(), id: id.parse().ok()?, renamed_to: None })
+        Some(Self { volume: decode_volume(volume)?, id: id.parse().ok()?, renamed_to: None })
+    }
+
+    /// Returns what [`Self::parse`] parses.
+    pub fn directory_name(&self) -> String {
+        format!("{}.{}", encode_volume(&self.volume), self.id)
     }
 
     /// Returns the volume name that selects the series. A former name does not, as it may now be another volume's.
@@ -78,7 +97,7 @@ impl SeriesName {
     }
 
     pub(crate) fn directory(&self) -> String {
-        format!("{VOLUMES}/{}.{}", self.volume, self.id)
+        format!("{VOLUMES}/{}", self.directory_name())
     }
 
     pub(crate) fn manifests(&self) -> String {
@@ -131,18 +150,15 @@ impl NameRecord {
     pub(crate) fn parse(entry: &str) -> Option<Self> {
         let (series, rest) = entry.split_once('.')?;
         let (revision, volume) = rest.split_once('.')?;
-        if !is_plain(volume) {
-            return None;
-        }
         Some(Self {
             series: series.parse().ok()?,
             revision: revision.parse().ok()?,
-            volume: volume.to_owned(),
+            volume: decode_volume(volume)?,
         })
     }
 
     pub(crate) fn path(&self) -> String {
-        format!("{NAMES}/{}.{}.{}", self.series, self.revision, self.volume)
+        format!("{NAMES}/{}.{}.{}", self.series, self.revision, encode_volume(&self.volume))
     }
 }
 
@@ -221,5 +237,26 @@ impl RunId {
             position: position.parse().ok()?,
             attempt: attempt.parse().ok()?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_of_different_projects_never_share_a_directory() {
+        let id = Uuid::from_u128(7);
+        for (volume, stored) in [("a_b.c", "a_b.c"), ("a/b.c", "_a_b.c"), ("a/b_c", "_a_b_c")] {
+            let series = SeriesName { volume: volume.to_owned(), id, renamed_to: None };
+            assert_eq!(series.directory_name(), format!("{stored}.{id}"));
+            assert_eq!(SeriesName::parse(&series.directory_name()), Some(series));
+            let record = NameRecord { series: id, revision: 3, volume: volume.to_owned() };
+            assert_eq!(record.path(), format!("names/{id}.3.{stored}"));
+            assert_eq!(NameRecord::parse(&format!("{id}.3.{stored}")), Some(record));
+        }
+        for invalid in ["_a", "__a", "_a_", "_a_..", "a/b", "_a_b/c"] {
+            assert_eq!(SeriesName::parse(&format!("{invalid}.{id}")), None, "{invalid}");
+        }
     }
 }

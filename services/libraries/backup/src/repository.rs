@@ -191,25 +191,35 @@ impl<B: Bucket> Repository<B> {
             .is_ok_and(|all| all.iter().all(|other| other.number != backup.number))
     }
 
-    /// Returns the newest backup with a UID, a `VOLUME@NAME` or a volume name in each series that `is_wanted`.
+    /// Returns the newest backup with a UID, a `VOLUME@NAME` or a volume name in each series. `view` returns a series
+    /// under the name by which the caller knows it, or `None` to leave it out.
+    ///
+    /// A name includes the project, and thus decides who may read the backup. So the result never has an unverified
+    /// one: a UID selects a series whose name record is damaged under its first name.
     pub async fn find(
         &self,
         selector: &str,
-        is_wanted: impl Fn(&SeriesName) -> bool,
+        view: impl Fn(SeriesName) -> Option<SeriesName>,
     ) -> Result<Vec<BackupName>, BackupError> {
-        let all = self.named_series().await?;
         let mut found = Vec::new();
-        for (series, record) in
-            all.iter().filter(|(series, _)| series.may_match(selector) && is_wanted(series))
-        {
-            let mut backups = self.backups(series).await?.into_iter();
+        for (stored, record) in self.named_series().await? {
+            let Some(series) = view(stored.clone()).filter(|series| series.may_match(selector)) else {
+                continue;
+            };
+            let mut backups = self.backups(&series).await?.into_iter();
             let Some(backup) = backups.rfind(|backup| backup.is_candidate(selector)) else { continue };
-            if selector != backup.uid()
-                && let Some(record) = record
-            {
-                self.verify_name(record).await?;
+            let verified = match &record {
+                Some(record) => self.verify_name(record).await,
+                None => Ok(()),
+            };
+            match verified {
+                Ok(()) => found.push(backup),
+                Err(error) if error.is_damage() && selector == backup.uid() => {
+                    let first = view(SeriesName { renamed_to: None, ..stored });
+                    found.extend(first.map(|series| BackupName { series, ..backup }));
+                }
+                Err(error) => return Err(error),
             }
-            found.push(backup);
         }
         Ok(found)
     }

@@ -80,6 +80,14 @@ impl<B: Bucket> Repository<B> {
         if stored.revision == revision { Ok(stored) } else { Err(BackupError::Altered(name)) }
     }
 
+    /// Returns the settings record with the highest revision, if there is any.
+    pub async fn newest_settings(&self, series: &SeriesName) -> Result<Option<StoredSettings>, BackupError> {
+        match self.settings_revisions(series).await?.pop_last() {
+            Some(revision) => self.settings(series, revision).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
     pub(crate) async fn settings_revisions(&self, series: &SeriesName) -> Result<BTreeSet<u64>, BackupError> {
         let entries = self.bucket.list(&series.settings_records()).await?;
         Ok(entries.iter().filter_map(|entry| entry.parse().ok()).collect())

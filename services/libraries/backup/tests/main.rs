@@ -148,7 +148,7 @@ async fn golden_targets_restore() {
         let found = target.manifest(&backup(2)).await.expect("read manifest");
         assert_eq!(found, manifest(&found.head));
         for selector in ["db.1@day-2".to_owned(), "db.1".to_owned(), backup(2).uid()] {
-            assert_eq!(target.find(&selector, |_| true).await, Ok(vec![backup(2)]));
+            assert_eq!(target.find(&selector, Some).await, Ok(vec![backup(2)]));
         }
     }
 }
@@ -163,7 +163,7 @@ async fn golden_name_record_selects_its_series() {
         put_sample(&target).await;
         target.put_name(&series, 4).await.expect("store name");
     }
-    let found = open(&directory, Some(KEY)).await.find("shop", |_| true).await;
+    let found = open(&directory, Some(KEY)).await.find("shop", Some).await;
     assert_eq!(found, Ok(vec![BackupName { series, ..backup(2) }]));
 }
 
@@ -174,7 +174,7 @@ async fn only_the_latest_authentic_name_selects_a_series() {
     let names = directory.path().join("names");
     let [_, head] = put_sample(&target).await;
     let named = |name: &str| SeriesName { renamed_to: Some(name.to_owned()), ..series() };
-    let count = async |selector: &str| target.find(selector, |_| true).await.map(|found| found.len());
+    let count = async |selector: &str| target.find(selector, Some).await.map(|found| found.len());
     let mut live =
         LiveObjects { backups: [1, 2].into(), next_number: 3, heads: vec![head], ..Default::default() };
     // The last collection is that of a node that was stalled.
@@ -192,7 +192,9 @@ async fn only_the_latest_authentic_name_selects_a_series() {
         ["10.shop.2", "11.other"].map(|name| names.join(format!("{}.{name}", series().id)));
     fs::copy(genuine, forged).expect("copy record");
     assert!(matches!(count("other").await, Err(BackupError::Altered(_))));
-    assert_eq!(count(&backup(2).uid()).await, Ok(1));
+    assert_eq!(target.find(&backup(2).uid(), Some).await, Ok(vec![backup(2)]), "the forged name is dropped");
+    let only_other = |series: SeriesName| (series.display_name() == "other").then_some(series);
+    assert_eq!(target.find(&backup(2).uid(), only_other).await, Ok(Vec::new()));
 
     let unused = LiveObjects { next_number: 3, open_attempt: 9, name_revision: 12, ..Default::default() };
     target.collect(&named("shop.2"), &unused).await.expect("collect garbage");

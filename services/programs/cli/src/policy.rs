@@ -158,8 +158,10 @@ pub(crate) fn run(command: &PolicyCommand, format: Format) -> Outcome {
 fn set(args: &SetArgs) -> Outcome {
     let SetArgs { scope, action, timing, time_zone, window, retention, group_by, named } = args.clone();
     let NamedArgs { name, node } = named;
+    let (project, display_name) = name.split_once('/').unwrap_or(("", &name));
     let policy = Policy {
-        display_name: name.clone(),
+        display_name: display_name.to_owned(),
+        project: project.to_owned(),
         volumes: scope.volumes,
         labels: scope.labels.into_iter().collect(),
         cluster_default: scope.default,
@@ -200,6 +202,14 @@ fn set(args: &SetArgs) -> Outcome {
         summary += &format!("\nsee `ashlar policy show {name}` for all {} warnings", problems.len());
     }
     output::print_updated(&policy, &summary)
+}
+
+/// Returns the name by which any caller can select a policy.
+fn full_name(policy: &Policy) -> String {
+    if policy.project.is_empty() {
+        return policy.display_name.clone();
+    }
+    format!("{}/{}", policy.project, policy.display_name)
 }
 
 fn count_volumes(count: u32) -> String {
@@ -268,7 +278,7 @@ pub(crate) fn summarize(policy: &Policy) -> String {
     if !policy.group_by.is_empty() {
         parts.push(format!("groups by {}", policy.group_by));
     }
-    format!("{}: {}", policy.display_name, parts.join("; "))
+    format!("{}: {}", full_name(policy), parts.join("; "))
 }
 
 fn render_list(all: &ListPoliciesResponse) -> String {
@@ -282,7 +292,7 @@ fn render_list(all: &ListPoliciesResponse) -> String {
     ]);
     for policy in &all.policies {
         rows.add_row([
-            policy.display_name.clone(),
+            full_name(policy),
             describe_scope(policy),
             describe_action(policy),
             policy.volume_count.to_string(),
@@ -300,7 +310,7 @@ fn render_list(all: &ListPoliciesResponse) -> String {
 fn render_one(found: &GetPolicyResponse) -> String {
     let policy = found.policy.clone().unwrap_or_default();
     let fields = [
-        ("policy", policy.display_name.clone()),
+        ("policy", full_name(&policy)),
         ("selects", describe_scope(&policy)),
         ("takes", describe_action(&policy)),
         ("runs", describe_timing(&policy)),

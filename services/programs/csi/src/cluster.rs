@@ -15,10 +15,10 @@ use ashlar_proto::v1::{
     Backup, BindHostRequest, CheckHostRequest, CloneVolumeRequest, CreateBackupRequest,
     CreateSnapshotRequest, CreateVolumeRequest, DeleteBackupRequest, DeleteSnapshotRequest,
     DeleteVolumeRequest, GetBackupRequest, GetCapacityRequest, GetCapacityResponse, GetHostKeysRequest,
-    GetSnapshotRequest, GetVolumeRequest, GrantHostRequest, HostKeys, ListChangedRangesRequest,
-    ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse, ListVolumesRequest,
-    ListVolumesResponse, RecordFormatRequest, RegisterHostRequest, RestoreBackupRequest, RevokeHostRequest,
-    Snapshot, UpdateVolumeRequest, Volume,
+    GetSnapshotRequest, GetVolumeRequest, GrantHostRequest, HostKeys, ListBackupsRequest,
+    ListChangedRangesRequest, ListChangedRangesResponse, ListSnapshotsRequest, ListSnapshotsResponse,
+    ListVolumesRequest, ListVolumesResponse, RecordFormatRequest, RegisterHostRequest, RestoreBackupRequest,
+    RevokeHostRequest, Snapshot, UpdateVolumeRequest, Volume,
 };
 use prost_types::FieldMask;
 use tonic::{Code, Response, Status};
@@ -224,6 +224,13 @@ impl Cluster {
         let response =
             self.backups(async |mut client| client.get_backup(GetBackupRequest { name }).await).await?;
         Ok(response.backup.unwrap_or_default())
+    }
+
+    /// Returns the first page of the backups with this display name, without foreign ones.
+    pub(crate) async fn backups_named(&self, name: &str) -> Result<Vec<Backup>, Status> {
+        let request =
+            ListBackupsRequest { display_name: name.to_owned(), skip_foreign: true, ..Default::default() };
+        Ok(self.backups(async |mut client| client.list_backups(request).await).await?.backups)
     }
 
     /// Deletes or cancels a backup, if it exists.

@@ -304,7 +304,8 @@ impl VolumeParameters {
             && *block_size == volume.block_size
     }
 
-    /// Like [`Self::matches`], but a clone inherits the placement parameters that are not set.
+    /// Like [`Self::matches`], but a clone inherits the placement parameters that are not set, and the required
+    /// security of its source (CONTROL C70).
     pub(crate) fn matches_clone(&self, clone: &Volume) -> bool {
         let mut settings = self.clone();
         if settings.failure_domain.is_empty() {
@@ -313,6 +314,9 @@ impl VolumeParameters {
         if settings.class.is_empty() {
             settings.class.clone_from(&clone.class);
         }
+        let inherited = clone.required_security.unwrap_or_default();
+        settings.security.authentication |= inherited.authentication;
+        settings.security.tls |= inherited.tls;
         settings.matches(clone)
     }
 }

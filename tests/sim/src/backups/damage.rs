@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{State, Volume};
+use ashlar_control::state::{Authority, State, Volume};
 use ashlar_io::BLOCK_BYTES;
 use ashlar_proto::v1::RestoreBackupRequest;
 use ashlar_sim::Random;
@@ -167,7 +167,7 @@ impl Operator {
             skip_damaged: true,
             ..Default::default()
         };
-        self.on_node(async |workflows| workflows.restore_backup(request).await).await
+        self.on_node(async |workflows| workflows.restore_backup(request, Authority::Cluster).await).await
     }
 
     async fn set_verify_interval(&self, interval_s: u32) {

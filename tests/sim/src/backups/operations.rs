@@ -7,7 +7,7 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
-use ashlar_control::state::{EXTENT_BYTES, Population, SchedulePolicy, SnapshotRef, State};
+use ashlar_control::state::{Authority, EXTENT_BYTES, Population, SchedulePolicy, SnapshotRef, State};
 use ashlar_io::{BLOCK_BYTES, World};
 use ashlar_proto::v1::{
     BackupSecrets, BackupTarget, CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest,
@@ -132,7 +132,7 @@ impl Operator {
                 let poll_seconds = u32::from(!random.one_in(3));
                 let request = RestoreBackupRequest { source, volume, poll_seconds, skip_damaged: false };
                 self.spawn_on_node(format!("restore {}", request.source), async |workflows| {
-                    workflows.restore_backup(request).await
+                    workflows.restore_backup(request, Authority::Cluster).await
                 });
             }
             7 if !existing.is_empty() => {
@@ -241,7 +241,7 @@ impl Operator {
                 bytes = size;
                 Ok(())
             };
-            workflows.export(&name, receive).await?;
+            workflows.export(&name, Authority::Cluster, receive).await?;
             cluster.simulation.cover("exports");
             if let Err(error) = cluster.check_image(source, bytes, &image) {
                 cluster.simulation.fail(error);

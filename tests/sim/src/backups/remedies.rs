@@ -12,7 +12,7 @@ use std::time::Duration;
 use ashlar_backup::BackupName;
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::{NodeId, SeriesId, VolumeId};
-use ashlar_control::state::{Access, EXTENT_BYTES, Segment, State, Volume};
+use ashlar_control::state::{Access, Authority, EXTENT_BYTES, Segment, State, Volume};
 use ashlar_io::World;
 use ashlar_proto::v1::{CreateBackupRequest, CreateVolumeRequest, RestoreBackupRequest};
 use ashlar_sim::Random;
@@ -83,7 +83,7 @@ impl Operator {
             poll_seconds,
             skip_damaged: false,
         };
-        self.on_node(async |workflows| workflows.restore_backup(request).await).await
+        self.on_node(async |workflows| workflows.restore_backup(request, Authority::Cluster).await).await
     }
 
     /// Returns whether a backup is known to have been deleted.
@@ -278,7 +278,7 @@ impl Harness {
                     }
                     Ok(())
                 };
-                workflows.export(&name, receive).await?;
+                workflows.export(&name, Authority::Cluster, receive).await?;
                 Ok(image)
             });
             // A scheduled backup may have replaced the snapshot.

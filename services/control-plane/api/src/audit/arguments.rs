@@ -55,6 +55,7 @@ const TREATMENTS: &[(Treatment, &[&str])] = &[
             "portals",
             "preferred_topology",
             "project",
+            "projects",
             "reason",
             "region",
             "remove_volumes",

@@ -24,6 +24,11 @@ pub(super) fn apply(state: &mut State, change: &BackupChange) -> Result<(), Reje
             state.backups.targets.insert(target.clone(), changed);
             Ok(())
         }
+        BackupChange::SetProjects { target, projects } => {
+            let changed = BackupTarget { projects: projects.clone(), ..find_target(state, target)?.clone() };
+            state.backups.targets.insert(target.clone(), changed);
+            Ok(())
+        }
         BackupChange::RemoveTarget { name, force } => remove_target(state, name, *force),
         BackupChange::Start { target, name, members, schedule, intervals_s } => {
             let group_size = members.len() as u32;

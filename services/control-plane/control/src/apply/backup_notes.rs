@@ -63,7 +63,7 @@ pub(super) fn dismiss(state: &mut State, volume: Option<VolumeId>) -> Result<(),
                 return Err(Rejection::InUse(format!(
                     "policy {0} for a lost target covers volume {1}; first run `ashlar policy delete {0}`, or change \
                      its target or the volumes that it selects",
-                    policy.name,
+                    policy.key(),
                     state.volume_name(id)
                 )));
             }

@@ -8,7 +8,7 @@ use crate::command::SeriesChange;
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
     BACKUP_PREFIX, BackupTarget, Parent, PendingBackup, RunLink, Series, SeriesJob, SeriesKey, SnapshotRef,
-    State, Upload, Volume, VolumeBackup,
+    State, Upload, VolumeBackup, is_claim_name,
 };
 
 /// Maximum number of targets in a cluster.
@@ -111,13 +111,18 @@ pub(super) fn writable_series(state: &State, key: &SeriesKey, new_id: SeriesId) 
     check_writable(state, &key.target)?;
     let volume = state.volumes.get(&key.volume);
     if let Some(volume) = volume {
-        state.check_backup_encryption(volume, &key.target)?;
+        state.check_backup_protection(volume, &key.target)?;
     }
     if let Some(series) = state.backups.series.get(key) {
         return Ok(series.clone());
     }
     let volume = volume.ok_or_else(|| Rejection::NotFound(format!("volume {}", key.volume)))?;
-    Ok(Series::new(new_id, volume.name.clone(), state.now_ms))
+    let mut series = Series::new(new_id, volume.name.clone(), state.now_ms);
+    // Without a name record, it would pass for a claim of version 0.4 in its target (BACKUP B21).
+    if state.feature_level.allows_io() && is_claim_name(&volume.name) {
+        series.renamed_to = Some(volume.name.clone());
+    }
+    Ok(series)
 }
 
 /// What the backups of all members of a group have in common.
@@ -330,9 +335,14 @@ fn change_series(
             series.failed = Some((*number, backup, failure.clone()));
         }
         SeriesChange::Delete { number } => {
-            if let Some(Volume { name, .. }) = state.user_of_backup(series.id, *number) {
+            if let Some(user) = state.user_of_backup(series.id, *number) {
+                let user = if user.project() == series.project() {
+                    format!("volume {}", user.name)
+                } else {
+                    "a volume of another project".to_owned()
+                };
                 return Err(Rejection::InUse(format!(
-                    "volume {name} is being restored from it; wait, or cancel that restore"
+                    "{user} is being restored from it; wait, or cancel that restore"
                 )));
             }
             let is_deleted = series.failed.take_if(|(failed, ..)| failed == number).is_some()

@@ -10,15 +10,18 @@ use super::{Rejection, backups, records, snapshots};
 use crate::command::{PolicyChange, SeriesChange};
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
-    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, SNAPSHOTS_MAX, SchedulePolicy, SeriesKey, State,
-    Timing, Volume,
+    Access, Assignment, OPT_OUT_LABEL, Policy, PolicyScope, QualifiedName, SNAPSHOTS_MAX, SchedulePolicy,
+    SeriesKey, State, Timing, Volume,
 };
 
 /// Maximum length of a policy name in bytes. It is part of the names of its snapshots and backups.
 pub(super) const NAME_MAX: usize = 32;
 
-/// Maximum number of shared policies. Each change of a volume is compared with all of them.
+/// Maximum number of policies of the whole cluster. Each change of a volume is compared with all of them.
 const POLICIES_MAX: usize = 64;
+
+/// Maximum number of policies of one project. They do not count against those of the cluster (BACKUP B23).
+const PROJECT_POLICIES_MAX: usize = 16;
 
 /// Maximum number of volumes that a policy names. The record of each has the whole list.
 const NAMED_VOLUMES_MAX: usize = 64;
@@ -79,8 +82,17 @@ fn set(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
     if let Some(target) = &policy.target {
         backups::check_writable(state, target)?;
     }
-    if state.policies.len() >= POLICIES_MAX && !state.policies.contains_key(&policy.name) {
-        return invalid(format!("a cluster can have at most {POLICIES_MAX} policies; delete one"));
+    let (owner, max) = match &policy.project {
+        Some(project) if state.project(project).is_none() => {
+            return Err(Rejection::NotFound(format!("project {project}")));
+        }
+        Some(_) => ("project", PROJECT_POLICIES_MAX),
+        None => ("cluster", POLICIES_MAX),
+    };
+    let others =
+        state.policies.values().filter(|other| other.project == policy.project && other.name != policy.name);
+    if others.count() >= max {
+        return invalid(format!("a {owner} can have at most {max} policies; delete one"));
     }
     store(state, policy.clone());
     assign_all(state);
@@ -88,11 +100,11 @@ fn set(state: &mut State, policy: &Policy) -> Result<(), Rejection> {
 }
 
 fn store(state: &mut State, mut policy: Policy) {
-    let old = state.policies.get(&policy.name);
+    let old = state.policies.get(&policy.key());
     policy.updated_ms = old.map_or(0, |old| old.updated_ms);
     if old.is_none_or(|old| **old != policy) {
         policy.updated_ms = state.now_ms.max(policy.updated_ms.saturating_add(1));
-        state.policies.insert(policy.name.clone(), Arc::new(policy));
+        state.policies.insert(policy.key(), Arc::new(policy));
     }
 }
 
@@ -102,7 +114,7 @@ fn recover(state: &mut State, id: VolumeId, policy: &Policy) -> Result<(), Rejec
     match policy.scope {
         PolicyScope::Own if assigned.iter().any(is_same) => Ok(()),
         PolicyScope::Own => add_schedule(state, id, policy.clone()),
-        _ if state.policies.contains_key(&policy.name) => Ok(()),
+        _ if state.policies.contains_key(&policy.key()) => Ok(()),
         _ => set(state, policy),
     }
 }
@@ -119,7 +131,7 @@ pub(super) fn set_schedule(
     if let Some(settings) = settings {
         if let Some(target) = target {
             backups::check_writable(state, target)?;
-            state.check_backup_encryption(volume, target)?;
+            state.check_backup_protection(volume, target)?;
             volume.check_complete()?;
         }
         return add_schedule(state, id, Policy::schedule(name, target, settings));
@@ -159,19 +171,25 @@ fn covering(state: &State, volume: &Volume, schedules: Vec<Arc<Policy>>) -> Vec<
     let [key, value] = OPT_OUT_LABEL;
     let has_opted_out = has_label(key, value);
     let mut found = schedules;
-    let mut defaults = Vec::new();
-    for policy in state.policies.values() {
+    let mut defaults = Vec::<Arc<Policy>>::new();
+    // Like a schedule, a project's policy takes the place of the cluster's with the same name and target.
+    let project = volume.project();
+    let of_project = state.policies.values().filter(|policy| policy.project.as_deref() == Some(project));
+    for policy in of_project.chain(state.policies.values().filter(|policy| policy.project.is_none())) {
+        let is_namesake = |other: &Arc<Policy>| other.is(&policy.name, policy.target.as_deref());
         let is_selected = match &policy.scope {
             PolicyScope::Volumes(names) => names.contains(&volume.name),
             _ if has_opted_out => false,
             PolicyScope::Labels(labels) => labels.iter().all(|(key, value)| has_label(key, value)),
             PolicyScope::Default => {
-                defaults.push(Arc::clone(policy));
+                if !defaults.iter().any(is_namesake) {
+                    defaults.push(Arc::clone(policy));
+                }
                 false
             }
             PolicyScope::Own => false,
         };
-        if is_selected && !found.iter().any(|other| other.is(&policy.name, policy.target.as_deref())) {
+        if is_selected && !found.iter().any(is_namesake) {
             found.push(Arc::clone(policy));
         }
     }
@@ -249,14 +267,17 @@ fn expire(state: &mut State, key: &SeriesKey, id: SeriesId, number: u64) -> Resu
     backups::update_series(state, key, id, &SeriesChange::Delete { number })
 }
 
-/// Makes the policies that name a volume follow its rename.
+/// Makes the policies that name a volume follow its rename, unless it leaves their project.
 pub(super) fn on_rename(state: &mut State, old: &str, new: &str) {
     let mut renamed = BTreeSet::new();
     for mut policy in Vec::from_iter(state.policies.values().map(|policy| Policy::clone(policy))) {
+        let is_reached = policy.reaches(QualifiedName::parse(new).project);
         if let PolicyScope::Volumes(names) = &mut policy.scope
             && names.remove(old)
         {
-            names.insert(new.to_owned());
+            if is_reached {
+                names.insert(new.to_owned());
+            }
             renamed.extend(names.iter().filter_map(|name| state.volume(name)).map(|(id, _)| id));
             store(state, policy);
         }
@@ -295,9 +316,9 @@ pub(super) fn adopt(state: &mut State, id: VolumeId) {
         if policy.target.is_some() {
             *since_ms = *last_ms;
         }
-        let is_newer = state.policies.get(&policy.name).is_none_or(|own| own.updated_ms < policy.updated_ms);
+        let is_newer = state.policies.get(&policy.key()).is_none_or(|own| own.updated_ms < policy.updated_ms);
         if policy.scope != PolicyScope::Own && is_newer {
-            state.policies.insert(policy.name.clone(), Arc::clone(policy));
+            state.policies.insert(policy.key(), Arc::clone(policy));
             has_changed = true;
         }
     }

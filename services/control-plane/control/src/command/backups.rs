@@ -37,6 +37,13 @@ pub enum BackupChange {
         /// 0 turns the verification off.
         interval_s: u32,
     },
+    /// Changes which projects may use a target, and leaves its secrets alone.
+    SetProjects {
+        /// The name of the target.
+        target: String,
+        /// Empty for all.
+        projects: BTreeSet<String>,
+    },
     /// Removes a target, and deletes nothing in it.
     RemoveTarget {
         name: String,
@@ -132,7 +139,7 @@ impl BackupChange {
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::SetTarget { .. } | Self::UpdateRestore { .. } | Self::FinishPopulation { .. } => true,
-            Self::DismissStopped { .. } | Self::LimitBandwidth { .. } => true,
+            Self::DismissStopped { .. } | Self::LimitBandwidth { .. } | Self::SetProjects { .. } => true,
             Self::SetVerifyInterval { .. } | Self::AcknowledgeUnrestored { .. } => true,
             Self::Series { change, .. } => !matches!(change, SeriesChange::Delete { .. }),
             Self::Start { schedule, .. } => schedule.is_some(),

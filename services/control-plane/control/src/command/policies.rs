@@ -12,7 +12,10 @@ pub enum PolicyChange {
     /// Creates or replaces a shared policy. The proposer has checked it with [`crate::calendar::check`].
     Set { policy: Policy },
     /// Deletes a shared policy. Its snapshots and backups remain.
-    Delete { name: String },
+    Delete {
+        /// Its [key](Policy::key).
+        name: String,
+    },
     /// Deletes a backup for a policy's retention. Refused unless the series has a newer one, which may be damaged only
     /// if this one is.
     Expire {

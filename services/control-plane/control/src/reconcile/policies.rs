@@ -22,7 +22,8 @@ use crate::command::{BackupChange, SnapshotChange};
 use crate::forecast::Relief;
 use crate::ids::{IdGenerator, SeriesId, SnapshotId, VolumeId};
 use crate::state::{
-    BACKUP_PREFIX, Policy, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState, State,
+    BACKUP_PREFIX, Policy, PolicyScope, Snapshot, SnapshotEvent, SnapshotKey, SnapshotRef, SnapshotState,
+    State,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -177,6 +178,10 @@ impl<'a> Pass<'a> {
 
     fn request_snapshot(&mut self, group: &Group<'_>) -> Result<SnapshotId, Rejection> {
         check_space(self.view, group)?;
+        let policy = group.policy;
+        if policy.target.is_some() && (policy.project.is_some() || policy.scope == PolicyScope::Own) {
+            self.view.state.check_backup_count(group.first().volume.project())?;
+        }
         let snapshot = SnapshotId(self.ids.generate());
         self.propose(self.snapshot_command(group, snapshot))?;
         Ok(snapshot)

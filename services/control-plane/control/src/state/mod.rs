@@ -31,6 +31,7 @@ mod pki;
 mod policy;
 mod population;
 mod project;
+mod protection;
 mod queries;
 mod rebalance;
 mod request_cache;
@@ -103,6 +104,7 @@ pub use project::{
     is_csi_snapshot_name, is_project_name,
 };
 pub(crate) use queries::REGISTRATION_EXPIRY_MS;
+pub use protection::{Authority, CopyDestination, Protection, Weakening};
 pub use queries::TrashedVolume;
 pub use rebalance::{
     MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,

@@ -17,6 +17,10 @@ pub const OPT_OUT_LABEL: [&str; 2] = ["policies", "none"];
 pub struct Policy {
     /// 1 to 32 bytes. With the target, it identifies what the policy has made, and may therefore delete.
     pub name: String,
+    /// The project that has the policy, and whose volumes it selects from. `None` for a policy of the whole cluster,
+    /// and for a schedule.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
     pub scope: PolicyScope,
     /// The name of the backup target, or `None` for snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,6 +112,7 @@ impl Policy {
     pub fn schedule(name: &str, target: Option<&str>, settings: SchedulePolicy) -> Self {
         Self {
             name: name.to_owned(),
+            project: None,
             scope: PolicyScope::Own,
             target: target.map(str::to_owned),
             timing: Timing::Interval(settings.interval_s),
@@ -124,10 +129,23 @@ impl Policy {
         self.name == name && self.target.as_deref() == target
     }
 
+    /// Returns the key of a shared policy in its table: `PROJECT/NAME`, or `NAME` for one of the whole cluster.
+    pub fn key(&self) -> String {
+        match &self.project {
+            Some(project) => format!("{project}/{}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
+    /// Returns whether the policy can select volumes of `project`.
+    pub fn reaches(&self, project: &str) -> bool {
+        self.project.as_ref().is_none_or(|own| own == project)
+    }
+
     /// Returns `policy NAME` or `schedule NAME`, as the operator knows it.
     pub fn title(&self) -> String {
         let kind = if self.scope == PolicyScope::Own { "schedule" } else { "policy" };
-        format!("{kind} {}", self.name)
+        format!("{kind} {}", self.key())
     }
 
     /// Returns the label value that a volume with these labels shares with its group, unless it runs alone.

@@ -29,6 +29,9 @@ pub struct Restore {
     pub series: SeriesId,
     /// For a standby, the seconds between two polls for newer backups.
     pub poll_s: Option<u32>,
+    /// Whether a standby follows its series only while both are in the same project (BACKUP B21).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_confined: bool,
     /// The backup that is being applied. A standby that has none has the contents of `reached`.
     pub goal: Option<RestoreGoal>,
     /// The last backup that a standby has applied, and the snapshot that has its contents.
@@ -59,6 +62,7 @@ impl Restore {
             source,
             series,
             poll_s: None,
+            is_confined: false,
             goal: Some(goal),
             reached: None,
             applied: None,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::series_index::SeriesIndex;
 use super::{
-    BlockSize, JobFailure, RecordedDescription, RunLink, Schedule, Secret, SnapshotRef, Table,
+    BlockSize, JobFailure, QualifiedName, RecordedDescription, RunLink, Schedule, Secret, SnapshotRef, Table,
     VERIFY_INTERVAL_DEFAULT_S, Verification,
 };
 use crate::ids::{SeriesId, VolumeId};
@@ -51,6 +51,9 @@ pub struct BackupTarget {
     pub ca_certificates: Option<String>,
     /// Whether the cluster may only restore from it.
     pub is_read_only: bool,
+    /// The projects that may use it. Empty for all.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub projects: BTreeSet<String>,
     /// The seconds between two verifications of each object, or 0 for none. `None` selects the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_interval_s: Option<u32>,
@@ -67,6 +70,11 @@ impl BackupTarget {
     /// Returns whether the target is a directory rather than an S3 bucket.
     pub fn is_directory(&self) -> bool {
         self.url.starts_with('/')
+    }
+
+    /// Returns whether a project may store backups in the target, and read its own from it (BACKUP B22).
+    pub fn is_open_to(&self, project: &str) -> bool {
+        self.projects.is_empty() || self.projects.contains(project)
     }
 }
 
@@ -298,6 +306,11 @@ impl Series {
     /// Returns the volume name by which clients select the series.
     pub fn display_name(&self) -> &str {
         self.renamed_to.as_ref().unwrap_or(&self.volume_name)
+    }
+
+    /// Returns the project that has, or last had, the volume (BACKUP B21).
+    pub fn project(&self) -> &str {
+        QualifiedName::parse(self.display_name()).project
     }
 }
 

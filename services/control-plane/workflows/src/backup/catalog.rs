@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ashlar_backup::{BackupError, BackupName, Manifest, Repository, SeriesName};
 use ashlar_control::ids::SeriesId;
 use ashlar_control::state::{
-    BackupTarget, BucketAddressing, JobFailure, Population, RestoreGoal, Series, SeriesJob, SeriesKey, State,
-    Unrestored, VERIFY_INTERVAL_DEFAULT_S, Volume, VolumeBackup,
+    BackupTarget, BucketAddressing, JobFailure, Population, QualifiedName, RestoreGoal, Series, SeriesJob,
+    SeriesKey, State, Unrestored, VERIFY_INTERVAL_DEFAULT_S, Volume, VolumeBackup,
 };
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupState, ListBackupsRequest, ListBackupsResponse, PopulationType};
@@ -17,10 +17,14 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::damage::own_series;
+use super::projects::{
+    is_relative, lookup_project, project_of, stored_name, stored_selector, stored_series, upgraded,
+};
 use super::targets::select;
 use super::{SeriesRef, job_failure, series_name, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::{page_size, resource_id};
+use crate::scope::Scope;
 
 /// Maximum page size. Each foreign backup takes a request to its target.
 const PAGE_MAX: usize = 500;
@@ -36,7 +40,7 @@ fn time(ms: u64) -> SystemTime {
 }
 
 /// Converts a target, without its secrets.
-pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
+pub(super) fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
     v1::BackupTarget {
         display_name: name.to_owned(),
         url: target.url.clone(),
@@ -52,6 +56,7 @@ pub fn target_to_proto(name: &str, target: &BackupTarget) -> v1::BackupTarget {
         bandwidth_limit_bytes_per_second: target.bandwidth_limit.map_or(0, |limit| limit.get()),
         verify_interval_seconds: Some(target.verify_interval_s.unwrap_or(VERIFY_INTERVAL_DEFAULT_S)),
         read_only: target.is_read_only,
+        projects: target.projects.iter().cloned().collect(),
         key_id: target.key_id.clone().unwrap_or_default(),
         secrets_lost: target.secrets.is_none() && target.wrapped_secrets.is_none(),
     }
@@ -64,7 +69,7 @@ pub fn population(volume: &Volume) -> Option<v1::VolumePopulation> {
     };
     let goal = restore.goal.as_ref();
     let reached = restore.reached.as_ref().map(|(reached, _)| reached);
-    let name = |goal: &RestoreGoal| format!("{}@{}", restore.source, goal.name);
+    let name = |goal: &RestoreGoal| format!("{}@{}", QualifiedName::parse(&restore.source).name, goal.name);
     let JobFailure { reason, message } =
         restore.failure.clone().unwrap_or(JobFailure { reason: String::new(), message: String::new() });
     let previous = restore.previous.and_then(|id| volume.history.find(id));
@@ -96,11 +101,13 @@ pub fn unrestored(unrestored: &Unrestored) -> v1::UnrestoredRanges {
 
 /// Returns the fields that own and foreign backups have in common.
 fn identify(target: &str, name: &BackupName, failure: Option<&JobFailure>) -> v1::Backup {
+    let volume = QualifiedName::parse(name.series.display_name());
     v1::Backup {
         name: format!("backupTargets/{target}/backups/{}", name.uid()),
         uid: name.uid(),
         display_name: name.name.clone(),
-        volume: name.series.display_name().to_owned(),
+        volume: volume.name.to_owned(),
+        project: volume.project.to_owned(),
         target: target.to_owned(),
         series_uid: name.series.id.to_string(),
         error: failure.map(|failure| failure.message.clone()).unwrap_or_default(),
@@ -200,15 +207,19 @@ fn own_series_ids(state: &State, target: &str) -> BTreeSet<Uuid> {
     own.map(|(_, series)| series.id.0).collect()
 }
 
-/// Returns the newest backup that `is_match` in each own series of a target, or of all for `-`.
+/// Returns the newest backup that `is_match` in each own series of a target, or of all for `-`. `selector` must be
+/// in its stored form.
 fn newest_own<'a>(
     state: &'a State,
+    scope: &Scope,
     target: &str,
     selector: &str,
     is_match: impl Fn(&OwnBackup) -> bool,
 ) -> Vec<OwnBackup<'a>> {
     let series = state.backups.series.iter().filter(|(key, series)| {
-        (target == "-" || key.target == target) && series_name(series).may_match(selector)
+        (target == "-" || key.target == target)
+            && scope.contains(series.project())
+            && series_name(series).may_match(selector)
     });
     series.filter_map(|(key, series)| own_backups(state, key, series).into_iter().rfind(&is_match)).collect()
 }
@@ -237,11 +248,29 @@ fn unique<T>(
 }
 
 /// Looks up a backup of this control plane by its resource name.
-pub(super) fn find_own<'a>(state: &'a State, name: &str) -> Result<Option<OwnBackup<'a>>, Status> {
+pub(super) fn find_own<'a>(
+    state: &'a State,
+    scope: &Scope,
+    name: &str,
+) -> Result<Option<OwnBackup<'a>>, Status> {
     let (target, selector) = parse_name("backups", name)?;
+    let stored = stored_selector(selector, lookup_project(scope, state, &[]));
     // A backup can reuse the name of one that has failed.
-    let found = newest_own(state, target, selector, |backup| backup.name.matches(selector));
+    let found = newest_own(state, scope, target, &stored, |backup| backup.name.matches(&stored));
     unique(found, selector, |backup| format!("{} (target {})", backup.name.uid(), backup.key.target))
+}
+
+/// Returns the error for a backup that does not exist, or that the caller may not see.
+fn not_found(state: &State, scope: &Scope, selector: &str) -> Status {
+    let volume = selector.split('@').next().unwrap_or(selector);
+    let implied = lookup_project(scope, state, &[]);
+    let names = state.backups.series.values().map(|series| QualifiedName::parse(series.display_name()));
+    let mut elsewhere = names.filter(|name| name.project != implied && scope.contains(name.project));
+    let hint = match elsewhere.find(|name| name.name == volume) {
+        Some(QualifiedName { project, .. }) => format!("for project {project}, use {project}/{selector}"),
+        None => "`ashlar backup list` shows each as VOLUME@NAME".to_owned(),
+    };
+    Reason::NoSuchResource.status(format!("backup {selector} not found; {hint}"))
 }
 
 /// A complete backup, as its target describes it.
@@ -253,6 +282,7 @@ pub(super) struct StoredBackup<B> {
 }
 
 /// A complete backup whose manifest has not been read.
+#[derive(Clone)]
 pub(super) struct LocatedBackup {
     pub(super) target: String,
     pub(super) name: BackupName,
@@ -288,31 +318,78 @@ pub(super) fn stored_to_proto(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position<'a> {
     target: &'a str,
-    /// The display name of the series.
+    /// The display name of the series, which can contain a slash.
     volume: &'a str,
     series: Uuid,
     number: u64,
 }
 
 fn parse_token(token: &str) -> Option<Position<'_>> {
-    let [target, volume, series, number] = Vec::from_iter(token.splitn(4, '/'))[..] else { return None };
+    let (target, rest) = token.split_once('/')?;
+    let [number, series, volume] = Vec::from_iter(rest.rsplitn(3, '/'))[..] else { return None };
     Some(Position { target, volume, series: series.parse().ok()?, number: number.parse().ok()? })
+}
+
+/// The backups that a page of a listing can have from one target.
+struct Filter<'a> {
+    request: &'a ListBackupsRequest,
+    scope: &'a Scope,
+    target: &'a str,
+    after: Option<Position<'a>>,
+}
+
+impl Filter<'_> {
+    fn is_after_token(&self, series: &SeriesName, number: u64) -> bool {
+        let position =
+            Position { target: self.target, volume: series.display_name(), series: series.id, number };
+        self.after.is_none_or(|after| position > after)
+    }
+
+    /// A volume name without a project selects the namesakes in all listed projects.
+    fn has_series(&self, series: &SeriesName) -> bool {
+        let project = project_of(series);
+        let volume = &self.request.volume;
+        let is_listed =
+            if volume.contains('/') { self.scope.contains(project) } else { self.scope.lists(project) };
+        is_listed
+            && (volume.is_empty() || stored_name(volume, project) == series.display_name())
+            && self.is_after_token(series, u64::MAX)
+    }
+
+    fn has_name(&self, name: &str) -> bool {
+        self.request.display_name.is_empty() || self.request.display_name == name
+    }
+
+    fn has_backup(&self, backup: &BackupName) -> bool {
+        self.has_name(&backup.name) && self.is_after_token(&backup.series, backup.number)
+    }
 }
 
 impl<C: DataClient> Workflows<'_, C> {
     /// Looks up a complete backup in the targets. A volume name selects its newest one.
     pub(super) async fn locate(&self, state: &State, name: &str) -> Result<LocatedBackup, Status> {
         let (target, selector) = parse_name("backups", name)?;
+        let scope = self.0.scope();
         // Another target may be unreachable.
-        let own = find_own(state, name).ok().flatten();
+        let own = find_own(state, scope, name).ok().flatten();
+        let own_selector = stored_selector(selector, lookup_project(scope, state, &[]));
         let mut found = Vec::new();
-        for (target, _) in select(state, own.as_ref().map_or(target, |own| &own.key.target))? {
+        for (target, _) in select(state, scope, own.as_ref().map_or(target, |own| &own.key.target))? {
             let repository = self.open_target(state, target).await?;
             let own_ids = own_series_ids(state, target);
-            let foreign = repository.find(selector, |series| !own_ids.contains(&series.id)).await;
+            let mut stored = Vec::new();
+            if scope.project().is_none() && is_relative(selector) {
+                stored = stored_series(&repository).await.map_err(target_status(target))?;
+                stored.retain(|series| !own_ids.contains(&series.id));
+            }
+            let foreign_selector = stored_selector(selector, lookup_project(scope, state, &stored));
+            let is_wanted =
+                |series: &SeriesName| !own_ids.contains(&series.id) && scope.contains(project_of(series));
+            let foreign =
+                repository.find(&foreign_selector, |series| Some(upgraded(series)).filter(is_wanted)).await;
             let foreign = foreign.map_err(target_status(target))?;
-            let candidates = newest_own(state, target, selector, |backup| {
-                backup.is_stored() && backup.name.is_candidate(selector)
+            let candidates = newest_own(state, scope, target, &own_selector, |backup| {
+                backup.is_stored() && backup.name.is_candidate(&own_selector)
             });
             let names = candidates.into_iter().map(|backup| backup.name).chain(foreign);
             found.extend(names.map(|name| (target.clone(), name)));
@@ -324,9 +401,7 @@ impl<C: DataClient> Workflows<'_, C> {
             (None, Some(_)) => {
                 Err(Reason::NoSuchResource.status(format!("backup {selector} is not complete")))
             }
-            (None, None) => Err(Reason::NoSuchResource.status(format!(
-                "backup {selector} not found; `ashlar backup list` shows each as VOLUME@NAME"
-            ))),
+            (None, None) => Err(not_found(state, scope, selector)),
         }
     }
 
@@ -352,7 +427,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if there is no such backup or several, or if a target that may have it cannot be read.
     pub async fn get_backup(&self, name: &str) -> Result<v1::Backup, Status> {
         let state = self.0.read().await?;
-        if let Some(own) = find_own(&state, name)? {
+        if let Some(own) = find_own(&state, self.0.scope(), name)? {
             return Ok(own.to_proto());
         }
         let stored = self.find_stored(&state, name).await?;
@@ -374,22 +449,17 @@ impl<C: DataClient> Workflows<'_, C> {
             if request.target.is_empty() { "-" } else { resource_id("backupTargets", &request.target)? };
         let size = page_size(request.page_size, PAGE_MAX);
         let mut response = ListBackupsResponse::default();
-        let targets =
-            if only == "-" { select(&state, only).unwrap_or_default() } else { select(&state, only)? };
-        for (target, _) in targets {
+        let scope = self.0.scope();
+        let targets = select(&state, scope, only);
+        for (target, _) in if only == "-" { targets.unwrap_or_default() } else { targets? } {
             if after.is_some_and(|after| target.as_str() < after.target) {
                 continue;
             }
-            let is_wanted = |series: &SeriesName, number| {
-                let volume = series.display_name();
-                let position = Position { target, volume, series: series.id, number };
-                let is_selected = request.volume.is_empty() || request.volume == volume;
-                is_selected && after.is_none_or(|after| position > after)
-            };
-            self.list_target(&state, target, is_wanted, size, &mut response).await;
+            self.list_target(&state, &Filter { request, scope, target, after }, size, &mut response).await;
             if let Some(last) = response.backups.get(size - 1) {
                 let number = last.uid.rsplit('.').next().unwrap_or_default();
-                response.next_page_token = format!("{target}/{}/{}/{number}", last.volume, last.series_uid);
+                let volume = QualifiedName::new(&last.project, &last.volume);
+                response.next_page_token = format!("{target}/{volume}/{}/{number}", last.series_uid);
                 break;
             }
         }
@@ -400,18 +470,21 @@ impl<C: DataClient> Workflows<'_, C> {
     async fn list_target(
         &self,
         state: &State,
-        target: &str,
-        is_wanted: impl Fn(&SeriesName, u64) -> bool,
+        filter: &Filter<'_>,
         size: usize,
         page: &mut ListBackupsResponse,
     ) {
+        let target = filter.target;
         let opened = async {
+            if filter.request.skip_foreign {
+                return Ok((Vec::new(), None));
+            }
             let repository = self.open_target(state, target).await?;
-            let stored = repository.series().await.map_err(target_status(target))?;
-            Ok::<_, Status>((stored, repository))
+            let stored = stored_series(&repository).await.map_err(target_status(target))?;
+            Ok::<_, Status>((stored, Some(repository)))
         };
         let (stored, repository) = match opened.await {
-            Ok((stored, repository)) => (stored, Some(repository)),
+            Ok(opened) => opened,
             Err(status) => {
                 page.target_errors.push(status.message().to_owned());
                 (Vec::new(), None)
@@ -422,16 +495,23 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut all = Vec::from_iter(foreign.map(|name| (name, None)));
         let own = state.backups.series.iter().filter(|(key, _)| key.target == target);
         all.extend(own.map(|(key, series)| (series_name(series), Some((key, series)))));
+        all.retain(|(series, _)| filter.has_series(series));
         all.sort_by_cached_key(|(series, _)| (series.display_name().to_owned(), series.id));
-        for (series, own) in all.into_iter().filter(|(series, _)| is_wanted(series, u64::MAX)) {
+        for (series, own) in all {
             let left = size - page.backups.len();
             if left == 0 {
                 return;
             }
             match (own, &repository) {
                 (Some((key, own)), _) => {
+                    // Few series have a given name, and converting all their backups takes much longer than this.
+                    let failed = own.failed.iter().map(|(_, backup, _)| backup);
+                    let mut recorded = state.backups.all_of(own).map(|(_, backup)| backup).chain(failed);
+                    if !recorded.any(|backup| filter.has_name(&backup.name)) {
+                        continue;
+                    }
                     let backups = own_backups(state, key, own).into_iter();
-                    let wanted = backups.filter(|backup| is_wanted(&series, backup.name.number));
+                    let wanted = backups.filter(|backup| filter.has_backup(&backup.name));
                     page.backups.extend(wanted.take(left).map(|backup| backup.to_proto()));
                 }
                 (None, Some(repository)) => {
@@ -442,7 +522,7 @@ impl<C: DataClient> Workflows<'_, C> {
                             continue;
                         }
                     };
-                    let wanted = names.into_iter().filter(|name| is_wanted(&series, name.number));
+                    let wanted = names.into_iter().filter(|name| filter.has_backup(name));
                     let reads = stream::iter(wanted.take(left)).map(|name| async move {
                         let manifest = repository.manifest(&name).await;
                         stored_to_proto(state, target, &name, manifest.as_ref().map_err(Clone::clone))

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ashlar_control::Command;
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::{SnapshotId, VolumeId};
-use ashlar_control::state::{Restore, Volume};
+use ashlar_control::state::{Authority, CopyDestination, Protection, Restore, Volume};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::RestoreBackupInPlaceRequest;
 use tonic::Status;
@@ -24,16 +24,21 @@ pub struct StartedRestore {
     pub snapshot: String,
 }
 
-/// Fails unless a volume can take the contents of a backup without a change of its settings.
+/// Fails unless a volume can take the contents of a backup without a change of its settings. The request does not state
+/// these, so it waives no protection.
 fn check_fit(volume: &Volume, source: &RestoreSource) -> Result<(), Status> {
-    let RestoreSource { name: backup, goal, original, .. } = source;
+    let RestoreSource { name: backup, goal, original, protection, .. } = source;
     let name = &volume.name;
     let problem = if goal.bytes > volume.bytes {
         format!("is larger than volume {name}; resize that to {} bytes first", goal.bytes)
     } else if original.block_size != volume.block_size.bytes() {
         format!("has another block size than volume {name}; restore it as a new volume")
-    } else if original.is_encrypted && volume.encryption.is_none() {
-        format!("is of an encrypted volume, and volume {name} is not encrypted; restore it as a new volume")
+    } else if let Err(weakening) =
+        protection.check_copy(CopyDestination::Volume(&Protection::of(volume)), Authority::None)
+    {
+        format!(
+            "is better protected than volume {name}, where its data {weakening}; restore it as a new volume"
+        )
     } else {
         return Ok(());
     };

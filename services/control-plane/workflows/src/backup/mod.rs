@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `targets` | adding and opening targets |
 //! | [`catalog`] | finding and listing backups |
+//! | `projects` | the project of a series, and what names mean to a caller |
 //! | `requests` | creating, deleting and restoring backups; schedules |
 //! | `restore_source` | finding the backup to restore, also without its manifest |
 //! | `in_place` | restoring a backup into an existing volume |
@@ -25,6 +26,7 @@ mod damage;
 mod in_place;
 mod jobs;
 mod permits;
+mod projects;
 mod promotion;
 mod recovery;
 mod requests;
@@ -48,6 +50,7 @@ use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 pub use self::in_place::StartedRestore;
+pub use self::targets::list_targets;
 pub(crate) use self::targets::select_writable;
 use crate::client::{Client, Workflows};
 

@@ -7,7 +7,7 @@ use ashlar_control::command::{BackupChange, SeriesChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
 use ashlar_control::state::{
-    Assignment, BACKUP_PREFIX, Population, Restore, SchedulePolicy, SeriesKey, SnapshotRef, State,
+    Assignment, Authority, BACKUP_PREFIX, Population, Restore, SchedulePolicy, SeriesKey, SnapshotRef, State,
 };
 use ashlar_proto::names::check_snapshot_name;
 use ashlar_proto::reason::Reason;
@@ -20,12 +20,12 @@ use super::catalog::{LocatedBackup, find_own, is_own, own_backups, parse_name};
 use super::target_status;
 use super::targets::select_writable;
 use crate::client::{DataClient, Workflows};
+use crate::copies::CopyRequest;
 use crate::execution::rejection_status;
 use crate::lookup::{resolve_in, resource_id};
 use crate::scope::Scope;
 use crate::snapshot_catalog::{Entry, Selector};
 use crate::snapshot_creation::resolve_group;
-use crate::volume_spec::validate_create;
 
 /// Returns the target of the schedule `name` among `schedules`. `selector` is a target's name, or `-` for any. The
 /// target need not exist, because a restored control plane learns of schedules that are newer than its targets.
@@ -99,7 +99,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let name = &request.display_name;
         check_name(name)?;
-        let target = select_writable(&state, &request.target)?;
+        let target = select_writable(&state, self.0.scope(), &request.target)?;
         let entries = match (request.snapshot.as_str(), request.volumes.is_empty()) {
             ("", _) => Vec::new(),
             (snapshot, true) => Selector::parse(snapshot)?.members(&state, self.0.scope())?,
@@ -128,8 +128,11 @@ impl<C: DataClient> Workflows<'_, C> {
         }
         // The control plane would refuse only the backup, after the snapshot has been taken.
         for volume in volumes.iter().filter_map(|id| state.volumes.get(id)) {
-            let checked = volume.check_complete().and(state.check_backup_encryption(volume, &target));
+            let checked = volume.check_complete().and(state.check_backup_protection(volume, &target));
             checked.map_err(|rejection| rejection_status(&rejection))?;
+        }
+        if let Some(project) = self.0.scope().limit() {
+            state.check_backup_count(project).map_err(|rejection| rejection_status(&rejection))?;
         }
         self.open_target(&state, &target).await?;
         let snapshots = if entries.is_empty() {
@@ -147,7 +150,7 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if there is no such backup, or it is foreign or being restored.
     pub async fn delete_backup(&self, name: &str) -> Result<(), Status> {
         let state = self.0.read().await?;
-        let Some(own) = find_own(&state, name)? else {
+        let Some(own) = find_own(&state, self.0.scope(), name)? else {
             let LocatedBackup { name, .. } = self.locate(&state, name).await?;
             if is_own(&state, &name.series) {
                 return Err(Reason::InvalidField
@@ -169,7 +172,7 @@ impl<C: DataClient> Workflows<'_, C> {
     pub async fn delete_series(&self, name: &str) -> Result<(), Status> {
         let state = self.0.read().await?;
         let (target, id) = parse_name("series", name)?;
-        let target = select_writable(&state, &format!("backupTargets/{target}"))?;
+        let target = select_writable(&state, self.0.scope(), &format!("backupTargets/{target}"))?;
         let repository = self.open_target(&state, &target).await?;
         let all = repository.series().await.map_err(target_status(&target))?;
         let whole = short_id::expand(id, all.iter().map(|series| series.id))?;
@@ -190,8 +193,13 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Creates a volume that its primary will populate from a backup.
     ///
     /// # Errors
-    /// Fails if there is no such backup, or the volume cannot be created.
-    pub async fn restore_backup(&self, request: RestoreBackupRequest) -> Result<VolumeId, Status> {
+    /// Fails if there is no such backup, or the volume cannot be created, or lacks protection that `authority` cannot
+    /// waive.
+    pub async fn restore_backup(
+        &self,
+        request: RestoreBackupRequest,
+        authority: Authority,
+    ) -> Result<VolumeId, Status> {
         let state = self.0.read().await?;
         let mut settings = request.volume.unwrap_or_default();
         if request.skip_damaged && request.poll_seconds > 0 {
@@ -216,9 +224,6 @@ impl<C: DataClient> Workflows<'_, C> {
         if settings.replica_count == 0 {
             settings.replica_count = original.replica_count;
         }
-        if settings.encrypted.is_none() && original.is_encrypted {
-            settings.encrypted = Some(true);
-        }
         let mut labels = original.labels.clone();
         for key in PVC_LABELS.into_iter().chain([RESTORED_FROM_LABEL]) {
             labels.remove(key);
@@ -226,11 +231,14 @@ impl<C: DataClient> Workflows<'_, C> {
         settings.labels = labels.into_iter().chain(settings.labels).collect();
         let restore = Restore {
             poll_s: (request.poll_seconds > 0).then_some(request.poll_seconds),
+            is_confined: request.poll_seconds > 0 && self.0.scope().limit().is_some(),
             ..source.restore()
         };
         let population = Some(Population::Restore(Box::new(restore)));
         let volume = VolumeId(self.0.new_id());
-        let mut spec = NewVolume { population, ..validate_create(settings)? };
+        let mut copy = CopyRequest::parse(self.0.scope(), settings, authority)?;
+        copy.inherit_project(&state, &source.protection.project);
+        let mut spec = NewVolume { population, ..copy.inherit(&source.protection)? };
         spec.labels.insert(RESTORED_FROM_LABEL.to_owned(), name.uid());
         self.execute(Request::CreateVolume { volume, spec }).await?;
         Ok(volume)
@@ -251,7 +259,7 @@ impl<C: DataClient> Workflows<'_, C> {
         let state = self.0.read().await?;
         let volume = resolve_in(&state, self.0.scope(), resource_id("volumes", volume)?)?;
         let target = if policy.is_some() {
-            select_writable(&state, target)?
+            select_writable(&state, self.0.scope(), target)?
         } else {
             let schedules = state.volumes.get(&volume).map(|record| state.schedules_of(volume, record));
             scheduled_target(&schedules.unwrap_or_default(), &name, resource_id("backupTargets", target)?)?

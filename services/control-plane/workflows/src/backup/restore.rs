@@ -12,7 +12,7 @@ use std::task::Poll;
 
 use ashlar_agent::{DataRequest, TRANSFER_SPAN_MAX};
 use ashlar_backup::{
-    BackupError, BackupName, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
+    BackupError, BackupName, Bucket, Damage, Destination, LostRanges, Manifest, Pass, Repository, SeriesName,
 };
 use ashlar_control::command::BackupChange;
 use ashlar_control::ids::VolumeId;
@@ -25,6 +25,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
 
 use super::damage::own_series;
+use super::projects::{project_of, upgraded};
 use super::{check_not_deleted, job_failure, recorded_link, stored_link, target_status};
 use crate::client::{DataClient, Workflows};
 use crate::transfer::{REQUESTS_MAX, blocks, offsets, split_requests};
@@ -81,6 +82,32 @@ impl Attempt {
     pub(super) fn series(&self) -> SeriesName {
         SeriesName { volume: self.restore.source.clone(), id: self.restore.series.0, renamed_to: None }
     }
+}
+
+/// Fails unless the project of a standby may still read a backup. Its source may have moved to another (BACKUP B21).
+async fn check_same_project<B: Bucket>(
+    state: &State,
+    job: &Attempt,
+    repository: &Repository<B>,
+    backup: &BackupName,
+) -> Result<(), Status> {
+    let target = &job.restore.target;
+    let Some(project) = state.volumes.get(&job.id).map(|standby| standby.project()) else {
+        return Err(Reason::Changed.status("the standby has been deleted"));
+    };
+    let is_shared = match state.backups.find_in(target, job.restore.series) {
+        Some((_, series)) => series.project() == project,
+        None => {
+            let found = repository.find(&backup.uid(), |series| Some(upgraded(series))).await;
+            found.map_err(target_status(target))?.iter().any(|found| project_of(&found.series) == project)
+        }
+    };
+    if is_shared && state.backups.targets.get(target).is_some_and(|target| target.is_open_to(project)) {
+        return Ok(());
+    }
+    Err(Reason::NotAllowed.status(format!(
+        "project {project} can no longer read the backups that the standby follows; promote it with --force, or delete it"
+    )))
 }
 
 impl<C: DataClient> Workflows<'_, C> {
@@ -153,6 +180,11 @@ impl<C: DataClient> Workflows<'_, C> {
         let listed = repository.backups(&job.series()).await.map_err(target_status(&target))?;
         let series = job.restore.series;
         let newest = listed.into_iter().rfind(|name| !state.is_backup_deleted(&target, series, name.number));
+        if job.restore.is_confined
+            && let Some(newest) = &newest
+        {
+            check_same_project(&state, job, &repository, newest).await?;
+        }
         match newest.filter(|newest| Some(newest.number) > known) {
             Some(name) => {
                 let manifest = repository.manifest(&name).await.map_err(target_status(&target))?;

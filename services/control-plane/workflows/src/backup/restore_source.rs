@@ -3,16 +3,17 @@
 //! Only a manifest and the cluster state tell with which run a backup ends. The runs themselves do not, because those
 //! of deleted and abandoned backups look the same. So only its own cluster can restore a backup without its manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_backup::{BackupName, Bucket, Manifest, Repository};
+use ashlar_backup::{BackupError, BackupName, Bucket, Manifest, Repository, SeriesName, StoredSettings};
 use ashlar_control::ids::SeriesId;
-use ashlar_control::state::{Restore, RestoreGoal, State, Unrestored, Volume};
+use ashlar_control::state::{Protection, Restore, RestoreGoal, State, Unrestored, Volume, VolumeDescription};
 use ashlar_proto::reason::Reason;
 use tonic::Status;
 
 use super::catalog::LocatedBackup;
 use super::damage::{intact_backups, own_series};
+use super::projects::project_of;
 use super::restore::restore_goal;
 use super::{SeriesRef, target_status};
 use crate::client::{DataClient, Workflows};
@@ -21,7 +22,9 @@ use crate::client::{DataClient, Workflows};
 pub(super) struct OriginalSettings {
     /// The logical block size in bytes.
     pub(super) block_size: u32,
-    pub(super) is_encrypted: bool,
+    is_encrypted: bool,
+    /// The description in the manifest.
+    description: Option<StoredSettings>,
     pub(super) replica_count: u32,
     pub(super) labels: BTreeMap<String, String>,
 }
@@ -31,6 +34,7 @@ impl OriginalSettings {
         Self {
             block_size: manifest.block_size,
             is_encrypted: manifest.encrypted,
+            description: manifest.settings.clone(),
             replica_count: manifest.replica_count,
             labels: manifest.labels.clone(),
         }
@@ -40,6 +44,7 @@ impl OriginalSettings {
         Self {
             block_size: volume.block_size.bytes(),
             is_encrypted: volume.encryption.is_some(),
+            description: None,
             replica_count: volume.requested_placement().replica_count,
             labels: volume.labels.clone(),
         }
@@ -52,6 +57,8 @@ pub(super) struct RestoreSource {
     pub(super) name: BackupName,
     pub(super) goal: RestoreGoal,
     pub(super) original: OriginalSettings,
+    /// The latest that the original is known to have had, as for a clone of an old snapshot.
+    pub(super) protection: Protection,
     skips_damage: bool,
 }
 
@@ -108,6 +115,63 @@ async fn current_settings<B: Bucket>(
     Ok(None)
 }
 
+/// Returns the newest intact description in a target, of its record and that in a manifest.
+async fn stored_description<B: Bucket>(
+    repository: &Repository<B>,
+    series: &SeriesName,
+    in_manifest: Option<&StoredSettings>,
+) -> Result<Option<VolumeDescription>, BackupError> {
+    let record = match repository.newest_settings(series).await {
+        Err(error) if error.is_damage() => None,
+        result => result?,
+    };
+    let parse = |stored: &StoredSettings| {
+        let json = repository.open_settings(series, stored).ok()?;
+        let description: VolumeDescription = serde_json::from_slice(&json).ok()?;
+        description.volume.is_some().then_some((stored.revision, description))
+    };
+    let intact = record.iter().chain(in_manifest).filter_map(parse);
+    Ok(intact.max_by_key(|(revision, _)| *revision).map(|(_, description)| description))
+}
+
+/// Returns the protection of the volume of a backup. Version 0.4 recorded only its encryption.
+async fn latest_protection<B: Bucket>(
+    state: &State,
+    repository: &Repository<B>,
+    backup: &LocatedBackup,
+    original: &OriginalSettings,
+) -> Result<Protection, Status> {
+    let series = &backup.name.series;
+    let own = state.backups.find_in(&backup.target, SeriesId(series.id));
+    let mut protection = Protection {
+        project: project_of(series).to_owned(),
+        is_encrypted: original.is_encrypted,
+        required_security: BTreeSet::new(),
+        allows_any_host: false,
+    };
+    if let Some(volume) = own.and_then(|(key, _)| state.known_volume(key.volume)) {
+        let current = Protection::of(volume);
+        return Ok(Protection {
+            is_encrypted: protection.is_encrypted,
+            project: protection.project,
+            ..current
+        });
+    }
+    let recorded = own.and_then(|(_, own)| own.description.clone()).map(|recorded| recorded.description);
+    let description = match recorded.filter(|description| description.volume.is_some()) {
+        Some(description) => Some(description),
+        None => {
+            let stored = stored_description(repository, series, original.description.as_ref()).await;
+            stored.map_err(target_status(&backup.target))?
+        }
+    };
+    if let Some(description) = description {
+        protection.required_security = description.required_security;
+        protection.allows_any_host = description.allows_any_host;
+    }
+    Ok(protection)
+}
+
 fn needs_skipping(name: &BackupName) -> Status {
     Reason::BackupDamaged.status(format!(
         "backup {name} is damaged; use another, repair it and run `ashlar backup verify`, or restore what is intact \
@@ -123,7 +187,8 @@ impl<C: DataClient> Workflows<'_, C> {
         resource: &str,
         skips_damage: bool,
     ) -> Result<RestoreSource, Status> {
-        let LocatedBackup { target, name } = self.locate(state, resource).await?;
+        let located = self.locate(state, resource).await?;
+        let LocatedBackup { target, name } = located.clone();
         let repository = self.open_target(state, &target).await?;
         let own = own_series(state, &target, SeriesId(name.series.id));
         let manifest = match &own {
@@ -137,7 +202,8 @@ impl<C: DataClient> Workflows<'_, C> {
             Ok(manifest) => {
                 let original = OriginalSettings::of_manifest(&manifest);
                 let goal = restore_goal(&name, manifest);
-                return Ok(RestoreSource { target, name, goal, original, skips_damage });
+                let protection = latest_protection(state, &repository, &located, &original).await?;
+                return Ok(RestoreSource { target, name, goal, original, protection, skips_damage });
             }
             Err(error) if error.is_damage() => error,
             Err(error) => return Err(target_status(&target)(error)),
@@ -158,6 +224,7 @@ impl<C: DataClient> Workflows<'_, C> {
                  volume is deleted and has no intact backup"
             ))
         })?;
-        Ok(RestoreSource { target, name, goal, original, skips_damage })
+        let protection = latest_protection(state, &repository, &located, &original).await?;
+        Ok(RestoreSource { target, name, goal, original, protection, skips_damage })
     }
 }

@@ -1,12 +1,13 @@
 //! Adds targets, and opens them for requests and jobs.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
 use ashlar_backup::{Addressing, BackupError, Key, Location, Repository};
 use ashlar_cipher::{Purpose, Zeroizing};
 use ashlar_control::command::BackupChange;
-use ashlar_control::state::{BackupTarget, BucketAddressing, Secret, State, TargetSecrets};
+use ashlar_control::state::{BackupTarget, BucketAddressing, Secret, State, TargetSecrets, is_project_name};
 use ashlar_proto::names::Name;
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{self, BackupSecrets, SetBackupTargetRequest, UpdateBackupTargetRequest};
@@ -18,6 +19,7 @@ use super::target_status;
 use crate::client::{DataClient, Workflows};
 use crate::encryption::cipher_status;
 use crate::lookup::resource_id;
+use crate::scope::Scope;
 
 /// Maximum size of all settings of a target, which are in the cluster state.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
@@ -25,12 +27,20 @@ const SETTINGS_BYTES_MAX: usize = 64 << 10;
 /// The lowest bandwidth limit in bytes per second. The share of a node must still keep its connections busy.
 const BANDWIDTH_LIMIT_MIN: u64 = 64 << 10;
 
-/// Returns the targets that a name selects: that one, or all for `-`.
+/// Maximum number of projects that a target names.
+const PROJECTS_MAX: usize = 64;
+
+/// Returns the targets that a name selects: that one, or for `-` all that the caller's project may use. To a limited
+/// caller, the others do not exist.
 pub(super) fn select<'a>(
     state: &'a State,
+    scope: &Scope,
     name: &str,
 ) -> Result<Vec<(&'a String, &'a BackupTarget)>, Status> {
-    let found = Vec::from_iter(state.backups.targets.iter().filter(|(own, _)| name == "-" || *own == name));
+    let project = if name == "-" { scope.project() } else { scope.limit() };
+    let named = state.backups.targets.iter().filter(|(own, _)| name == "-" || *own == name);
+    let found =
+        Vec::from_iter(named.filter(|(_, target)| project.is_none_or(|project| target.is_open_to(project))));
     if !found.is_empty() {
         return Ok(found);
     }
@@ -43,8 +53,8 @@ pub(super) fn select<'a>(
 }
 
 /// Returns the name of the writable target that a resource name selects.
-pub(crate) fn select_writable(state: &State, resource: &str) -> Result<String, Status> {
-    let mut found = select(state, resource_id("backupTargets", resource)?)?;
+pub(crate) fn select_writable(state: &State, scope: &Scope, resource: &str) -> Result<String, Status> {
+    let mut found = select(state, scope, resource_id("backupTargets", resource)?)?;
     found.retain(|(_, target)| !target.is_read_only);
     match Vec::from_iter(found.iter().map(|(name, _)| name.as_str()))[..] {
         [name] => Ok(name.to_owned()),
@@ -52,6 +62,30 @@ pub(crate) fn select_writable(state: &State, resource: &str) -> Result<String, S
         ref all => {
             Err(Reason::InvalidField.status(format!("specify --target with one of {}", all.join(", "))))
         }
+    }
+}
+
+/// Lists the targets that the caller's project may use.
+pub fn list_targets(state: &State, scope: &Scope) -> Vec<v1::BackupTarget> {
+    let mut all = Vec::new();
+    for (name, target) in select(state, scope, "-").unwrap_or_default() {
+        let mut target = target_to_proto(name, target);
+        target.projects.retain(|project| scope.contains(project));
+        all.push(target);
+    }
+    all
+}
+
+/// The projects need not exist, so that a recovery can create them.
+fn parse_projects(projects: Vec<String>) -> Result<BTreeSet<String>, Status> {
+    if projects.len() > PROJECTS_MAX {
+        return Err(
+            Reason::InvalidField.status(format!("projects: a target can name at most {PROJECTS_MAX}"))
+        );
+    }
+    match projects.iter().find(|project| !is_project_name(project)) {
+        Some(invalid) => Err(Reason::InvalidField.status(format!("projects: invalid name {invalid:?}"))),
+        None => Ok(projects.into_iter().collect()),
     }
 }
 
@@ -111,7 +145,9 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
     };
     let bandwidth_limit = parse_limit(target.bandwidth_limit_bytes_per_second)?;
     let verify_interval_s = target.verify_interval_seconds;
-    let v1::BackupTarget { display_name, url, endpoint, region, ca_certificates, read_only, .. } = target;
+    let v1::BackupTarget {
+        display_name, url, endpoint, region, ca_certificates, read_only, projects, ..
+    } = target;
     Name::parse(&display_name).map_err(|error| invalid(format!("display_name: {error}")))?;
     check_size(&[&url, &endpoint, &region, &ca_certificates])?;
     let secrets = parse_secrets(secrets)?;
@@ -130,6 +166,7 @@ fn parse(target: v1::BackupTarget, secrets: BackupSecrets) -> Result<BackupTarge
         bandwidth_limit,
         ca_certificates: optional(ca_certificates),
         is_read_only: read_only,
+        projects: parse_projects(projects)?,
         verify_interval_s,
         key_id: parsed.map(|key| key.id().to_owned()),
         secrets: Some(secrets),
@@ -219,6 +256,7 @@ impl<C: DataClient> Workflows<'_, C> {
             || target.addressing.is_some()
             || target.bandwidth_limit.is_some()
             || target.verify_interval_s.is_some()
+            || !target.projects.is_empty()
         {
             check_upgraded(&state)?;
         }
@@ -249,7 +287,7 @@ impl<C: DataClient> Workflows<'_, C> {
         Ok(response)
     }
 
-    /// Changes the bandwidth limit, the verification or the credentials of a target.
+    /// Changes the bandwidth limit, the verification, the projects or the credentials of a target.
     ///
     /// # Errors
     /// Fails if there is no such target, the request is invalid, or this node cannot use the new credentials.
@@ -264,13 +302,24 @@ impl<C: DataClient> Workflows<'_, C> {
         let mut target = state.backups.targets.get(name).ok_or_else(missing)?.clone();
         if let Some(limit) = request.bandwidth_limit_bytes_per_second {
             target.bandwidth_limit = parse_limit(limit)?;
-        } else if request.credentials.is_none() && request.verify_interval_seconds.is_none() {
+        } else if request.credentials.is_none()
+            && request.verify_interval_seconds.is_none()
+            && request.projects.is_none()
+        {
             return Err(Reason::InvalidField
-                .status("specify a bandwidth limit, a verification interval or credentials"));
+                .status("specify a bandwidth limit, a verification interval, projects or credentials"));
         }
         target.verify_interval_s = request.verify_interval_seconds.or(target.verify_interval_s);
+        if let Some(list) = &request.projects {
+            target.projects = parse_projects(list.projects.clone())?;
+        }
         match request.credentials {
             None => {
+                if request.projects.is_some() {
+                    let projects = target.projects.clone();
+                    self.change_backups(BackupChange::SetProjects { target: name.to_owned(), projects })
+                        .await?;
+                }
                 if request.bandwidth_limit_bytes_per_second.is_some() {
                     let bytes_per_second = target.bandwidth_limit;
                     self.change_backups(BackupChange::LimitBandwidth {

@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Column, render_table, table};
 use ashlar_client::requests::fetch_volume;
 use ashlar_client::units::format_bytes;
@@ -75,7 +76,7 @@ pub(super) fn partial(action: &str, unrestored: &UnrestoredRanges) -> Failure {
 /// Lists what the restore of a volume has left out, and fails unless that is nothing.
 pub(super) fn check_complete(action: &str, volume: &Volume) -> Outcome {
     let Some(unrestored) = &volume.unrestored else { return Ok(()) };
-    let name = &volume.display_name;
+    let name = argument(volume);
     output::print_updated(volume, format!("volume {name}: {}", render(unrestored)).trim_end())?;
     Err(partial(action, unrestored)
         .hint(format!("check the data, and then run `ashlar volume acknowledge-damage {name}`")))

@@ -2,6 +2,7 @@
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::event_service_client::EventServiceClient;
@@ -40,13 +41,14 @@ pub(super) fn restore(
             BackupServiceClient::new(channel).restore_backup_in_place(request).await
         })?
         .into_inner();
-    let Volume { uid, display_name: name, .. } = started.volume.clone().unwrap_or_default();
+    let volume = started.volume.clone().unwrap_or_default();
+    let name = argument(&volume);
     let snapshot = &started.snapshot;
     let undo = format!("`ashlar volume revert {name}@{snapshot}` returns to the previous contents");
     let Some(wait) = wait else {
         return output::print_updated(&started, &format!("restore into volume {name} started; {undo}"));
     };
-    let volume = damage::wait_for_restore(wait, action, &uid)?;
+    let volume = damage::wait_for_restore(wait, action, &volume.uid)?;
     if was_canceled(action, node, &volume)? {
         return Err(Failure::new(Exit::Precondition, action, "a revert has canceled the restore"));
     }

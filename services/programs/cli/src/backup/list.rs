@@ -1,9 +1,11 @@
 //! `ashlar backup list|show`.
 
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::Naming;
 use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::format_bytes;
 use ashlar_proto::credential::Channel;
+use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{Backup, BackupState, ListBackupsRequest, ListBackupsResponse};
 use clap::Args;
@@ -63,17 +65,19 @@ pub(super) fn list(args: &ListArgs, format: Format) -> Outcome {
         volume: volume.unwrap_or_default().to_owned(),
         ..ListBackupsRequest::default()
     };
-    let mut all = match &args.from {
+    let (mut all, naming) = match &args.from {
         Some(url) => {
             let backups = offline::list(action, url, &args.access, volume)?;
-            ListBackupsResponse { backups, ..Default::default() }
+            (ListBackupsResponse { backups, ..Default::default() }, Naming::default())
         }
-        None => args.wait.per_request().call(action, async |channel| all_backups(channel, request).await)?,
+        None => args.wait.per_request().call(action, async |channel| {
+            Ok((all_backups(channel.clone(), request).await?, Naming::fetch(channel).await))
+        })?,
     };
     if let Some(name) = selection.and_then(|selection| selection.name) {
         all.backups.retain(|backup| backup.display_name == name);
     }
-    output::print(&format.render(&all, |all| render(&all.backups))?)?;
+    output::print(&format.render(&all, |all| render(&all.backups, &naming))?)?;
     let errors = all.target_errors.join("; ");
     if !errors.is_empty() {
         return Err(Failure::new(Exit::Unavailable, action, format!("the list is incomplete: {errors}")));
@@ -97,7 +101,8 @@ fn state(backup: &Backup) -> String {
     }
 }
 
-fn render(backups: &[Backup]) -> String {
+fn render(backups: &[Backup], naming: &Naming) -> String {
+    let name = |backup: &Backup| naming.name(&backup.project, &full_name(backup));
     let mut rows = table(&[
         Column::Id("backup"),
         Column::Text("target"),
@@ -110,11 +115,11 @@ fn render(backups: &[Backup]) -> String {
         let size = format_bytes(backup.size_bytes);
         let stored = format_bytes(backup.stored_bytes);
         let created = format_time(backup.create_time);
-        rows.add_row([full_name(backup), backup.target.clone(), state(backup), created, size, stored]);
+        rows.add_row([name(backup), backup.target.clone(), state(backup), created, size, stored]);
     }
     let mut text = render_table(&rows);
     for backup in backups.iter().filter(|backup| !backup.error.is_empty()) {
-        text += &format!("{}: {}\n", full_name(backup), backup.error);
+        text += &format!("{}: {}\n", name(backup), backup.error);
     }
     text
 }
@@ -125,6 +130,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
     let group = format!("{} volumes, snapshot {}", backup.group_size, backup.snapshot_uid);
     let fields = [
         ("ID", backup.uid.clone()),
+        ("project", if backup.project == DEFAULT_PROJECT { String::new() } else { backup.project.clone() }),
         ("series", backup.series_uid.clone()),
         ("type", complete(kind(backup).to_owned())),
         ("restore downloads", complete(format_bytes(backup.restore_bytes))),
@@ -132,7 +138,7 @@ pub(super) fn render_one(backup: &Backup) -> String {
         ("policy or schedule", backup.schedule.clone()),
         ("last verified", if backup.foreign { String::new() } else { complete(age(backup.verify_time)) }),
     ];
-    let mut text = render(std::slice::from_ref(backup));
+    let mut text = render(std::slice::from_ref(backup), &Naming::within(&backup.project));
     for (name, value) in fields {
         if !value.is_empty() {
             text += &format!("{name}: {value}\n");

@@ -6,12 +6,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ashlar_backup::{
     Addressing, BackupError, BackupName, Damage, Destination, Key, Location, LostRanges, MERGE_BYTES,
-    ObjectBucket, Repository,
+    ObjectBucket, Repository, SeriesName,
 };
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_client::output;
 use ashlar_client::progress::Progress;
 use ashlar_client::units::format_bytes;
+use ashlar_proto::project::DEFAULT_PROJECT;
 use ashlar_proto::v1::{Backup, BackupState, BucketAddressing, ByteRange, UnrestoredRanges};
 use clap::Args;
 use tokio_stream::StreamExt as _;
@@ -98,11 +99,26 @@ fn with_target<T>(
     })
 }
 
+/// Returns the project of a series, and the name of its volume there.
+fn split_name(series: &SeriesName) -> (&str, &str) {
+    let name = series.display_name();
+    name.split_once('/').unwrap_or((DEFAULT_PROJECT, name))
+}
+
+/// Names a series in the form that `selector` has. A name without a project thus matches in all projects.
+fn named_like(selector: &str, series: SeriesName) -> SeriesName {
+    let (project, volume) = split_name(&series);
+    let name = if selector.contains('/') { format!("{project}/{volume}") } else { volume.to_owned() };
+    SeriesName { renamed_to: Some(name), ..series }
+}
+
 async fn describe(repository: &Repository<ObjectBucket>, name: BackupName) -> Result<Backup, BackupError> {
+    let (project, volume) = split_name(&name.series);
     let backup = Backup {
         uid: name.uid(),
         display_name: name.name.clone(),
-        volume: name.series.display_name().to_owned(),
+        volume: volume.to_owned(),
+        project: project.to_owned(),
         series_uid: name.series.id.to_string(),
         ..Backup::default()
     };
@@ -133,7 +149,7 @@ pub(super) fn list(
     with_target(action, url, access, async |repository| {
         let mut all = Vec::new();
         for series in repository.series().await? {
-            if volume.is_some_and(|name| series.display_name() != name) {
+            if volume.is_some_and(|name| named_like(name, series.clone()).display_name() != name) {
                 continue;
             }
             for name in repository.backups(&series).await? {
@@ -216,7 +232,7 @@ pub(super) fn export(args: &ExportArgs) -> Outcome {
         return Err(Failure::usage(action, "a backup cannot be written to a pipe").hint("write a file"));
     }
     let exported = with_target(&action, &args.from, &args.access, async |repository| {
-        let found = repository.find(&args.backup, |_| true).await?;
+        let found = repository.find(&args.backup, |series| Some(named_like(&args.backup, series))).await?;
         match found.as_slice() {
             [] => Ok(Export::NotFound),
             [name] => {

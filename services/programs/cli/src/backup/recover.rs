@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_client::api::ApiArgs;
 use ashlar_client::exit::{Exit, Failure, Outcome};
+use ashlar_client::naming::argument;
 use ashlar_client::output::{self, Format};
 use ashlar_client::progress::Progress;
 use ashlar_client::requests::all_volumes;
@@ -248,26 +249,35 @@ fn report_incomplete(
 
 /// Returns the manifests for the claims of the volumes, and adds what to check about them to the warnings.
 fn claim_manifests(volumes: &[Volume], class: &str, warnings: &mut Vec<RecoveryNote>) -> Vec<Value> {
-    let mut by_claim = BTreeMap::<(String, String), Vec<&Volume>>::new();
+    let mut by_claim = BTreeMap::<(&str, String, String), Vec<&Volume>>::new();
     for volume in volumes {
         if let Some(claim) = claims::claim_of(volume) {
-            by_claim.entry((claim.namespace, claim.name)).or_default().push(volume);
+            by_claim.entry((volume.project.as_str(), claim.namespace, claim.name)).or_default().push(volume);
         }
     }
     let mut manifests = Vec::new();
-    for ((namespace, name), owners) in by_claim {
+    if BTreeSet::from_iter(by_claim.keys().map(|(project, ..)| *project)).len() > 1 {
+        warnings.push(RecoveryNote {
+            message: "the claims are of several projects, and thus of several Kubernetes clusters; repeat the recovery \
+                with --project to get the manifests of each"
+                .to_owned(),
+            volumes: by_claim.values().flatten().map(|volume| argument(volume)).collect(),
+        });
+        return manifests;
+    }
+    for ((_, namespace, name), owners) in by_claim {
         let [volume] = owners[..] else {
             warnings.push(RecoveryNote {
                 message: format!(
                     "all had claim {namespace}/{name}; recover one by its name to get its manifests"
                 ),
-                volumes: owners.iter().map(|volume| volume.display_name.clone()).collect(),
+                volumes: owners.iter().map(|volume| argument(volume)).collect(),
             });
             continue;
         };
         if claims::has_unknown_modes(volume) {
             let message = "the modes of its claim were not recorded; check volumeMode and accessModes";
-            warnings.push(note(&volume.display_name, message));
+            warnings.push(note(&argument(volume), message));
         }
         manifests.extend(claims::manifests(volume, &VolumeClaim { namespace, name }, class));
     }

@@ -9,8 +9,8 @@ use ashlar_client::output::{self, Column, Format, render_table, table};
 use ashlar_client::units::{InvalidValue, format_bytes, parse_size};
 use ashlar_proto::v1::backup_service_client::BackupServiceClient;
 use ashlar_proto::v1::{
-    BackupSecrets, BackupTarget, BucketAddressing, DeleteBackupTargetRequest, ListBackupTargetsRequest,
-    ListBackupTargetsResponse, SetBackupTargetRequest, UpdateBackupTargetRequest,
+    BackupSecrets, BackupTarget, BackupTargetProjects, BucketAddressing, DeleteBackupTargetRequest,
+    ListBackupTargetsRequest, ListBackupTargetsResponse, SetBackupTargetRequest, UpdateBackupTargetRequest,
 };
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
@@ -25,7 +25,7 @@ pub(crate) enum TargetCommand {
     /// Add a target. S3 credentials are taken from $AWS_ACCESS_KEY_ID, $AWS_SECRET_ACCESS_KEY and
     /// $AWS_SESSION_TOKEN. Without them, each node uses its role
     Add(AddArgs),
-    /// Change the bandwidth limit, the verification or the S3 credentials of a target
+    /// Change the bandwidth limit, the verification, the projects or the S3 credentials of a target
     #[command(alias = "update")]
     Set(SetArgs),
     /// Remove a target from the cluster. Nothing in it is deleted
@@ -77,6 +77,9 @@ pub(crate) struct AddArgs {
     /// Download and verify each object this often, or never with `off` [default: 30d]
     #[arg(long, value_name = "TIME", value_parser = parse_verify_interval)]
     verify_every: Option<u32>,
+    /// Let only these projects use the target [default: all]
+    #[arg(long, value_name = "PROJECTS", value_delimiter = ',')]
+    projects: Vec<String>,
     /// Only restore from the target
     #[arg(long)]
     read_only: bool,
@@ -100,6 +103,12 @@ pub(crate) struct SetArgs {
     /// Download and verify each object this often, or never with `off`
     #[arg(long, value_name = "TIME", value_parser = parse_verify_interval, group = "change")]
     verify_every: Option<u32>,
+    /// Let only these projects use the target
+    #[arg(long, value_name = "PROJECTS", value_delimiter = ',', group = "change")]
+    projects: Vec<String>,
+    /// Let all projects use the target
+    #[arg(long, group = "change", conflicts_with = "projects")]
+    all_projects: bool,
     /// Take new S3 credentials from the environment, as `add` does. The key of the backups is kept
     #[arg(long, group = "change")]
     credentials: bool,
@@ -204,7 +213,7 @@ pub(super) fn run(command: &TargetCommand, format: Format) -> Outcome {
 }
 
 fn add(
-    AddArgs { name, url, access, bandwidth_limit, verify_every, read_only, replace, wait }: &AddArgs,
+    AddArgs { name, url, access, bandwidth_limit, verify_every, projects, read_only, replace, wait }: &AddArgs,
 ) -> Outcome {
     let (target, secrets) = access.load(url)?;
     let expiry = expiry_note(&secrets);
@@ -213,6 +222,7 @@ fn add(
         read_only: *read_only,
         bandwidth_limit_bytes_per_second: bandwidth_limit.unwrap_or(0),
         verify_interval_seconds: *verify_every,
+        projects: projects.clone(),
         ..target
     });
     let request = SetBackupTargetRequest { target, secrets: Some(secrets), replace: *replace };
@@ -239,10 +249,12 @@ fn set(args: &SetArgs) -> Outcome {
         Some(new) => expiry_note(new),
         None => "",
     };
+    let sets_projects = args.all_projects || !args.projects.is_empty();
     let request = UpdateBackupTargetRequest {
         name: format!("backupTargets/{name}"),
         bandwidth_limit_bytes_per_second: args.bandwidth_limit,
         verify_interval_seconds: args.verify_every,
+        projects: sets_projects.then(|| BackupTargetProjects { projects: args.projects.clone() }),
         credentials,
     };
     let response =
@@ -289,5 +301,9 @@ fn render(all: &ListBackupTargetsResponse) -> String {
             key,
         ]);
     }
-    render_table(&rows)
+    let mut text = render_table(&rows);
+    for target in all.targets.iter().filter(|target| !target.projects.is_empty()) {
+        text += &format!("{}: only for projects {}\n", target.display_name, target.projects.join(", "));
+    }
+    text
 }

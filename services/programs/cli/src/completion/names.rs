@@ -118,9 +118,16 @@ async fn fetch(kind: Kind, typed: &str, channel: Channel) -> Result<Vec<String>,
             names
         }
         Kind::Backup | Kind::VolumeOrBackup => {
-            let volume = volume.unwrap_or_default().to_owned();
-            let all = all_backups(channel, ListBackupsRequest { volume, ..Default::default() }).await?;
-            all.backups.iter().map(|item| format!("{}@{}", item.volume, item.display_name)).collect()
+            let naming = Naming::fetch(channel.clone()).await;
+            let request =
+                ListBackupsRequest { volume: volume.unwrap_or_default().to_owned(), ..Default::default() };
+            let mut names = Vec::new();
+            for backup in all_backups(channel, request).await?.backups {
+                let own = naming.name(&backup.project, &backup.volume);
+                let typed = volume.filter(|name| name.contains('/'));
+                names.push(format!("{}@{}", typed.unwrap_or(&own), backup.display_name));
+            }
+            names
         }
         Kind::Trashed => {
             let naming = Naming::fetch(channel.clone()).await;

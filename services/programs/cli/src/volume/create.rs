@@ -96,7 +96,7 @@ pub(super) struct NewVolumeOptions {
     /// Allow any host to connect
     #[arg(long, conflicts_with = "hosts")]
     allow_any_host: bool,
-    /// Security mechanisms that every host must use; see `ashlar host create`
+    /// Security mechanisms that every host must use; see `ashlar host create` [default: none, or those of the source]
     #[arg(long, value_name = "MECHANISMS", value_delimiter = ',', conflicts_with = "allow_any_host")]
     require: Vec<Mechanism>,
     /// Encrypt the data at rest; see `ashlar key` [default: the cluster's setting, or that of the source]
@@ -141,7 +141,11 @@ impl NewVolumeOptions {
             display_name: name.to_owned(),
             host_nqns: self.hosts.clone(),
             allow_any_host: self.allow_any_host,
-            required_security: security::required(&self.require)?,
+            // A copy inherits the requirements of its source, unless they are given.
+            required_security: match self.require.as_slice() {
+                [] => None,
+                mechanisms => Some(security::required(mechanisms)?.unwrap_or_default()),
+            },
             thick_snapshots: self.snapshot_provisioning == Provisioning::Thick,
             encrypted: self.encrypted,
             delete_protection: self.protect,

@@ -58,8 +58,27 @@ impl Controller {
         let display_name = snapshot_name(required("name", name)?);
         let target = format!("backupTargets/{target}");
         let _guard = self.snapshot_locks.try_acquire(name)?;
+        // The API would replace a failed backup, but the caller keeps the first ID that it has seen. A repeated call
+        // must also succeed if the volume has since been deleted.
+        let namesakes = self.cluster.backups_named(&display_name).await?;
+        if let Some(existing) =
+            namesakes.iter().rfind(|backup| backup.volume_uid.eq_ignore_ascii_case(volume))
+        {
+            return backup_to_csi(existing.clone());
+        }
         let volume = self.cluster.volume(volume).await?;
-        // The API would replace a failed backup, but the caller keeps the first ID that it has seen.
+        // CSI names are unique, although the API allows each volume to reuse them.
+        if let Some(other) = namesakes.first() {
+            return Err(Status::already_exists(format!(
+                "snapshot {name} already exists for volume {} in backup target {}",
+                other.volume_uid, other.target
+            )));
+        }
+        if let Some(other) = self.cluster.group_members(&display_name).await?.first() {
+            let reason = format!("snapshot {name} already exists for volume {}", other.volume_uid);
+            return Err(Status::already_exists(reason));
+        }
+        // A recovery of the control plane has made earlier backups foreign.
         let existing =
             self.cluster.backup(format!("{target}/backups/{}@{display_name}", volume.display_name)).await;
         if let Some(existing) = optional(existing)?

@@ -49,6 +49,11 @@ impl<'a> Group<'a> {
     }
 }
 
+/// Returns what the members of a group have in common. That includes the project, because anyone can set any label.
+fn identity<'a>(policy: &'a Policy, volume: &'a Volume, value: &'a str) -> [&'a str; 4] {
+    [policy.project.as_deref().unwrap_or_default(), &policy.name, volume.project(), value]
+}
+
 /// Returns the groups of all policies. Volumes that are incomplete or standbys are not members.
 pub(super) fn all(state: &State) -> Vec<Group<'_>> {
     let mut groups = Vec::<Group<'_>>::new();
@@ -58,7 +63,7 @@ pub(super) fn all(state: &State) -> Vec<Group<'_>> {
             let policy = assignment.policy.as_ref();
             let member = Member { id, volume, last_ms: assignment.last_ms };
             let position = match policy.group_of(&volume.labels) {
-                Some(value) => *positions.entry([policy.name.as_str(), value]).or_insert(groups.len()),
+                Some(value) => *positions.entry(identity(policy, volume, value)).or_insert(groups.len()),
                 None => groups.len(),
             };
             match groups.get_mut(position) {
@@ -71,7 +76,7 @@ pub(super) fn all(state: &State) -> Vec<Group<'_>> {
         for assignment in &volume.history.policies {
             let policy = assignment.policy.as_ref();
             if let Some(value) = policy.group_of(&volume.labels)
-                && let Some(&position) = positions.get(&[policy.name.as_str(), value])
+                && let Some(&position) = positions.get(&identity(policy, volume, value))
             {
                 groups[position].incomplete.push(Member { id, volume, last_ms: assignment.last_ms });
             }

@@ -4,10 +4,30 @@ use ashlar_io::Bug;
 
 use crate::ids::{SeriesId, VolumeId};
 use crate::state::{
-    PendingBackup, Restore, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
+    PendingBackup, Rejection, Restore, SnapshotKey, SnapshotRef, SnapshotState, State, Volume, VolumeKey,
 };
 
+/// The number of backups at which a project cannot add any by itself. They take about 50 MB of cluster state.
+const PROJECT_BACKUPS_MAX: usize = 100_000;
+
 impl State {
+    /// Checks that a project may add backups by itself. They outlive their volumes, so no other limit bounds them. This
+    /// counts them all, and is therefore left to proposers (BACKUP B23).
+    ///
+    /// # Errors
+    /// Fails if the project has too many.
+    pub fn check_backup_count(&self, project: &str) -> Result<(), Rejection> {
+        let own = self.backups.series.values().filter(|series| series.project() == project);
+        // A series without backups remains for a failed one, or until it has been collected.
+        let count: usize = own.map(|series| self.backups.all_of(series).count().max(1)).sum();
+        if count < PROJECT_BACKUPS_MAX {
+            return Ok(());
+        }
+        Err(Rejection::QuotaExceeded(format!(
+            "project {project} has reached its limit of {PROJECT_BACKUPS_MAX} backups; delete some"
+        )))
+    }
+
     /// Returns a volume that is being restored from a backup, or a standby that is applying it. Nothing may delete
     /// that backup meanwhile (BACKUP B4).
     pub(crate) fn user_of_backup(&self, series: SeriesId, number: u64) -> Option<&Volume> {

@@ -27,7 +27,7 @@ impl State {
             Some(found) if found.is_read_only => {
                 Some(format!("backup target {target} is read-only; choose another"))
             }
-            Some(_) => self.check_backup_encryption(volume, target).err().map(|error| error.to_string()),
+            Some(_) => self.check_backup_protection(volume, target).err().map(|error| error.to_string()),
         }
     }
 

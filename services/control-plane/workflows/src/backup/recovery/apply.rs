@@ -177,6 +177,14 @@ impl<B: Bucket> Application<'_, B> {
 }
 
 impl<C: DataClient> Workflows<'_, C> {
+    /// Adds the project of a volume to a copy of the state, if it is missing.
+    pub(super) fn simulate_project(&self, state: &mut State, volume_name: &str) -> Result<(), Status> {
+        match entry::project_command(state, volume_name) {
+            Some(command) => self.simulate_command(state, command),
+            None => Ok(()),
+        }
+    }
+
     /// Applies an entry of a plan, and returns its volume. Repeating that has no further effect.
     ///
     /// # Errors
@@ -219,7 +227,16 @@ impl<C: DataClient> Workflows<'_, C> {
                     entry::creation(target, entry, &choice, volume)?;
                 commands.extend(settings);
                 // A volume that cannot be created must leave its series alone.
-                self.simulate(&mut state.clone(), &request, &commands).await?;
+                let name = entry.volume.as_ref().map_or("", |volume| &volume.display_name);
+                let mut trial = state.clone();
+                self.simulate_project(&mut trial, name)?;
+                self.simulate(&mut trial, &request, &commands).await?;
+                if let Some(command) = entry::project_command(state, name)
+                    && let Err(status) = self.submit(command).await
+                    && Reason::from_status(&status) != Some(Reason::NameTaken)
+                {
+                    return Err(status);
+                }
                 commands.extend(application.take_over(Some(&choice)).await?);
                 self.execute_with(request, &commands).await?;
                 return Ok(volume);

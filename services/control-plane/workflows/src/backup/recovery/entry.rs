@@ -5,12 +5,12 @@ use std::num::NonZeroU64;
 
 use ashlar_backup::Manifest;
 use ashlar_control::Command;
-use ashlar_control::command::{BackupChange, PolicyChange};
+use ashlar_control::command::{BackupChange, PolicyChange, ProjectChange};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::{NewVolume, Request};
 use ashlar_control::state::{
-    FailureDomain, Grant, HostProtection, Mechanism, Population, Restore, SeriesKey, VolumeDescription,
-    WriteCache,
+    Authority, CopyDestination, FailureDomain, Grant, HostProtection, Mechanism, Population, Protection,
+    QualifiedName, Restore, SeriesKey, State, VolumeDescription, WriteCache,
 };
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::check_topology;
@@ -22,7 +22,9 @@ use tonic::Status;
 
 use super::choice::Choice;
 use crate::backup::restore::restore_goal;
+use crate::copies::protection_of;
 use crate::policies::parse_recovered;
+use crate::scope::Scope;
 use crate::volume_spec::validate_create;
 
 /// Returns the settings that a description has, without hosts.
@@ -61,7 +63,7 @@ pub(super) fn is_valid_description(description: &VolumeDescription) -> bool {
     };
     has_valid_domain
         && description.grants.keys().all(|nqn| Nqn::parse(nqn).is_ok())
-        && validate_create(described("any", description)).is_ok()
+        && validate_create(&Scope::Cluster, described("any", description)).is_ok()
 }
 
 /// Returns the settings of a volume that is recovered from the backup with `manifest`.
@@ -121,6 +123,13 @@ pub(super) fn policy_command(policy: &v1::Policy, key: &SeriesKey, now_ms: u64) 
     Ok(Command::ChangePolicies { change: Box::new(PolicyChange::Recover { volume: key.volume, policy }) })
 }
 
+/// Returns the command that creates the project of a recovered volume, if that is missing.
+pub(super) fn project_command(state: &State, volume_name: &str) -> Option<Command> {
+    let project = QualifiedName::parse(volume_name).project;
+    let change = ProjectChange::Create { quota_bytes: None };
+    state.project(project).is_none().then(|| Command::ChangeProject { name: project.to_owned(), change })
+}
+
 /// The creation of a volume that is to be restored.
 pub(super) struct Creation {
     pub(super) request: Request,
@@ -136,11 +145,8 @@ pub(super) fn creation(
 ) -> Result<Creation, Status> {
     let Choice { name, manifest } = choice;
     let settings = entry.volume.clone().unwrap_or_default();
-    let fits = settings.size_bytes >= manifest.size_bytes
-        && settings.block_size == manifest.block_size
-        && (settings.encrypted == Some(true) || !manifest.encrypted);
-    if !fits {
-        let text = format!("the size, block size or encryption of the volume does not fit backup {name}");
+    if settings.size_bytes < manifest.size_bytes || settings.block_size != manifest.block_size {
+        let text = format!("the size or block size of the volume does not fit backup {name}");
         return Err(Reason::InvalidField.status(text));
     }
     if settings.allow_any_host || !settings.host_nqns.is_empty() {
@@ -152,8 +158,16 @@ pub(super) fn creation(
         SeriesId(name.series.id),
         restore_goal(name, manifest.clone()),
     );
-    let spec =
-        NewVolume { population: Some(Population::Restore(Box::new(restore))), ..validate_create(settings)? };
+    let spec = NewVolume {
+        population: Some(Population::Restore(Box::new(restore))),
+        ..validate_create(&Scope::Cluster, settings)?
+    };
+    // The plan has taken the project and the required security from the target, and the administrator has confirmed it.
+    let copy = protection_of(&spec);
+    let source = Protection { is_encrypted: manifest.encrypted, ..copy.clone() };
+    source.check_copy(CopyDestination::Volume(&copy), Authority::None).map_err(|weakening| {
+        Reason::InvalidField.status(format!("volume {} {weakening}, unlike that of backup {name}", spec.name))
+    })?;
     let grants = parse_grants(&entry.grants)?;
     let commands = vec![
         Command::SetResyncLimit { volume, bytes_per_s: NonZeroU64::new(entry.resync_limit) },

@@ -7,7 +7,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use ashlar_backup::{BackupError, BackupName, Bucket, Repository, SeriesName};
 use ashlar_control::ids::{SeriesId, VolumeId};
 use ashlar_control::operator::Request;
-use ashlar_control::state::{EXTENT_BYTES, HostProtection, Restore, SeriesKey, State, VolumeDescription};
+use ashlar_control::state::{
+    EXTENT_BYTES, HostProtection, KUBERNETES_PROJECT, QualifiedName, Restore, SeriesKey, State,
+    VolumeDescription,
+};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::{
     CreateVolumeRequest, PlanRecoveryRequest, PlanRecoveryResponse, RecoveredGrant, RecoveryAction,
@@ -22,10 +25,12 @@ use super::policies::{self, PolicyCatalog};
 use super::selection::{self, Selected, Selectors};
 use super::sources::{Ownership, Source, read_sources, remembered_volumes};
 use super::{Notes, READS_MAX};
+use crate::backup::projects::{lookup_project, project_of, stored_selector, stored_series};
 use crate::backup::{target_status, targets};
 use crate::client::{DataClient, Workflows};
 use crate::lookup::resource_id;
 use crate::policies::policy_to_proto;
+use crate::scope::Scope;
 use crate::volume_spec::validate_create;
 
 /// The age up to which a backup suggests that its cluster is running, unless its policy has a longer interval.
@@ -140,11 +145,16 @@ impl<C: DataClient> Planner<'_, C> {
         wanted: CreateVolumeRequest,
         volume: VolumeId,
     ) -> Result<CreateVolumeRequest, Status> {
-        validate_create(wanted.clone())?;
+        validate_create(&Scope::Cluster, wanted.clone())?;
+        let mut state = self.state.clone();
+        self.workflows.simulate_project(&mut state, &wanted.display_name)?;
         for settings in placements(self.state, &wanted) {
-            let spec = validate_create(CreateVolumeRequest { size_bytes: EXTENT_BYTES, ..settings.clone() })?;
+            let spec = validate_create(
+                &Scope::Cluster,
+                CreateVolumeRequest { size_bytes: EXTENT_BYTES, ..settings.clone() },
+            )?;
             let request = Request::CreateVolume { volume, spec };
-            match self.workflows.simulate(&mut self.state.clone(), &request, &[]).await {
+            match self.workflows.simulate(&mut state.clone(), &request, &[]).await {
                 Err(status) if Reason::from_status(&status) == Some(Reason::NoSpace) => {}
                 result => return result.map(|()| settings),
             }
@@ -246,9 +256,16 @@ impl<C: DataClient> Planner<'_, C> {
             source.settings().and_then(|settings| settings.resync_limit).map_or(0, u64::from);
         entry.grants = self.grants(name, source);
         let Creation { request, commands } = entry::creation(self.target, entry, choice, volume)?;
+        self.workflows.simulate_project(&mut self.planned, name)?;
         self.workflows.simulate(&mut self.planned, &request, &commands).await?;
 
         self.report_placement(&wanted, &fitted);
+        let project = QualifiedName::parse(name).project;
+        if self.state.project(project).is_none() && project != KUBERNETES_PROJECT {
+            let message =
+                format!("project {project} is created without a quota or credentials; see `ashlar project`");
+            self.notes.warnings.add(name, message);
+        }
         if !keeps_id {
             entry.volume_uid.clear();
             self.notes
@@ -392,7 +409,7 @@ impl<C: DataClient> Planner<'_, C> {
                 display_name: name.clone(),
                 ..CreateVolumeRequest::default()
             }),
-            series: format!("{}.{}", source.series.volume, source.series.id),
+            series: source.series.directory_name(),
             series_renamed_to: source.series.renamed_to.clone().unwrap_or_default(),
             series_version: source.survey.version(self.state.cluster),
             ..VolumeRecovery::default()
@@ -419,8 +436,18 @@ impl<C: DataClient> Planner<'_, C> {
     }
 }
 
-fn only_target(state: &State, resource: &str) -> Result<String, Status> {
-    let found = targets::select(state, resource_id("backupTargets", resource)?)?;
+/// Returns a request with the stored form of the names that it selects. `implied` is the project of those without one.
+fn with_stored_names(request: &PlanRecoveryRequest, implied: &str) -> PlanRecoveryRequest {
+    let renames = request.new_names.iter().map(|(old, new)| (stored_selector(old, implied), new.clone()));
+    PlanRecoveryRequest {
+        volumes: request.volumes.iter().map(|selector| stored_selector(selector, implied)).collect(),
+        new_names: renames.collect(),
+        ..request.clone()
+    }
+}
+
+fn only_target(state: &State, scope: &Scope, resource: &str) -> Result<String, Status> {
+    let found = targets::select(state, scope, resource_id("backupTargets", resource)?)?;
     match Vec::from_iter(found.iter().map(|(name, _)| name.as_str()))[..] {
         [name] => Ok(name.to_owned()),
         ref all => {
@@ -436,16 +463,20 @@ impl<C: DataClient> Workflows<'_, C> {
     /// Fails if the target cannot be read, or the request selects nothing, or volumes of several clusters.
     pub async fn plan_recovery(&self, request: &PlanRecoveryRequest) -> Result<PlanRecoveryResponse, Status> {
         let state = &self.0.read().await?;
-        let target = &only_target(state, &request.target)?;
+        let scope = self.0.scope();
+        let target = &only_target(state, scope, &request.target)?;
         let failed = target_status(target);
         let repository = self.open_target(state, target).await?;
+        let mut stored = stored_series(&repository).await.map_err(failed)?;
+        stored.retain(|series| scope.lists(project_of(series)));
+        let request = &with_stored_names(request, lookup_project(scope, state, &stored));
         let mut notes = Notes::default();
         let selectors = Selectors::new(&request.volumes);
         let is_wanted = |series: &SeriesName| selectors.may_select(series);
-        let mut sources = read_sources(&repository, is_wanted, &mut notes).await.map_err(failed)?;
+        let mut sources = read_sources(&repository, stored, is_wanted, &mut notes).await.map_err(failed)?;
         // The last entry of an interrupted recovery may have been applied meanwhile.
         let state = &self.0.read().await?;
-        targets::select(state, target)?;
+        targets::select(state, scope, target)?;
         for source in &mut sources {
             source.relate(state, target);
         }

@@ -22,9 +22,9 @@ impl PolicyCatalog {
         let mut newest = BTreeMap::<String, Policy>::new();
         let described = all.iter().filter_map(|selected| selected.source.settings());
         for policy in described.flat_map(|description| &description.policies) {
-            let is_newer = newest.get(&policy.name).is_none_or(|known| known.updated_ms < policy.updated_ms);
+            let is_newer = newest.get(&policy.key()).is_none_or(|known| known.updated_ms < policy.updated_ms);
             if policy.scope != PolicyScope::Own && is_newer {
-                newest.insert(policy.name.clone(), policy.clone());
+                newest.insert(policy.key(), policy.clone());
             }
         }
         let names = all.iter().map(|one| (one.source.series.display_name().to_owned(), one.name.clone()));
@@ -33,7 +33,7 @@ impl PolicyCatalog {
 
     /// Returns a policy of a description as it would be in this cluster, or `None` if it is for another target.
     pub(super) fn translate(&self, description: &VolumeDescription, policy: &Policy) -> Option<Policy> {
-        let shared = if policy.scope == PolicyScope::Own { None } else { self.newest.get(&policy.name) };
+        let shared = if policy.scope == PolicyScope::Own { None } else { self.newest.get(&policy.key()) };
         let mut policy = shared.unwrap_or(policy).clone();
         if let Some(target) = &mut policy.target {
             if *target != description.target {
@@ -67,7 +67,7 @@ pub(super) fn is_replaced_by_stricter(assigned: &[Assignment], policy: &Policy) 
 pub(super) fn is_missing(state: &State, volume: VolumeId, policy: &Policy) -> bool {
     match policy.scope {
         PolicyScope::Own => !covers(state, volume, policy),
-        _ => !state.policies.contains_key(&policy.name),
+        _ => !state.policies.contains_key(&policy.key()),
     }
 }
 

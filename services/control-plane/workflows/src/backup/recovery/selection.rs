@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::Notes;
 use super::sources::{Ownership, Source};
+use crate::backup::projects::{project_of, stored_name};
 
 /// Maximum number of clusters that an error lists.
 const CLUSTERS_LISTED_MAX: usize = 8;
@@ -88,10 +89,10 @@ fn by_name<'a>(
     let new_name =
         request.new_names.get(&series.id.to_string()).or(request.new_names.get(series.display_name()));
     let name = match state.visible_volume(source.volume) {
-        Some(existing) => existing.name.as_str(),
-        None => new_name.map_or(series.display_name(), String::as_str),
+        Some(existing) => existing.name.clone(),
+        None => stored_name(new_name.map_or(series.display_name(), String::as_str), project_of(series)),
     };
-    Some(Selected { source, name: name.to_owned(), pinned })
+    Some(Selected { source, name, pinned })
 }
 
 fn has_labels(request: &PlanRecoveryRequest, source: &Source) -> bool {

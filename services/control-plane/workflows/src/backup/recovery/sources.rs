@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::entry::is_valid_description;
 use super::{Notes, READS_MAX};
+use crate::backup::projects::upgraded;
 
 /// A series that has at least one readable manifest.
 pub(super) struct Source {
@@ -165,21 +166,22 @@ async fn read_source<B: Bucket>(
     Ok(Reading::Source(Box::new(source)))
 }
 
-/// Reads all series of a target as foreign ones. Those that cannot be read are reported if they are `is_wanted`.
+/// Reads series of a target as foreign ones. Those that cannot be read are reported if they are `is_wanted`.
 pub(super) async fn read_sources<B: Bucket>(
     repository: &Repository<B>,
+    mut all: Vec<SeriesName>,
     is_wanted: impl Fn(&SeriesName) -> bool,
     notes: &mut Notes,
 ) -> Result<Vec<Source>, BackupError> {
-    let mut all = repository.series().await?;
     let misnamed = repository.misnamed_series().await?;
     for series in all.iter_mut().filter(|series| misnamed.contains(&series.id)) {
         // The next collection replaces the record.
-        series.renamed_to = Some(series.volume.clone());
+        let first = upgraded(SeriesName { renamed_to: None, ..series.clone() });
+        series.renamed_to = Some(first.display_name().to_owned());
         if is_wanted(series) {
             notes
                 .problems
-                .add(&series.volume, "the record of a rename is damaged, so the first name applies");
+                .add(series.display_name(), "the record of a rename is damaged, so the first name applies");
         }
     }
     let reads = stream::iter(all).map(|series| async move {

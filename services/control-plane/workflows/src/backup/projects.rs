@@ -1,0 +1,112 @@
+//! The project of a series, and what the name of a backup means to a caller (BACKUP B21).
+//!
+//! A series has the qualified name of its volume, in the cluster state and in its target. It thus belongs to the project
+//! that has, or last had, the volume.
+
+use std::collections::BTreeSet;
+
+use ashlar_backup::{BackupError, Bucket, Repository, SeriesName};
+use ashlar_control::state::{DEFAULT_PROJECT, KUBERNETES_PROJECT, QualifiedName, State, is_claim_name};
+use uuid::Uuid;
+
+use crate::scope::Scope;
+
+/// Number of digits in the first group of a UUID, which is the least that selects a series.
+const SHORT_ID_DIGITS: usize = 8;
+
+pub(super) fn project_of(series: &SeriesName) -> &str {
+    QualifiedName::parse(series.display_name()).project
+}
+
+/// Gives a series in a target the name that an upgrade of its cluster would, if version 0.4 made it for a claim.
+pub(super) fn upgraded(series: SeriesName) -> SeriesName {
+    if series.renamed_to.is_some() || !is_claim_name(&series.volume) {
+        return series;
+    }
+    let renamed_to = Some(QualifiedName::new(KUBERNETES_PROJECT, &series.volume).to_string());
+    SeriesName { renamed_to, ..series }
+}
+
+/// Lists the series in a target. Their new names are not verified.
+pub(super) async fn stored_series<B: Bucket>(
+    repository: &Repository<B>,
+) -> Result<Vec<SeriesName>, BackupError> {
+    Ok(repository.series().await?.into_iter().map(upgraded).collect())
+}
+
+/// Returns the project of names that have none, as [`Scope::lookup_project`] does. Since backups outlive their volumes,
+/// the series of the cluster count too, and those in `stored`.
+pub(super) fn lookup_project<'a>(scope: &'a Scope, state: &'a State, stored: &'a [SeriesName]) -> &'a str {
+    if let Some(project) = scope.project() {
+        return project;
+    }
+    let mut all: BTreeSet<&str> = state.projects_with_volumes();
+    all.extend(state.backups.series.values().map(|series| series.project()));
+    all.extend(stored.iter().map(project_of));
+    match all.first() {
+        Some(only) if all.len() == 1 => only,
+        _ => DEFAULT_PROJECT,
+    }
+}
+
+/// Returns whether a selector is the UID of a series or a backup.
+fn is_uid(selector: &str) -> bool {
+    let Some((series, number)) = selector.split_once('.') else { return Uuid::parse_str(selector).is_ok() };
+    let is_id_byte = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
+    series.len() >= SHORT_ID_DIGITS && series.bytes().all(is_id_byte) && number.parse::<u64>().is_ok()
+}
+
+/// Returns whether the meaning of a selector depends on [`lookup_project`].
+pub(super) fn is_relative(selector: &str) -> bool {
+    !selector.contains('/') && !is_uid(selector)
+}
+
+/// Returns the stored form of `NAME` or `PROJECT/NAME`.
+pub(super) fn stored_name(name: &str, implied: &str) -> String {
+    let (project, name) = name.split_once('/').unwrap_or((implied, name));
+    QualifiedName::new(project, name).to_string()
+}
+
+/// Returns a UID as it is, and `VOLUME` or `VOLUME@NAME` with the stored form of the volume's name.
+pub(super) fn stored_selector(selector: &str, implied: &str) -> String {
+    if is_uid(selector) { selector.to_owned() } else { stored_name(selector, implied) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLAIM: &str = "pvc-2f0a7c7e-9a1e-4a0c-8d9a-0a4d3e5f6a7b";
+
+    #[test]
+    fn of_the_series_without_a_project_only_claims_belong_to_kubernetes() {
+        let project = |volume: &str, renamed_to: Option<&str>| {
+            let renamed_to = renamed_to.map(str::to_owned);
+            project_of(&upgraded(SeriesName { volume: volume.to_owned(), id: Uuid::nil(), renamed_to }))
+                .to_owned()
+        };
+        assert_eq!(project(CLAIM, None), KUBERNETES_PROJECT);
+        assert_eq!(project("payroll", None), DEFAULT_PROJECT);
+        assert_eq!(project("pvc-payroll", None), DEFAULT_PROJECT);
+        assert_eq!(project(CLAIM, Some(CLAIM)), DEFAULT_PROJECT);
+        assert_eq!(project(&format!("shop/{CLAIM}"), None), "shop");
+        assert_eq!(project("shop/db", Some("blog/db")), "blog");
+    }
+
+    #[test]
+    fn names_get_the_lookup_project_and_uids_do_not() {
+        let id = Uuid::from_u128(7).to_string();
+        for uid in [id.clone(), format!("{id}.3"), "00000000.3".to_owned()] {
+            assert_eq!(stored_selector(&uid, "shop"), uid);
+        }
+        for (selector, stored) in [
+            ("db", "shop/db"),
+            ("db.1", "shop/db.1"),
+            ("00000000.3@a", "shop/00000000.3@a"),
+            ("blog/db@a", "blog/db@a"),
+            ("default/db@a", "db@a"),
+        ] {
+            assert_eq!(stored_selector(selector, "shop"), stored);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The settings of a new volume that gets the data of another: a clone, a restore or a standby (CONTROL C70).
+
+use ashlar_control::operator::NewVolume;
+use ashlar_control::state::{
+    ANY_HOST, Authority, CopyDestination, KUBERNETES_PROJECT, Protection, QualifiedName, State, Weakening,
+};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::CreateVolumeRequest;
+use tonic::Status;
+
+use crate::scope::Scope;
+use crate::volume_spec::validate_create;
+
+/// Returns the least protection that a new volume will have. The cluster's default may add encryption.
+pub(crate) fn protection_of(spec: &NewVolume) -> Protection {
+    Protection {
+        project: QualifiedName::parse(&spec.name).project.to_owned(),
+        is_encrypted: spec.is_encrypted == Some(true),
+        required_security: spec.required_security.clone(),
+        allows_any_host: spec.hosts.contains(ANY_HOST),
+    }
+}
+
+/// Converts the refusal of a copy that someone with more authority could make. `copy` describes it.
+pub(crate) fn weakening_status(copy: &str, weakening: &Weakening) -> Status {
+    let who = if matches!(weakening, Weakening::Project(_)) { "a cluster" } else { "an" };
+    Reason::NotAllowed.status(format!(
+        "{copy} {weakening}, unlike its source; only {who} administrator may make such a copy"
+    ))
+}
+
+/// A validated request for a copy.
+#[derive(Debug, Clone)]
+pub(crate) struct CopyRequest {
+    pub(crate) volume: NewVolume,
+    authority: Authority,
+    /// Whether the request says what hosts must prove. Any host can be admitted only if they need not prove anything.
+    sets_security: bool,
+    /// Whether the caller has named or selected a project, or is limited to one.
+    sets_project: bool,
+}
+
+impl CopyRequest {
+    pub(crate) fn parse(
+        scope: &Scope,
+        request: CreateVolumeRequest,
+        authority: Authority,
+    ) -> Result<Self, Status> {
+        let sets_security = request.required_security.is_some() || request.allow_any_host;
+        let sets_project = scope.project().is_some() || request.display_name.contains('/');
+        Ok(Self { volume: validate_create(scope, request)?, authority, sets_security, sets_project })
+    }
+
+    /// Puts the copy in the project of its source, unless the request says otherwise. A foreign backup can be of a
+    /// project that this cluster does not have.
+    pub(crate) fn inherit_project(&mut self, state: &State, project: &str) {
+        if !self.sets_project && (project == KUBERNETES_PROJECT || state.project(project).is_some()) {
+            let name = QualifiedName::parse(&self.volume.name).name;
+            self.volume.name = QualifiedName::new(project, name).to_string();
+        }
+    }
+
+    /// Returns the settings of the copy, with the protection that it inherits. Only an explicit setting can lower that.
+    ///
+    /// # Errors
+    /// Fails if the request lowers it without the authority.
+    pub(crate) fn inherit(&self, source: &Protection) -> Result<NewVolume, Status> {
+        let mut volume = self.volume.clone();
+        if source.is_encrypted {
+            volume.is_encrypted.get_or_insert(true);
+        }
+        // A StorageClass always has this setting, so for a caller without authority it can only add requirements.
+        if !self.sets_security || self.authority == Authority::None {
+            volume.required_security.extend(source.required_security.iter().copied());
+        }
+        let checked = source.check_copy(CopyDestination::Volume(&protection_of(&volume)), self.authority);
+        checked.map_err(|weakening| weakening_status(&format!("volume {}", volume.name), &weakening))?;
+        Ok(volume)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_control::state::Mechanism;
+    use ashlar_proto::v1::RequiredSecurity;
+    use tonic::Code;
+
+    use super::*;
+
+    fn source() -> Protection {
+        Protection {
+            project: "shop".to_owned(),
+            is_encrypted: true,
+            required_security: [Mechanism::Authentication].into(),
+            allows_any_host: false,
+        }
+    }
+
+    fn copy(request: CreateVolumeRequest, authority: Authority) -> Result<Protection, Code> {
+        let request = CreateVolumeRequest { display_name: "copy".to_owned(), ..request };
+        let parsed = CopyRequest::parse(&Scope::Selected("shop".to_owned()), request, authority);
+        let volume = parsed.expect("the request is valid").inherit(&source());
+        volume.map(|volume| protection_of(&volume)).map_err(|status| status.code())
+    }
+
+    #[test]
+    fn copy_inherits_what_the_request_omits() {
+        for authority in [Authority::None, Authority::Project, Authority::Cluster] {
+            assert_eq!(copy(CreateVolumeRequest::default(), authority), Ok(source()));
+        }
+    }
+
+    #[test]
+    fn only_an_administrator_lowers_protection() {
+        let plain = CreateVolumeRequest { encrypted: Some(false), ..Default::default() };
+        let open = CreateVolumeRequest { allow_any_host: true, ..Default::default() };
+        for request in [plain, open] {
+            assert_eq!(copy(request.clone(), Authority::None), Err(Code::PermissionDenied));
+            assert_ne!(copy(request, Authority::Project).expect("an administrator may"), source());
+        }
+        let lax = CreateVolumeRequest {
+            required_security: Some(RequiredSecurity::default()),
+            ..Default::default()
+        };
+        assert_eq!(copy(lax.clone(), Authority::None), Ok(source()));
+        assert!(copy(lax, Authority::Project).expect("an administrator may").required_security.is_empty());
+    }
+}
