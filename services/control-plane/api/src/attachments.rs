@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::context::Api;
 use crate::host_scope::HostCredential;
-use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys, keys_to_proto};
+use crate::hosts::{DEFAULT_KEY_TYPES, generate_keys, host_in, keys_to_proto};
 use crate::volume_requests::{find, read_or_stale};
 
 /// `GetAttachment` starts no measurement of a volume's usage later than this.
@@ -152,7 +152,7 @@ impl Api {
             find(state, listed.volume).ok_or_else(|| volume_not_found(&listed.volume.to_string()))?;
         let read_only = volume.read_only || volume.read_only_host_nqns.contains(&nqn);
         let needs_keys = volume.keyed_host_nqns.contains(&nqn);
-        let keys = state.host(&nqn).and_then(|host| host.keys.current()).map(keys_to_proto);
+        let keys = host_in(state, &self.scope, &nqn).and_then(|host| host.keys.current()).map(keys_to_proto);
         self.add_live_status(std::slice::from_mut(&mut volume)).await;
         Ok(Attachment {
             host_id: listed.attachment.id.to_string(),

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use ashlar_auth::{DhchapKey, KeyError, TlsKey};
 use ashlar_control::Command;
-use ashlar_control::state::{self, CredentialRole, HostChange, KeySet, KeyType, Keys, Secret, State};
+use ashlar_control::state::{
+    self, CredentialRole, HostChange, KeySet, KeyType, Keys, QualifiedName, Secret, State,
+};
 use ashlar_nvme::{Nqn, redact_host_nqn};
 use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::host_service_server::HostService;
@@ -16,6 +18,7 @@ use ashlar_proto::v1::{
     RevokeHostKeysResponse, RotateHostKeysRequest, RotateHostKeysResponse,
 };
 use ashlar_workflows::lookup::page_size;
+use ashlar_workflows::scope::Scope;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
@@ -106,23 +109,29 @@ fn to_proto(nqn: &str, host: &state::Host) -> Host {
         key_types: types.map(|(_, name)| name.into()).collect(),
         update_time: Some(timestamp(host.version.changed_ms / 1000)),
         ephemeral: host.version.is_ephemeral,
+        project: host.project.clone(),
     }
 }
 
 /// Returns the requested page. Hosts are ordered by a hash of their NQN, so that the token does not reveal one.
-fn page(state: &State, request: &ListHostsRequest) -> Result<ListHostsResponse, Status> {
+fn page(state: &State, scope: &Scope, request: &ListHostsRequest) -> Result<ListHostsResponse, Status> {
     let after = match request.page_token.as_str() {
         "" => None,
         token => Some(Uuid::parse_str(token).map_err(|_| Reason::InvalidField.status("invalid page_token"))?),
     };
-    let all =
-        state.hosts().map(|(nqn, host)| (Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_bytes()), (nqn, host)));
+    let listed = state.hosts().filter(|(_, host)| scope.lists(&host.project));
+    let all = listed.map(|(nqn, host)| (Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_bytes()), (nqn, host)));
     let mut hosts = Vec::from_iter(all.filter(|(key, _)| Some(*key) > after));
     hosts.sort_by_key(|(key, _)| *key);
     let last = truncate_page(&mut hosts, page_size(request.page_size, PAGE_MAX));
     let next_page_token = last.map(|(key, _)| key.to_string()).unwrap_or_default();
     let hosts = hosts.into_iter().map(|(_, (nqn, host))| to_proto(nqn, host)).collect();
     Ok(ListHostsResponse { hosts, next_page_token })
+}
+
+/// Looks up a host that the caller may see.
+pub(crate) fn host_in<'a>(state: &'a State, scope: &Scope, nqn: &str) -> Option<&'a state::Host> {
+    state.host(nqn).filter(|host| scope.contains(&host.project))
 }
 
 fn host_not_found(nqn: &str) -> Status {
@@ -141,12 +150,19 @@ pub(crate) fn redact<'a, T>(request: &Request<T>, nqns: impl Iterator<Item = &'a
 
 impl Api {
     async fn find_host(&self, nqn: &str) -> Result<state::Host, Status> {
-        self.plane.read(State::clone).await?.host(nqn).cloned().ok_or_else(|| host_not_found(nqn))
+        let state = self.plane.read(State::clone).await?;
+        host_in(&state, &self.scope, nqn).cloned().ok_or_else(|| host_not_found(nqn))
     }
 
     async fn commit_host_change(&self, nqn: &str, change: HostChange) -> Result<(), Status> {
         Nqn::parse(nqn).map_err(|error| Reason::InvalidField.status(format!("host_nqn: {error}")))?;
-        let committed = self.workflows().submit(Command::ChangeHost { nqn: nqn.to_owned(), change }).await;
+        let state = self.plane.read(State::clone).await?;
+        let project = match host_in(&state, &self.scope, nqn) {
+            Some(host) => host.project.as_str(),
+            None => self.scope.home(),
+        };
+        let nqn = QualifiedName::new(project, nqn).to_string();
+        let committed = self.workflows().submit(Command::ChangeHost { nqn, change }).await;
         committed.map_err(|status| match Reason::from_status(&status) {
             Some(Reason::VolumeInUse) => Reason::HostInUse.status(status.message()),
             _ => status,
@@ -180,7 +196,7 @@ impl HostService for Api {
         &self,
         request: Request<ListHostsRequest>,
     ) -> Result<Response<ListHostsResponse>, Status> {
-        let mut response = page(&self.plane.read_local(State::clone).await?, request.get_ref())?;
+        let mut response = page(&self.plane.read_local(State::clone).await?, &self.scope, request.get_ref())?;
         redact(&request, response.hosts.iter_mut().map(|host| &mut host.nqn));
         Ok(Response::new(response))
     }
@@ -201,7 +217,7 @@ impl HostService for Api {
         let state =
             read_or_stale(self.plane.read(State::clone), |_| self.plane.read_local(State::clone)).await?;
         let is_csi_node = request.extensions().get() == Some(&CredentialRole::CsiNode);
-        let host = state.host(nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
+        let host = host_in(&state, &self.scope, nqn).filter(|host| host.version.is_ephemeral || !is_csi_node);
         let host = host.ok_or_else(|| host_not_found(nqn))?;
         let keys = host.keys.current().ok_or_else(|| {
             Reason::NoKeys.status(format!(
@@ -311,9 +327,10 @@ mod tests {
         }
         state.registered_hosts.insert("worker".to_owned(), Registration::CsiNode(0));
         let first =
-            page(&state, &ListHostsRequest { page_size: 2, page_token: String::new() }).expect("list");
+            page(&state, &Scope::Cluster, &ListHostsRequest { page_size: 2, page_token: String::new() })
+                .expect("list");
         let request = ListHostsRequest { page_size: 2, page_token: first.next_page_token };
-        let second = page(&state, &request).expect("list");
+        let second = page(&state, &Scope::Cluster, &request).expect("list");
         assert_eq!(second.next_page_token, "");
         let mut names = Vec::from_iter(first.hosts.into_iter().chain(second.hosts).map(|host| host.nqn));
         names.sort();
