@@ -167,6 +167,7 @@ spec:
             - --admin-secret={{ index $secrets 0 }}
             - --controller-secret={{ index $secrets 1 }}
             - --node-secret={{ index $secrets 2 }}
+            - --project={{ .Values.storage.project | default "kubernetes" }}
             - --status-file=/run/ashlar/status
             - --timeout=30s
           env:

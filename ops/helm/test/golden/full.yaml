@@ -731,6 +731,7 @@ spec:
             - --admin-secret=ashlar-admin
             - --controller-secret=controller-credential
             - --node-secret=node-credential
+            - --project=kubernetes
             - --status-file=/run/ashlar/status
             - --timeout=30s
           env:

@@ -15,7 +15,6 @@ use tonic::Status;
 
 use crate::api::ApiArgs;
 use crate::exit::{Exit, Failure, Outcome};
-use crate::project;
 
 /// Set of permissions granted to a credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -62,11 +61,12 @@ pub enum Permissions {
 }
 
 /// Generates a key and registers its certificate. Returns the credential and the contents of its file. The
-/// credential is limited to the selected project.
+/// credential is limited to `project`, if there is one.
 pub fn register(
     node: &ApiArgs,
     name: &str,
     permissions: Permissions,
+    project: Option<&str>,
     ttl: Duration,
 ) -> Outcome<(Credential, CredentialFile)> {
     let action = &format!("creating credential {name}");
@@ -74,7 +74,7 @@ pub fn register(
     let seconds = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
     let mut request = CreateCredentialRequest {
         display_name: name.to_owned(),
-        project: project::selected().map(ToString::to_string).unwrap_or_default(),
+        project: project.unwrap_or_default().to_owned(),
         certificate: certificate.der().to_vec(),
         ttl: Some(prost_types::Duration { seconds, nanos: 0 }),
         ..CreateCredentialRequest::default()

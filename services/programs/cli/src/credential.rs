@@ -173,14 +173,15 @@ fn create(args: &CreateArgs) -> Outcome {
         Some(nqn) => Permissions::Host { nqn: nqn.trim().to_owned(), volumes: resource_names(&args.volumes) },
         None => Permissions::Role(args.role),
     };
-    let created =
-        register(&args.node, &args.name, permissions, args.ttl).and_then(|(credential, contents)| {
-            let text = serde_json::to_vec_pretty(&contents);
-            let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
-            let written = file.write_all(&text).and_then(|()| file.sync_all());
-            written.map_err(|error| Failure::file(&writing, &error))?;
-            Ok(credential)
-        });
+    let project = ashlar_client::project::selected().map(ToString::to_string);
+    let registered = register(&args.node, &args.name, permissions, project.as_deref(), args.ttl);
+    let created = registered.and_then(|(credential, contents)| {
+        let text = serde_json::to_vec_pretty(&contents);
+        let text = text.map_err(|error| Failure::new(Exit::Failed, &action, error))?;
+        let written = file.write_all(&text).and_then(|()| file.sync_all());
+        written.map_err(|error| Failure::file(&writing, &error))?;
+        Ok(credential)
+    });
     let credential = created.inspect_err(|_| {
         // Remove the empty or incomplete file.
         let _ = fs::remove_file(&args.file);

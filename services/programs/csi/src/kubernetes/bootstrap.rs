@@ -76,6 +76,9 @@ pub(crate) struct BootstrapArgs {
     /// Secret for the credential of the CSI node plugin
     #[arg(long, value_name = "NAME")]
     node_secret: String,
+    /// Project to which the credentials of both plugins are limited
+    #[arg(long, value_name = "NAME")]
+    project: String,
     /// File for the readiness probe. Contains `ready`, or the reason why the pod is not
     #[arg(long, value_name = "PATH")]
     status_file: PathBuf,
@@ -125,14 +128,15 @@ pub(crate) fn run(args: &BootstrapArgs) -> Outcome {
 
 impl BootstrapArgs {
     fn admin_secret(&self) -> CredentialSecret<'_> {
-        CredentialSecret { name: &self.admin_secret, role: Role::Admin }
+        CredentialSecret { name: &self.admin_secret, role: Role::Admin, project: None }
     }
 
     fn secrets(&self) -> [CredentialSecret<'_>; 3] {
+        let project = Some(self.project.as_str());
         [
             self.admin_secret(),
-            CredentialSecret { name: &self.controller_secret, role: Role::CsiController },
-            CredentialSecret { name: &self.node_secret, role: Role::CsiNode },
+            CredentialSecret { name: &self.controller_secret, role: Role::CsiController, project },
+            CredentialSecret { name: &self.node_secret, role: Role::CsiNode, project },
         ]
     }
 

@@ -6,7 +6,9 @@ use ashlar_client::api::ApiArgs;
 use ashlar_client::credentials::{self, Role};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_proto::credential::Credential as CredentialFile;
-use ashlar_proto::v1::{Cluster, Credential};
+use ashlar_proto::reason::Reason;
+use ashlar_proto::v1::project_service_client::ProjectServiceClient;
+use ashlar_proto::v1::{Cluster, CreateProjectRequest, Credential};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
@@ -30,6 +32,8 @@ const CREDENTIAL_ANNOTATION: &str = "ashlar.io/credential";
 pub(super) struct CredentialSecret<'a> {
     pub(super) name: &'a str,
     pub(super) role: Role,
+    /// The project to which the credential is limited, if any.
+    pub(super) project: Option<&'a str>,
 }
 
 /// The next change to a Secret or its credentials.
@@ -37,6 +41,9 @@ pub(super) struct CredentialSecret<'a> {
 enum Step {
     /// The Secret was not created for this cluster and must not be changed.
     Refuse,
+    /// The credential is limited to this other project. After a replacement, the plugin would take the volumes there
+    /// for deleted.
+    KeepProject(String),
     /// Store a new credential.
     Issue,
     /// Store the same credential with other addresses or CA certificates.
@@ -77,6 +84,10 @@ impl CredentialSecret<'_> {
         let (Some(current), Some(file)) = (credentials.iter().find(is_stored), self.file(secret)) else {
             return Step::Issue;
         };
+        // Until the upgrade from version 0.4 is finalized, no credential has a project.
+        if !current.project.is_empty() && Some(current.project.as_str()) != self.project {
+            return Step::KeepProject(current.project.clone());
+        }
         let expiry_s = current.expire_time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or(0);
         let age = LIFETIME.saturating_sub(Duration::from_secs(expiry_s.saturating_sub(now_s)));
         if age >= RENEWAL_AGE {
@@ -114,11 +125,21 @@ impl CredentialSecret<'_> {
                 let reason = format!("it was not created for cluster {}", cluster.uid);
                 Err(Failure::new(Exit::Conflict, &action, reason).hint("delete it if it is no longer needed"))
             }
+            Step::KeepProject(project) => {
+                let reason = format!("its credential is limited to project {project}");
+                Err(Failure::new(Exit::Conflict, &action, reason).hint(
+                    "set the chart's storage.project to that, or move the volumes of all claims to the new project \
+                     and delete the Secret",
+                ))
+            }
             Step::Issue => {
+                if let Some(project) = self.project {
+                    create_project(api, project)?;
+                }
                 let (random, ..) = Uuid::new_v4().as_fields();
                 let name = format!("{}{random:08x}", self.prefix());
-                let (_, file) =
-                    credentials::register(api, &name, credentials::Permissions::Role(self.role), LIFETIME)?;
+                let permissions = credentials::Permissions::Role(self.role);
+                let (_, file) = credentials::register(api, &name, permissions, self.project, LIFETIME)?;
                 secret["metadata"]["annotations"][CLUSTER_ANNOTATION] = cluster.uid.as_str().into();
                 secret["metadata"]["annotations"][CREDENTIAL_ANNOTATION] = name.as_str().into();
                 if let Err(failure) = save(secret, file) {
@@ -138,6 +159,20 @@ impl CredentialSecret<'_> {
     }
 }
 
+/// Creates a project, unless it exists or the cluster has no projects yet.
+fn create_project(api: &ApiArgs, project: &str) -> Outcome {
+    let request = CreateProjectRequest { display_name: project.to_owned(), quota_bytes: None };
+    api.call(&format!("creating project {project}"), async |channel| {
+        let Err(status) = ProjectServiceClient::new(channel).create_project(request).await else {
+            return Ok(());
+        };
+        match Reason::from_status(&status) {
+            Some(Reason::NameTaken | Reason::NotUpgraded) => Ok(()),
+            _ => Err(status),
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use ashlar_proto::v1::Member;
@@ -145,7 +180,8 @@ mod tests {
 
     use super::*;
 
-    const SECRET: CredentialSecret = CredentialSecret { name: "node", role: Role::CsiNode };
+    const SECRET: CredentialSecret =
+        CredentialSecret { name: "node", role: Role::CsiNode, project: Some("kubernetes") };
     const CURRENT: &str = "helm-managed-node-2";
 
     fn cluster(uid: &str, address: &str) -> Cluster {
@@ -187,6 +223,21 @@ mod tests {
         assert_eq!(plan(Some(&stored()), &cluster("other", "a:1"), &[], RENEWAL_AGE), Step::Refuse);
         let manual = json!({ "metadata": {}, "data": stored()["data"] });
         assert_eq!(plan(Some(&manual), &cluster("uid", "a:1"), &[], RENEWAL_AGE), Step::Refuse);
+    }
+
+    #[test]
+    fn credential_of_another_project_is_not_replaced() {
+        let step = |project: &str| {
+            let expired = Credential {
+                display_name: CURRENT.to_owned(),
+                project: project.to_owned(),
+                ..Credential::default()
+            };
+            SECRET.plan(Some(&stored()), &cluster("uid", "a:1"), &[expired], 1)
+        };
+        assert_eq!(step("shop"), Step::KeepProject("shop".to_owned()));
+        assert_eq!(step("kubernetes"), Step::Issue);
+        assert_eq!(step(""), Step::Issue);
     }
 
     #[test]
