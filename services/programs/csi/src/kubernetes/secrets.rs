@@ -6,7 +6,6 @@ use ashlar_client::api::ApiArgs;
 use ashlar_client::credentials::{self, Role};
 use ashlar_client::exit::{Exit, Failure, Outcome};
 use ashlar_proto::credential::Credential as CredentialFile;
-use ashlar_proto::reason::Reason;
 use ashlar_proto::v1::project_service_client::ProjectServiceClient;
 use ashlar_proto::v1::{Cluster, CreateProjectRequest, Credential};
 use base64::Engine as _;
@@ -133,13 +132,17 @@ impl CredentialSecret<'_> {
                 ))
             }
             Step::Issue => {
-                if let Some(project) = self.project {
-                    create_project(api, project)?;
-                }
                 let (random, ..) = Uuid::new_v4().as_fields();
                 let name = format!("{}{random:08x}", self.prefix());
                 let permissions = credentials::Permissions::Role(self.role);
-                let (_, file) = credentials::register(api, &name, permissions, self.project, LIFETIME)?;
+                let registered = credentials::register(api, &name, permissions, self.project, LIFETIME);
+                let (_, file) = match (registered, self.project) {
+                    (Err(failure), Some(project)) if failure.exit() == Exit::NotFound => {
+                        // The next call issues the credential.
+                        return create_project(api, project);
+                    }
+                    (registered, _) => registered?,
+                };
                 secret["metadata"]["annotations"][CLUSTER_ANNOTATION] = cluster.uid.as_str().into();
                 secret["metadata"]["annotations"][CREDENTIAL_ANNOTATION] = name.as_str().into();
                 if let Err(failure) = save(secret, file) {
@@ -159,17 +162,10 @@ impl CredentialSecret<'_> {
     }
 }
 
-/// Creates a project, unless it exists or the cluster has no projects yet.
 fn create_project(api: &ApiArgs, project: &str) -> Outcome {
     let request = CreateProjectRequest { display_name: project.to_owned(), quota_bytes: None };
     api.call(&format!("creating project {project}"), async |channel| {
-        let Err(status) = ProjectServiceClient::new(channel).create_project(request).await else {
-            return Ok(());
-        };
-        match Reason::from_status(&status) {
-            Some(Reason::NameTaken | Reason::NotUpgraded) => Ok(()),
-            _ => Err(status),
-        }
+        ProjectServiceClient::new(channel).create_project(request).await.map(drop)
     })
 }
 
