@@ -36,6 +36,7 @@ buildah run "$container" -- bash -euc '
     ashlar --version
     test -s /etc/ssl/certs/ca-certificates.crt
     ashlar-csi --version
+    test -e /etc/selinux/config
     hash blkid dmsetup e2fsck ip losetup mkfs.ext4 mkfs.xfs modprobe mount resize2fs sleep xfs_growfs'
 image=$(buildah mount "$container")
 
