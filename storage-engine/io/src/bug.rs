@@ -415,6 +415,16 @@ bugs! {
     OvershootRebalance = "C22",
     /// A replica moves into the failure domain of another one.
     RebalanceIntoUsedDomain = "C22",
+    /// The primary does not follow a host that runs on a storage node.
+    IgnoreLocalHost = "C72",
+    /// The primary follows its host although an operator has chosen another node.
+    LocalityOverridesRequest = "C72",
+    /// A volume with two hosts follows one of them.
+    FollowOneOfTwoHosts = "C73",
+    /// Replicas follow a host as soon as it has connected.
+    MoveWithoutDelay = "C73",
+    /// Rebalancing moves a replica away from the node on which its host runs.
+    RebalanceLocalReplica = "C73",
     /// Learners never become voters.
     SkipLearnerPromotion = "C7",
     /// The only voter keeps its vote when it shuts down.

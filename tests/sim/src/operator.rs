@@ -43,6 +43,7 @@ pub(crate) const EAGER_REBALANCE: RebalanceUpdate = RebalanceUpdate {
     threshold_percent: Some(1),
     concurrency: None,
     delay_s: Some(1),
+    locality_delay_s: None,
 };
 
 /// The possible drives of a new machine, by pool name.
@@ -243,6 +244,7 @@ impl Operator {
             },
             preferred_topology: BTreeMap::new(),
             labels: BTreeMap::new(),
+            locality: Default::default(),
             io_limits: Default::default(),
             hosts: [ANY_HOST.to_owned()].into(),
         };

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -33,11 +33,13 @@ pub struct Connection {
     pub uses_previous_key: bool,
 }
 
-/// A host that has I/O queues to a subsystem, on any number of controllers.
+/// A host that has I/O queues to a subsystem, on any number of controllers from one address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectedHost {
     pub subsystem: Nqn,
     pub host: Nqn,
+    /// The source address of the admin queues.
+    pub source: IpAddr,
 }
 
 /// A controller and its queues, kept on the owner core.
@@ -81,6 +83,15 @@ impl<F: OpenBackend> Association<F> {
     /// Returns whether any I/O queue is connected or being placed.
     pub(crate) fn has_io(&self) -> bool {
         self.pending_placements.get() > 0 || !self.queue_cores.0.borrow().is_empty()
+    }
+
+    pub(crate) fn host(&self) -> ConnectedHost {
+        let shared = self.controller.shared();
+        ConnectedHost {
+            subsystem: shared.subsystem.clone(),
+            host: shared.host_nqn.clone(),
+            source: self.admin.peer.ip(),
+        }
     }
 
     /// Validates the I/O Connect of a host that has yet to authenticate. Takes no queue ID.

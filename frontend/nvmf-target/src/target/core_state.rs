@@ -274,13 +274,7 @@ impl<F: OpenBackend> CoreState<F> {
     pub(crate) fn connected(&self) -> BTreeSet<ConnectedHost> {
         let associations = self.associations.borrow();
         let connected = associations.values().filter(|association| association.has_io());
-        let controllers = connected.map(|association| association.controller.shared());
-        controllers
-            .map(|shared| ConnectedHost {
-                subsystem: shared.subsystem.clone(),
-                host: shared.host_nqn.clone(),
-            })
-            .collect()
+        connected.map(|association| association.host()).collect()
     }
 
     /// Returns whether this core owns a controller of `host` for `subsystem`, including an ended one with commands

@@ -1,7 +1,7 @@
 //! The agent's interfaces to the control plane, to other nodes and to the NVMe-oF target.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -77,8 +77,8 @@ pub struct RemoteReplicas {
     pub opened: OpenedReplicas,
 }
 
-/// The NQNs of the hosts that have I/O queues on this node, for each volume that has any.
-pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeSet<String>>>;
+/// The source addresses of the hosts that have I/O queues on this node, by volume and host NQN.
+pub type ConnectedHosts = Rc<BTreeMap<VolumeId, BTreeMap<String, BTreeSet<IpAddr>>>>;
 
 /// See the [module documentation](self). All methods are called on the control thread.
 pub trait Environment: 'static {

@@ -59,6 +59,7 @@ impl Api {
             threshold_percent: settings.threshold_percent,
             concurrency: settings.concurrency,
             delay_seconds: settings.delay_s,
+            locality_delay_seconds: settings.locality_delay_s,
         })
     }
 
@@ -74,6 +75,7 @@ impl Api {
                 "threshold_percent" => update.threshold_percent = Some(desired.threshold_percent),
                 "concurrency" => update.concurrency = Some(desired.concurrency),
                 "delay_seconds" => update.delay_s = Some(desired.delay_seconds),
+                "locality_delay_seconds" => update.locality_delay_s = Some(desired.locality_delay_seconds),
                 other => {
                     return Err(Reason::InvalidField.status(format!("update_mask: unknown field {other}")));
                 }

@@ -33,7 +33,8 @@ pub(crate) async fn with_usage(volumes: Vec<VolumeStatus>, target: &dyn TargetVi
         let volume = status_to_proto(status);
         let Some(namespace) = by_volume.get(&volume.uid) else { return volume };
         let hosts = connected.iter().filter(|connected| connected.subsystem == namespace.subsystem);
-        let connected_host_nqns = hosts.map(|connected| connected.host.to_string()).collect();
+        let mut connected_host_nqns = Vec::from_iter(hosts.map(|connected| connected.host.to_string()));
+        connected_host_nqns.dedup();
         Volume { connected_host_nqns, load: Some(load(namespace)), ..volume }
     };
     volumes.into_iter().map(convert).collect()

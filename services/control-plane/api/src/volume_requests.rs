@@ -202,6 +202,7 @@ fn to_proto(state: &State, id: VolumeId, volume: &state::Volume) -> Volume {
         reservation: crate::reservations::to_proto(&volume.reservations.state),
         block_size: volume.block_size.bytes(),
         delete_protection: volume.is_protected,
+        locality: ashlar_workflows::volume_spec::describe_locality(volume.locality).into(),
         write_through: volume.write_cache == state::WriteCache::WriteThrough,
         preferred_topology: volume.preferred_topology.clone().into_iter().collect(),
         resync_limit: volume.resync_limit.map_or(0, NonZeroU64::get),

@@ -25,7 +25,7 @@ use crate::ids::{
 use crate::pki::PkiChange;
 use crate::state::{
     BackgroundPriority, BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
-    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Mechanism, PathPolicy, PathState,
+    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy, PathState,
     Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
     VolumeRecord, WriteCache,
 };
@@ -118,6 +118,9 @@ pub struct PathChange {
     pub host: String,
     /// The new state, or `None` to remove the path.
     pub state: Option<PathState>,
+    /// See [`crate::state::HostPath::origin`]. Nodes report no paths below feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<NodeId>,
 }
 
 /// A change to the cluster state. Batched primary and in-sync changes succeed or fail per item (CONTROL C2).
@@ -401,6 +404,8 @@ pub enum Command {
     /// Changes the write cache mode of a volume to which no host has access, and raises its primary epoch. A change to
     /// write-back is rejected (NVME N16). Needs feature level 14.
     SetWriteCache { volume: VolumeId, mode: WriteCache },
+    /// Sets whether a volume follows its host, and ends an operator's choice of its primary. Needs feature level 14.
+    SetLocality { volume: VolumeId, locality: Locality },
     /// Raises the cluster's feature level.
     SetFeatureLevel {
         /// The new level, which must not be lower than the current one.
@@ -623,6 +628,7 @@ impl Command {
             | Self::SetClass { .. }
             | Self::SetResyncLimit { .. }
             | Self::SetIoLimits { .. }
+            | Self::SetLocality { .. }
             | Self::SetFeatureLevel { .. }
             | Self::SetHosts { .. }
             | Self::GrantHost { .. }

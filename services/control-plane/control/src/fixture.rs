@@ -83,6 +83,7 @@ pub(crate) fn new_volume(number: u128, bytes: u64) -> NewVolume {
         block_size: BlockSize::default(),
         preferred_topology: BTreeMap::new(),
         labels: BTreeMap::new(),
+        locality: Default::default(),
         io_limits: Default::default(),
         hosts: BTreeSet::new(),
     }

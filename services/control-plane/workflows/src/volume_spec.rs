@@ -12,7 +12,7 @@ use ashlar_control::state::{
 use ashlar_nvme::ids::Nqn;
 use ashlar_proto::names::{LABEL_VALUE_BYTES_MAX, Name, check_label, check_topology};
 use ashlar_proto::reason::Reason;
-use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, RequiredSecurity, Volume};
+use ashlar_proto::v1::{CreateVolumeRequest, IoLimits, Locality, RequiredSecurity, Volume};
 use ashlar_replication::layout::{SEGMENT_BYTES, SHARDS_PER_SEGMENT};
 use tonic::Status;
 
@@ -52,6 +52,7 @@ pub fn validate_create(scope: &Scope, request: CreateVolumeRequest) -> Result<Ne
         class: parse_class(&request.class)?,
         block_size: parse_block_size(request.block_size)?,
         preferred_topology: parse_topology(request.preferred_topology)?,
+        locality: parse_locality(request.locality)?,
         io_limits: parse_io_limits(request.io_limits)?,
         hosts: parse_hosts(&request.host_nqns, request.allow_any_host)?,
         required_security: parse_security(request.required_security.unwrap_or_default()),
@@ -82,6 +83,7 @@ pub fn validate_update(before: &Volume, desired: &Volume, mask: &[String]) -> Re
             }
             "class" => changes.class = Some(parse_class(&desired.class)?),
             "resync_limit" => changes.resync_limit = Some(NonZeroU64::new(desired.resync_limit)),
+            "locality" => changes.locality = Some(parse_locality(desired.locality)?),
             "io_limits" => changes.io_limits = limits()?.into(),
             "io_limits.iops" => changes.io_limits.iops = Some(limits()?.iops),
             "io_limits.burst_ios" => changes.io_limits.burst_ios = Some(limits()?.burst_ios),
@@ -128,6 +130,22 @@ fn parse_new_name(before: &Volume, desired: &Volume, mask: &[String]) -> Result<
         return Err(invalid(format!("project: {project:?} is not a valid project name")));
     }
     parse_name(project, &source_of("display_name").display_name)
+}
+
+fn parse_locality(value: i32) -> Result<state::Locality, Status> {
+    match Locality::try_from(value) {
+        Ok(Locality::Unspecified | Locality::Follow) => Ok(state::Locality::Follow),
+        Ok(Locality::Off) => Ok(state::Locality::Off),
+        Err(_) => Err(invalid(format!("invalid locality {value}"))),
+    }
+}
+
+/// Converts a volume's setting for the API.
+pub fn describe_locality(locality: state::Locality) -> Locality {
+    match locality {
+        state::Locality::Follow => Locality::Follow,
+        state::Locality::Off => Locality::Off,
+    }
 }
 
 fn write_cache(is_write_through: bool) -> WriteCache {

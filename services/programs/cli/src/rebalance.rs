@@ -22,7 +22,7 @@ use crate::watch::ListArgs;
 pub(crate) enum RebalanceCommand {
     /// Show the settings and progress
     Status(ListArgs),
-    /// Stop rebalancing between nodes, pools and devices. Rebuilds and drains continue
+    /// Stop rebalancing, and the moves of replicas to their hosts. Rebuilds and drains continue
     Pause(ApiArgs),
     /// Resume rebalancing
     Resume(ApiArgs),
@@ -52,6 +52,9 @@ struct Settings {
     /// Time for which nodes and pools must be unchanged before replicas or primaries move, 1s to 1d
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     delay: Option<Duration>,
+    /// Time for which a volume's only host must run on a storage node before a replica moves there, 1s to 1d
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    locality_delay: Option<Duration>,
 }
 
 /// Runs `ashlar rebalance`.
@@ -65,7 +68,8 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
             paths.push("paused".to_owned());
             node
         }
-        RebalanceCommand::Set(SetArgs { settings: Settings { threshold, concurrency, delay }, node }) => {
+        RebalanceCommand::Set(SetArgs { settings: requested, node }) => {
+            let Settings { threshold, concurrency, delay, locality_delay } = requested;
             if let Some(threshold) = *threshold {
                 settings.threshold_percent = threshold;
                 paths.push("threshold_percent".to_owned());
@@ -77,6 +81,10 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
             if let Some(delay) = *delay {
                 settings.delay_seconds = u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
                 paths.push("delay_seconds".to_owned());
+            }
+            if let Some(delay) = *locality_delay {
+                settings.locality_delay_seconds = u32::try_from(delay.as_secs()).unwrap_or(u32::MAX);
+                paths.push("locality_delay_seconds".to_owned());
             }
             node
         }
@@ -91,10 +99,12 @@ pub(crate) fn run(command: &RebalanceCommand, format: Format) -> Outcome {
 }
 
 fn describe(settings: RebalanceSettings) -> String {
-    let RebalanceSettings { paused, threshold_percent, concurrency, delay_seconds } = settings;
+    let RebalanceSettings { paused, threshold_percent, concurrency, delay_seconds, locality_delay_seconds } =
+        settings;
     let state = if paused { "paused" } else { "enabled" };
     format!(
-        "rebalancing is {state}: threshold {threshold_percent}%, concurrency {concurrency}, delay {delay_seconds} s"
+        "rebalancing is {state}: threshold {threshold_percent}%, concurrency {concurrency}, delay {delay_seconds} s, \
+         locality delay {locality_delay_seconds} s"
     )
 }
 

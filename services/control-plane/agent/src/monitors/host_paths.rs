@@ -1,4 +1,4 @@
-//! Keeps the control plane's record of the hosts connected to this node up to date (CONTROL C17).
+//! Keeps the control plane's record of the hosts connected to this node up to date (CONTROL C17, C72).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_control::Command;
 use ashlar_control::command::{ITEMS_MAX, PathChange};
 use ashlar_control::ids::{NodeId, VolumeId};
-use ashlar_control::state::{PathState, State};
+use ashlar_control::state::{Origins, PathState, State};
 use ashlar_io::Instant;
 use ashlar_volume::Platform;
 use ashlar_volume::task::until;
@@ -41,31 +41,33 @@ impl Deadlines {
     ) -> Vec<PathChange> {
         let mut paths = BTreeMap::new();
         for (id, hosts) in connected.iter() {
-            paths.extend(hosts.iter().map(|host| ((*id, host), None)));
+            paths.extend(hosts.keys().map(|host| ((*id, host), None)));
         }
         for (id, recorded) in &state.paths {
             for (host, nodes) in recorded.hosts.iter() {
                 if let Some(path) = nodes.get(&node) {
-                    paths.insert((*id, host), Some(path.state));
+                    paths.insert((*id, host), Some((path.state, path.origin)));
                 }
             }
         }
+        let origins = Origins::new(state, node);
         let previous = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
         for ((id, host), recorded) in paths {
             let Some(volume) = state.volumes.get(&id) else { continue };
             let observed = if !volume.allows(host) {
                 None
-            } else if connected.get(&id).is_some_and(|hosts| hosts.contains(host)) {
-                Some(PathState::Connected)
+            } else if let Some(sources) = connected.get(&id).and_then(|hosts| hosts.get(host)) {
+                Some((PathState::Connected, origins.node_with(sources)))
             } else {
                 let key = (id, host.clone());
                 let deadline = previous.get(&key).copied().unwrap_or(now + RETENTION);
                 self.0.insert(key, deadline);
-                (now < deadline).then_some(PathState::Disconnected)
+                (now < deadline).then_some((PathState::Disconnected, recorded.and_then(|(_, origin)| origin)))
             };
             if observed != recorded {
-                changes.push(PathChange { volume: id, host: host.clone(), state: observed });
+                let (state, origin) = observed.unzip();
+                changes.push(PathChange { volume: id, host: host.clone(), state, origin: origin.flatten() });
             }
         }
         changes
@@ -158,11 +160,12 @@ mod tests {
         let volume = r#"{"name": "db", "bytes": 1, "segment_bytes": 1, "shards": 1, "replica_count": 1,
             "domain": "node", "hosts": ["a"], "primary_epoch": 1, "primary": null, "segments": []}"#;
         state.volumes.insert(id, serde_json::from_str(volume).expect("parse volume"));
-        let path = HostPath { state: PathState::Disconnected, since_ms: 0 };
+        let path = HostPath { state: PathState::Disconnected, since_ms: 0, origin: None };
         state.paths.get_or_default(id).hosts.insert("a".to_owned(), [(node, path)].into());
         let mut deadlines = Deadlines::default();
         let mut plan = |minutes, host: &str| {
-            let connected = ConnectedHosts::new([(id, [host.to_owned()].into())].into());
+            let connected =
+                ConnectedHosts::new([(id, [(host.to_owned(), Default::default())].into())].into());
             let changes =
                 deadlines.plan(&state, node, &connected, Instant::default() + Duration::from_mins(minutes));
             Vec::from_iter(changes.into_iter().map(|change| change.state))

@@ -85,6 +85,7 @@ pub(crate) fn draft(state: &State, spec: CloneSpec<'_>) -> Result<Volume, Reject
         encryption: parent.encryption.clone(),
         preferred_topology: BTreeMap::new(),
         resync_limit: None,
+        locality: Default::default(),
         io_limits: Default::default(),
         hosts: BTreeSet::new(),
         read_only_hosts: BTreeSet::new(),

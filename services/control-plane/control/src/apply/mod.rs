@@ -28,6 +28,7 @@ mod host_registry;
 mod hosts;
 mod integrity;
 mod join_tokens;
+mod locality;
 mod nodes;
 mod old_claims;
 mod old_schedules;
@@ -193,6 +194,7 @@ pub(crate) fn execute(state: &mut State, command: &Command) -> Result<Outcome, R
         Command::SetResyncLimit { volume, bytes_per_s: rate } => find(state, *volume)?.resync_limit = *rate,
         Command::SetIoLimits { volume, update } => volumes::set_io_limits(state, *volume, update)?,
         Command::SetWriteCache { volume, mode } => write_cache::set(state, *volume, *mode)?,
+        Command::SetLocality { volume, locality } => locality::set(state, *volume, *locality)?,
         Command::SetFeatureLevel { level } => feature_level::set(state, *level)?,
         Command::SetHosts { volume, hosts } => hosts::set(state, *volume, hosts)?,
         Command::GrantHost { volume, host, exclusive } => hosts::grant(state, *volume, host, *exclusive)?,

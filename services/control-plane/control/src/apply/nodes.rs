@@ -190,6 +190,7 @@ pub(super) fn set_down(state: &mut State, id: NodeId, is_down: bool) -> Result<(
     node.is_given_up &= is_down;
     if std::mem::replace(&mut node.is_down, is_down) != is_down {
         state.record_node_event(id, if is_down { NodeChange::Down } else { NodeChange::Up });
+        paths::update_homes(state);
         if is_down {
             dropouts::on_down(state, id);
         } else {

@@ -1,13 +1,18 @@
-//! Commands that record host paths and the operator's choice of a primary (CONTROL C17, C18).
+//! Commands that record host paths and the operator's choice of a primary (CONTROL C17, C18, C72).
 
 use super::batches::check_count;
 use super::{Rejection, records};
 use crate::command::PathChange;
 use crate::ids::{NodeId, VolumeId};
-use crate::state::{HostPath, PathPolicy, PathState, PrimaryChangeCause, State, VolumePaths};
+use crate::state::{
+    Home, HomeFailures, HostPath, PathPolicy, PathState, PrimaryChangeCause, State, VolumePaths,
+};
 
 /// Number of hosts per volume above which those without any connection are dropped. Controller IDs limit the others.
 const TRACKED_HOSTS_MAX: usize = 1024;
+
+/// Time without a failure after which the earlier failures of a volume's home are forgotten.
+const FAILURES_EXPIRE_MS: u64 = 3_600_000;
 
 /// Changes a volume's row, and removes whatever becomes empty.
 fn update(state: &mut State, volume: VolumeId, change: impl FnOnce(&mut VolumePaths)) {
@@ -19,6 +24,24 @@ fn update(state: &mut State, volume: VolumeId, change: impl FnOnce(&mut VolumePa
         .retain(|_, nodes| nodes.values().any(|path| has_capacity || path.state == PathState::Connected));
     if paths.hosts.is_empty() && paths.requested_primary.is_none() {
         state.paths.remove(&volume);
+    }
+    update_home(state, volume);
+}
+
+fn update_home(state: &mut State, id: VolumeId) {
+    let node = state.volumes.get(&id).and_then(|volume| state.find_home(id, volume));
+    let since_ms = state.now_ms;
+    if state.home(id).map(|home| home.node) != node
+        && let Some(paths) = state.paths.get_mut(&id)
+    {
+        paths.home = node.map(|node| Home { node, since_ms, failures: None });
+    }
+}
+
+/// Updates every volume's home after a node has gone down or come up.
+pub(super) fn update_homes(state: &mut State) {
+    for id in Vec::from_iter(state.paths.keys().copied()) {
+        update_home(state, id);
     }
 }
 
@@ -33,15 +56,16 @@ fn check_node(state: &State, node: NodeId) -> Result<(), Rejection> {
 pub(super) fn report(state: &mut State, node: NodeId, changes: &[PathChange]) -> Result<(), Rejection> {
     check_count(changes)?;
     check_node(state, node)?;
-    let since_ms = state.now_ms;
+    let now_ms = state.now_ms;
     for change in changes {
         if state.volumes.contains_key(&change.volume) {
             update(state, change.volume, |paths| {
                 let nodes = paths.hosts.entry(change.host.clone()).or_default();
                 match change.state {
-                    Some(state) if nodes.get(&node).is_some_and(|path| path.state == state) => {}
                     Some(state) => {
-                        nodes.insert(node, HostPath { state, since_ms });
+                        let unchanged = nodes.get(&node).filter(|path| path.state == state);
+                        let since_ms = unchanged.map_or(now_ms, |path| path.since_ms);
+                        nodes.insert(node, HostPath { state, since_ms, origin: change.origin });
                     }
                     None => {
                         nodes.remove(&node);
@@ -69,6 +93,26 @@ pub(super) fn request(
     Ok(())
 }
 
+pub(super) fn clear_request(state: &mut State, volume: VolumeId) {
+    if state.paths.contains_key(&volume) {
+        update(state, volume, |paths| {
+            paths.requested_primary = None;
+            paths.forced_ms = None;
+        });
+    }
+}
+
+/// Records that `node` has failed to serve a volume as its primary.
+pub(super) fn record_failure(state: &mut State, volume: VolumeId, node: NodeId) {
+    let last_ms = state.now_ms;
+    let Some(home) = state.home(volume).filter(|home| home.node == node) else { return };
+    let recent = home.failures.filter(|failures| last_ms.abs_diff(failures.last_ms) < FAILURES_EXPIRE_MS);
+    let count = recent.map_or(1, |failures| failures.count.saturating_add(1));
+    update(state, volume, |paths| {
+        paths.home = Some(Home { failures: Some(HomeFailures { count, last_ms }), ..home });
+    });
+}
+
 /// Records that a volume's primary has moved to `node`.
 pub(super) fn record_promotion(state: &mut State, volume: VolumeId, node: NodeId, cause: PrimaryChangeCause) {
     let rerouted_ms = (cause == PrimaryChangeCause::HostPath).then_some(state.now_ms);
@@ -88,6 +132,9 @@ pub(super) fn remove_node(state: &mut State, node: NodeId) {
         update(state, volume, |paths| {
             for nodes in paths.hosts.values_mut() {
                 nodes.remove(&node);
+                for path in nodes.values_mut() {
+                    path.origin.take_if(|origin| *origin == node);
+                }
             }
             paths.requested_primary.take_if(|requested| *requested == node);
         });

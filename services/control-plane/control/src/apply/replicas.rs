@@ -76,6 +76,12 @@ pub(super) fn change_primary(state: &mut State, request: &PrimaryChange) -> Resu
     {
         paths::record_promotion(state, request.volume, node, request.cause);
     }
+    if request.cause == PrimaryChangeCause::Failed
+        && from != to
+        && let Some(node) = from
+    {
+        paths::record_failure(state, request.volume, node);
+    }
     // Block the node only if the device is still missing; it may have recovered since the proposal.
     if request.cause == PrimaryChangeCause::DeviceMissing
         && let Some(node) = from

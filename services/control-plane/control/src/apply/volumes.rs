@@ -56,6 +56,7 @@ pub(super) fn create(state: &mut State, id: VolumeId, command: &Command) -> Resu
         encryption: None,
         preferred_topology: preferred_topology.clone(),
         resync_limit: None,
+        locality: Default::default(),
         io_limits: Default::default(),
         hosts: allowed_hosts.clone(),
         read_only_hosts: BTreeSet::new(),

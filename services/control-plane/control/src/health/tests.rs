@@ -412,7 +412,7 @@ fn black_hole_names_the_host_and_the_node() {
     let black_hole = |node, state| {
         let mut seen = healthy();
         volume(&mut seen).hosts.insert("a".to_owned());
-        let paths = [1, 2].map(|node| (NodeId(id(node)), HostPath { state, since_ms: 0 }));
+        let paths = [1, 2].map(|node| (NodeId(id(node)), HostPath { state, since_ms: 0, origin: None }));
         seen.state.paths.get_or_default(VOLUME).hosts.insert("a".to_owned(), paths.into());
         seen.now_ms = 10_000;
         report(&mut seen, node, |report| {
@@ -763,7 +763,7 @@ fn last_path_of_a_host_prevents_a_stop() {
     let mut seen = healthy();
     volume(&mut seen).hosts = ["h".to_owned()].into();
     for (connected, expected) in [(&[1][..], &["no path to volume v1 on node n2"][..]), (&[1, 2], &[])] {
-        let path = HostPath { state: PathState::Connected, since_ms: 0 };
+        let path = HostPath { state: PathState::Connected, since_ms: 0, origin: None };
         let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
         let hosts = [("h".to_owned(), paths)].into();
         seen.state.paths.insert(VOLUME, crate::state::VolumePaths { hosts, ..Default::default() });
@@ -775,7 +775,7 @@ fn last_path_of_a_host_prevents_a_stop() {
 fn with_hosts(hosts: &[&[u128]]) -> Observation {
     let mut seen = Observation { now_ms: 60_000, ..healthy() };
     for (index, connected) in hosts.iter().enumerate() {
-        let path = HostPath { state: PathState::Connected, since_ms: 0 };
+        let path = HostPath { state: PathState::Connected, since_ms: 0, origin: None };
         let paths = connected.iter().map(|node| (NodeId(id(*node)), path)).collect();
         volume(&mut seen).hosts.insert(format!("h{index}"));
         seen.state.paths.get_or_default(VOLUME).hosts.insert(format!("h{index}"), paths);
@@ -811,7 +811,7 @@ fn standby_path_is_not_missed_while_it_connects_or_its_node_is_down() {
     for (since_ms, expected) in [(55_000, false), (45_000, true)] {
         let mut seen = with_hosts(&[&[1]]);
         let paths = seen.state.paths.get_or_default(VOLUME).hosts.get_mut("h0").expect("host exists");
-        paths.insert(NodeId(id(2)), HostPath { state: PathState::Disconnected, since_ms });
+        paths.insert(NodeId(id(2)), HostPath { state: PathState::Disconnected, since_ms, origin: None });
         assert_eq!(is_reported(&seen), expected);
     }
 }

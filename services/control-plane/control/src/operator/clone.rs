@@ -12,7 +12,8 @@ use crate::command::{CloneLayout, Placement, SnapshotChange};
 use crate::ids::{IdGenerator, PoolId, ReplicaId, SegmentId, VolumeId};
 use crate::scheduler::{PlacementRequest, pending_segments};
 use crate::state::{
-    Access, FailureDomain, IoLimits, Mechanism, PlacementSettings, Segment, SnapshotRef, Volume, WriteCache,
+    Access, FailureDomain, IoLimits, Locality, Mechanism, PlacementSettings, Segment, SnapshotRef, Volume,
+    WriteCache,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -40,6 +41,8 @@ pub struct NewClone {
     pub is_protected: bool,
     /// Topology labels of the preferred location for the primary.
     pub preferred_topology: BTreeMap<String, String>,
+    /// Whether the clone follows its host.
+    pub locality: Locality,
     /// Limits on host I/O.
     pub io_limits: IoLimits,
     /// NQNs of the hosts that may connect.
@@ -99,6 +102,9 @@ pub(super) fn plan(
     }
     if spec.has_thick_snapshots {
         commands.push(thick_snapshots(volume));
+    }
+    if spec.locality != Locality::default() {
+        commands.push(Command::SetLocality { volume, locality: spec.locality });
     }
     if spec.is_protected {
         commands.push(protection(volume, true));

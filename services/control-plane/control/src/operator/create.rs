@@ -8,8 +8,8 @@ use crate::command::{BackupChange, Placement, SnapshotChange, TrashChange};
 use crate::ids::{IdGenerator, ReplicaId, VolumeId};
 use crate::scheduler::{self, Capacity, PlacementRequest};
 use crate::state::{
-    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Mechanism, Population, Provisioning, SEGMENTS_MAX,
-    State, Volume, WriteCache, round_up_to_extents,
+    BlockSize, EXTENT_BYTES, FailureDomain, IoLimits, Locality, Mechanism, Population, Provisioning,
+    SEGMENTS_MAX, State, Volume, WriteCache, round_up_to_extents,
 };
 use crate::{ClusterView, Command, Rejection};
 
@@ -40,6 +40,8 @@ pub struct NewVolume {
     pub write_cache: Option<WriteCache>,
     /// Topology labels of the preferred location for the primary.
     pub preferred_topology: BTreeMap<String, String>,
+    /// Whether the volume follows its host.
+    pub locality: Locality,
     /// Limits on host I/O.
     pub io_limits: IoLimits,
     /// NQNs of the hosts that may connect.
@@ -160,6 +162,9 @@ pub(super) fn plan(
     }
     if spec.has_thick_snapshots {
         commands.push(thick_snapshots(volume));
+    }
+    if spec.locality != Locality::default() {
+        commands.push(Command::SetLocality { volume, locality: spec.locality });
     }
     if spec.is_protected {
         commands.push(protection(volume, true));

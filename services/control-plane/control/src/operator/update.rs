@@ -9,7 +9,9 @@ use crate::apply::{clones, execute};
 use crate::command::SnapshotChange;
 use crate::ids::{IdGenerator, VolumeId};
 use crate::reconcile::classifier::{Classifier, parents_first};
-use crate::state::{ANY_HOST, FailureDomain, IoLimitsUpdate, Mechanism, Provisioning, Volume, WriteCache};
+use crate::state::{
+    ANY_HOST, FailureDomain, IoLimitsUpdate, Locality, Mechanism, Provisioning, Volume, WriteCache,
+};
 use crate::{ClusterView, Command};
 
 /// The fields to update. `None` leaves a field unchanged.
@@ -30,6 +32,8 @@ pub struct VolumeUpdate {
     pub class: Option<Option<String>>,
     /// Resync limit in bytes per second. `Some(None)` removes the limit.
     pub resync_limit: Option<Option<NonZeroU64>>,
+    /// Whether the volume follows its host. Any value ends an operator's choice of the primary.
+    pub locality: Option<Locality>,
     /// Changes to the limits on host I/O.
     pub io_limits: IoLimitsUpdate,
     /// NQNs of the hosts that may connect.
@@ -58,6 +62,7 @@ impl VolumeUpdate {
             domain,
             class,
             resync_limit,
+            locality,
             io_limits,
             hosts,
             security,
@@ -85,6 +90,9 @@ impl VolumeUpdate {
         }
         if let Some(bytes_per_s) = resync_limit {
             commands.push(Command::SetResyncLimit { volume, bytes_per_s });
+        }
+        if let Some(locality) = locality {
+            commands.push(Command::SetLocality { volume, locality });
         }
         if io_limits != IoLimitsUpdate::default() {
             commands.push(Command::SetIoLimits { volume, update: io_limits });

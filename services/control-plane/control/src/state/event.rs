@@ -432,6 +432,7 @@ impl fmt::Display for EventKind {
                     }
                     PrimaryChangeCause::Impaired => f.write_str(": previous primary is impaired"),
                     PrimaryChangeCause::Locality => f.write_str(": previous primary has no replica"),
+                    PrimaryChangeCause::LocalHost => f.write_str(": its host runs on that node"),
                     PrimaryChangeCause::KeyMissing => f.write_str(": previous primary lacks the master key"),
                     PrimaryChangeCause::Shutdown => f.write_str(": previous primary is shutting down"),
                     PrimaryChangeCause::Failed => {
@@ -529,6 +530,8 @@ pub enum PrimaryChangeCause {
     Impaired,
     /// The previous primary has no replica of the volume.
     Locality,
+    /// The volume's only host runs on the new primary's node (CONTROL C72).
+    LocalHost,
     /// The previous primary lacks the volume's master key (ENCRYPTION E10).
     KeyMissing,
     /// The previous primary is shutting down.

@@ -22,6 +22,7 @@ mod integrity;
 mod io_limits;
 mod latest_data;
 mod list;
+mod locality;
 mod lost_data;
 mod member;
 mod node;
@@ -89,6 +90,7 @@ pub use integrity::{
 pub use io_limits::{IoLimits, IoLimitsUpdate};
 pub use latest_data::{LatestData, Standing};
 pub use list::List;
+pub use locality::{Home, HomeFailures, Locality};
 pub use lost_data::LostData;
 pub use member::{ControlMember, JoinToken};
 pub use node::{Device, NODES_MAX, Node, Pool, SchedulingState};
@@ -105,9 +107,9 @@ pub use project::{
 };
 pub(crate) use queries::REGISTRATION_EXPIRY_MS;
 pub use protection::{Authority, CopyDestination, Protection, Weakening};
-pub use queries::TrashedVolume;
+pub use queries::{Origins, TrashedVolume};
 pub use rebalance::{
-    MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
+    MoveCause, MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,
 };
 pub use request_cache::{CachedResult, RequestCache};
 pub use reservations::ReservationRecord;

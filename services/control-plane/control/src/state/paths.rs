@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::Home;
 use crate::ids::NodeId;
 
 /// The paths to one volume. They are kept apart from [`Volume`], which nodes persist on every change.
@@ -21,6 +22,9 @@ pub struct VolumePaths {
     /// When the primary last moved because a host had no path to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rerouted_ms: Option<u64>,
+    /// The storage node on which the only connected host runs, as derived from `hosts` (CONTROL C72).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home: Option<Home>,
 }
 
 /// One host's path to a volume through one node.
@@ -31,6 +35,9 @@ pub struct HostPath {
     pub state: PathState,
     /// Cluster time at which the path entered that state.
     pub since_ms: u64,
+    /// The storage node from which the host connects or last connected, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<NodeId>,
 }
 
 /// Whether a host is connected to a node.

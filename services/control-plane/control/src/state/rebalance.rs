@@ -2,8 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::snapshot::is_default;
 use super::{Segment, Volume};
 use crate::ids::{PoolId, ReplicaId, SegmentId};
+
+/// Longer than the restart or eviction of a pod and most live migrations, and short compared with a copy of a volume.
+const LOCALITY_DELAY_DEFAULT_S: u32 = 300;
 
 /// The cluster's rebalancing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,11 +21,29 @@ pub struct RebalanceSettings {
     pub concurrency: u32,
     /// Seconds for which nodes and pools must be unchanged before anything moves between them.
     pub delay_s: u32,
+    /// Seconds for which a volume's only host must run on a node before replicas move there (CONTROL C73). Version 0.4
+    /// cannot read the field, so its default is not stored.
+    #[serde(default = "default_locality_delay_s", skip_serializing_if = "is_default_locality_delay")]
+    pub locality_delay_s: u32,
+}
+
+fn default_locality_delay_s() -> u32 {
+    LOCALITY_DELAY_DEFAULT_S
+}
+
+fn is_default_locality_delay(delay_s: &u32) -> bool {
+    *delay_s == LOCALITY_DELAY_DEFAULT_S
 }
 
 impl Default for RebalanceSettings {
     fn default() -> Self {
-        Self { is_paused: false, threshold_percent: 10, concurrency: 4, delay_s: 20 }
+        Self {
+            is_paused: false,
+            threshold_percent: 10,
+            concurrency: 4,
+            delay_s: 20,
+            locality_delay_s: LOCALITY_DELAY_DEFAULT_S,
+        }
     }
 }
 
@@ -37,6 +59,9 @@ pub struct RebalanceUpdate {
     pub concurrency: Option<u32>,
     /// One second to one day.
     pub delay_s: Option<u32>,
+    /// One second to one day. Needs feature level 14.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locality_delay_s: Option<u32>,
 }
 
 /// The completed part of the current or last rebalance.
@@ -58,6 +83,19 @@ pub struct ReplicaMove {
     pub segment: SegmentId,
     /// The destination.
     pub to: PoolId,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cause: MoveCause,
+}
+
+/// The reason for a [`ReplicaMove`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveCause {
+    /// The move evens out the utilization of pools (CONTROL C22).
+    #[default]
+    Utilization,
+    /// The volume's only host runs on the destination's node (CONTROL C73).
+    Locality,
 }
 
 /// How far a move has progressed.

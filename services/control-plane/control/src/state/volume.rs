@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
-    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Mechanism,
+    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality, Mechanism,
     PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState, VolumeEncryption,
     WriteCache,
 };
@@ -67,6 +67,9 @@ pub struct Volume {
     /// Topology labels of the preferred location for the primary, usually that of the hosts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub preferred_topology: BTreeMap<String, String>,
+    /// Whether the primary and a replica follow the host (CONTROL C72, C73).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub locality: Locality,
     /// Resync bandwidth limit in bytes per second. With `None`, resync is throttled only in favor of host I/O.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_limit: Option<NonZeroU64>,
@@ -187,6 +190,7 @@ impl Volume {
             write_cache: self.write_cache,
             encryption: self.encryption.clone(),
             preferred_topology: self.preferred_topology.clone(),
+            locality: self.locality,
             resync_limit: self.resync_limit,
             io_limits: self.io_limits,
             hosts: self.hosts.clone(),

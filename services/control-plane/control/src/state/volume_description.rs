@@ -8,8 +8,8 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ANY_HOST, FailureDomain, Host, IoLimits, Mechanism, Policy, Provisioning, Rejection, Series, SeriesKey,
-    State, Volume, WriteCache, is_attachment,
+    ANY_HOST, FailureDomain, Host, IoLimits, Locality, Mechanism, Policy, Provisioning, Rejection, Series,
+    SeriesKey, State, Volume, WriteCache, is_attachment,
 };
 use crate::apply::BACKUPS_MAX;
 use crate::ids::{SeriesId, VolumeId};
@@ -30,6 +30,8 @@ pub struct VolumeDescription {
     pub domain: Option<FailureDomain>,
     pub class: Option<String>,
     pub preferred_topology: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "super::is_default")]
+    pub locality: Locality,
     pub write_cache: WriteCache,
     pub has_thick_snapshots: bool,
     pub io_limits: IoLimits,
@@ -107,6 +109,7 @@ impl State {
             domain: Some(placement.domain),
             class: placement.class,
             preferred_topology: volume.preferred_topology.clone(),
+            locality: volume.locality,
             write_cache: volume.write_cache,
             has_thick_snapshots: volume.history.provisioning == Some(Provisioning::Thick),
             io_limits: volume.io_limits,

@@ -168,11 +168,11 @@ impl Exports {
         let generation = Some(self.target.connection_generation());
         let is_current = self.connected.borrow().generation == generation;
         if !is_current {
-            let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+            let mut hosts = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
             let connected = self.target.connected().await;
-            for ConnectedHost { subsystem, host } in connected.unwrap_or_default() {
+            for ConnectedHost { subsystem, host, source } in connected.unwrap_or_default() {
                 if let Some(ExportedVolume { id, .. }) = self.exported.borrow().get(&subsystem) {
-                    hosts.entry(*id).or_default().insert(host.as_str().to_owned());
+                    hosts.entry(*id).or_default().entry(host.as_str().to_owned()).or_default().insert(source);
                 }
             }
             self.connected.replace(ConnectedCache { generation, hosts: hosts.into() });

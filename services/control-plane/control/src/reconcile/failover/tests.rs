@@ -108,7 +108,8 @@ fn volume_waits_for_missing_device_with_last_replica() {
 }
 
 fn report(state: &mut State, now_ms: u64, host: &str, node: u128, path: PathState) {
-    let changes = vec![PathChange { volume: VolumeId(id(1)), host: host.to_owned(), state: Some(path) }];
+    let changes =
+        vec![PathChange { volume: VolumeId(id(1)), host: host.to_owned(), state: Some(path), origin: None }];
     let command = Command::ReportPaths { node: NodeId(id(node)), changes };
     apply(state, &Entry { now_ms, request: None, command }).expect("report path");
 }

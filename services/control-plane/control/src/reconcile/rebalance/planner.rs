@@ -19,7 +19,7 @@ use super::constraints::{Constraints, Location, headroom, is_healthy};
 use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::reconcile::dependents::Dependents;
-use crate::state::{DeviceLimits, FamilySize, ReplicaMove, is_injected};
+use crate::state::{DeviceLimits, FamilySize, MoveCause, ReplicaMove, is_injected};
 
 /// Number of valid replicas from which a step chooses.
 const CHOICES_MAX: usize = 64;
@@ -107,7 +107,8 @@ pub(super) fn plan(
         }
     }
     let to_move = |replica: &ReplicaModel<'_>| {
-        (replica.id, ReplicaMove { segment: replica.segment, to: planner.pools[replica.pool].location.id })
+        let to = planner.pools[replica.pool].location.id;
+        (replica.id, ReplicaMove { segment: replica.segment, to, cause: MoveCause::Utilization })
     };
     planner.replicas.iter().filter(|replica| replica.pool != replica.origin).map(to_move).collect()
 }

@@ -116,7 +116,7 @@ impl Observation {
     fn loads_after(&self, state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> PoolBytes {
         let mut loads = self.loads.clone();
         let dependents = Dependents::new(state);
-        for (id, ReplicaMove { segment, to }) in moves {
+        for (id, ReplicaMove { segment, to, .. }) in moves {
             if let Some(replica) = state.replica(*segment, *id)
                 && let Some(volume) = state.volumes.get(&segment.volume)
             {

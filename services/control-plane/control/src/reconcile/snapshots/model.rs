@@ -157,6 +157,7 @@ impl Model {
             labels: BTreeMap::new(),
             is_protected: false,
             preferred_topology: BTreeMap::new(),
+            locality: Default::default(),
             io_limits: Default::default(),
             hosts: BTreeSet::new(),
             required_security: BTreeSet::new(),

@@ -51,6 +51,7 @@ mod tests {
             encryption: None,
             preferred_topology: BTreeMap::new(),
             resync_limit: None,
+            locality: Default::default(),
             io_limits: Default::default(),
             hosts: BTreeSet::new(),
             read_only_hosts: BTreeSet::new(),

@@ -10,6 +10,7 @@ mod encryption;
 mod failures;
 mod family;
 mod impairments;
+mod locality;
 mod lookups;
 mod objects;
 mod paths;
@@ -22,5 +23,6 @@ mod registrations;
 mod snapshots;
 mod trash;
 
+pub use locality::Origins;
 pub(crate) use registrations::REGISTRATION_EXPIRY_MS;
 pub use trash::TrashedVolume;

@@ -13,11 +13,13 @@ impl Volume {
 }
 
 impl State {
-    /// Returns the nodes that hosts should connect to: those with replicas, the primary and the requested primary.
+    /// Returns the nodes that hosts should connect to: those with replicas, the primary, the requested primary and
+    /// the node that the volume follows.
     pub fn advertised_nodes(&self, id: VolumeId, volume: &Volume) -> BTreeSet<NodeId> {
         let replica_nodes = volume.pools().into_iter().filter_map(|pool| self.node_of(pool));
         let requested = self.paths.get(&id).and_then(|paths| paths.requested_primary);
-        replica_nodes.chain(volume.primary.map(|primary| primary.node)).chain(requested).collect()
+        let primary = volume.primary.map(|primary| primary.node);
+        replica_nodes.chain(primary).chain(requested).chain(self.followed_node(id, volume)).collect()
     }
 
     /// Returns the nodes that export a volume: the advertised ones, and those to which an allowed host has a path.

@@ -25,7 +25,7 @@ use crate::backup::restore::restore_goal;
 use crate::copies::protection_of;
 use crate::policies::parse_recovered;
 use crate::scope::Scope;
-use crate::volume_spec::validate_create;
+use crate::volume_spec::{describe_locality, validate_create};
 
 /// Returns the settings that a description has, without hosts.
 fn described(name: &str, description: &VolumeDescription) -> CreateVolumeRequest {
@@ -38,6 +38,7 @@ fn described(name: &str, description: &VolumeDescription) -> CreateVolumeRequest
         failure_domain: description.domain.as_ref().map(FailureDomain::to_string).unwrap_or_default(),
         class: description.class.clone().unwrap_or_default(),
         preferred_topology: description.preferred_topology.clone().into_iter().collect(),
+        locality: describe_locality(description.locality).into(),
         write_through: Some(description.write_cache == WriteCache::WriteThrough),
         thick_snapshots: description.has_thick_snapshots,
         delete_protection: description.is_protected,
