@@ -65,6 +65,7 @@ pub use layout::{ByteRange, Layout, LayoutError, Piece};
 pub use local::LocalPeer;
 pub use membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 pub use peer::{Ancestor, ChangedBlocks, LinkEnd, Location, Peer, PeerError, ReplicaReport, Scope, Update};
+pub use read_balance::ReadPolicy;
 pub use recovery::OpenError;
 pub use resync::ResyncError;
 pub use shard::{CoreResources, Shard, ShardError, WriteDelay};

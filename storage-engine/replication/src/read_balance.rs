@@ -9,6 +9,7 @@
 //! A remote read costs about three times the CPU time of a local one, so a long local queue is no reason by itself: if
 //! the CPU is the limit, it would only grow. The *network penalty*, by which the local queue must be longer, therefore
 //! follows the latencies. It falls while local reads take more than twice as long as remote ones, and rises otherwise.
+//! It does not apply to a volume whose host runs on this node, where a local read needs no network at all.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -41,6 +42,16 @@ const REMOTE_LATENCY: Duration = Duration::from_micros(500);
 
 /// In a window without remote reads, their last latency is reduced by this fraction, so that they are tried again.
 const AGING: f64 = 0.02;
+
+/// Whether other nodes relieve a busy local replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ReadPolicy {
+    /// They do while they are much faster.
+    #[default]
+    Balanced,
+    /// They serve only the reads of a local replica that is out of sync, damaged or on record as slow (CONTROL C72).
+    Local,
+}
 
 /// The total latency and the number of some reads.
 #[derive(Debug, Clone, Copy, Default)]
@@ -185,11 +196,12 @@ impl ReadQueues {
 }
 
 impl<P> Member<P> {
-    pub(crate) fn read_cost(&self) -> ReadCost {
+    pub(crate) fn read_cost(&self, policy: ReadPolicy) -> ReadCost {
         let queue = self.read_queue.borrow();
         let penalty = match self.location {
             Location::Core { .. } => 0,
             Location::Node { .. } => CROSS_CORE_PENALTY,
+            Location::Remote { .. } if policy == ReadPolicy::Local => NETWORK_PENALTY_MAX,
             Location::Remote { .. } => {
                 CROSS_CORE_PENALTY + queue.relieved.as_ref().map_or(0, |local| local.offload.borrow().penalty)
             }

@@ -24,6 +24,7 @@ use crate::layout::{ByteRange, Layout, Piece};
 use crate::member::{Member, Role};
 use crate::membership::{InSyncSet, Membership, MembershipError, RemovalReason, ReplicaId};
 use crate::peer::{DataOf, Peer, PeerError};
+use crate::read_balance::ReadPolicy;
 use crate::recovery::{self, OpenError};
 use crate::resync::progress::Progress;
 use crate::resync::{self, ResyncError};
@@ -393,6 +394,11 @@ impl<W: World, P: Peer<W>, M: Membership> Volume<W, P, M> {
     /// set, so that it can heal them (PROTOCOL R27). No earlier primary may have flattened the volume since.
     pub fn set_snapshots_of(&self, replica: ReplicaId, newest: Option<Layer>) {
         self.group.absences.borrow_mut().entry(replica).or_default().snapshots = newest;
+    }
+
+    /// Sets whether other nodes relieve a busy local replica.
+    pub fn set_read_policy(&self, policy: ReadPolicy) {
+        self.group.read_policy.set(policy);
     }
 
     /// Limits the resync rate, in bytes per second. With `None`, only the throttles of the devices apply.

@@ -215,6 +215,14 @@ impl<E: Environment> Dispatcher<E> {
             self.keys.mark_saved(&state);
         }
         self.dispatched.publish(&state, node);
+        for &id in &changed {
+            // The read policy depends on the home, which is not part of the volume's record.
+            if previous.as_ref().is_some_and(|previous| previous.home(id) != state.home(id))
+                && let Some(slot) = self.volumes.get(id)
+            {
+                slot.wake();
+            }
+        }
         self.dispatch(&state, changed).await;
         let availability = Availability {
             missing: MissingStorage::from_state(&state, node),

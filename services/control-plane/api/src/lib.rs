@@ -70,6 +70,7 @@ mod integrity;
 mod keys;
 mod latency;
 mod layers;
+mod locality;
 mod maintenance;
 mod member;
 mod node_addresses;

@@ -3,7 +3,7 @@
 use ashlar_control::reconcile::copy_estimate::{self, Resyncs};
 use ashlar_control::reconcile::drain::DrainSet;
 use ashlar_control::reconcile::rebalance::{self, PrimaryProgress, Progress};
-use ashlar_control::state::RebalanceUpdate;
+use ashlar_control::state::{MoveCause, RebalanceUpdate};
 use ashlar_control::{ClusterView, Command};
 use ashlar_control_server::with_progress;
 use ashlar_proto::reason::Reason;
@@ -27,10 +27,15 @@ pub(crate) fn operation(view: ClusterView<'_>, resyncs: &Resyncs) -> Option<Oper
         (None, 0) => allocated(bytes_per_s),
         (None, rate) => rate,
     };
+    let mut message = format!("rebalancing pools; replicas to move: {replicas}");
+    let local = view.state.pending_moves().filter(|status| status.plan.cause == MoveCause::Locality).count();
+    if local > 0 {
+        message += &format!(", of which {local} to the nodes of their hosts");
+    }
     let operation = Operation {
         name: "operations/rebalance".to_owned(),
         r#type: OperationType::Rebalance.into(),
-        message: format!("rebalancing pools; replicas to move: {replicas}"),
+        message,
         total_bytes: Some(allocated(total_bytes)),
         blocked_reason: blocked.map(|blocker| blocker.to_string()).unwrap_or_default(),
         ..Operation::default()

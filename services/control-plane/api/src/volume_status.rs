@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_control::ids::VolumeId;
+use ashlar_control::reconcile::rebalance::Localities;
 use ashlar_control::state::{Primary, State};
 use ashlar_proto::control::v1::DescribeRequest;
 use ashlar_proto::control::v1::replica_service_client::ReplicaServiceClient;
@@ -16,6 +17,7 @@ use uuid::Uuid;
 use crate::context::Api;
 use crate::convert::to_status;
 use crate::health::set_conditions;
+use crate::locality;
 use crate::volume_report::with_usage;
 use crate::volume_requests::{find, hide_sources};
 
@@ -74,6 +76,7 @@ impl Api {
             }
         }
         let conditions = observation.volume_checker();
+        let localities = Localities::new(observation.view());
         for volume in volumes {
             // All fields must describe the same revision.
             let id = id_of(&volume.uid);
@@ -82,6 +85,10 @@ impl Api {
             };
             *volume = current;
             set_conditions(state, volume, &conditions(id));
+            // Without a leader, no node can record that a host has come or gone.
+            if observation.has_leader() {
+                volume.locality_status = locality::describe(state, &localities, id);
+            }
             if let Some(reported) = details.remove(&id.to_string()) {
                 merge(volume, reported);
             }

@@ -25,8 +25,8 @@ use crate::ids::{
 use crate::pki::PkiChange;
 use crate::state::{
     BackgroundPriority, BlockSize, CacheReport, ConditionKey, Credential, FailureDomain, FailureKey, Fence,
-    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy, PathState,
-    Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
+    Format, HostBinding, HostChange, Impairment, IoLimitsUpdate, KeySet, Locality, Mechanism, PathPolicy,
+    PathState, Primary, PrimaryChangeCause, RebalanceUpdate, ReplicaMove, ReservationRecord, SchedulingState,
     VolumeRecord, WriteCache,
 };
 

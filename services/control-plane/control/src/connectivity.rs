@@ -22,7 +22,7 @@ const CONNECT_DELAY_MS: u64 = 3_000;
 const RECONNECT_WINDOW_MS: u64 = 5_000;
 
 /// How long a host may lack a standby path before that is reported. The CSI plugin connects new paths every 5 s.
-const STANDBY_DELAY_MS: u64 = 10_000;
+pub(crate) const STANDBY_DELAY_MS: u64 = 10_000;
 
 /// Age at which a connection no longer counts as flapping.
 const STABLE_AFTER_MS: u64 = 30_000;
@@ -158,6 +158,23 @@ impl<'a> Connectivity<'a> {
     /// Returns whether an operator chose `node` as the primary.
     pub(crate) fn is_requested(&self, node: NodeId) -> bool {
         self.record.is_some_and(|record| record.requested_primary == Some(node))
+    }
+
+    /// Returns whether an operator chose a node other than `node` as the primary.
+    pub(crate) fn has_other_request(&self, node: NodeId) -> bool {
+        self.record.and_then(|record| record.requested_primary).is_some_and(|requested| requested != node)
+    }
+
+    pub(crate) fn connected_hosts(&self) -> usize {
+        self.hosts.iter().filter(|host| host.is_connected()).count()
+    }
+
+    /// Returns for how long the only host has both run on the volume's home and been connected to it, if it is.
+    pub(crate) fn time_at_home_ms(&self) -> Option<u64> {
+        let home = self.record?.home?;
+        let (_, age_ms) =
+            self.hosts.iter().flat_map(Host::connections).find(|(node, _)| *node == home.node)?;
+        Some(age_ms.min(self.view.now_ms.abs_diff(home.since_ms)))
     }
 
     /// Returns whether the primary has recently moved because a host had no path to it.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
 use ashlar_proto::size::parse_size;
-use ashlar_proto::v1::{IoLimits, RequiredSecurity, Volume};
+use ashlar_proto::v1::{IoLimits, Locality, RequiredSecurity, Volume};
 use ashlar_proto::{PVC_NAME_LABEL, PVC_NAMESPACE_LABEL};
 use tonic::Status;
 
@@ -61,12 +61,13 @@ const IO_QUEUES: &str = "nr-io-queues";
 const READ_AHEAD: &str = "read_ahead_kb";
 
 /// All supported parameter names.
-const PARAMETERS: [&str; 16] = [
+const PARAMETERS: [&str; 17] = [
     "replicas",
     "failureDomain",
     "class",
     "blockSize",
     "writeCache",
+    "locality",
     "encrypted",
     "authentication",
     "tls",
@@ -136,6 +137,8 @@ pub(crate) struct VolumeParameters {
     pub(crate) block_size: u32,
     /// `writeCache`: `write-through` or `write-back`. With `None`, the drives that get the replicas decide.
     pub(crate) write_through: Option<bool>,
+    /// `locality`: `follow` or `off`.
+    pub(crate) locality: Locality,
     /// `encrypted`: `true` or `false`. `None` means the cluster's default, or the setting of the source.
     pub(crate) encrypted: Option<bool>,
     /// `authentication` and `tls`: `required` or `none`.
@@ -159,6 +162,7 @@ impl Default for VolumeParameters {
             class: String::new(),
             block_size: DEFAULT_BLOCK_SIZE,
             write_through: None,
+            locality: Locality::Unspecified,
             encrypted: None,
             security: RequiredSecurity::default(),
             thick_snapshots: false,
@@ -182,6 +186,7 @@ impl VolumeParameters {
             class: volume.class.clone(),
             block_size: volume.block_size,
             write_through: Some(volume.write_through),
+            locality: volume.locality(),
             encrypted: Some(volume.encrypted),
             security: volume.required_security.unwrap_or_default(),
             thick_snapshots: volume.thick_snapshots,
@@ -243,6 +248,13 @@ impl VolumeParameters {
                         _ => return Err(invalid("write-back and write-through")),
                     }
                 }
+                "locality" => {
+                    settings.locality = match value.as_str() {
+                        "follow" => Locality::Follow,
+                        "off" => Locality::Off,
+                        _ => return Err(invalid("follow and off")),
+                    }
+                }
                 "encrypted" => {
                     settings.encrypted = Some(value.parse().map_err(|_| invalid("true and false"))?)
                 }
@@ -284,6 +296,7 @@ impl VolumeParameters {
             class,
             block_size,
             write_through,
+            locality,
             encrypted,
             security,
             thick_snapshots,
@@ -294,6 +307,7 @@ impl VolumeParameters {
         let is_default = failure_domain.is_empty() && ["node", "device"].contains(&&*volume.failure_domain);
         (is_default || *failure_domain == volume.failure_domain)
             && write_through.is_none_or(|write_through| write_through == volume.write_through)
+            && (*locality == Locality::Unspecified || *locality == volume.locality())
             && encrypted.is_none_or(|encrypted| encrypted == volume.encrypted)
             && *security == volume.required_security.unwrap_or_default()
             // An operator may have made the snapshots thick since.
@@ -424,6 +438,7 @@ mod tests {
             ("failureDomain", ""),
             ("blockSize", "1024"),
             ("writeCache", "none"),
+            ("locality", "on"),
             ("iopsLimit", "-1"),
             ("bandwidthLimit", "fast"),
             (IO_QUEUES, "0"),

@@ -19,7 +19,7 @@ use crate::dirty::DirtySet;
 use crate::history::HistoryState;
 use crate::membership::ReplicaId;
 use crate::range_lock::RangeLockTable;
-use crate::read_balance::ReadQueues;
+use crate::read_balance::{ReadPolicy, ReadQueues};
 use crate::slots::GroupSlot;
 use crate::standing::Absence;
 use crate::status::Counters;
@@ -89,6 +89,7 @@ pub(crate) struct ShardGroup<W: World, P> {
     /// The configured resync rate in bytes per second.
     pub(crate) resync_limit: RefCell<Option<TokenBucket>>,
     pub(crate) resync_limit_changed: Notify,
+    pub(crate) read_policy: Cell<ReadPolicy>,
     pub(crate) absences: RefCell<BTreeMap<ReplicaId, Absence>>,
     /// Whether this primary has started to flatten the volume, which writes to its oldest snapshot.
     pub(crate) is_flattening: Cell<bool>,
@@ -118,6 +119,7 @@ impl<W: World, P> ShardGroup<W, P> {
             history,
             resync_limit: RefCell::default(),
             resync_limit_changed: Notify::new(),
+            read_policy: Cell::default(),
             absences: RefCell::default(),
             is_flattening: Cell::new(false),
             damage_found: Notify::new(),

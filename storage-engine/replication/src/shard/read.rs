@@ -31,8 +31,9 @@ impl<W: World, P: Peer<W>> ShardState<W, P> {
     #[inline]
     fn select_reader(&self) -> Option<Rc<Member<P>>> {
         let reads_stale = self.world.bug(Bug::ReadStaleReplica);
-        self.members
-            .select_reader(|member| reads_stale || (member.role() == Role::InSync && !member.is_ahead.get()))
+        self.members.select_reader(self.group.read_policy.get(), |member| {
+            reads_stale || (member.role() == Role::InSync && !member.is_ahead.get())
+        })
     }
 
     /// Awaits a replica request under the watchdog. Fails early if the shard is demoted or the replica's role changes

@@ -8,7 +8,9 @@ use std::time::Duration;
 use ashlar_io::{BLOCK_BYTES, Instant, PrimaryEpoch, ReplicaId, SegmentIndex, World};
 use ashlar_replication::remote::{FencedPeer, NodePeer};
 use ashlar_replication::status::Counts;
-use ashlar_replication::{InSyncSet, MembershipError, RemovalReason, ResyncError, Volume, WriteDelay};
+use ashlar_replication::{
+    InSyncSet, MembershipError, ReadPolicy, RemovalReason, ResyncError, Volume, WriteDelay,
+};
 use ashlar_store::ShardIndex;
 use ashlar_store::qos::TokenBucket;
 use futures_util::{StreamExt as _, stream};
@@ -83,6 +85,11 @@ impl<C: ServerCalls> OpenVolume<C> {
     /// Limits the resync rate.
     pub fn set_resync_limit(&self, limit: Option<TokenBucket>) {
         self.shards.set_resync_limit(limit);
+    }
+
+    /// See [`Volume::set_read_policy`].
+    pub fn set_read_policy(&self, policy: ReadPolicy) {
+        self.shards.set_read_policy(policy);
     }
 
     /// See [`Volume::watch_slow_replicas`].

@@ -8,6 +8,7 @@ use std::rc::Rc;
 
 use ashlar_control::state::{State, Volume};
 use ashlar_io::{Bug, PrimaryEpoch};
+use ashlar_replication::ReadPolicy;
 
 use crate::environment::Environment;
 use crate::error::AgentError;
@@ -29,6 +30,8 @@ pub(crate) struct PrimaryVolume<E: Environment> {
     unwritten: UnwrittenSegments<E>,
     missing_devices: MissingDevices,
     slow_replicas: SlowReplicas,
+    /// The policy that the data cores have.
+    read_policy: ReadPolicy,
 }
 
 impl<E: Environment> PrimaryVolume<E> {
@@ -45,6 +48,7 @@ impl<E: Environment> PrimaryVolume<E> {
             unwritten,
             missing_devices: MissingDevices::default(),
             slow_replicas: SlowReplicas::default(),
+            read_policy: ReadPolicy::default(),
         }
     }
 
@@ -71,7 +75,8 @@ impl<E: Environment> PrimaryVolume<E> {
         limits: LatencyLimits,
         reporter: &Reporter<E>,
     ) -> Result<Convergence, AgentError> {
-        let Self { node, locator, open, unwritten, missing_devices, slow_replicas } = self;
+        self.update_read_policy(volume, state).await?;
+        let Self { node, locator, open, unwritten, missing_devices, slow_replicas, read_policy: _ } = self;
         if open.spec().bytes != volume.bytes {
             if !node.bug(Bug::AgentIgnoresResize) {
                 open.request_reopen().await?;
@@ -104,6 +109,23 @@ impl<E: Environment> PrimaryVolume<E> {
         } else {
             Ok(Convergence::Pending)
         }
+    }
+
+    /// Keeps reads on this node while the volume's host runs here (CONTROL C72).
+    async fn update_read_policy(&mut self, volume: &Volume, state: &State) -> Result<(), AgentError> {
+        let id = self.open.id();
+        let is_home = state.followed_node(id, volume) == Some(self.node.id());
+        let policy = if is_home { ReadPolicy::Local } else { ReadPolicy::Balanced };
+        if policy != self.read_policy {
+            let update = self.node.engine().on_all_cores(move |core| async move {
+                if let Some(volume) = core.volume(id) {
+                    volume.set_read_policy(policy);
+                }
+            });
+            update.await?;
+            self.read_policy = policy;
+        }
+        Ok(())
     }
 
     /// Returns whether a write or a resync is waiting for a segment to open.

@@ -81,7 +81,7 @@ impl Observation {
         }
     }
 
-    pub(super) fn view(&self) -> ClusterView<'_> {
+    pub fn view(&self) -> ClusterView<'_> {
         let Self { state, live_nodes, reports, now_ms, .. } = self;
         ClusterView { state, live_nodes, reports, now_ms: *now_ms }
     }

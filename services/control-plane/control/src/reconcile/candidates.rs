@@ -1,7 +1,7 @@
 //! The one ranking of a volume's possible primaries (CONTROL C18).
 //!
-//! Host connectivity, drains, impaired nodes and rebalancing all move primaries. Three rules keep them from undoing
-//! each other's work:
+//! Host connectivity, drains, impaired nodes, locality and rebalancing all move primaries. Three rules keep them from
+//! undoing each other's work:
 //!
 //! 1. A switchover never disconnects a host from the primary. Of hosts that have no node in common, the ones that are
 //!    being served keep the volume.
@@ -28,6 +28,13 @@ const HOLD_DOWN_MS: u64 = 10_000;
 /// For how long after a switchover for host paths other switchovers require stable paths.
 const DAMPING_MS: u64 = 600_000;
 
+/// How long a host must be connected to its own node before the primary follows it. A host that connects only briefly
+/// then causes no switchover.
+const FOLLOW_DELAY_MS: u64 = 3_000;
+
+/// That delay doubles each time the node fails as the primary, up to this limit.
+const FOLLOW_BACKOFF_MAX_MS: u64 = 600_000;
+
 /// Whether a node can decrypt a volume (ENCRYPTION E10).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum KeyAccess {
@@ -51,6 +58,8 @@ struct Rank {
     /// The latest data of some segment is only behind slow links.
     has_slow_source: bool,
     is_impaired: bool,
+    /// The volume follows its host, which runs on another node (CONTROL C72).
+    is_remote: bool,
     scheduling: Option<SchedulingState>,
     affinity: Reverse<usize>,
 }
@@ -58,7 +67,10 @@ struct Rank {
 /// The nodes that can be a volume's primary.
 pub(super) struct Candidates<'a> {
     view: ClusterView<'a>,
+    id: VolumeId,
     volume: &'a Volume,
+    /// See [`crate::State::followed_node`].
+    followed: Option<NodeId>,
     hosts: Connectivity<'a>,
     /// Number of segments whose latest data each candidate has. Empty if the data of any segment is unavailable.
     segments: BTreeMap<NodeId, usize>,
@@ -113,7 +125,9 @@ impl<'a> Candidates<'a> {
             let nodes = segment.all.replicas.values().filter_map(|replica| state.node_of(replica.pool));
             vacating.extend(nodes.filter(|node| segment.vacates(state, *node)));
         }
-        Self { view, volume, hosts, segments, links, vacating }
+        let followed =
+            if state.has_bug(Bug::IgnoreLocalHost) { None } else { state.followed_node(id, volume) };
+        Self { view, id, volume, followed, hosts, segments, links, vacating }
     }
 
     fn rank(&self, id: NodeId) -> Rank {
@@ -131,6 +145,7 @@ impl<'a> Candidates<'a> {
             is_leaving: self.view.state.is_leaving(id) || self.vacating.contains(&id),
             has_slow_source: link != LinkQuality::Good,
             is_impaired: self.view.state.is_impaired(id),
+            is_remote: self.followed.is_some_and(|followed| followed != id),
             scheduling: node.map(|node| node.scheduling),
             affinity: Reverse(node.map_or(0, |node| node.affinity(&self.volume.preferred_topology))),
         }
@@ -197,9 +212,26 @@ impl<'a> Candidates<'a> {
             Some((PrimaryChangeCause::Locality, better_nodes(|rank| !rank.is_impaired && !rank.lacks_data)))
         } else if current.unserved_hosts > 0 {
             Some((PrimaryChangeCause::HostPath, Vec::new()))
+        } else if current.is_remote {
+            self.follow_host(better_nodes(|rank| !rank.is_remote && !rank.is_impaired && !rank.lacks_data))
         } else {
             None
         }
+    }
+
+    /// Returns the switchover to the host's node, which is in `nodes` if it is better than the primary (CONTROL C72).
+    fn follow_host(&self, nodes: Vec<NodeId>) -> Option<(PrimaryChangeCause, Vec<NodeId>)> {
+        let state = self.view.state;
+        let home = state.home(self.id).filter(|home| nodes.contains(&home.node))?;
+        if self.hosts.has_other_request(home.node) && !state.has_bug(Bug::LocalityOverridesRequest) {
+            return None;
+        }
+        let is_backing_off = home.failures.is_some_and(|failures| {
+            let backoff_ms = FOLLOW_DELAY_MS.saturating_mul(2_u64.saturating_pow(failures.count));
+            self.view.now_ms.abs_diff(failures.last_ms) < backoff_ms.min(FOLLOW_BACKOFF_MAX_MS)
+        });
+        let is_due = self.hosts.time_at_home_ms()? >= FOLLOW_DELAY_MS && !is_backing_off;
+        Some((PrimaryChangeCause::LocalHost, if is_due { nodes } else { Vec::new() }))
     }
 
     fn departure_cause(&self, primary: NodeId) -> PrimaryChangeCause {
@@ -215,7 +247,9 @@ impl<'a> Candidates<'a> {
     /// Returns the nodes to which the primary may move to even out the load. No other policy would move it back.
     pub(super) fn rebalance_targets(&self) -> Vec<NodeId> {
         let Some(primary) = self.volume.primary.map(|primary| primary.node) else { return Vec::new() };
-        if self.hosts.is_requested(primary) {
+        if self.hosts.is_requested(primary)
+            || self.view.state.local_node(self.id, self.volume) == Some(primary)
+        {
             return Vec::new();
         }
         let current = self.rank(primary);

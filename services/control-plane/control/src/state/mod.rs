@@ -105,8 +105,8 @@ pub use project::{
     DEFAULT_PROJECT, KUBERNETES_PROJECT, PROJECTS_MAX, Project, ProjectUsage, QualifiedName, is_claim_name,
     is_csi_snapshot_name, is_project_name,
 };
-pub(crate) use queries::REGISTRATION_EXPIRY_MS;
 pub use protection::{Authority, CopyDestination, Protection, Weakening};
+pub(crate) use queries::REGISTRATION_EXPIRY_MS;
 pub use queries::{Origins, TrashedVolume};
 pub use rebalance::{
     MoveCause, MoveStage, MoveStatus, RebalanceProgress, RebalanceSettings, RebalanceUpdate, ReplicaMove,

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::filesystem::Format;
 use super::snapshot::is_default;
 use super::{
-    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality, Mechanism,
-    PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState, VolumeEncryption,
-    WriteCache,
+    BlockSize, FailureDomain, History, HostBinding, Integrity, IoLimits, KeyVersion, List, Locality,
+    Mechanism, PlacementSettings, ReservationRecord, SegmentHistory, Snapshot, SnapshotState,
+    VolumeEncryption, WriteCache,
 };
 use crate::feature_level::FeatureLevel;
 use crate::ids::{Instance, Layer, NodeId, PoolId, ReplicaId, VolumeId};

@@ -19,13 +19,14 @@ use crate::volume::create::{NewVolumeArgs, PlacementArgs, print_created};
 use crate::wait::WaitArgs;
 
 /// The IDs of the options, and groups of options, that apply only to a new volume.
-const NEW_VOLUME_OPTIONS: [&str; 12] = [
+const NEW_VOLUME_OPTIONS: [&str; 13] = [
     "LimitArgs",
     "PlacementArgs",
     "allow_any_host",
     "encrypted",
     "hosts",
     "labels",
+    "locality",
     "preferred_topology",
     "require",
     "size",

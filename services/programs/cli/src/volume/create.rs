@@ -12,6 +12,7 @@ use ashlar_proto::v1::{CheckVolumeRequest, CreateVolumeRequest, HostKeys, Volume
 use clap::Args;
 
 use super::limits::LimitArgs;
+use super::locality::{self, Locality};
 use super::security::{self, Mechanism};
 use crate::display::describe_population;
 
@@ -85,6 +86,9 @@ pub(super) struct NewVolumeOptions {
     /// Prefer a node with this topology label, such as zone=a, for the primary and one replica. Repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     preferred_topology: Vec<(String, String)>,
+    /// Whether the volume follows a host that runs on a storage node [default: follow]
+    #[arg(long, value_name = "MODE")]
+    locality: Option<Locality>,
     /// Label, by which policies select volumes. Repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_key_value)]
     labels: Vec<(String, String)>,
@@ -150,6 +154,7 @@ impl NewVolumeOptions {
             encrypted: self.encrypted,
             delete_protection: self.protect,
             write_through: self.write_cache.map(|mode| mode == WriteCache::WriteThrough),
+            locality: locality::to_proto(self.locality),
             io_limits: Some(self.limits.limits()),
             labels: self.labels.iter().cloned().collect(),
             preferred_topology: self.preferred_topology.iter().cloned().collect(),

@@ -11,6 +11,7 @@ use ashlar_proto::v1::volume_service_client::VolumeServiceClient;
 use ashlar_proto::v1::{GetVolumeRequest, ListSnapshotsRequest, Snapshot, Volume, VolumeHealth};
 
 use super::create::describe_write_cache;
+use super::locality;
 use crate::display::{age, host_name, percent};
 
 /// Time for listing the snapshots, which unlike the volume needs a quorum.
@@ -48,6 +49,7 @@ pub(super) fn render(volume: &Volume, snapshots: Option<&[Snapshot]>, latency: &
         ("used", volume.used_bytes.map_or_else(unknown, used)),
         ("latency", latency.to_owned()),
         ("snapshots", snapshots.unwrap_or_else(unknown)),
+        ("locality", locality::describe(volume)),
         ("hosts", hosts(volume).join(&format!("\n{:13}", ""))),
     ];
     let mut text = "\n".to_owned();
@@ -89,7 +91,7 @@ mod tests {
     fn what_cannot_be_observed_is_shown_as_unknown() {
         let mut volume = Volume { host_nqns: vec!["h".to_owned()], size_bytes: 1 << 30, ..Volume::default() };
         volume.set_health(VolumeHealth::Unavailable);
-        assert_eq!(render(&volume, None, "idle").matches("unknown").count(), 3);
+        assert_eq!(render(&volume, None, "idle").matches("unknown").count(), 4);
         volume.set_health(VolumeHealth::Healthy);
         volume.used_bytes = Some(1 << 28);
         volume.connected_host_nqns = vec!["other".to_owned()];

@@ -8,6 +8,7 @@ mod integrity;
 mod latency;
 mod limits;
 mod list;
+mod locality;
 mod reservation;
 mod security;
 pub(crate) mod show;

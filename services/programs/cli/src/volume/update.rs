@@ -14,6 +14,7 @@ use prost_types::FieldMask;
 
 use super::create::{Provisioning, WriteCache, describe_write_cache, parse_key_value};
 use super::limits::{self, LimitArgs};
+use super::locality::{self, Locality};
 use super::security::{self, Mechanism};
 use crate::display::allowed_hosts;
 
@@ -85,6 +86,9 @@ struct VolumeSettings {
     /// volume cannot become write-back
     #[arg(long, value_name = "MODE")]
     write_cache: Option<WriteCache>,
+    /// Whether the volume follows a host that runs on a storage node. Also ends the effect of `ashlar volume move`
+    #[arg(long, value_name = "MODE")]
+    locality: Option<Locality>,
     /// Refuse to delete the volume, revert it or restore a backup into it, also on behalf of Kubernetes
     #[arg(long)]
     protect: bool,
@@ -217,6 +221,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         require,
         snapshot_provisioning,
         write_cache,
+        locality,
         protect,
         unprotect,
         labels,
@@ -237,6 +242,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         required_security: security::required(require)?,
         thick_snapshots: *snapshot_provisioning == Some(Provisioning::Thick),
         write_through: *write_cache == Some(WriteCache::WriteThrough),
+        locality: locality::to_proto(*locality),
         delete_protection: *protect,
         labels: labels.iter().cloned().collect(),
         ..Volume::default()
@@ -248,6 +254,7 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
         resync_limit.map(|_| "resync_limit"),
         snapshot_provisioning.map(|_| "thick_snapshots"),
         write_cache.map(|_| "write_through"),
+        locality.map(|_| "locality"),
         (*protect || *unprotect).then_some("delete_protection"),
     ];
     let label_keys = labels.iter().map(|(key, _)| key).chain(removed_labels);
@@ -284,6 +291,9 @@ pub(super) fn set(args: &SetArgs) -> Outcome {
     }
     if write_cache.is_some() {
         limit += &format!(", {}", describe_write_cache(&volume));
+    }
+    if locality.is_some() {
+        limit += &format!(", {}", locality::describe_setting(&volume));
     }
     if *protect || *unprotect {
         limit += if volume.delete_protection { ", protected from deletion" } else { ", not protected" };

@@ -95,6 +95,7 @@ impl Controller {
             required_security: Some(settings.security),
             encrypted: settings.encrypted,
             write_through: settings.write_through,
+            locality: settings.locality.into(),
             thick_snapshots: settings.thick_snapshots,
             delete_protection: false,
             io_limits: Some(settings.io_limits),

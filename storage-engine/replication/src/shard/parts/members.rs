@@ -6,6 +6,7 @@ use std::rc::Rc;
 use crate::member::{Member, Role};
 use crate::membership::ReplicaId;
 use crate::peer::Location;
+use crate::read_balance::ReadPolicy;
 use crate::slots::{MEMBERS_MAX, MemberSlot};
 
 /// At most [`MEMBERS_MAX`] members, each with a slot of its own.
@@ -79,13 +80,17 @@ impl<P> Members<P> {
 
     /// Selects the eligible member that is cheapest to read from (see `read_balance`), breaking ties round-robin.
     #[inline]
-    pub(crate) fn select_reader(&self, is_eligible: impl Fn(&Member<P>) -> bool) -> Option<Rc<Member<P>>> {
+    pub(crate) fn select_reader(
+        &self,
+        policy: ReadPolicy,
+        is_eligible: impl Fn(&Member<P>) -> bool,
+    ) -> Option<Rc<Member<P>>> {
         let members = self.list.borrow();
         let next = self.next_reader.get();
         let start = if next < members.len() { next } else { 0 };
         self.next_reader.set(start + 1);
         let rotated = members[start..].iter().chain(&members[..start]);
-        rotated.filter(|member| is_eligible(member)).min_by_key(|member| member.read_cost()).cloned()
+        rotated.filter(|member| is_eligible(member)).min_by_key(|member| member.read_cost(policy)).cloned()
     }
 
     /// Returns the replicas to read from under an exclusive lock, starting with `first`.

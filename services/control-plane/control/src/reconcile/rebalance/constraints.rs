@@ -1,11 +1,11 @@
 //! The conditions for moving a replica. They are checked when a move is planned, and again when it starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_io::Bug;
 
 use crate::ClusterView;
-use crate::ids::{PoolId, VolumeId};
+use crate::ids::{NodeId, PoolId, VolumeId};
 use crate::state::{FailureDomain, MoveStage, Node, Pool, Replica, Segment, State, Volume};
 
 /// A pool and its node.
@@ -74,6 +74,36 @@ pub(super) fn is_healthy(view: ClusterView<'_>, volume: &Volume, segment: &Segme
         && segment.replicas.values().all(is_in_sync)
 }
 
+/// The replicas that rebalancing leaves on their nodes, because hosts use them there (CONTROL C73).
+pub(super) struct LocalReplicas {
+    /// Includes the ancestors of clones, which would take the clones along.
+    volumes: BTreeSet<(VolumeId, NodeId)>,
+    /// The pools that give up local replicas too, because writes would soon fail there.
+    filling: BTreeSet<PoolId>,
+}
+
+impl LocalReplicas {
+    pub(super) fn new(view: ClusterView<'_>) -> Self {
+        let state = view.state;
+        let mut volumes = BTreeSet::new();
+        for &id in state.paths.keys() {
+            if let Some(volume) = state.volumes.get(&id)
+                && let Some(node) = state.local_node(id, volume)
+                && !state.has_bug(Bug::RebalanceLocalReplica)
+            {
+                let ancestors = volume.segments.iter().flat_map(|segment| &segment.history.ancestors);
+                volumes.extend(ancestors.map(|ancestor| (ancestor.volume, node)));
+                volumes.insert((id, node));
+            }
+        }
+        Self { volumes, filling: state.pools.keys().copied().filter(|id| is_filling(view, *id)).collect() }
+    }
+
+    fn contains(&self, volume: VolumeId, location: Location<'_>) -> bool {
+        self.volumes.contains(&(volume, location.pool.node)) && !self.filling.contains(&location.id)
+    }
+}
+
 /// The restrictions on the destination of one replica.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Constraints<'a> {
@@ -81,7 +111,7 @@ pub(super) struct Constraints<'a> {
     from: Location<'a>,
     /// The number of preferred topology labels that the destination must match.
     affinity_min: usize,
-    /// An operator has chosen the replica's node as the primary.
+    /// An operator has chosen the replica's node as the primary, or a host uses the replica locally.
     is_pinned: bool,
     ignores_domain: bool,
 }
@@ -89,6 +119,7 @@ pub(super) struct Constraints<'a> {
 impl<'a> Constraints<'a> {
     pub(super) fn new(
         state: &'a State,
+        local: &LocalReplicas,
         id: VolumeId,
         volume: &'a Volume,
         segment: &Segment,
@@ -99,13 +130,19 @@ impl<'a> Constraints<'a> {
         // Only one replica has to stay in the preferred location.
         let locations = segment.replicas.values().filter_map(|replica| Location::new(state, replica.pool));
         let closest = locations.max_by_key(affinity).filter(|closest| closest.id == from.id);
+        let requested = state.paths.get(&id).and_then(|paths| paths.requested_primary);
         Some(Self {
             volume,
             from,
             affinity_min: closest.as_ref().map_or(0, affinity),
-            is_pinned: state.paths.get(&id).and_then(|paths| paths.requested_primary) == Some(from.pool.node),
+            is_pinned: requested == Some(from.pool.node) || local.contains(id, from),
             ignores_domain: state.has_bug(Bug::RebalanceIntoUsedDomain),
         })
+    }
+
+    /// Returns the restrictions on a move to the host's node, which outranks the preferred topology.
+    pub(super) fn for_locality(volume: &'a Volume, from: Location<'a>) -> Self {
+        Self { volume, from, affinity_min: 0, is_pinned: false, ignores_domain: false }
     }
 
     /// Returns whether the replica may move to `to`, given the locations of the segment's other replicas.

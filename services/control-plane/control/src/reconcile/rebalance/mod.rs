@@ -9,16 +9,19 @@
 //! | module | contents |
 //! |---|---|
 //! | `constraints` | which pools take part, and where a replica may go |
-//! | `planner` | the choice of moves |
+//! | `planner` | the choice of moves that even out the pools |
+//! | `locality` | the choice of moves to the node of a volume's host (CONTROL C73) |
 //! | `replicas` | when to plan, start and cancel moves |
 //! | `primaries` | switchovers that even out the number of primaries |
 
 mod constraints;
+mod locality;
 mod planner;
 mod primaries;
 mod replicas;
 
 pub(super) use constraints::eligible_pools;
+pub use locality::{Localities, LocalityObstacle, LocalityStatus, LocalityWait, RemoteCause};
 pub(crate) use primaries::PrimaryBalancer;
 pub use primaries::{PrimaryProgress, primary_progress};
 pub(crate) use replicas::ReplicaBalancer;

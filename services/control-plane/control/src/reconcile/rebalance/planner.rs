@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use ashlar_io::{Bug, Bugs};
 
-use super::constraints::{Constraints, Location, headroom, is_healthy};
+use super::constraints::{Constraints, LocalReplicas, Location, headroom, is_healthy};
 use crate::ClusterView;
 use crate::ids::{PoolId, ReplicaId, SegmentId};
 use crate::reconcile::dependents::Dependents;
@@ -100,7 +100,7 @@ pub(super) fn plan(
     }
     // Balancing to half the threshold keeps small changes from starting the next rebalance.
     let threshold = u64::from(view.state.rebalance.threshold_percent) * POINT;
-    let is_running = !view.state.replica_moves.is_empty();
+    let is_running = view.state.is_evening_out_pools();
     for pools in classes.values_mut() {
         if is_running || planner.sweep(pools, threshold) {
             while planner.sweep(pools, threshold / 2) {}
@@ -127,6 +127,7 @@ impl<'a> Planner<'a> {
             state.pools.keys().filter_map(|id| Location::new(state, *id)).map(model).collect();
         let mut replicas = Vec::new();
         let dependents = Dependents::new(state);
+        let local = LocalReplicas::new(view);
         for (&volume_id, volume) in &state.volumes {
             for (index, segment) in (0..).zip(&volume.segments) {
                 let segment_id = SegmentId { volume: volume_id, index };
@@ -139,7 +140,14 @@ impl<'a> Planner<'a> {
                         bytes: volume.segment_space(index.into())
                             + dependents.bytes_in(segment_id, replica.pool),
                         family: dependents.family_in(segment_id, volume, replica.pool),
-                        constraints: Constraints::new(state, volume_id, volume, segment, replica.pool)?,
+                        constraints: Constraints::new(
+                            state,
+                            &local,
+                            volume_id,
+                            volume,
+                            segment,
+                            replica.pool,
+                        )?,
                         is_on_primary: state.is_on_primary(volume, replica),
                         siblings: siblings.clone(),
                         origin,

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use ashlar_io::Bug;
 
-use super::constraints::{Constraints, Location, eligible_pools, headroom, is_filling, is_healthy};
+use super::constraints::{
+    Constraints, LocalReplicas, Location, eligible_pools, headroom, is_filling, is_healthy,
+};
+use super::locality::{Localities, lacking_volumes};
 use super::planner;
 use crate::command::{ITEMS_MAX, Placement};
 use crate::ids::{IdGenerator, PoolId, ReplicaId};
@@ -14,7 +17,7 @@ use crate::reconcile::dependents::Dependents;
 use crate::reconcile::rebuild::has_source;
 use crate::reconcile::runner::{Plan, Reconciler};
 use crate::revision::StateRevision;
-use crate::state::{MoveStage, MoveStatus, ReplicaMove, State};
+use crate::state::{MoveCause, MoveStage, MoveStatus, ReplicaMove, State};
 use crate::{ClusterView, Command};
 
 /// A byte count for each pool that takes part.
@@ -154,8 +157,10 @@ struct PendingMoves<'a> {
 }
 
 impl<'a> PendingMoves<'a> {
+    /// Moves for locality are planned afresh in every pass, so they are not checked here.
     fn new(view: ClusterView<'a>, pools: &PoolBytes, headroom: &PoolBytes) -> Self {
         let state = view.state;
+        let local = LocalReplicas::new(view);
         let dependents = Dependents::new(state);
         let limits = state.device_limits();
         let mut pending = Self { waiting: Vec::new(), started: Vec::new(), has_followers: false };
@@ -164,7 +169,10 @@ impl<'a> PendingMoves<'a> {
             status.bytes += clone_bytes;
             if status.stage == MoveStage::Planned {
                 let family = dependents.family_in(status.plan.segment, status.volume, status.from);
-                if family.fits_pool(&limits, status.plan.to) && is_valid(view, &status, pools, headroom) {
+                if status.plan.cause == MoveCause::Locality
+                    || (family.fits_pool(&limits, status.plan.to)
+                        && is_valid(view, &status, &local, pools, headroom))
+                {
                     pending.waiting.push(status);
                 }
             } else {
@@ -176,7 +184,7 @@ impl<'a> PendingMoves<'a> {
     }
 }
 
-/// The reconciler for the utilization of pools.
+/// The reconciler for the utilization of pools, and for the replicas that follow their hosts.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaBalancer {
     /// The capacities in the last pass.
@@ -204,30 +212,43 @@ impl Reconciler for ReplicaBalancer {
             || state.pools.values().any(|pool| pool.overcommit_percent.is_some());
         let is_due =
             has_news && elapsed >= self.last_change + Duration::from_secs(state.rebalance.delay_s.into());
-        let is_running = !state.replica_moves.is_empty();
-        let mut plan = Plan { is_waiting: has_news || is_running, ..Plan::default() };
-        if !is_due && !is_running {
+        let is_active = !state.replica_moves.is_empty() || lacking_volumes(view).next().is_some();
+        let mut plan = Plan { is_waiting: has_news || is_active, ..Plan::default() };
+        if !is_due && !is_active {
+            return plan;
+        }
+
+        let localities = Localities::new(view);
+        let local_moves = localities.plan();
+        if !is_due && state.replica_moves.is_empty() && local_moves.is_empty() {
             return plan;
         }
 
         let is_paused = state.rebalance.is_paused && !state.has_bug(Bug::IgnoreRebalancePause);
         let observed = Observation::new(view, &self.pools);
         let headroom = headroom(view);
-        let pending = PendingMoves::new(view, &self.pools, &headroom);
+        let mut pending = PendingMoves::new(view, &self.pools, &headroom);
         for status in &pending.started {
             let to = status.plan.to;
-            let must_stop = is_paused || !self.pools.contains_key(&to) || is_filling(view, to);
+            let must_stop = is_paused
+                || !self.pools.contains_key(&to)
+                || is_filling(view, to)
+                || localities.opposes(status);
             if must_stop && let Some(command) = cancel(status) {
                 plan.commands.push(command);
             }
         }
 
-        let mut moves: Vec<_> = pending.waiting.iter().map(plan_entry).collect();
+        let limit = ITEMS_MAX.saturating_sub(pending.started.len());
+        let waiting = pending.waiting.iter().filter(|status| status.plan.cause == MoveCause::Utilization);
+        let mut moves = merge(&local_moves, waiting.map(plan_entry), limit);
         if is_due && !observed.has_pending_rebuild && !pending.has_followers {
             self.last_change = elapsed;
             self.revision = state.revision;
-            if !is_running || self.expected != Some(observed.loads_after(state, &moves)) {
-                moves = planner::plan(view, &observed.loads, ITEMS_MAX.saturating_sub(pending.started.len()));
+            if !state.is_evening_out_pools() || self.expected != Some(observed.loads_after(state, &moves)) {
+                let loads = observed.loads_after(state, &local_moves);
+                let planned = planner::plan(view, &loads, limit.saturating_sub(local_moves.len()));
+                moves = merge(&local_moves, planned.into_iter(), limit);
                 self.expected = Some(observed.loads_after(state, &moves));
             }
         }
@@ -238,13 +259,27 @@ impl Reconciler for ReplicaBalancer {
             // Plan again if the command is lost.
             self.revision = StateRevision::ZERO;
             plan.commands.push(Command::SetReplicaMoves { moves });
-        } else if !is_paused && self.expected.is_some() {
+        } else if !is_paused {
+            if self.expected.is_none() {
+                pending.waiting.retain(|status| status.plan.cause == MoveCause::Locality);
+            }
             for status in select(view, pending, headroom, observed.free_slots) {
                 plan.commands.push(start(state, &status, ids));
             }
         }
         plan
     }
+}
+
+/// Returns up to `limit` moves: those for locality, and then those of `others` that concern other segments.
+fn merge(
+    local_moves: &[(ReplicaId, ReplicaMove)],
+    others: impl Iterator<Item = (ReplicaId, ReplicaMove)>,
+    limit: usize,
+) -> Vec<(ReplicaId, ReplicaMove)> {
+    let segments = BTreeSet::from_iter(local_moves.iter().map(|(_, plan)| plan.segment));
+    let others = others.filter(|(_, plan)| !segments.contains(&plan.segment));
+    local_moves.iter().copied().chain(others).take(limit).collect()
 }
 
 fn plan_entry(status: &MoveStatus<'_>) -> (ReplicaId, ReplicaMove) {
@@ -258,7 +293,13 @@ fn is_recorded(state: &State, moves: &[(ReplicaId, ReplicaMove)]) -> bool {
 }
 
 /// Returns whether a move that has not started is still possible, now or after another move of its segment.
-fn is_valid(view: ClusterView<'_>, status: &MoveStatus<'_>, pools: &PoolBytes, headroom: &PoolBytes) -> bool {
+fn is_valid(
+    view: ClusterView<'_>,
+    status: &MoveStatus<'_>,
+    local: &LocalReplicas,
+    pools: &PoolBytes,
+    headroom: &PoolBytes,
+) -> bool {
     let state = view.state;
     let MoveStatus { from, plan, volume, segment, .. } = *status;
     if !pools.contains_key(&from) || !pools.contains_key(&plan.to) || volume.primary.is_none() {
@@ -271,7 +312,7 @@ fn is_valid(view: ClusterView<'_>, status: &MoveStatus<'_>, pools: &PoolBytes, h
     if usable.count() < volume.replica_count as usize || !fits_destination(status, headroom) {
         return false;
     }
-    let Some(constraints) = Constraints::new(state, plan.segment.volume, volume, segment, from) else {
+    let Some(constraints) = Constraints::new(state, local, plan.segment.volume, volume, segment, from) else {
         return false;
     };
     let Some(to) = Location::new(state, plan.to) else { return false };
@@ -301,8 +342,8 @@ fn cancel(status: &MoveStatus<'_>) -> Option<Command> {
         .then_some(Command::RemoveReplica { segment, epoch, replica })
 }
 
-/// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations, and each is
-/// between the least busy pools.
+/// Chooses up to `slots` moves to start. They are of distinct healthy segments and fit their destinations. Those for
+/// locality go first, and each is between the least busy pools.
 fn select<'a>(
     view: ClusterView<'_>,
     pending: PendingMoves<'a>,
@@ -321,7 +362,9 @@ fn select<'a>(
         waiting
             .retain(|status| !segments.contains(&status.plan.segment) && fits_destination(status, &headroom));
         let count = |pool: PoolId| busy.get(&pool).copied().unwrap_or(0);
-        let least_busy = waiting.iter().min_by_key(|status| count(status.from) + count(status.plan.to));
+        let least_busy = waiting.iter().min_by_key(|status| {
+            (status.plan.cause != MoveCause::Locality, count(status.from) + count(status.plan.to))
+        });
         let Some(&next) = least_busy else { break };
         for pool in [next.from, next.plan.to] {
             *busy.entry(pool).or_default() += 1;

@@ -1,7 +1,7 @@
 //! The progress of planned replica moves (CONTROL C22).
 
 use crate::ids::{PoolId, ReplicaId};
-use crate::state::{MoveStage, MoveStatus, State};
+use crate::state::{MoveCause, MoveStage, MoveStatus, State};
 
 impl State {
     /// Returns the status of a replica's move, or `None` if none is planned or the plan no longer applies.
@@ -24,6 +24,11 @@ impl State {
     /// Returns the moves that remain in the current rebalance.
     pub fn pending_moves(&self) -> impl Iterator<Item = MoveStatus<'_>> {
         self.replica_moves.keys().filter_map(|replica| self.move_status(*replica))
+    }
+
+    /// Returns whether the plan has moves other than those for locality.
+    pub(crate) fn is_evening_out_pools(&self) -> bool {
+        self.replica_moves.values().any(|plan| plan.cause == MoveCause::Utilization)
     }
 
     /// Returns the bytes that are provisioned to removed replicas until the pool's node frees them.
