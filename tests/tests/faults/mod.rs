@@ -5,6 +5,7 @@ mod fixture;
 mod hosts;
 mod latency;
 mod linearizability;
+mod locality;
 mod network;
 mod run;
 mod schedule;
