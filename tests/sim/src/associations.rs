@@ -5,12 +5,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_agent::{ConnectedHosts, Export};
 use ashlar_control::ids::VolumeId;
 use ashlar_io::Instant;
+use ashlar_sim::network::Network;
 
 /// Time after which the target ends an association without traffic (NVME N7).
 const KEEP_ALIVE_EXPIRY: Duration = Duration::from_millis(2_200);
@@ -18,10 +20,40 @@ const KEEP_ALIVE_EXPIRY: Duration = Duration::from_millis(2_200);
 /// A connection that the agent has seen this often cannot have raced with the removal of its export.
 const ESTABLISHED_AFTER_POLLS: u32 = 5;
 
-/// A host that uses every volume.
+/// The address of all hosts that have a machine of their own.
+const SEPARATE_HOST_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 2, 0, 1));
+
+/// Returns the address of a machine's portal, from which its workloads also connect.
+pub(crate) fn portal_ip(machine: usize) -> IpAddr {
+    [10, 1, 0, machine as u8 + 1].into()
+}
+
+/// Whether a host still runs. One that has ended never returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum HostState {
+    #[default]
+    Running,
+    /// It has closed its connections.
+    Stopped,
+    /// It has lost power, so only the keep-alive timeout ends its associations.
+    Dead,
+}
+
+/// A pod or a virtual machine on a storage node, whose power and network it shares.
+pub(crate) struct Workload {
+    /// The only volume that it uses.
+    pub(crate) volume: VolumeId,
+    pub(crate) machine: usize,
+    pub(crate) network: Network,
+}
+
 #[derive(Default)]
 pub(crate) struct Host {
+    /// A workload may keep its NQN when it moves, so several hosts can have the same one.
     pub(crate) nqn: String,
+    /// `None` for a separate machine that uses every volume.
+    pub(crate) workload: Option<Workload>,
+    pub(crate) state: Cell<HostState>,
     /// Whether the host connects to nodes that are advertised after it has attached a volume.
     pub(crate) has_discovery: Cell<bool>,
     /// The machines to which the link is down.
@@ -35,8 +67,31 @@ impl Host {
         Self { nqn, ..Self::default() }
     }
 
+    /// Returns a host that connects to new paths, as the CSI plugin and `ashlar volume attach` make it do.
+    pub(crate) fn for_workload(nqn: String, workload: Workload) -> Self {
+        Self { nqn, workload: Some(workload), has_discovery: Cell::new(true), ..Self::default() }
+    }
+
+    /// Returns the storage node's machine on which the host runs, or has run.
+    pub(crate) fn machine(&self) -> Option<usize> {
+        self.workload.as_ref().map(|workload| workload.machine)
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.state.get() == HostState::Running
+    }
+
+    pub(crate) fn uses(&self, volume: VolumeId) -> bool {
+        self.is_running() && self.workload.as_ref().is_none_or(|workload| workload.volume == volume)
+    }
+
     pub(crate) fn reaches(&self, volume: VolumeId, machine: usize) -> bool {
-        !self.blocked.borrow().contains(&machine)
+        let is_routable = |Workload { machine: own, network, .. }: &Workload| {
+            *own == machine || (network.is_open(*own, machine) && network.is_open(machine, *own))
+        };
+        self.uses(volume)
+            && self.workload.as_ref().is_none_or(is_routable)
+            && !self.blocked.borrow().contains(&machine)
             && self.controllers.borrow().get(&volume).is_some_and(|machines| machines.contains(&machine))
     }
 }
@@ -47,10 +102,10 @@ struct Association {
     polls: u32,
 }
 
-/// The associations on one machine, by volume and host NQN.
+/// The associations on one machine, by volume and index of the host.
 pub(crate) struct Associations {
     machine: usize,
-    open: BTreeMap<(VolumeId, String), Association>,
+    open: BTreeMap<(VolumeId, usize), Association>,
 }
 
 impl Associations {
@@ -67,8 +122,8 @@ impl Associations {
         exports: &BTreeMap<VolumeId, Export>,
         advertised: impl Fn(VolumeId) -> Vec<usize>,
     ) -> ConnectedHosts {
-        for host in hosts {
-            for (&id, export) in exports {
+        for (index, host) in hosts.iter().enumerate() {
+            for (&id, export) in exports.iter().filter(|(id, _)| host.uses(**id)) {
                 let learns_paths = match host.controllers.borrow().get(&id) {
                     // The host attaches the volume now.
                     None => true,
@@ -79,19 +134,24 @@ impl Associations {
                 }
                 // A simulated volume allows either all hosts or none.
                 if export.admission.hosts.is_empty() {
-                    self.open.remove(&(id, host.nqn.clone()));
+                    self.open.remove(&(id, index));
                 } else if host.reaches(id, self.machine) {
                     let new = Association { last_traffic: now, polls: 0 };
-                    let association = self.open.entry((id, host.nqn.clone())).or_insert(new);
+                    let association = self.open.entry((id, index)).or_insert(new);
                     association.last_traffic = now;
                     association.polls += 1;
                 }
             }
         }
-        self.open.retain(|_, association| now.since(association.last_traffic) < KEEP_ALIVE_EXPIRY);
-        let mut connected = BTreeMap::<_, BTreeSet<_>>::new();
-        for (id, host) in self.open.keys() {
-            connected.entry(*id).or_default().insert(host.clone());
+        self.open.retain(|(_, index), association| {
+            hosts[*index].state.get() != HostState::Stopped
+                && now.since(association.last_traffic) < KEEP_ALIVE_EXPIRY
+        });
+        let mut connected = BTreeMap::<_, BTreeMap<_, BTreeSet<_>>>::new();
+        for (id, index) in self.open.keys() {
+            let host = &hosts[*index];
+            let sources = connected.entry(*id).or_default().entry(host.nqn.clone()).or_default();
+            sources.insert(host.machine().map_or(SEPARATE_HOST_IP, portal_ip));
         }
         connected.into()
     }
@@ -101,8 +161,8 @@ impl Associations {
         self.open.retain(|(id, _), _| *id != volume);
     }
 
-    /// Ends the associations of a removed export. Returns the hosts that have thereby lost an established path.
-    pub(crate) fn close(&mut self, volume: VolumeId) -> Vec<String> {
+    /// Ends the associations of a removed export. Returns the index of each host that loses an established path.
+    pub(crate) fn close(&mut self, volume: VolumeId) -> Vec<usize> {
         let closed = self.open.extract_if(.., |(id, _), _| *id == volume);
         let established = closed.filter(|(_, association)| association.polls >= ESTABLISHED_AFTER_POLLS);
         established.map(|((_, host), _)| host).collect()

@@ -14,6 +14,7 @@
 //! | `scenario` | runs with random faults and operations |
 //! | `lane` | runs of one device, which reach many more crash points per second |
 //! | `trash` | runs that delete, undelete and purge volumes in full pools |
+//! | `locality` | runs in which hosts move between the storage nodes |
 //! | `scripts` | runs that follow a script |
 //! | `harness` | the start and the final checks of a run |
 //! | `faults` | crashes, stalls, partitions and drive failures |
@@ -67,6 +68,7 @@ mod inventory;
 mod keys;
 mod lane;
 mod liveness;
+mod locality;
 mod media_faults;
 mod multipath;
 mod network_faults;
@@ -114,6 +116,7 @@ pub fn scenarios() -> impl Iterator<Item = &'static dyn Scenario> {
         &ClusterScenario::new(Profile::Encryption),
         &ClusterScenario::new(Profile::Network),
         &trash::TrashScenario,
+        &locality::LocalityScenario,
         &scripts::AllScripts,
     ];
     ALL.iter().copied()

@@ -101,7 +101,11 @@ impl Operator {
         });
     }
 
-    fn spawn_removal(self: &Rc<Self>, description: String, operation: impl AsyncFnOnce(&Self) + 'static) {
+    pub(crate) fn spawn_removal(
+        self: &Rc<Self>,
+        description: String,
+        operation: impl AsyncFnOnce(&Self) + 'static,
+    ) {
         if self.is_recovering() || self.is_removing.replace(true) {
             return;
         }

@@ -132,6 +132,30 @@ fn trash_seeds_reach_every_cause_of_a_purge() {
 }
 
 #[test]
+fn volumes_follow_hosts_that_move_and_die() {
+    assert_passes(named("locality"), 1);
+}
+
+#[test]
+#[ignore = "make test-long: make test runs fewer seeds"]
+fn locality_seeds_reach_every_probe() {
+    let Summary { coverage, .. } = assert_passes(named("locality"), 60);
+    for name in [
+        "primaries that followed within seconds",
+        "replicas moved to their host",
+        "replicas moved by rebalancing",
+        "hosts that died with their primary",
+        "hosts that kept moving",
+        "live migrations that outlasted the delay",
+        "operator moves that outranked a host",
+        "clones with a host",
+        "runs with a full node",
+    ] {
+        assert!(coverage.contains_key(name), "no {name}: {coverage:?}");
+    }
+}
+
+#[test]
 fn lanes_survive_crashes_and_power_losses() {
     let Summary { coverage, .. } = assert_passes(named("lane"), 30);
     for name in [

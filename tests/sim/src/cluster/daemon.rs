@@ -19,7 +19,7 @@ use ashlar_volume::{Engine, EngineError, RecoverError};
 
 use super::environment::SimEnvironment;
 use super::{Cluster, Machine, Process, RETRY_DELAY};
-use crate::associations::Associations;
+use crate::associations::{Associations, portal_ip};
 use crate::backups;
 use crate::database::{MetadataDatabase, StateDisk};
 use crate::fault_classes::FaultClass;
@@ -110,7 +110,7 @@ impl Cluster {
         }
         agent.start_registration(NodeInfo {
             name: machine.name.clone(),
-            addresses: Vec::new(),
+            addresses: vec![format!("{}:4420", portal_ip(machine.index))],
             topology,
             // Gray faults exceed both limits.
             latency_limits: LatencyLimits {

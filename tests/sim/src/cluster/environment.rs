@@ -228,8 +228,9 @@ impl Environment for SimEnvironment {
         self.exports.borrow_mut().remove(&volume);
         self.fences.remove(volume);
         let cluster = self.cluster();
-        for host in self.associations.borrow_mut().close(volume) {
+        for index in self.associations.borrow_mut().close(volume) {
             if !cluster.history(volume).may_be_deleted {
+                let host = cluster.hosts.borrow()[index].nqn.clone();
                 cluster
                     .simulation
                     .fail(format!("volume {volume} was unexported while {host} was connected (C17)"));

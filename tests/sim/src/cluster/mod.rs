@@ -21,7 +21,7 @@ use ashlar_sim::value::Value;
 use ashlar_sim::{SimWorld, Simulation};
 use ashlar_volume::PoolSettings;
 
-use crate::associations::Host;
+use crate::associations::{Host, HostState, Workload};
 use crate::backups::Backups;
 use crate::database::{RaftDatabase, Rows, StateDisk};
 use crate::drive::{Drive, DriveGeometry};
@@ -252,6 +252,15 @@ impl Cluster {
         host
     }
 
+    /// Starts a host for one volume on a storage node's machine.
+    pub(crate) fn start_workload(&self, nqn: String, volume: VolumeId, machine: usize) -> Rc<Host> {
+        self.simulation.note(format!("{nqn} starts on n{machine} with volume {volume}"));
+        let workload = Workload { volume, machine, network: self.network.clone() };
+        let host = Rc::new(Host::for_workload(nqn, workload));
+        self.hosts.borrow_mut().push(Rc::clone(&host));
+        host
+    }
+
     /// Returns the machines at which discovery advertises a volume.
     fn advertised_machines(&self, id: VolumeId) -> Vec<usize> {
         let state = self.state();
@@ -373,6 +382,12 @@ impl Cluster {
 
     pub(crate) fn cut_power(&self, machine: &Machine) {
         self.kill(machine);
+        for host in self.hosts.borrow().iter() {
+            if host.is_running() && host.machine() == Some(machine.index) {
+                self.simulation.note(format!("{} dies with {}", host.nqn, machine.name));
+                host.state.set(HostState::Dead);
+            }
+        }
         for drive in machine.drives.borrow().iter() {
             drive.device.lose_power();
         }

@@ -15,7 +15,7 @@ const STABLE_MS: u64 = 8_000;
 
 impl Harness {
     /// Lets `cut` break links four times, and checks that `node` has lost its roles after the third.
-    async fn flap(&self, node: usize, cut: impl Fn()) {
+    pub(super) async fn flap(&self, node: usize, cut: impl Fn()) {
         let round = async || {
             cut();
             self.sleep_ms(OUTAGE_MS).await;
@@ -33,7 +33,7 @@ impl Harness {
         round().await;
     }
 
-    fn is_held(&self, node: usize) -> bool {
+    pub(super) fn is_held(&self, node: usize) -> bool {
         self.cluster.state().is_flapping(self.node_id(node))
     }
 }

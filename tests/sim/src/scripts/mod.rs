@@ -17,6 +17,7 @@ mod halt;
 mod health;
 mod import;
 mod integrity;
+mod locality;
 mod maintenance;
 mod moves;
 mod operations;
@@ -54,9 +55,6 @@ use self::setup::{
 use crate::harness::{self, Cache, Harness};
 use crate::host;
 use crate::rpc::timeout;
-
-/// Virtual time after which a script counts as hung.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum interval between background requests.
 const WORKLOAD_INTERVAL_MS: u64 = 200;
@@ -296,6 +294,16 @@ scripts! {
     remedies::standby_is_rewritten_after_recovery: Setup { replicas: 3, ..FAMILY },
     remedies::backup_outlasts_its_restore: FAMILY,
     remedies::stopped_backups_are_reported: Setup { slabs: FAMILY.slabs, ..MIRROR },
+    locality::host_dies_with_its_primary: BUSY_PAIR,
+    locality::host_moves_every_minute: Setup { replicas: 1, cores: Some(1), lanes: Some(1), timeout_s: 600, ..PAIR },
+    locality::live_migration_moves_no_data: Setup { replicas: 1, ..BUSY_PAIR },
+    locality::operator_outranks_host: PAIR,
+    locality::rebalancing_spares_local_volumes: Setup { replicas: 1, ..PAIR },
+    locality::full_node_gets_no_replica: Setup { nodes: &[ONE_DRIVE; 2], extents: 4, ..PAIR },
+    locality::host_does_not_flatten_a_clone: FAMILY,
+    locality::host_leaves_during_the_copy: PAIR,
+    locality::host_without_discovery_attracts_nothing: Setup { replicas: 1, ..PAIR },
+    locality::hold_outranks_host: Setup { replicas: 3, ..PAIR },
 }
 
 /// A scripted scenario.
@@ -313,7 +321,7 @@ impl Script {
         harness.boot(setup.nodes).await?;
         harness.create_volume(setup).await;
         harness.converge(Duration::ZERO).await?;
-        let script = timeout(&cluster.world, SCRIPT_TIMEOUT, (self.body)(&harness));
+        let script = timeout(&cluster.world, Duration::from_secs(setup.timeout_s), (self.body)(&harness));
         let finished = if setup.is_busy {
             until(host::run_workload(cluster, WORKLOAD_INTERVAL_MS, harness.random()), script).await.flatten()
         } else {
